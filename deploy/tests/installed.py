@@ -1,8 +1,8 @@
-"""The four services as a user has them: installed into an environment of their own, far from this
-copy, from what their Containerfiles copy and by the words that stand there.
+"""Install the four services into a fresh virtual environment outside the repository.
 
-The environment is empty but for the libraries of the running one, which it finds by a .pth file:
-so nothing is fetched, and pip still checks that each package names what it needs.
+The installation uses the files that each Containerfile copies and the arguments that it passes to
+pip. The new environment finds the dependencies of this test run through a .pth file. Nothing is
+downloaded, but pip still checks that the declared dependencies are satisfied.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ import venv
 from collections.abc import Mapping
 from pathlib import Path
 
-TOP = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[2]
 SERVICES = {
-    "lock-manager": TOP / "distributed-lock-py",
-    "message-queue": TOP / "queue-py",
-    "mesi-cache": TOP / "cache-py",
-    "secure-store": TOP / "secure-app-py",
+    "lock-manager": ROOT / "distributed-lock-py",
+    "message-queue": ROOT / "queue-py",
+    "mesi-cache": ROOT / "cache-py",
+    "secure-store": ROOT / "secure-app-py",
 }
-_COMPILED = shutil.ignore_patterns("__pycache__")
-OFFLINE = {"PIP_NO_INDEX": "1", "PIP_CONFIG_FILE": os.devnull}
-# As pip builds wheels, but the builder is loaded once.
-_BUILD = """
+_IGNORE_BYTECODE = shutil.ignore_patterns("__pycache__")
+_OFFLINE_PIP = {"PIP_NO_INDEX": "1", "PIP_CONFIG_FILE": os.devnull}
+# Builds wheels as pip would, but imports setuptools only once.
+_BUILD_WHEELS = """
 import os, sys
 from setuptools.build_meta import build_wheel
 for source in sys.argv[2:]:
@@ -39,42 +39,44 @@ for source in sys.argv[2:]:
     if os.wait()[1]:
         sys.exit(1)
 """
-WITHIN_S = 60
-NOTHING: Mapping[str, str] = {}
+TIMEOUT_S = 60
+_NO_VARIABLES: Mapping[str, str] = {}
 
 
-class Installed:
-    """`run("lock-manager", "status")` in an empty folder."""
+class Installation:
+    """A virtual environment with all services installed. Commands run in an empty directory."""
 
     def __init__(self, root: Path) -> None:
-        self.folder = root / "work"
-        self.folder.mkdir()
-        self.scripts = root / "env" / ("Scripts" if sys.platform == "win32" else "bin")
-        self.python = self.scripts / ("python.exe" if sys.platform == "win32" else "python")
-        self.environment = {k: v for k, v in os.environ.items() if k != "PYTHONPATH"}
-        self.environment["PATH"] = os.pathsep.join((str(self.scripts), os.environ["PATH"]))
-        # Reading the system's authorities takes a third of a command's start. Nobody needs them.
+        self.work_dir = root / "work"
+        self.work_dir.mkdir()
+        self.bin_dir = root / "env" / ("Scripts" if sys.platform == "win32" else "bin")
+        self.python = self.bin_dir / ("python.exe" if sys.platform == "win32" else "python")
+        self.environment = dict(os.environ)
+        self.environment.pop("PYTHONPATH", None)
+        self.environment["PATH"] = os.pathsep.join((str(self.bin_dir), os.environ["PATH"]))
+        # Loading the system's CA certificates takes a third of a command's startup time, and no
+        # test needs them.
         self.environment["SSL_CERT_FILE"] = os.devnull
         venv.create(root / "env", symlinks=sys.platform != "win32")
-        found = subprocess.run(
+        site_packages = subprocess.run(
             [self.python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"],
             capture_output=True,
             text=True,
             check=True,
         )
-        libraries = Path(found.stdout.strip()) / "libraries.pth"
-        libraries.write_text(f"{sysconfig.get_path('purelib')}\n")
+        pth_file = Path(site_packages.stdout.strip()) / "libraries.pth"
+        pth_file.write_text(f"{sysconfig.get_path('purelib')}\n")
         wheels = root / "wheels"
         images = {service: root / "images" / name for name, service in SERVICES.items()}
-        given = [_fill(service, image) for service, image in images.items()]
+        pip_arguments = [_simulate_image_build(service, image) for service, image in images.items()]
         sources = [str(image / "source") for image in images.values()]
         subprocess.run(
-            [sys.executable, "-c", _BUILD, wheels, *sources],
+            [sys.executable, "-c", _BUILD_WHEELS, wheels, *sources],
             check=True,
             capture_output=True,
-            timeout=WITHIN_S,
+            timeout=TIMEOUT_S,
         )
-        words = [word for words in given for word in words if word not in sources]
+        options = [arg for arguments in pip_arguments for arg in arguments if arg not in sources]
         subprocess.run(
             [
                 sys.executable,
@@ -84,116 +86,120 @@ class Installed:
                 self.python,
                 "install",
                 "--quiet",
-                *words,
+                *options,
                 *wheels.iterdir(),
             ],
             check=True,
-            env={**self.environment, **OFFLINE},
-            timeout=WITHIN_S,
+            env={**self.environment, **_OFFLINE_PIP},
+            timeout=TIMEOUT_S,
         )
 
     def run(
         self,
         *command: str | Path,
-        code: int = 0,
+        exit_code: int = 0,
         stdin: str = "",
-        folder: Path | None = None,
-        env: Mapping[str, str] = NOTHING,
+        cwd: Path | None = None,
+        env: Mapping[str, str] = _NO_VARIABLES,
     ) -> str:
-        """What it prints; it must end with `code`."""
-        done = subprocess.run(
-            self.found(command),
+        """Run a command, check its exit code and return its output."""
+        result = subprocess.run(
+            self._resolve(command),
             input=stdin,
             capture_output=True,
             text=True,
             check=False,
-            cwd=folder or self.folder,
+            cwd=cwd or self.work_dir,
             env={**self.environment, **env},
-            timeout=WITHIN_S,
+            timeout=TIMEOUT_S,
         )
-        assert done.returncode == code, f"{command}: {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        assert result.returncode == exit_code, (
+            f"{command}: {result.returncode}\n{result.stdout}{result.stderr}"
+        )
+        return result.stdout
 
     def start(
         self,
         *command: str | Path,
         start_new_session: bool = False,
-        env: Mapping[str, str] = NOTHING,
+        env: Mapping[str, str] = _NO_VARIABLES,
     ) -> subprocess.Popen[str]:
-        """In the background, its output in a pipe."""
+        """Start a command in the background, with stdout and stderr going to one pipe."""
         return subprocess.Popen(
-            self.found(command),
+            self._resolve(command),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            cwd=self.folder,
+            cwd=self.work_dir,
             env={**self.environment, **env},
             start_new_session=start_new_session,
         )
 
-    def found(self, command: tuple[str | Path, ...]) -> list[str]:
-        """`command` with the whole path of its program."""
+    def _resolve(self, command: tuple[str | Path, ...]) -> list[str]:
+        """Return `command` with its program replaced with an absolute path."""
         program = shutil.which(command[0], path=self.environment["PATH"])
         assert program is not None, f"{command[0]} is not installed"
         return [program, *map(str, command[1:])]
 
 
-def containerfile(service: Path) -> list[tuple[str, str]]:
-    """Its instructions, in order."""
+def _read_containerfile(service: Path) -> list[tuple[str, str]]:
+    """Return the keyword and arguments of each instruction in a service's Containerfile."""
     lines = (service / "deploy" / "Containerfile").read_text().splitlines()
-    return [
-        (word, rest) for word, _, rest in (line.partition(" ") for line in lines) if word != "#"
-    ]
+    instructions = (line.partition(" ") for line in lines)
+    return [(keyword, rest) for keyword, _, rest in instructions if keyword != "#"]
 
 
-def _fill(service: Path, image: Path) -> list[str]:
-    """Fill the folder `image` as the Containerfile fills an image; what it gives `pip install`."""
-    given: list[str] = []
-    for instruction, rest in containerfile(service):
-        words = shlex.split(rest.replace(" /", f" {image}/"))
+def _simulate_image_build(service: Path, image: Path) -> list[str]:
+    """Apply the COPY and RUN instructions to the directory `image`.
+
+    `pip install` is not run. Its arguments are returned instead.
+    """
+    pip_arguments: list[str] = []
+    for instruction, rest in _read_containerfile(service):
+        arguments = shlex.split(rest.replace(" /", f" {image}/"))
         if instruction == "COPY":
-            *copied, target = words
-            for each in copied:
-                if (service / each).is_dir():
-                    shutil.copytree(service / each, target, ignore=_COMPILED)
+            *sources, target = arguments
+            for source in sources:
+                if (service / source).is_dir():
+                    shutil.copytree(service / source, target, ignore=_IGNORE_BYTECODE)
                 else:
                     Path(target).mkdir(parents=True, exist_ok=True)
-                    shutil.copy(service / each, target)
-        elif instruction == "RUN" and words[:2] == ["pip", "install"]:
-            given = words[2:]
+                    shutil.copy(service / source, target)
+        elif instruction == "RUN" and arguments[:2] == ["pip", "install"]:
+            pip_arguments = arguments[2:]
         elif instruction == "RUN":
-            subprocess.run(words, check=True)
-    return given
+            subprocess.run(arguments, check=True)
+    return pip_arguments
 
 
-class Dev:
-    """`lock-manager dev`, until `interrupt`; `variables` are those that it says to export."""
+class DevCluster:
+    """A cluster started with a service's `dev` subcommand."""
 
-    def __init__(self, installed: Installed, name: str, port: int, nodes: int) -> None:
+    def __init__(self, installation: Installation, name: str, port: int, nodes: int) -> None:
         self.name = name
         self.variables: Mapping[str, str] = {}
-        self._process = installed.start(name, "dev", f"--port={port}", f"--nodes={nodes}")
-        self._said: list[str] = []
+        self._process = installation.start(name, "dev", f"--port={port}", f"--nodes={nodes}")
+        self._output: list[str] = []
 
-    def ready(self) -> Mapping[str, str]:
-        """Wait until it says so."""
+    def wait_until_ready(self) -> Mapping[str, str]:
+        """Wait until the cluster is ready, and return the variables that `dev` prints."""
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            self._said.append(line)
-            word, _, setting = line.strip().partition(" ")
-            if word == "export":
-                name, _, value = setting.partition("=")
+            self._output.append(line)
+            first_word, _, assignment = line.strip().partition(" ")
+            if first_word == "export":
+                name, _, value = assignment.partition("=")
                 self.variables = {**self.variables, name: value.strip("'")}
-            if word == self.name and self.variables:  # the first try, which is the last line
+            if first_word == self.name and self.variables:  # The example command comes last.
                 return self.variables
-        raise AssertionError("".join(self._said))
+        raise AssertionError("".join(self._output))
 
     def interrupt(self) -> None:
-        """Ctrl-C."""
+        """Send SIGINT, as Ctrl-C does."""
         self._process.send_signal(signal.SIGINT)
 
-    def end(self) -> tuple[int, str]:
-        """Its exit code and what it said."""
-        rest, _ = self._process.communicate(timeout=WITHIN_S)
-        return self._process.returncode, "".join(self._said) + rest
+    def wait(self) -> tuple[int, str]:
+        """Wait for the process to exit, and return its exit code and output."""
+        rest, _ = self._process.communicate(timeout=TIMEOUT_S)
+        return self._process.returncode, "".join(self._output) + rest

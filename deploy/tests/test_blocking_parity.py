@@ -1,4 +1,4 @@
-"""Blocking clients have what the asynchronous ones have: whoever adds there is reminded here."""
+"""The blocking clients offer the same methods and exceptions as the asyncio clients."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from importlib import import_module
 
 import pytest
 
-NOT_FOR_PROGRAMS = {
+# Methods without a leading underscore that are nevertheless not part of the blocking API.
+ASYNC_ONLY_METHODS = {
     "QueueClient": {
         "ask",
         "began",
@@ -36,18 +37,18 @@ NOT_FOR_PROGRAMS = {
         ("secure_store.client", "SecureClient"),
     ],
 )
-def test_each_method_waits_under_the_same_name_and_takes_the_same(module: str, name: str) -> None:
+def test_methods_have_same_names_and_signatures(module: str, name: str) -> None:
     asynchronous = getattr(import_module(module), name)
     blocking = getattr(import_module(f"{module.partition('.')[0]}.blocking"), name)
     for method, function in inspect.getmembers(asynchronous, inspect.isfunction):
-        if not method.startswith("_") and method not in NOT_FOR_PROGRAMS.get(name, ()):
-            same = getattr(blocking, method)
-            if method not in ("close", "memoize"):  # these say themselves what they take
-                assert inspect.signature(same) == inspect.signature(function), method
+        if not method.startswith("_") and method not in ASYNC_ONLY_METHODS.get(name, ()):
+            blocking_function = getattr(blocking, method)
+            if method not in ("close", "memoize"):  # These define their own signatures.
+                assert inspect.signature(blocking_function) == inspect.signature(function), method
 
 
 @pytest.mark.parametrize("module", ["lock_manager.client", "message_queue.client", "mesi_cache"])
-def test_errors_are_the_very_same(module: str) -> None:
+def test_exception_classes_are_shared(module: str) -> None:
     asynchronous = import_module(module)
     blocking = import_module(f"{module.partition('.')[0]}.blocking")
     for name in asynchronous.__all__:

@@ -1,5 +1,4 @@
-"""Each service installed, in an empty folder: it starts by one command and does its job, and what
-is given for running it for good fits to it."""
+"""Tests of the installed commands, the deployment files and the recipes."""
 
 from __future__ import annotations
 
@@ -22,62 +21,69 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from deploy.tests.installed import SERVICES, Dev, Installed
-from scripts.tests.manual_runner import commands
+from deploy.tests.installed import SERVICES, DevCluster, Installation
+from scripts.tests.manual_pages import shell_commands
 from testkit.cluster import NodeProcess, Reservation, unverified_tls_context
 
 DEPLOY = Path(__file__).resolve().parents[1]
 RECIPES = DEPLOY.parent / "recipes"
-ADMIN = "token-admin-123"
+ADMIN_TOKEN = "token-admin-123"
 
 pytestmark = [
+    pytest.mark.full,
     pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform == "win32", reason="it reads what dev says to POSIX shells"),
+    pytest.mark.skipif(sys.platform == "win32", reason="parses the POSIX shell output of `dev`"),
 ]
-NODES = {"lock-manager": 3, "message-queue": 1, "mesi-cache": 1, "secure-store": 1}
-# These programs take several ports in a row, which a Reservation does not hold. Below 32768 the
-# system gives none of them to somebody's outgoing connection.
+NODE_COUNTS = {"lock-manager": 3, "message-queue": 1, "mesi-cache": 1, "secure-store": 1}
+# These programs need consecutive ports, which a Reservation cannot provide. Ports below 32768 are
+# outside the ephemeral range, so no outgoing connection will take them.
 FIRST_PORT = 21_800
 WEB_PORT = 21_700
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Installed:
-    return Installed(tmp_path_factory.mktemp("installed"))
+def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
+    return Installation(tmp_path_factory.mktemp("installed"))
 
 
 @pytest.fixture(scope="module")
-def running(installed: Installed) -> Iterator[Mapping[str, str]]:
-    """All four, by `dev`; the variables that their commands need."""
-    devs = [
-        Dev(installed, name, FIRST_PORT + 10 * place, nodes)
-        for place, (name, nodes) in enumerate(NODES.items())
+def cluster_env(installation: Installation) -> Iterator[Mapping[str, str]]:
+    """Start all four services with `dev`, and yield the variables for connecting to them."""
+    clusters = [
+        DevCluster(installation, name, FIRST_PORT + 10 * index, nodes)
+        for index, (name, nodes) in enumerate(NODE_COUNTS.items())
     ]
     try:
-        yield {name: value for dev in devs for name, value in dev.ready().items()}
+        yield {
+            name: value
+            for cluster in clusters
+            for name, value in cluster.wait_until_ready().items()
+        }
     finally:
-        for dev in devs:
-            dev.interrupt()
-        ends = [dev.end() for dev in devs]
-    for code, said in ends:
-        assert code == 0, said
-        assert "Traceback" not in said
+        for cluster in clusters:
+            cluster.interrupt()
+        results = [cluster.wait() for cluster in clusters]
+    for exit_code, output in results:
+        assert exit_code == 0, output
+        assert "Traceback" not in output
 
 
-def test_a_lock_is_held_while_a_command_runs(
-    installed: Installed, running: Mapping[str, str]
+def test_lock_is_held_while_command_runs(
+    installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
     inner = "lock-manager run $LOCK_NAME --wait 0 -- echo no; echo $? $LOCK_FENCING_TOKEN; exit 3"
     command = ("lock-manager", "run", "backup", "--", "sh", "-c", inner)
-    assert installed.run(*command, code=3, env=running).split() == ["75", "1"]
+    assert installation.run(*command, exit_code=3, env=cluster_env).split() == ["75", "1"]
 
 
-def test_messages_are_worked_on_until_they_are_done(
-    installed: Installed, running: Mapping[str, str]
+def test_work_retries_failed_messages(
+    installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    installed.run("message-queue", "send", "jobs", "--lines", stdin="a\r\n\r\nb", env=running)
+    installation.run(
+        "message-queue", "send", "jobs", "--lines", stdin="a\r\n\r\nb", env=cluster_env
+    )
     work = 'echo "$(cat) $MESSAGE_ATTEMPT"; test $MESSAGE_ATTEMPT = 2'
-    said = installed.run(
+    output = installation.run(
         "message-queue",
         "work",
         "jobs",
@@ -87,67 +93,68 @@ def test_messages_are_worked_on_until_they_are_done(
         "sh",
         "-c",
         work,
-        env=running,
+        env=cluster_env,
     )
-    assert sorted(said.splitlines()) == ["a 1", "a 2", "b 1", "b 2"]
+    assert sorted(output.splitlines()) == ["a 1", "a 2", "b 1", "b 2"]
 
 
-def test_a_value_is_read_as_it_was_written(
-    installed: Installed, running: Mapping[str, str]
+def test_cache_set_and_get(installation: Installation, cluster_env: Mapping[str, str]) -> None:
+    installation.run("mesi-cache", "set", "limits", "--json", '{"n": 1.25}', env=cluster_env)
+    assert installation.run("mesi-cache", "get", "limits", env=cluster_env) == '{"n":1.25}\n'
+    installation.run("mesi-cache", "get", "nothing", exit_code=1, env=cluster_env)
+
+
+def test_store_run_passes_secrets_but_not_token(
+    installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    installed.run("mesi-cache", "set", "limits", "--json", '{"n": 1.25}', env=running)
-    assert installed.run("mesi-cache", "get", "limits", env=running) == '{"n":1.25}\n'
-    installed.run("mesi-cache", "get", "nothing", code=1, env=running)
-
-
-def test_a_secret_reaches_a_command_and_its_token_does_not(
-    installed: Installed, running: Mapping[str, str]
-) -> None:
-    installed.run("secure-store", "set", "app/db-password", stdin="s3cret\n", env=running)
-    shown = "import json, os; print(json.dumps(dict(os.environ)))"
-    said = installed.run(
+    installation.run("secure-store", "set", "app/db-password", stdin="s3cret\n", env=cluster_env)
+    print_environment = "import json, os; print(json.dumps(dict(os.environ)))"
+    output = installation.run(
         "secure-store",
         "run",
         "--prefix=app/",
         "--env=PGPASSWORD=app/db-password",
         "--",
-        installed.python,
+        installation.python,
         "-c",
-        shown,
-        env=running,
+        print_environment,
+        env=cluster_env,
     )
-    environment = json.loads(said)
+    environment = json.loads(output)
     assert environment["DB_PASSWORD"] == environment["PGPASSWORD"] == "s3cret"
     assert "SECURE_STORE_TOKEN" not in environment
-    installed.run("secure-store", "set", "app/db/password", "another", env=running)
-    installed.run("secure-store", "run", "--prefix=app/", "--", "true", code=2, env=running)
+    installation.run("secure-store", "set", "app/db/password", "another", env=cluster_env)
+    installation.run(
+        "secure-store", "run", "--prefix=app/", "--", "true", exit_code=2, env=cluster_env
+    )
 
 
-def test_the_page_on_commands_works_as_it_stands(
-    installed: Installed, running: Mapping[str, str]
+def test_examples_in_commands_manual(
+    installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    script = "\n".join(command for command, _ in commands("docs/commands.md"))
-    said = installed.run("bash", "-ec", script, env=running).splitlines()
-    assert {"on one machine only", "cat.png", "pictures.dead  0", "s3cret"} <= set(said)
+    script = "\n".join(command for command, _ in shell_commands("docs/commands.md"))
+    output = installation.run("bash", "-ec", script, env=cluster_env).splitlines()
+    assert {"on one machine only", "cat.png", "pictures.dead  0", "s3cret"} <= set(output)
 
 
-def test_a_package_runs_as_a_module_and_serves_by_the_flags_of_main_py(
-    installed: Installed,
+def test_serve_runs_as_module_and_accepts_node_flags(
+    installation: Installation,
 ) -> None:
-    said = installed.run(installed.python, "-m", "lock_manager", "serve", "--help")
-    assert "--raft_addr" in said
+    output = installation.run(installation.python, "-m", "lock_manager", "serve", "--help")
+    assert "--raft_addr" in output
 
 
-# --- running for good -----------------------------------------------------------------------------
+# Deployment files
 
 
-@pytest.mark.parametrize("name", NODES)
-async def test_the_nodes_of_the_compose_file_form_a_cluster_at_the_published_ports(
-    name: str, installed: Installed, tmp_path: Path
+@pytest.mark.parametrize("name", NODE_COUNTS)
+async def test_compose_file_forms_cluster(
+    name: str, installation: Installation, tmp_path: Path
 ) -> None:
+    """Run the setup commands from the file's comment, then start its nodes without containers."""
     text = (SERVICES[name] / "deploy" / "compose.yaml").read_text()
     script = [line[4:] for line in text.splitlines() if line.startswith("#   ")]
-    installed.run("sh", "-ec", "\n".join(script), folder=tmp_path)
+    installation.run("sh", "-ec", "\n".join(script), cwd=tmp_path)
     services = yaml.safe_load(text)["services"]
     (published,) = services.pop("network")["ports"]
     assert published == "127.0.0.1:8000-{0}:8000-{0}".format(7999 + len(services))
@@ -156,11 +163,13 @@ async def test_the_nodes_of_the_compose_file_form_a_cluster_at_the_published_por
         for reservation in reserved.values():
             stack.callback(reservation.release)
 
-        def here(word: str) -> str:
-            word = re.sub(r"[\d.]{7,}:(\d{4})\b", lambda found: reserved[found[1]].address, word)
-            return word.replace("/secrets", f"{tmp_path}/secrets")
+        def localize(argument: str) -> str:
+            argument = re.sub(
+                r"[\d.]{7,}:(\d{4})\b", lambda match: reserved[match[1]].address, argument
+            )
+            return argument.replace("/secrets", f"{tmp_path}/secrets")
 
-        checks = {}
+        nodes_by_url = {}
         for port, (host, service) in enumerate(services.items(), 8000):
             serve, *flags = service["command"]
             *check, url = service["healthcheck"]["test"]
@@ -171,32 +180,33 @@ async def test_the_nodes_of_the_compose_file_form_a_cluster_at_the_published_por
             assert url.endswith(f"//127.0.0.1:{port}")
             node = NodeProcess(
                 host,
-                [sys.executable, _main(name), *map(here, flags)],
+                [sys.executable, _main_path(name), *map(localize, flags)],
                 log=tmp_path / host,
                 cwd=tmp_path,
                 env={"CLUSTER_SECRET": "x" * 32},
                 fork=True,
             )
-            checks[here(url).removeprefix("--url=")] = stack.enter_context(node)
-        for url, node in checks.items():
+            nodes_by_url[localize(url).removeprefix("--url=")] = stack.enter_context(node)
+        for url, node in nodes_by_url.items():
             await node.wait_url(
                 f"{url}/readyz", tls=unverified_tls_context() if "https" in url else None
             )
 
 
-def _main(name: str) -> str:
+def _main_path(name: str) -> str:
     return str(next(SERVICES[name].glob("src/main.py"), SERVICES[name] / "main.py"))
 
 
-async def test_the_commands_trust_the_authority_of_the_page_on_tls(
-    installed: Installed, tmp_path: Path
+async def test_commands_trust_ca_from_tls_manual(
+    installation: Installation, tmp_path: Path
 ) -> None:
-    script = "\n".join(command for command, _ in commands("deploy/tls.md"))
-    installed.run("bash", "-ec", script, folder=tmp_path)
+    script = "\n".join(command for command, _ in shell_commands("deploy/tls.md"))
+    installation.run("bash", "-ec", script, cwd=tmp_path)
     ca = tmp_path / "ca.crt"
     strict = ssl.create_default_context(cafile=ca)
-    strict.verify_flags |= ssl.VERIFY_X509_STRICT  # as from Python 3.13 on
-    uses = {
+    strict.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
+    # For each service: its address flags, followed by the client commands to run.
+    scenarios = {
         "lock-manager": (
             "--raft_addr={1} --peers={1} --http_addr={0} --peer_http_addrs={0}",
             "run a true",
@@ -207,151 +217,161 @@ async def test_the_commands_trust_the_authority_of_the_page_on_tls(
     }
     with ExitStack() as stack:
         nodes = {}
-        for name, (addresses, *_) in uses.items():
+        for name, (addresses, *_) in scenarios.items():
             ports = Reservation(), Reservation()
             for port in ports:
                 stack.callback(port.release)
             flags = addresses.format(*(port.address for port in ports))
             flags += f" --id={name} --tls_cert=node.crt --tls_key=node.key --tls_ca=ca.crt"
-            argv = [sys.executable, _main(name), *flags.split()]
+            argv = [sys.executable, _main_path(name), *flags.split()]
             node = NodeProcess(name, argv, log=tmp_path / name, cwd=tmp_path, fork=True)
             nodes[name] = stack.enter_context(node), f"https://{ports[0].address}"
         for name, (node, url) in nodes.items():
             await node.wait_url(f"{url}/readyz", tls=strict)
-            main = import_module(f"{name.replace('-', '_')}.command").main
-            for use in uses[name][1:]:
-                words = [*use.split(), f"--url={url}", f"--ca={ca}"]
-                if words[0] == "run":  # it takes over signals
-                    installed.run(name, *words)
+            main = import_module(f"{name.replace('-', '_')}.cli.main").main
+            for command in scenarios[name][1:]:
+                arguments = [*command.split(), f"--url={url}", f"--ca={ca}"]
+                if arguments[0] == "run":  # `run` installs signal handlers, so it needs a process.
+                    installation.run(name, *arguments)
                 else:
-                    done = await asyncio.to_thread(CliRunner().invoke, main, words)
-                    assert done.exit_code == 0, done.output
+                    result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
+                    assert result.exit_code == 0, result.output
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="a system without systemd")
-def test_systemd_finds_nothing_wrong_with_the_units(installed: Installed, tmp_path: Path) -> None:
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="requires systemd")
+def test_systemd_units_are_valid(installation: Installation, tmp_path: Path) -> None:
     for name, service in SERVICES.items():
         unit = (service / "deploy" / f"{name}@.service").read_text()
         assert f"/opt/{name}/bin/{name} serve" in unit
-        moved = unit.replace(f"/opt/{name}/bin", str(installed.scripts))
-        (tmp_path / f"{name}@node1.service").write_text(moved)
-    said = subprocess.run(
+        local_unit = unit.replace(f"/opt/{name}/bin", str(installation.bin_dir))
+        (tmp_path / f"{name}@node1.service").write_text(local_unit)
+    result = subprocess.run(
         ["systemd-analyze", "verify", *tmp_path.iterdir()],
         capture_output=True,
         text=True,
         check=False,
     )
-    assert (said.returncode, said.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_alerts_and_dashboard_ask_for_what_nodes_give(running: Mapping[str, str]) -> None:
-    produce = f"{running['MESSAGE_QUEUE_URL']}/produce"
+def test_alerts_and_dashboard_use_exported_metrics(cluster_env: Mapping[str, str]) -> None:
+    produce = f"{cluster_env['MESSAGE_QUEUE_URL']}/produce"
     urllib.request.urlopen(produce, b'{"queue": "watched", "body": 1}').close()  # noqa: S310
-    given = {"up"}
-    for name in NODES:
-        url = running[f"{name.replace('-', '_').upper()}_URL"].partition(",")[0]
-        request = urllib.request.Request(  # noqa: S310 - a node's own URL
+    exported = {"up"}
+    for name in NODE_COUNTS:
+        url = cluster_env[f"{name.replace('-', '_').upper()}_URL"].partition(",")[0]
+        request = urllib.request.Request(  # noqa: S310 - a local node
             f"{url}/metrics",
-            headers={"Accept": "text/plain; version=0.0.4", "Authorization": f"Bearer {ADMIN}"},
+            headers={
+                "Accept": "text/plain; version=0.0.4",
+                "Authorization": f"Bearer {ADMIN_TOKEN}",
+            },
         )
-        with urllib.request.urlopen(request, context=unverified_tls_context()) as answer:  # noqa: S310
-            for line in answer.read().decode().splitlines():
-                given.update(re.findall(r"^\w+|\w+=\"[^\"]*\"", line))
+        with urllib.request.urlopen(request, context=unverified_tls_context()) as response:  # noqa: S310
+            for line in response.read().decode().splitlines():
+                exported.update(re.findall(r"^\w+|\w+=\"[^\"]*\"", line))
     rules = yaml.safe_load((DEPLOY / "alerts.yml").read_text())["groups"]
-    asked = [rule["expr"] for group in rules for rule in group["rules"]]
+    expressions = [rule["expr"] for group in rules for rule in group["rules"]]
     for panel in json.loads((DEPLOY / "dashboard.json").read_text())["panels"]:
-        asked += [target["expr"] for target in panel.get("targets", ())]
-    assert len(asked) >= 40
-    for expression in asked:
+        expressions += [target["expr"] for target in panel.get("targets", ())]
+    assert len(expressions) >= 40
+    for expression in expressions:
         names = re.findall(r"\b(?:lock|queue|mesi_cache|secure_store)_\w+", expression)
         labels = re.findall(r"\w+=\"[^\"]*\"", expression)
         assert names or "up{" in expression
-        assert {*names, *labels} <= given, expression
-        # One node's series has other labels than a sum of all: compared plainly, none matches.
+        assert {*names, *labels} <= exported, expression
+        # A per-node series and an aggregate have different labels, so comparing them without
+        # `on (...)` never matches.
         assert not re.search(r"^\w+ [<>=!]+ \w+ by ", expression), expression
 
 
-# --- the recipes --------------------------------------------------------------------------------
+# Recipes
 
 
-def test_when_the_scheduler_dies_another_machine_goes_on(
-    installed: Installed, running: Mapping[str, str]
+def test_scheduler_recipe_fails_over(
+    installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    recipe = (installed.python, RECIPES / "one_scheduler.py")
-    first = installed.start(*recipe, env=running)
-    said = _line(first)
-    assert "schedules, turn" in said
-    with installed.start(*recipe, env=running) as second:
+    recipe = (installation.python, RECIPES / "one_scheduler.py")
+    first = installation.start(*recipe, env=cluster_env)
+    output = _read_line(first)
+    assert "is running jobs with fencing token" in output
+    with installation.start(*recipe, env=cluster_env) as second:
         first.kill()
         first.communicate()
-        assert int(_line(second).split()[-1]) > int(said.split()[-1])
+        assert int(_read_line(second).split()[-1]) > int(output.split()[-1])
         second.kill()
 
 
-def test_what_fails_is_tried_again_and_ends_among_the_dead_letters(
-    installed: Installed, running: Mapping[str, str]
+def test_work_queue_recipe_retries_then_dead_letters(
+    installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    recipe = (installed.python, RECIPES / "work_queue.py")
-    installed.run(*recipe, "add", "ana@example.org", "budi", env=running)
-    with installed.start(*recipe, "work", env=running) as worker:
-        said = [_line(worker) for _ in range(4)]
+    recipe = (installation.python, RECIPES / "work_queue.py")
+    installation.run(*recipe, "add", "ana@example.org", "budi", env=cluster_env)
+    with installation.start(*recipe, "work", env=cluster_env) as worker:
+        output = [_read_line(worker) for _ in range(4)]
         worker.send_signal(signal.SIGINT)
-    assert sorted(said) == [
+    assert sorted(output) == [
+        *(f"attempt {n}: budi is not an email address" for n in (1, 2, 3)),
         "sent to ana@example.org",
-        *(f"try {n}: budi is no address" for n in (1, 2, 3)),
     ]
-    assert installed.run(*recipe, "dead", env=running) == "budi: max_deliveries\n"
+    assert installation.run(*recipe, "dead", env=cluster_env) == "budi: max_deliveries\n"
 
 
-def test_no_worker_of_a_web_program_shows_an_old_value(installed: Installed) -> None:
+def test_shared_cache_recipe_never_serves_stale_value(installation: Installation) -> None:
     url = f"http://127.0.0.1:{WEB_PORT}/users/7"
 
-    def ask(data: bytes | None = None) -> tuple[str, str]:
-        with urllib.request.urlopen(url, data, timeout=30) as answer:
-            shown, _, worker = answer.read().decode().partition(", shown by ")
-        return shown, worker
+    def request(data: bytes | None = None) -> tuple[str, str]:
+        with urllib.request.urlopen(url, data, timeout=30) as response:
+            page, _, worker = response.read().decode().partition(", served by ")
+        return page, worker
 
-    recipe = (installed.python, RECIPES / "shared_cache.py", str(WEB_PORT))
-    with installed.start(
+    recipe = (installation.python, RECIPES / "shared_cache.py", str(WEB_PORT))
+    with installation.start(
         *recipe, env={"CACHE_PORT": str(WEB_PORT + 1)}, start_new_session=True
     ) as web:
         try:
-            assert _line(web) == "ready"
-            seen = {ask()[1]}
-            while len(seen) < 2:
-                seen.add(ask()[1])
-            assert "Siti" in ask(b"Siti")[0]
-            seen.clear()
-            while len(seen) < 2:
-                shown, worker = ask()
-                assert "Siti" in shown
-                seen.add(worker)
+            assert _read_line(web) == "ready"
+            workers = {request()[1]}
+            while len(workers) < 2:
+                workers.add(request()[1])
+            assert "Siti" in request(b"Siti")[0]
+            workers.clear()
+            while len(workers) < 2:
+                page, worker = request()
+                assert "Siti" in page
+                workers.add(worker)
         finally:
-            os.killpg(web.pid, signal.SIGKILL)  # wsgiref swallows a Ctrl-C within a request
-            print(web.communicate()[0])  # shown if the test fails
+            os.killpg(web.pid, signal.SIGKILL)  # wsgiref swallows SIGINT during a request.
+            print(web.communicate()[0])  # pytest shows this if the test fails.
 
 
-def test_one_machine_migrates_and_the_others_wait(
-    installed: Installed, running: Mapping[str, str]
+def test_migration_recipe_runs_once(
+    installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    recipe = (installed.python, RECIPES / "migration.py", "shop.db")
-    machines = [installed.start(*recipe, env=running) for _ in range(2)]
-    said = sorted(machine.communicate(timeout=60)[0] for machine in machines)
-    assert said == ["0 migrations were missing\n", "2 migrations were missing\n"]
+    recipe = (installation.python, RECIPES / "migration.py", "shop.db")
+    machines = [installation.start(*recipe, env=cluster_env) for _ in range(2)]
+    output = sorted(machine.communicate(timeout=60)[0] for machine in machines)
+    assert output == ["applied 0 migrations\n", "applied 2 migrations\n"]
 
 
-def test_a_deployment_gets_its_own_secrets_and_no_token(
-    installed: Installed, running: Mapping[str, str]
+def test_deploy_recipe_passes_secrets_but_not_token(
+    installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    installed.run("secure-store", "set", "shop/db-password", stdin="s3cret", env=running)
+    installation.run("secure-store", "set", "shop/db-password", stdin="s3cret", env=cluster_env)
     show = "echo $DB_PASSWORD [$SECURE_STORE_TOKEN]"
-    said = installed.run(
-        installed.python, RECIPES / "deploy_secrets.py", "shop", "--", "sh", "-c", show, env=running
+    output = installation.run(
+        installation.python,
+        RECIPES / "deploy_secrets.py",
+        "shop",
+        "--",
+        "sh",
+        "-c",
+        show,
+        env=running,
     )
-    assert said == "s3cret []\n"
+    assert output == "s3cret []\n"
 
 
-def _line(process: subprocess.Popen[str]) -> str:
-    """The next one that it writes."""
+def _read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()

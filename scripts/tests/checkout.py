@@ -1,4 +1,4 @@
-"""A copy of the whole repository, at whose top the pages' commands are typed into bash."""
+"""A copy of the whole repository in which the commands of the manuals are run with bash."""
 
 from __future__ import annotations
 
@@ -15,38 +15,48 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tests.manual_runner import commands, fits
-from scripts.tests.sandbox import ROOT, Copy, free_base, lend_environment
+from scripts.tests.manual_pages import matches_example, shell_commands
+from scripts.tests.sandbox import ROOT, Sandbox, create_linked_venv, free_port_base
 
-NEEDS = [
+CHECKOUT_MARKS = [
     pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform == "win32", reason="bash; Windows has blocks of its own"),
-    pytest.mark.skipif(not (shutil.which("curl") and shutil.which("make")), reason="no tools"),
+    pytest.mark.skipif(sys.platform == "win32", reason="requires bash"),
+    pytest.mark.skipif(
+        not (shutil.which("curl") and shutil.which("make")), reason="requires curl and make"
+    ),
 ]
-# pip reads "0" as "no isolation": it builds with the setuptools that is lent, and fetches nothing.
-_OFFLINE = {"PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0", "PIP_CONFIG_FILE": os.devnull}
-# What would tie a command to the run of the tests, or keep it from caching its bytecode.
+# Despite its name, PIP_NO_BUILD_ISOLATION=0 disables build isolation. pip then builds with the
+# setuptools of this test run and downloads nothing.
+_OFFLINE_PIP = {"PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0", "PIP_CONFIG_FILE": os.devnull}
+# Prefixes of variables that would couple a command to this test run or disable bytecode caching.
 _NOT_INHERITED = ("PYTEST_", "MAKE", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE")
 
 
-class Checkout(Copy):
-    """Its virtual environment is active, and the pages' port 8000 is its `port_base`."""
+class Checkout(Sandbox):
+    """A full sandbox with an active virtual environment.
+
+    Ports in commands are shifted, so that port 8000 in a manual becomes `port_base`.
+    """
 
     def environment(self) -> dict[str, str]:
-        kept = {k: v for k, v in super().environment().items() if not k.startswith(_NOT_INHERITED)}
-        path = f"{self.root / '.venv/bin'}:{kept['PATH']}"
-        return kept | _OFFLINE | {"PATH": path, "no_proxy": "*", "TEST_WORKERS": "0"}
+        """Return the environment of a shell in which .venv has been activated."""
+        env = {
+            name: value
+            for name, value in super().environment().items()
+            if not name.startswith(_NOT_INHERITED)
+        }
+        path = f"{self.root / '.venv/bin'}:{env['PATH']}"
+        return env | _OFFLINE_PIP | {"PATH": path, "no_proxy": "*", "TEST_WORKERS": "0"}
 
-    def moved(self, text: str) -> str:
-        """`text` with this copy's ports."""
+    def _shift_ports(self, text: str) -> str:
         shift = self.port_base - 8000
         return re.sub(r"(?<=127\.0\.0\.1:)8\d{3}\b", lambda port: str(int(port[0]) + shift), text)
 
     @contextmanager
-    def terminal(self, command: str, **env: str) -> Iterator[subprocess.Popen[str]]:
-        """`command` while it runs; what has not ended with the block gets SIGTERM."""
+    def background(self, command: str, **env: str) -> Iterator[subprocess.Popen[str]]:
+        """Start a command, and send it SIGTERM if it is still running when the block exits."""
         with subprocess.Popen(
-            ["bash", "-c", self.moved(command)],
+            ["bash", "-c", self._shift_ports(command)],
             cwd=self.root,
             env=self.environment() | env,
             stdin=subprocess.DEVNULL,
@@ -61,41 +71,42 @@ class Checkout(Copy):
                     os.killpg(process.pid, signal.SIGTERM)
                     process.communicate()
 
-    def type(self, command: str, code: int = 0, **env: str) -> str:
-        """What it prints; it must end with `code`."""
-        with self.terminal(command, **env) as process:
-            printed, _ = process.communicate()
-        assert process.returncode == code, f"{command}\n{printed[-4000:]}"
-        return printed
+    def shell(self, command: str, exit_code: int = 0, **env: str) -> str:
+        """Run a command, check its exit code and return its output."""
+        with self.background(command, **env) as process:
+            output, _ = process.communicate()
+        assert process.returncode == exit_code, f"{command}\n{output[-4000:]}"
+        return output
 
     def follow(self, page: str, heading: str = "") -> str:
-        """Type a section, compare the answers with the page's, and give all that was printed."""
-        said, noted = [], ""
-        for command, answer in commands(page, heading):
-            if command.startswith("grep "):  # a node may answer before its log is written
-                self.type(f"until {command}\ndo [ $SECONDS -lt 30 ] || exit 1; sleep 0.05; done")
-            printed = self.type(command.replace("THE-ID", noted))
-            if "THE-ID" in answer:
-                noted = json.loads(printed)["id"]
-            if answer:
-                assert fits(printed, answer.replace("THE-ID", noted)), (command, printed)
+        """Run a section's commands, check the documented responses, and return all output."""
+        outputs, message_id = [], ""
+        for command, expected in shell_commands(page, heading):
+            if command.startswith("grep "):  # A node may respond before it has written its log.
+                self.shell(f"until {command}\ndo [ $SECONDS -lt 30 ] || exit 1; sleep 0.05; done")
+            output = self.shell(command.replace("THE-ID", message_id))
+            if "THE-ID" in expected:
+                message_id = json.loads(output)["id"]
+            if expected:
+                expected = expected.replace("THE-ID", message_id)
+                assert matches_example(output, expected), (command, output)
             else:
-                assert not printed.startswith('{"error"'), (command, printed)
-            said.append(printed)
-        return "\n".join(said)
+                assert not output.startswith('{"error"'), (command, output)
+            outputs.append(output)
+        return "\n".join(outputs)
 
 
 @contextmanager
-def checked_out(root: Path) -> Iterator[Checkout]:
-    """A checkout at `root`; the clusters that its scripts started are stopped at the end."""
-    made_by_runs = shutil.ignore_patterns(".*", "__pycache__", "data", "build", "*.egg-info")
-    shutil.copytree(ROOT, root, ignore=made_by_runs)
-    lend_environment(root)
-    for tool in ("pip", "pytest"):  # lent packages come without their commands
+def temporary_checkout(root: Path) -> Iterator[Checkout]:
+    """Copy the repository to `root`, and stop the copy's clusters on exit."""
+    generated_files = shutil.ignore_patterns(".*", "__pycache__", "data", "build", "*.egg-info")
+    shutil.copytree(ROOT, root, ignore=generated_files)
+    create_linked_venv(root)
+    for tool in ("pip", "pytest"):  # Linked packages do not bring their console scripts.
         (root / ".venv/bin" / tool).write_text(f'#!/bin/sh\nexec python -m {tool} "$@"\n')
         (root / ".venv/bin" / tool).chmod(0o755)
-    made = Checkout(root, free_base())
+    checkout = Checkout(root, free_port_base())
     try:
-        yield made
+        yield checkout
     finally:
-        made.type("./scripts/stop.sh")
+        checkout.shell("./scripts/stop.sh")

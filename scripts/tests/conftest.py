@@ -1,14 +1,15 @@
-"""The fixture that most tests here want: a copy of the scripts in a path with spaces."""
+"""Fixtures for the tests of the scripts."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from scripts.tests.sandbox import Copy, stand_in_copy
+from scripts.tests.sandbox import Sandbox, stub_sandbox
 
 
 @pytest.fixture
-def copy(tmp_path: Path) -> Iterator[Copy]:
-    with stand_in_copy(tmp_path / "a path with spaces") as made:
-        yield made
+def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
+    """Provide a copy of the scripts with stub services, in a path that contains spaces."""
+    with stub_sandbox(tmp_path / "a path with spaces") as sandbox:
+        yield sandbox

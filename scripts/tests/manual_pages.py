@@ -1,4 +1,8 @@
-"""The pages of the manual, and the fenced blocks in them."""
+"""Find the Markdown pages of the repository and extract the examples from their code blocks.
+
+Pages are identified by their path relative to the repository root. Where a function takes a
+`heading`, it selects that `##` section, and an empty heading selects the whole page.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +11,17 @@ from dataclasses import dataclass
 
 from scripts.tests.sandbox import ROOT
 
-SHELL = ("sh", "bash")
-_PART = re.compile(r"^##? ([^\n]*)$|^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+SHELL_LANGUAGES = ("sh", "bash")
+# Commands that are skipped because the tests provide their own directory and environment.
+_SETUP_COMMANDS = ("cd ", "pip ", "python -m venv ")
+_HEADING_OR_BLOCK = re.compile(
+    r"^##? ([^\n]*)$|^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL
+)
 
 
 @dataclass(frozen=True)
-class Fenced:
-    """A block; `heading` is that of its `##` section, or the title before the first."""
+class CodeBlock:
+    """A fenced code block. Before the first `##` section, `heading` is the title of the page."""
 
     page: str
     line: int
@@ -22,26 +30,61 @@ class Fenced:
     text: str
 
 
-def pages() -> list[str]:
-    """Every page, by its path from the top of the repository."""
-    folders = [each for each in ROOT.iterdir() if each.is_dir() and each.name[0] != "."]
-    found = [*ROOT.glob("*.md"), *(page for folder in folders for page in folder.rglob("*.md"))]
-    return sorted(page.relative_to(ROOT).as_posix() for page in found)
+def all_pages() -> list[str]:
+    """Return the paths of all Markdown pages outside hidden directories."""
+    pages = list(ROOT.glob("*.md"))
+    for directory in ROOT.iterdir():
+        if directory.is_dir() and not directory.name.startswith("."):
+            pages += directory.rglob("*.md")
+    return sorted(page.relative_to(ROOT).as_posix() for page in pages)
 
 
-def fenced(page: str) -> list[Fenced]:
-    """The blocks of a page, in their order."""
+def code_blocks(page: str) -> list[CodeBlock]:
+    """Return the code blocks of a page in order. Blocks inside list items are dedented."""
     text = (ROOT / page).read_text(encoding="utf-8")
-    heading, found = "", []
-    for part in _PART.finditer(text):
-        if part[1]:
-            heading = part[1]
+    heading, blocks = "", []
+    for match in _HEADING_OR_BLOCK.finditer(text):
+        if match[1]:
+            heading = match[1]
         else:
-            line = text.count("\n", 0, part.start()) + 1
-            found.append(Fenced(page, line, heading, part[2], part[3]))
-    return found
+            line = text.count("\n", 0, match.start()) + 1
+            indent = match[0].index("`")
+            code = re.sub(rf"^ {{0,{indent}}}", "", match[3], flags=re.MULTILINE)
+            blocks.append(CodeBlock(page, line, heading, match[2], code))
+    return blocks
 
 
-def program(page: str) -> str:
-    """The Python blocks of a page, as one program."""
-    return "\n".join(block.text for block in fenced(page) if block.language == "python")
+def python_program(page: str) -> str:
+    """Return the Python blocks of a page joined into one program."""
+    return "\n".join(block.text for block in code_blocks(page) if block.language == "python")
+
+
+def _shell_blocks(page: str, heading: str) -> list[str]:
+    section = [block for block in code_blocks(page) if heading in ("", block.heading)]
+    blocks = [block.text for block in section if block.language in SHELL_LANGUAGES]
+    assert blocks, f"no shell blocks in {page} {heading}"
+    return blocks
+
+
+def shell_lines(page: str, heading: str = "") -> list[str]:
+    """Return the non-empty lines of the shell blocks, with comments removed."""
+    lines = "".join(_shell_blocks(page, heading)).splitlines()
+    return [code for line in lines if (code := re.sub(r"(^|\s+)#.*", "", line))]
+
+
+def shell_commands(page: str, heading: str = "") -> list[tuple[str, str]]:
+    """Return each command with the JSON response shown in the comment below it, or with ""."""
+    commands = []
+    for block in _shell_blocks(page, heading):
+        for line in map(str.strip, block.replace("\\\n", "").replace("[\n", "[").splitlines()):
+            if response := re.match(r"#\s+(?:\d{3} )?(\{.*\})", line):
+                commands[-1] = commands[-1][0], response[1]
+            elif line and not line.startswith(("#", *_SETUP_COMMANDS)):
+                commands.append((line, ""))
+    assert commands, f"no commands in {page} {heading}"
+    return commands
+
+
+def matches_example(output: str, example: str) -> bool:
+    """Return whether `output` equals `example`, in which "…" matches any text."""
+    return bool(re.fullmatch(".*".join(map(re.escape, example.split("…"))), output.strip()))

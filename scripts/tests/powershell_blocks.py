@@ -1,4 +1,4 @@
-"""The PowerShell blocks of the manuals, and a way to play them as they stand there."""
+"""Collect the PowerShell examples of all manuals and run them in a real PowerShell."""
 
 from __future__ import annotations
 
@@ -6,98 +6,116 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from scripts.tests.manual_pages import SHELL, Fenced, fenced, pages
+from scripts.tests.manual_pages import SHELL_LANGUAGES, CodeBlock, all_pages, code_blocks
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
-SERVICES = {"distributed-lock-py": 0, "queue-py": 100, "cache-py": 200, "secure-app-py": 300}
-PLAYER = Path(__file__).with_name("player.ps1")
-# What the manuals call and a test does not run: it notes the arguments that arrive.
-NOTING = """#!/bin/sh
-for word in "${0##*/}" "$@"; do echo "$word"; done >>"$NOTED"
-echo >>"$NOTED"
+# A service's own manual assumes port 8000, but the test runs all four services together.
+_PORT_OFFSETS = {"distributed-lock-py": 0, "queue-py": 100, "cache-py": 200, "secure-app-py": 300}
+_RUNNER = Path(__file__).with_name("run_blocks.ps1")
+# This script replaces `python` and `pip`. It records its arguments and does nothing else.
+_RECORDER = """#!/bin/sh
+for argument in "${0##*/}" "$@"; do echo "$argument"; done >>"$RECORDED_CALLS"
+echo >>"$RECORDED_CALLS"
 """
 
 
 @dataclass(frozen=True)
-class Block:
-    """A fenced block of a manual."""
+class PowerShellBlock:
+    """A code block that must work in PowerShell. `location` has the form "page:line"."""
 
-    place: str
+    location: str
     text: str
 
     @property
-    def promised(self) -> list[str]:
-        """The answers that its comments promise: each JSON object on a line of its own."""
+    def expected_responses(self) -> list[str]:
+        """The JSON objects that the block shows in comment lines."""
         return re.findall(r"^#\s+(\{.*\})$", self.text, re.MULTILINE)
 
-    def moved(self, base: int) -> str:
-        """Its text for clusters whose ports begin at `base` (manuals say 8000)."""
-        alone = SERVICES.get(self.place.split("/")[0], 0)
+    def with_ports(self, port_base: int) -> str:
+        """Return the text with its ports shifted from 8000 to `port_base`."""
+        shift = port_base - 8000 + _PORT_OFFSETS.get(self.location.split("/")[0], 0)
+        return re.sub(
+            r"(?<=127\.0\.0\.1:)8\d{3}\b", lambda port: str(int(port[0]) + shift), self.text
+        )
 
-        def there(found: re.Match[str]) -> str:
-            return f"127.0.0.1:{int(found[1]) - 8000 + base + alone}"
-
-        return re.sub(r"127\.0\.0\.1:(8\d\d\d)\b", there, self.text)
-
-    def by_hand(self, base: int) -> list[list[str]]:
-        """The words of its calls of `python` and `pip`, as bash gives them."""
-        lines = self.moved(base).splitlines()
+    def python_calls(self, port_base: int) -> list[list[str]]:
+        """Return the arguments of each `python` and `pip` command, as bash would split them."""
+        lines = self.with_ports(port_base).splitlines()
         return [shlex.split(line) for line in lines if line.startswith(("python ", "pip "))]
 
 
-def blocks() -> list[Block]:
-    """Every PowerShell block of every manual, and those that are for both shells; each once."""
-    found: dict[str, Block] = {}
-    for page in pages():
-        for block in fenced(page):
-            if block.language == "powershell" or _is_both(block):
-                found.setdefault(block.text, Block(f"{page}:{block.line}", block.text))
-    return sorted(found.values(), key=lambda block: "stop.ps1" in block.text)  # others need nodes
+def collect_blocks() -> list[PowerShellBlock]:
+    """Return the distinct blocks for PowerShell or for both shells.
+
+    Blocks that stop the clusters come last, because the others need running nodes.
+    """
+    blocks: dict[str, PowerShellBlock] = {}
+    for page in all_pages():
+        for block in code_blocks(page):
+            if block.language == "powershell" or _is_for_both_shells(block):
+                blocks.setdefault(block.text, PowerShellBlock(f"{page}:{block.line}", block.text))
+    return sorted(blocks.values(), key=lambda block: "stop.ps1" in block.text)
 
 
-def _is_both(block: Fenced) -> bool:
-    """Lines that start a first cluster by hand are written so that either shell takes them."""
+def _is_for_both_shells(block: CodeBlock) -> bool:
+    """Return whether a bash block starts nodes manually, which must also work in PowerShell."""
     return (
-        block.language in SHELL
+        block.language in SHELL_LANGUAGES
         and block.page.endswith(("README.md", "running.md"))
         and re.fullmatch(r"(cd .*\n|pip .*\n)*(python main\.py [^#$\n]*\n)+", block.text)
         is not None
     )
 
 
-def play(pwsh: str, passing: str, root: Path, base: int, scratch: Path) -> dict[str, Any]:
-    """Play every block in one PowerShell at the top of the copy `root`; what each printed.
+def run_blocks(
+    pwsh: str, argument_passing: str, root: Path, port_base: int, work_dir: Path
+) -> tuple[dict[str, Any], list[list[str]]]:
+    """Run all blocks in one PowerShell session.
 
-    passing: `$PSNativeCommandArgumentPassing`; Legacy is the way of Windows PowerShell 5.1.
+    Args:
+        pwsh: Path of the PowerShell executable.
+        argument_passing: The value of `$PSNativeCommandArgumentPassing`.
+        root: The copy of the repository in which the blocks run.
+        port_base: The first HTTP port of that copy.
+        work_dir: A directory for temporary files.
+
+    Returns:
+        The `output` and `error` of each block by location, and the arguments of each call of
+        `python` or `pip`.
     """
-    tools = scratch / "bin"
-    tools.mkdir(parents=True)
+    bin_dir = work_dir / "bin"
+    bin_dir.mkdir(parents=True)
     for name in ("python", "pip"):
-        (tools / name).write_text(NOTING)
-        (tools / name).chmod(0o755)
-    curl = next(Path(p, "curl") for p in os.get_exec_path() if Path(p, "curl").exists())
-    (tools / "curl.exe").symlink_to(curl)
-    wanted = [{"place": each.place, "text": each.moved(base)} for each in blocks()]
-    (scratch / "blocks.json").write_text(json.dumps(wanted), encoding="utf-8")
-    answers = scratch / "answers.json"
-    done = subprocess.run(
-        [pwsh, "-NoProfile", "-File", PLAYER, passing, scratch / "blocks.json", answers],
+        (bin_dir / name).write_text(_RECORDER)
+        (bin_dir / name).chmod(0o755)
+    (bin_dir / "curl.exe").symlink_to(str(shutil.which("curl")))
+    blocks_file, results_file = work_dir / "blocks.json", work_dir / "results.json"
+    calls_file = work_dir / "calls.txt"
+    blocks = [
+        {"location": block.location, "text": block.with_ports(port_base)}
+        for block in collect_blocks()
+    ]
+    blocks_file.write_text(json.dumps(blocks), encoding="utf-8")
+    process = subprocess.run(
+        [pwsh, "-NoProfile", "-File", _RUNNER, argument_passing, blocks_file, results_file],
         cwd=root,
         env={
             **os.environ,
-            "PATH": os.pathsep.join((str(tools), os.environ["PATH"])),
-            "PORT_BASE": str(base),
-            "NOTED": str(scratch / "noted"),
+            "PATH": os.pathsep.join((str(bin_dir), os.environ["PATH"])),
+            "PORT_BASE": str(port_base),
+            "RECORDED_CALLS": str(calls_file),
         },
         capture_output=True,
         text=True,
         timeout=110 * TIMEOUT_SCALE,
         check=False,
     )
-    assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
-    return dict(json.loads(answers.read_text(encoding="utf-8")))
+    assert process.returncode == 0, f"{process.stdout}\n{process.stderr}"
+    calls = [call.splitlines() for call in calls_file.read_text().split("\n\n") if call]
+    return json.loads(results_file.read_text(encoding="utf-8")), calls

@@ -1,8 +1,11 @@
-"""What programs ask the first release, and how its answers are written down.
+"""Send a fixed list of requests to a cluster, and record how the first release responds to them.
 
-    PYTHONPATH=scripts python -m scripts.tests.released_requests    # plays them on FIRST, twice
+To record the responses again, run:
 
-What differs between the two runs (ids, times, ports) is kept as its type only.
+    PYTHONPATH=scripts python -m scripts.tests.released_requests
+
+Recording runs every request on two fresh clusters. A value that differs between the two runs, such
+as an ID or a timestamp, is replaced with the name of its type.
 """
 
 from __future__ import annotations
@@ -20,56 +23,56 @@ from scripts.tests.releases import MAIN, unpacked
 from testkit.cluster import Cluster, NodeView, Reply
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
-FIRST = "fe99f0f"
-REQUESTS = Path(__file__).with_name("fixtures") / "requests.txt"
-ANSWERS = REQUESTS.with_name("first-answers.json")
+FIRST_RELEASE = "fe99f0f"
+REQUESTS_FILE = Path(__file__).with_name("fixtures") / "requests.txt"
+RESPONSES_FILE = REQUESTS_FILE.with_name("first-release-responses.json")
+# The response headers that clients depend on.
 HEADERS = ("content-type", "allow", "etag", "retry-after", "www-authenticate", "x-read-from")
 
 
-def requests(service: str) -> list[tuple[str, str, bytes | None, dict[str, str]]]:
-    """Verb, path, body and headers of what REQUESTS has for a service."""
-    section = (
-        REQUESTS.read_text(encoding="utf-8").partition(f"[{service}]\n")[2].partition("\n\n")[0]
-    )
-    found = []
+def load_requests(service: str) -> list[tuple[str, str, bytes | None, dict[str, str]]]:
+    """Return the method, path, body and headers of each request for a service."""
+    text = REQUESTS_FILE.read_text(encoding="utf-8")
+    section = text.partition(f"[{service}]\n")[2].partition("\n\n")[0]
+    requests = []
     for line in section.splitlines():
-        asked, *headers = line.split("\t")
-        verb, path, *body = asked.split(" ", 2)
-        data = body[0].encode() if body else None
-        found.append((verb, path, data, dict(header.split(": ", 1) for header in headers)))
-    return found
+        request_line, *headers = line.split("\t")
+        method, path, *rest = request_line.split(" ", 2)
+        body = rest[0].encode() if rest else None
+        requests.append((method, path, body, dict(header.split(": ", 1) for header in headers)))
+    return requests
 
 
-async def play(service: str, cluster: Cluster) -> list[Any]:
-    """The answers: status, the headers that programs look at, the body."""
-    index = 0
+async def send_requests(service: str, cluster: Cluster) -> list[Any]:
+    """Send all requests for a service, and return the status, headers and body of each response."""
+    node_index = 0
     if service == "lock":
         async with cluster.client(0) as client:
             status = await client.get("/status")
         assert isinstance(status, Reply)
-        index = cluster.urls.index(status.json["leader"])
-    answers = []
-    for verb, path, body, headers in requests(service):
-        async with cluster.client(index, headers) as client:
-            reply = await client.request(verb, path, body=body)
-        assert isinstance(reply, Reply), (verb, path, reply)
-        said = re.sub(rb"127\.0\.0\.1:\d+", b"ADDRESS", reply.body)
-        shown = {name: reply.headers[name] for name in HEADERS if name in reply.headers}
-        answers.append([reply.status, shown, json.loads(said) if said else None])
-    return answers
+        node_index = cluster.urls.index(status.json["leader"])
+    responses = []
+    for method, path, body, headers in load_requests(service):
+        async with cluster.client(node_index, headers) as client:
+            reply = await client.request(method, path, body=body)
+        assert isinstance(reply, Reply), (method, path, reply)
+        content = re.sub(rb"127\.0\.0\.1:\d+", b"ADDRESS", reply.body)
+        reply_headers = {name: reply.headers[name] for name in HEADERS if name in reply.headers}
+        responses.append([reply.status, reply_headers, json.loads(content) if content else None])
+    return responses
 
 
-def masked(one: Any, other: Any) -> Any:
-    """`one`, with the type in the place of each value that is another in `other`."""
-    if isinstance(one, dict) and isinstance(other, dict):
-        return {key: masked(one[key], other[key]) for key in one if key in other}
-    if isinstance(one, list) and isinstance(other, list) and len(one) == len(other):
-        return [masked(each, its) for each, its in zip(one, other, strict=True)]
-    return one if one == other else f"<{type(one).__name__}>"
+def mask_differences(first: Any, second: Any) -> Any:
+    """Return `first` with every value that differs from `second` replaced with its type name."""
+    if isinstance(first, dict) and isinstance(second, dict):
+        return {key: mask_differences(first[key], second[key]) for key in first if key in second}
+    if isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
+        return [mask_differences(*pair) for pair in zip(first, second, strict=True)]
+    return first if first == second else f"<{type(first).__name__}>"
 
 
-def run_cluster(service: str, main: Path, root: Path) -> Cluster:
-    """Three nodes (two of the secure store) of what lies at `main`."""
+def make_cluster(service: str, main: Path, root: Path) -> Cluster:
+    """Create a cluster of the usual size whose nodes run the given main.py."""
     layout = LAYOUTS[service]
 
     def argv(view: NodeView) -> Sequence[str]:
@@ -87,20 +90,18 @@ def run_cluster(service: str, main: Path, root: Path) -> Cluster:
 
 
 async def _record() -> None:
-    answers = {}
+    sections = []
     for service in MAIN:
         runs = []
         for _ in range(2):
             with tempfile.TemporaryDirectory() as root:
-                main = unpacked(FIRST, MAIN[service], Path(root))
-                async with run_cluster(service, main, Path(root)) as cluster:
-                    runs.append(await play(service, cluster))
-        answers[service] = masked(*runs)
-    lines = (
-        f'"{service}": [\n' + ",\n".join(json.dumps(each) for each in its) + "\n]"
-        for service, its in answers.items()
-    )
-    ANSWERS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
+                main = unpacked(FIRST_RELEASE, MAIN[service], Path(root))
+                async with make_cluster(service, main, Path(root)) as cluster:
+                    runs.append(await send_requests(service, cluster))
+        # Write one response per line, so that diffs are readable.
+        lines = ",\n".join(json.dumps(response) for response in mask_differences(*runs))
+        sections.append(f'"{service}": [\n{lines}\n]')
+    RESPONSES_FILE.write_text("{\n" + ",\n".join(sections) + "\n}\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -1,39 +1,39 @@
-# Play the blocks of a JSON file one after the other, each from the top of this copy, and write what they printed.
-# usage: player.ps1 Legacy|Standard BLOCKS ANSWERS
-param([string]$Passing, [string]$Blocks, [string]$Answers)
+# Run the code blocks listed in a JSON file, each from the repository root, and write their output to another JSON file.
+# usage: run_blocks.ps1 Legacy|Standard BLOCKS_FILE RESULTS_FILE
+param([string]$ArgumentPassing, [string]$BlocksFile, [string]$ResultsFile)
 
 $ErrorActionPreference = 'Stop'
 $ProgressPreference = 'SilentlyContinue'
-$PSNativeCommandArgumentPassing = $Passing
-$PSNativeCommandUseErrorActionPreference = $true # a program's exit code is looked at
+$PSNativeCommandArgumentPassing = $ArgumentPassing
+$PSNativeCommandUseErrorActionPreference = $true # Treat a nonzero exit code as an error.
 
-# The manuals start scripts by `powershell -ExecutionPolicy Bypass -File`; here they run in this very shell, so that
-# they pass arguments in the way that is being tried.
+# The manuals start scripts with `powershell -ExecutionPolicy Bypass -File`. This function runs them in the current
+# session instead, so that they use the argument passing mode under test.
 function powershell {
     if ("$($args[0..2])" -ne '-ExecutionPolicy Bypass -File') {
-        throw "powershell $args"
+        throw "unexpected command: powershell $args"
     }
-    $rest = @($args | Select-Object -Skip 4)
-    & $args[3] @rest
+    $scriptArguments = @($args | Select-Object -Skip 4)
+    & $args[3] @scriptArguments
     if ($LASTEXITCODE -ne 0) {
-        throw "exit code $LASTEXITCODE of $($args[3])"
+        throw "$($args[3]) exited with code $LASTEXITCODE"
     }
 }
 
-$top = Get-Location
-$base = $env:PORT_BASE
-$played = @{}
-foreach ($block in (Get-Content -Raw -LiteralPath $Blocks | ConvertFrom-Json)) {
+$startDirectory = Get-Location
+$portBase = $env:PORT_BASE
+$results = @{}
+foreach ($block in (Get-Content -Raw -LiteralPath $BlocksFile | ConvertFrom-Json)) {
     $failure = $null
-    $printed = ''
+    $output = ''
     try {
-        $printed = & ([scriptblock]::Create($block.text)) 6>&1 | Out-String -Width 1000
+        $output = & ([scriptblock]::Create($block.text)) 6>&1 | Out-String -Width 1000
     }
     catch {
         $failure = "$_"
     }
-    $played[$block.place] = @{ printed = $printed; failure = $failure }
-    Set-Location $top
-    $env:PORT_BASE = $base
+    $results[$block.location] = @{ output = $output; error = $failure }
+    Set-Location $startDirectory
+    $env:PORT_BASE = $portBase
 }
-ConvertTo-Json $played -Depth 5 | Set-Content -LiteralPath $Answers -Encoding utf8
+ConvertTo-Json $results -Depth 5 | Set-Content -LiteralPath $ResultsFile -Encoding utf8

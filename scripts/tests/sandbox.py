@@ -1,15 +1,14 @@
-"""A copy of this repository's scripts in a path with spaces, with stand-ins for the services.
+"""Temporary copies of the repository in which tests can run the scripts.
 
-The stand-in is a process that answers /readyz and does as it is told: so the scripts' own promises
-(nothing left behind, nobody else's process touched) are proven without waiting for real clusters;
-test_demo.py runs the real ones.
+In a stub sandbox, each service's main.py is replaced by a small HTTP server that starts instantly
+and can be configured to fail. That is enough to test that the scripts leave no process behind and
+never signal an unrelated one. test_demo.py runs the scripts against the real services.
 """
 
 import os
 import random
 import shutil
 import site
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -23,26 +22,30 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 import environment
+from nodekit.system import ports
 from testkit.cluster.ports import EVEN_PORTS
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 SCRIPTS = Path(__file__).resolve().parent.parent
 ROOT = SCRIPTS.parent
-STAND_IN = """
+SERVICE_DIRECTORIES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
+
+# The environment variable STUB_<NODE ID> selects a failure mode: exit, unready or ignore-sigterm.
+STUB_MAIN = """
 import http.server, os, signal, ssl, sys, threading
 flags = dict(flag.lstrip("-").partition("=")[::2] for flag in sys.argv[1:])
-print("stand-in", flags["id"], "says hello", flush=True)
-mode = os.environ.get("STAND_IN_" + flags["id"].upper(), "serve")
+print("stub", flags["id"], "is starting", flush=True)
+mode = os.environ.get("STUB_" + flags["id"].upper(), "serve")
 if mode == "exit":
-    sys.exit("error: this stand-in was told to fail")
-if mode == "deaf":
+    sys.exit("error: this stub is configured to fail")
+if mode == "ignore-sigterm":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-data = flags.get("dataDir") or flags["data_dir"]
-os.makedirs(data, exist_ok=True)
-with open(os.path.join(data, "starts"), "a") as starts:
+data_dir = flags.get("dataDir") or flags["data_dir"]
+os.makedirs(data_dir, exist_ok=True)
+with open(os.path.join(data_dir, "starts"), "a") as starts:
     starts.write("started\\n")
 
-class Answer(http.server.BaseHTTPRequestHandler):
+class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(503 if mode == "unready" else 200)
         self.end_headers()
@@ -53,10 +56,10 @@ class Answer(http.server.BaseHTTPRequestHandler):
 
 def serve(address):
     host, port = address.split(":")
-    server = http.server.ThreadingHTTPServer((host, int(port)), Answer)
+    server = http.server.ThreadingHTTPServer((host, int(port)), Handler)
     if "secure-app-py" in __file__:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(os.environ["STAND_IN_CERT"])
+        context.load_cert_chain(os.environ["STUB_CERT"])
         server.socket = context.wrap_socket(server.socket, server_side=True)
     server.serve_forever()
 
@@ -66,34 +69,26 @@ serve(flags.get("http_addr") or flags["addr"])
 """
 
 
-def free_base() -> int:
-    """A PORT_BASE whose whole range (Raft included) is free just now. Each of pytest's processes
-    has ranges of its own: what another one is about to take still looks free."""
-    chance = random.Random()
+def free_port_base() -> int:
+    """Return a PORT_BASE for which all HTTP and Raft ports are currently free.
+
+    Each pytest worker draws from its own range, because a port that another worker has chosen but
+    not yet bound still appears to be free.
+    """
+    rng = random.Random()
     workers = min(int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), 8)
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
     low, high = (9_000 + (EVEN_PORTS.start - 9_000) * n // workers for n in (worker, worker + 1))
     for _ in range(200):
-        base = chance.randrange(low + 1000, high - 302)
-        wanted = [base - 1000 + offset + k for offset in (0, 100) for k in range(3)]
-        wanted += [base + offset + k for offset in (0, 100, 200, 300) for k in range(3)]
-        if all(_free(port) for port in wanted):
+        base = rng.randrange(low + 1000, high - 302)
+        offsets = (-1000, -900, 0, 100, 200, 300)
+        if all(ports.is_free(base + offset + index) for offset in offsets for index in range(3)):
             return base
-    raise RuntimeError("no free range of ports found")
+    raise RuntimeError("no free port range found")
 
 
-def _free(port: int) -> bool:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
-
-
-class Copy:
-    """A working copy and how to run its scripts."""
+class Sandbox:
+    """A temporary copy of the repository with its own port range."""
 
     def __init__(self, root: Path, port_base: int) -> None:
         self.root = root
@@ -102,7 +97,7 @@ class Copy:
     def run(
         self, script: str, *arguments: str, cwd: Path | None = None, **env: str
     ) -> subprocess.CompletedProcess[str]:
-        """Run scripts/`script` with bash; its output as text."""
+        """Run one of the bash scripts and capture its output."""
         return subprocess.run(
             ["bash", str(self.root / "scripts" / script), *arguments],
             cwd=cwd or self.root,
@@ -115,48 +110,46 @@ class Copy:
         )
 
     def environment(self) -> dict[str, str]:
-        """What its scripts and stand-ins look at."""
-        mine = {
+        """Return the environment variables for the scripts and the stub services."""
+        return {
+            **os.environ,
             "PORT_BASE": str(self.port_base),
-            "STAND_IN_CERT": str(self.root / "stand-in.pem"),
+            "STUB_CERT": str(self.root / "stub.pem"),
         }
-        return {**os.environ, **mine}
 
     def pids(self, service: str) -> dict[str, int]:
-        """What the pid files of `service` say, by node."""
-        files = (self.root / ".run" / service).glob("*.pid")
-        return {path.stem: int(path.read_text()) for path in files}
+        """Read the PID files of a service and return the PIDs by node name."""
+        pid_files = (self.root / ".run" / service).glob("*.pid")
+        return {path.stem: int(path.read_text()) for path in pid_files}
 
 
-def requirement_files(root: Path) -> list[Path]:
-    """The four services' requirement files under `root`."""
-    folders = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
-    return [root / folder / "requirements.txt" for folder in folders]
+def copy_sources(root: Path, *directories: str) -> None:
+    """Copy directories of the repository to `root`, without their tests, benchmarks and data."""
+    ignore = shutil.ignore_patterns("tests", "bench", "data", "__pycache__")
+    for directory in directories:
+        shutil.copytree(ROOT / directory, root / directory, ignore=ignore)
 
 
-def lend_environment(root: Path) -> None:
-    """Give the copy at `root` a .venv that sees this test run's packages: nothing is downloaded."""
+def create_linked_venv(root: Path) -> None:
+    """Create a .venv in `root` that uses the packages of this test run, without downloads."""
     venv = root / ".venv"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(venv)], check=True)
-    python = environment.python_of(venv)
-    shown = subprocess.run(
-        [python, "-c", "import site; print(site.getsitepackages()[0])"],
-        check=True,
-        capture_output=True,
+    site_packages = subprocess.check_output(
+        [environment.interpreter_path(venv), "-c", "import site; print(site.getsitepackages()[0])"],
         text=True,
     )
-    lent = "\n".join(site.getsitepackages())
-    (Path(shown.stdout.strip()) / "lent.pth").write_text(lent + "\n")
+    Path(site_packages.strip(), "linked.pth").write_text("\n".join(site.getsitepackages()) + "\n")
     (venv / "installed").mkdir()
-    for file in [*requirement_files(root), root / "testkit" / "requirements.txt"]:
-        if file.exists():
-            environment.stamp(venv, file).touch()
+    for directory in (*SERVICE_DIRECTORIES, "testkit"):
+        requirements = root / directory / "requirements.txt"
+        if requirements.exists():
+            environment.stamp_path(venv, requirements).touch()
 
 
 def write_certificate(path: Path) -> None:
-    """A throw-away key and self-signed certificate for the secure stand-in, in one PEM file."""
+    """Write a new private key and a self-signed certificate to one PEM file."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "stand-in")])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "stub")])
     now = datetime.now(UTC)
     certificate = (
         x509.CertificateBuilder()
@@ -169,27 +162,35 @@ def write_certificate(path: Path) -> None:
         .sign(key, hashes.SHA256())
     )
     pem = serialization.Encoding.PEM
-    plain = serialization.NoEncryption()
-    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain)
-    path.write_bytes(private + certificate.public_bytes(pem))
+    key_pem = key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    path.write_bytes(key_pem + certificate.public_bytes(pem))
 
 
 @contextmanager
-def stand_in_copy(root: Path) -> Iterator[Copy]:
-    """A copy with stand-in services; whatever it started is stopped at the end."""
-    shutil.copytree(
-        SCRIPTS, root / "scripts", ignore=shutil.ignore_patterns("tests", "__pycache__")
-    )
-    for file in requirement_files(root):
-        file.parent.mkdir()
-        shutil.copy(ROOT / file.relative_to(root), file)
-    mains = ("distributed-lock-py/src", "queue-py", "cache-py", "secure-app-py")
-    for folder in mains:
-        (root / folder).mkdir(exist_ok=True)
-        (root / folder / "main.py").write_text(STAND_IN)
-    write_certificate(root / "stand-in.pem")
-    lend_environment(root)
-    made = Copy(root, free_base())
-    yield made
-    done = made.run("stop.sh")
-    assert done.returncode == 0, done.stderr
+def stub_sandbox(root: Path) -> Iterator[Sandbox]:
+    """Create a sandbox with stub services, and stop its clusters on exit."""
+    copy_sources(root, "scripts", "nodekit")
+    for directory in SERVICE_DIRECTORIES:
+        (root / directory).mkdir()
+        shutil.copy(ROOT / directory / "requirements.txt", root / directory)
+    for directory in ("distributed-lock-py/src", "queue-py", "cache-py", "secure-app-py"):
+        (root / directory).mkdir(exist_ok=True)
+        (root / directory / "main.py").write_text(STUB_MAIN)
+    write_certificate(root / "stub.pem")
+    create_linked_venv(root)
+    sandbox = Sandbox(root, free_port_base())
+    yield sandbox
+    result = sandbox.run("stop.sh")
+    assert result.returncode == 0, result.stderr
+
+
+@contextmanager
+def real_sandbox(root: Path) -> Iterator[Sandbox]:
+    """Create a sandbox with the real services, and stop its clusters on exit."""
+    copy_sources(root, "scripts", "nodekit", "testkit", *SERVICE_DIRECTORIES)
+    create_linked_venv(root)
+    sandbox = Sandbox(root, free_port_base())
+    yield sandbox
+    sandbox.run("stop.sh")

@@ -1,4 +1,4 @@
-"""A reader whose commands build on each other: variables, here-documents, nodes that restart."""
+"""Run manuals whose commands depend on each other through variables, files or node restarts."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from scripts.tests.manual_runner import Reader, commands, fits
+from scripts.tests.manual_pages import matches_example, shell_commands
+from scripts.tests.manual_runner import ManualRunner
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import NodeProcess, until
 
-# The functions stand for an installation. The variables keep boto3 and Terraform on loopback.
-PROFILE = f"""
+# Sourced before every command. The functions replace installed commands. The variables prevent
+# boto3 and Terraform from contacting anything but the local nodes.
+_PROFILE = f"""
 set -e -o pipefail
 python() {{ {shlex.quote(sys.executable)} "$@"; }}
 message-queue() {{ PYTHONPATH={shlex.quote(str(ROOT / "queue-py"))} python -m message_queue "$@"; }}
@@ -25,88 +27,101 @@ unset "${{!AWS_@}}" "${{!VAULT_@}}"
 export AWS_CONFIG_FILE=/dev/null AWS_SHARED_CREDENTIALS_FILE=/dev/null
 export AWS_EC2_METADATA_DISABLED=true CHECKPOINT_DISABLE=1
 """
-OPERATORS_COMMAND = re.compile(r"python main\.py (\w|--help)[^>|]*")
-ASSIGNED = re.compile(r"(?:^| )([A-Z_]+)=")
+_ADMIN_COMMAND = re.compile(r"python main\.py (\w|--help)[^>|]*")
+_ASSIGNMENT = re.compile(r"(?:^| )([A-Z_]+)=")
 
 
-def statements(page: str, heading: str = "") -> list[tuple[str, str]]:
-    """As `commands`, with each here-document as one command."""
-    found: list[tuple[str, str]] = []
-    for line, answer in commands(page, heading):
-        is_open = found and "<<'EOF'" in found[-1][0] and not found[-1][0].endswith("\nEOF")
-        found.append((f"{found.pop()[0]}\n{line}" if is_open else line, answer))
-    return found
+def _join_here_documents(commands: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Merge the lines of each here-document into the command that opens it."""
+    joined: list[tuple[str, str]] = []
+    for line, expected in commands:
+        is_open = joined and "<<'EOF'" in joined[-1][0] and not joined[-1][0].endswith("\nEOF")
+        joined.append((f"{joined.pop()[0]}\n{line}" if is_open else line, expected))
+    return joined
 
 
-class ShellReader(Reader):
-    """One terminal on one machine, whose disk is `folder`."""
+class SessionRunner(ManualRunner):
+    """A runner that behaves like one terminal session: variables persist between commands."""
 
-    def __init__(self, service: str, folder: Path) -> None:
-        super().__init__(service, folder)
-        folder.mkdir(exist_ok=True)
-        (folder / ".profile").write_text(PROFILE)
+    def __init__(self, service: str, directory: Path) -> None:
+        super().__init__(service, directory)
+        directory.mkdir(exist_ok=True)
+        (directory / ".profile").write_text(_PROFILE)
         self._addresses: dict[str, str] = {}
 
     async def follow(self, page: str, heading: str = "") -> str:
-        """Type a page, or one section; all that it printed."""
-        return "\n".join([await self.type(*each) for each in statements(page, heading)])
+        """Run all commands of a page or of one section, and return their output."""
+        commands = _join_here_documents(shell_commands(page, heading))
+        return "\n".join([await self.run(command, expected) for command, expected in commands])
 
-    async def type(self, command: str, answer: str = "") -> str:
-        """Also compares an answer that the page has shortened."""
-        if OPERATORS_COMMAND.fullmatch(command):
-            return await self.operate(command)
-        printed = await super().type(command, answer)
-        if "…" in answer.replace('"…"', ""):
-            assert fits(printed, self._real(answer)), (command, printed)
-        return printed
+    async def run(self, command: str, expected: str = "") -> str:
+        """Run a command like `ManualRunner.run`, and also check responses abbreviated with "…"."""
+        if _ADMIN_COMMAND.fullmatch(command):
+            return await self.run_admin_command(command)
+        output = await super().run(command, expected)
+        if "…" in expected.replace('"…"', ""):
+            assert matches_example(output, self._substitute(expected)), (command, output)
+        return output
 
-    async def operate(self, command: str, code: int = 0) -> str:
-        """What `python main.py …` prints. Bash makes the words, and a fork spares the imports."""
-        await self.ready()
-        argv = [*self._main, *self._words(self._real(command))[2:]]
-        env = {"SECURE_STORE_TOKEN": self._run("printenv SECURE_STORE_TOKEN").strip()}
-        log = self._folder / "commands.log"
-        with NodeProcess(command, argv, log=log, cwd=self._folder, env=env, fork=True) as process:
-            assert await process.wait() == code, (command, process.output())
+    async def run_admin_command(self, command: str, exit_code: int = 0) -> str:
+        """Run a `python main.py` subcommand, check its exit code and return its output.
+
+        Bash expands the arguments, but the process is forked to avoid the import time.
+        """
+        await self.wait_until_ready()
+        argv = [*self._main, *self._expand(self._substitute(command))[2:]]
+        env = {"SECURE_STORE_TOKEN": self._bash("printenv SECURE_STORE_TOKEN").strip()}
+        log = self._directory / "commands.log"
+        with NodeProcess(
+            command, argv, log=log, cwd=self._directory, env=env, fork=True
+        ) as process:
+            assert await process.wait() == exit_code, (command, process.output())
             return process.output()
 
-    async def repeat(self, command: str, *wanted: str) -> None:
-        """Type `command` until it prints all of `wanted`."""
-        await self.ready()
+    async def poll(self, command: str, *fragments: str) -> None:
+        """Repeat a command until its output contains all `fragments`."""
+        await self.wait_until_ready()
 
-        def is_printed() -> bool:
-            printed = self._run(self._real(command))
-            return all(each in printed for each in wanted)
+        def has_fragments() -> bool:
+            output = self._bash(self._substitute(command))
+            return all(fragment in output for fragment in fragments)
 
-        await until(is_printed, f"{command} prints {wanted}", poll_s=0.1)
+        await until(has_fragments, f"{command} prints {fragments}", poll_s=0.1)
 
     async def stop(self, *names: str) -> None:
-        await self.ready()
-        codes = await asyncio.gather(*(self.nodes[name].terminate() for name in names))
-        assert not any(codes), codes
+        """Stop nodes gracefully and check that they exit with 0."""
+        await self.wait_until_ready()
+        exit_codes = await asyncio.gather(*(self.nodes[name].terminate() for name in names))
+        assert not any(exit_codes), exit_codes
 
-    def start_again(self, name: str, *more_flags: str) -> None:
-        self.nodes[name].argv += more_flags
+    def restart(self, name: str, *extra_flags: str) -> None:
+        """Start a stopped node again, optionally with additional flags."""
+        self.nodes[name].argv += extra_flags
         self.nodes[name].start()
         self._starting[name] = self._addresses[name]
 
     @asynccontextmanager
-    async def running(self, program: str, **names: Any) -> AsyncIterator[None]:
-        """While a page's endless Python `program` runs, with the `names` that it leaves open."""
-        code = compile(self._real(program), "the page", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    async def background_program(self, source: str, **namespace: Any) -> AsyncIterator[None]:
+        """Run a non-terminating Python example as a task until the block exits.
+
+        `namespace` provides the names that the example uses without defining them.
+        """
+        code = compile(self._substitute(source), "<manual>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
         async with asyncio.TaskGroup() as group:
-            task = group.create_task(eval(code, names))  # noqa: S307 - our own page
+            task = group.create_task(eval(code, namespace))  # noqa: S307 - code from our manual
             yield
             task.cancel()
 
-    def _words(self, command: str) -> list[str]:
-        return self._run(f"printf '%s\\n' {command}").splitlines()
+    def _expand(self, command: str) -> list[str]:
+        """Return the arguments of `command` after expansion by bash."""
+        return self._bash(f"printf '%s\\n' {command}").splitlines()
 
-    def _start(self, command: str) -> None:
-        expanded = shlex.join(self._words(command))
-        super()._start(re.sub(r"(--\w+) +(?!--)", r"\1=", expanded))
+    def _start_node(self, command: str) -> None:
+        expanded = shlex.join(self._expand(command))
+        # The base class expects `--flag=value`, while some manuals write `--flag value`.
+        super()._start_node(re.sub(r"(--\w+) +(?!--)", r"\1=", expanded))
         self._addresses |= self._starting
 
-    def _run(self, command: str) -> str:
-        keep = [f"declare -p {name} >>.profile" for name in ASSIGNED.findall(command)]
-        return super()._run("\n".join([". ./.profile", command, *keep]))
+    def _bash(self, command: str) -> str:
+        save_variables = [f"declare -p {name} >>.profile" for name in _ASSIGNMENT.findall(command)]
+        return super()._bash("\n".join([". ./.profile", command, *save_variables]))

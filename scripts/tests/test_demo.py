@@ -1,4 +1,4 @@
-"""start, demo and stop on the real services: the manuals' commands, in a path with spaces."""
+"""Tests of the start, demo and stop scripts with the real services, in a path with spaces."""
 
 import json
 import os
@@ -12,137 +12,100 @@ from pathlib import Path
 
 import pytest
 
-import processes
-from scripts.tests import powershell_blocks
-from scripts.tests.sandbox import ROOT, Copy, free_base, lend_environment
+from nodekit.system import process_control
+from scripts.tests.sandbox import Sandbox, real_sandbox
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform == "win32", reason="bash; Windows has the .ps1 twins"),
-    pytest.mark.skipif(shutil.which("curl") is None, reason="the demo needs curl"),
+    pytest.mark.skipif(sys.platform == "win32", reason="requires bash"),
+    pytest.mark.skipif(shutil.which("curl") is None, reason="requires curl"),
 ]
-FOLDERS = ("scripts", "testkit", "distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
-PWSH = shutil.which("pwsh")
+SERVICES = ("lock", "queue", "cache", "secure")
 
 
 @pytest.fixture(scope="module")
-def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Copy]:
-    root = tmp_path_factory.mktemp("real") / "a path with spaces"
-    for folder in FOLDERS:
-        shutil.copytree(
-            ROOT / folder,
-            root / folder,
-            ignore=shutil.ignore_patterns("tests", "bench", "data", "__pycache__"),
-        )
-    lend_environment(root)
-    made = Copy(root, free_base())
-    yield made
-    made.run("stop.sh")
+def sandbox(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
+    """Override the stub sandbox with one that contains the real services."""
+    with real_sandbox(tmp_path_factory.mktemp("real") / "a path with spaces") as sandbox:
+        yield sandbox
 
 
 def curl(*arguments: str) -> dict[str, object]:
-    """The JSON object that the server answered."""
-    done = subprocess.run(
-        ["curl", "-sS", "--noproxy", "*", "--max-time", "20", *arguments],
-        check=True,
-        capture_output=True,
-        text=True,
-    )
-    return dict(json.loads(done.stdout))
+    """Send a request and return the JSON body of the response."""
+    command = ["curl", "-sS", "--noproxy", "*", "--max-time", "20", *arguments]
+    return dict(json.loads(subprocess.check_output(command)))
 
 
-def said(done: subprocess.CompletedProcess[str]) -> str:
-    return f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
+def describe(result: subprocess.CompletedProcess[str]) -> str:
+    return f"exit code {result.returncode}\n{result.stdout}\n{result.stderr}"
 
 
-def test_the_demo_starts_what_is_missing_and_stops_it_again(real: Copy, tmp_path: Path) -> None:
-    done = real.run("demo.sh", cwd=tmp_path)
-    assert done.returncode == 0, said(done)
-    assert "Every answer was as expected: lock queue cache secure" in done.stdout
-    for service in ("lock", "queue", "cache", "secure"):
-        assert real.pids(service) == {}
-        assert f"{service}: stopped" in done.stdout
+def test_demo_starts_and_stops_missing_clusters(sandbox: Sandbox, tmp_path: Path) -> None:
+    result = sandbox.run("demo.sh", cwd=tmp_path)
+    assert result.returncode == 0, describe(result)
+    assert "Every response was as expected: lock queue cache secure" in result.stdout
+    assert f"$ curl -X POST http://127.0.0.1:{sandbox.port_base + 100}/produce" in result.stdout
+    for service in SERVICES:
+        assert sandbox.pids(service) == {}
+        assert f"{service}: stopped" in result.stdout
 
 
-def test_the_demo_plays_again_on_running_clusters_and_leaves_them(real: Copy) -> None:
-    started = real.run("start.sh")
-    assert started.returncode == 0, said(started)
-    before = {s: real.pids(s) for s in ("lock", "queue", "cache", "secure")}
-    done = real.run("demo.sh")
-    assert done.returncode == 0, said(done)
-    assert {s: real.pids(s) for s in before} == before
+def test_demo_leaves_running_clusters_running(sandbox: Sandbox) -> None:
+    start = sandbox.run("start.sh")
+    assert start.returncode == 0, describe(start)
+    before = {service: sandbox.pids(service) for service in SERVICES}
+    demo = sandbox.run("demo.sh")
+    assert demo.returncode == 0, describe(demo)
+    assert {service: sandbox.pids(service) for service in SERVICES} == before
     for pids in before.values():
-        assert all(processes.started_at(pid) is not None for pid in pids.values())
+        assert all(process_control.start_time(pid) is not None for pid in pids.values())
 
 
-def test_the_demo_stays_until_ctrl_c_with_people_at_work(real: Copy) -> None:
-    assert real.run("start.sh").returncode == 0
-    before = real.pids("cache")
-    script = [real.root / "scripts" / "demo.sh", "cache", "--stay"]
-    staying = subprocess.Popen(
-        script, env=real.environment(), stdout=subprocess.PIPE, text=True, start_new_session=True
+def test_stay_generates_load_until_interrupted(sandbox: Sandbox) -> None:
+    assert sandbox.run("start.sh").returncode == 0
+    before = sandbox.pids("cache")
+    argv = [sandbox.root / "scripts" / "demo.sh", "cache", "--stay"]
+    demo = subprocess.Popen(
+        argv, env=sandbox.environment(), stdout=subprocess.PIPE, text=True, start_new_session=True
     )
     try:
-        assert staying.stdout is not None
-        assert "Ctrl-C sends them home.\n" in iter(staying.stdout.readline, "")
-        lines = f"http://127.0.0.1:{real.port_base + 200}/lines"
+        assert demo.stdout is not None
+        assert "Press Ctrl-C to stop.\n" in iter(demo.stdout.readline, "")
+        lines_url = f"http://127.0.0.1:{sandbox.port_base + 200}/lines"
         deadline = time.monotonic() + 30
-        while "weather/" not in str(curl(lines)):
+        while "weather/" not in str(curl(lines_url)):
             assert time.monotonic() < deadline
             time.sleep(0.1)
     finally:
-        os.killpg(staying.pid, signal.SIGINT)
-        staying.communicate(timeout=30)
-    assert real.pids("cache") == before
+        os.killpg(demo.pid, signal.SIGINT)
+        demo.communicate(timeout=30)
+    assert demo.returncode == 130
+    assert sandbox.pids("cache") == before
 
 
-@pytest.mark.skipif(PWSH is None, reason="no pwsh here")
-@pytest.mark.parametrize("passing", ["Legacy", "Standard"])
-def test_every_powershell_block_of_the_manuals_does_what_it_says(
-    real: Copy, tmp_path: Path, passing: str
-) -> None:
-    """Legacy is how Windows PowerShell 5.1 passes arguments. start.ps1 and demo.ps1 are in them."""
-    assert PWSH is not None
-    played = powershell_blocks.play(PWSH, passing, real.root, real.port_base, tmp_path)
-    blocks = powershell_blocks.blocks()
-    assert len(blocks) >= 15
-    for block in blocks:
-        answer = played[block.place]
-        assert answer["failure"] is None, (block.place, answer)
-        # Windows PowerShell stops and asks without it.
-        asked = block.text.count("Invoke-WebRequest")
-        assert asked == block.text.count("-UseBasicParsing"), block.place
-        for promised in block.promised:
-            assert promised in answer["printed"], (block.place, promised, answer["printed"])
-    assert "Every answer was as expected: lock queue cache secure" in str(played)
-    noted = [call.splitlines() for call in (tmp_path / "noted").read_text().split("\n\n") if call]
-    wanted = [call for block in blocks for call in block.by_hand(real.port_base)]
-    assert noted == wanted
+def test_data_survives_restart(sandbox: Sandbox) -> None:
+    assert sandbox.run("start.sh").returncode == 0
+    queue = f"http://127.0.0.1:{sandbox.port_base + 100}"
+    cache = f"http://127.0.0.1:{sandbox.port_base + 200}"
+    message_id = curl(f"{queue}/produce", "-d", '{"queue": "durable", "body": "hello"}')["id"]
+    assert curl(f"{cache}/write", "-d", '{"key": "durable", "value": [1, 2]}')["status"] == "ok"
+    stop = sandbox.run("stop.sh")
+    assert stop.returncode == 0, describe(stop)
+    assert "killing" not in stop.stdout
+    restart = sandbox.run("start.sh")
+    assert restart.returncode == 0, describe(restart)
+    assert curl(f"{queue}/consume?queue=durable")["id"] == message_id
+    assert curl(f"{cache}/read?key=durable")["value"] == [1, 2]
 
 
-def test_a_restart_finds_the_data(real: Copy) -> None:
-    assert real.run("start.sh").returncode == 0
-    queue = f"http://127.0.0.1:{real.port_base + 100}"
-    cache = f"http://127.0.0.1:{real.port_base + 200}"
-    kept = curl(f"{queue}/produce", "-d", '{"queue": "kept", "body": "over the night"}')["id"]
-    assert curl(f"{cache}/write", "-d", '{"key": "kept", "value": [1, 2]}')["status"] == "ok"
-    stopped = real.run("stop.sh")
-    assert stopped.returncode == 0, said(stopped)
-    assert "killing" not in stopped.stdout
-    again = real.run("start.sh")
-    assert again.returncode == 0, said(again)
-    assert curl(f"{queue}/consume?queue=kept")["id"] == kept
-    assert curl(f"{cache}/read?key=kept")["value"] == [1, 2]
-
-
-def test_a_wrong_answer_ends_the_demo_with_what_was_expected(real: Copy) -> None:
-    """The demo must be able to fail: here its copy expects another answer."""
-    script = real.root / "scripts" / "demo.sh"
-    right = script.read_text()
+def test_demo_fails_on_unexpected_response(sandbox: Sandbox) -> None:
+    """Change an expectation in the sandbox's demo.py to prove that responses are checked."""
+    script = sandbox.root / "scripts" / "demo.py"
+    original = script.read_text()
     try:
-        script.write_text(right.replace('"status": "created"', '"status": "stored"'))
-        done = real.run("demo.sh", "queue")
+        script.write_text(original.replace('status="created"', 'status="stored"'))
+        result = sandbox.run("demo.sh", "queue")
     finally:
-        script.write_text(right)
-    assert done.returncode == 1, said(done)
-    assert 'expected 201 {"queue": "nama-antrean", "status": "stored"}, got 201' in done.stderr
+        script.write_text(original)
+    assert result.returncode == 1, describe(result)
+    assert 'expected 201 {"queue": "nama-antrean", "status": "stored"}, got 201' in result.stderr

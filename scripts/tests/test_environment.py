@@ -1,16 +1,20 @@
-"""The environment is made once, and installed into only when a requirement file changed."""
+"""Tests of environment.py, which creates virtual environments and installs requirements."""
 
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from scripts.tests.sandbox import SCRIPTS
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
+pytestmark = pytest.mark.full
 
-def prepare(folder: Path, *files: Path) -> subprocess.CompletedProcess[str]:
+
+def prepare(venv: Path, *requirements: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, str(SCRIPTS / "environment.py"), str(folder), *map(str, files)],
+        [sys.executable, str(SCRIPTS / "environment.py"), str(venv), *map(str, requirements)],
         capture_output=True,
         text=True,
         timeout=100 * TIMEOUT_SCALE,
@@ -18,22 +22,24 @@ def prepare(folder: Path, *files: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_it_is_made_once_and_installs_only_what_changed(tmp_path: Path) -> None:
-    folder, first, second = tmp_path / "an env", tmp_path / "a b.txt", tmp_path / "c.txt"
-    first.write_text("# nothing yet\n")
-    second.write_text("# nothing either\n")
-    folder.mkdir()
-    (folder / "work.txt").write_text("not an environment: nothing in here may be deleted")
-    done = prepare(folder, first, second)
-    assert done.returncode == 0, done.stderr
-    assert "Making" in done.stdout
-    assert (folder / "work.txt").exists()
-    assert prepare(folder, first, second).stdout == ""
+def test_only_changed_requirements_are_installed(tmp_path: Path) -> None:
+    venv, first, second = tmp_path / "an env", tmp_path / "a b.txt", tmp_path / "c.txt"
+    first.write_text("# empty\n")
+    second.write_text("# also empty\n")
+    venv.mkdir()
+    (venv / "work.txt").write_text("This directory is not a venv yet, so it must not be cleared.")
+    result = prepare(venv, first, second)
+    assert result.returncode == 0, result.stderr
+    assert "Creating" in result.stdout
+    assert (venv / "work.txt").exists()
+    assert prepare(venv, first, second).stdout == ""
+
     second.write_text("# changed\n")
-    assert prepare(folder, first, second).stdout == f"Installing {second}\n"
+    assert prepare(venv, first, second).stdout == f"Installing {second}\n"
+
     second.write_text("no-such-package-in-here @ file:///no/such/file.whl\n")
-    failed = prepare(folder, first, second)
-    assert failed.returncode == 1
-    assert "pip could not install" in failed.stderr
-    # A failed installation is not remembered as done.
-    assert prepare(folder, first, second).returncode == 1
+    result = prepare(venv, first, second)
+    assert result.returncode == 1
+    assert "pip could not install" in result.stderr
+    # A failed installation is not marked as installed, so the next run tries again.
+    assert prepare(venv, first, second).returncode == 1

@@ -1,7 +1,8 @@
-"""No page has a block of commands or of Python that no test takes up.
+"""Every block of shell commands or Python code in the manuals is used by a test.
 
-Tests name pages and sections literally, as in `follow("README.md", "Run")`, and are found by that.
-PowerShell blocks need no such call: powershell_blocks.py plays them all. test_links.py checks the links.
+This module finds the uses by scanning the test files for calls with literal page names and
+headings, such as `follow("README.md", "Run")`. PowerShell blocks need no such call, because
+test_powershell.py runs all of them.
 """
 
 import ast
@@ -9,74 +10,76 @@ import re
 
 import pytest
 
-from scripts.tests import powershell_blocks
-from scripts.tests.manual_pages import SHELL, Fenced, fenced, pages
+from scripts.tests.manual_pages import SHELL_LANGUAGES, CodeBlock, all_pages, code_blocks
+from scripts.tests.powershell_blocks import collect_blocks
 from scripts.tests.sandbox import ROOT
 
-READERS = {
-    **dict.fromkeys(("follow", "commands", "lines"), SHELL),
-    **dict.fromkeys(("program", "fenced"), ("python",)),
+# The functions that tests call to read a page, and the block languages that each one covers.
+LANGUAGES_BY_FUNCTION = {
+    **dict.fromkeys(("follow", "shell_commands", "shell_lines"), SHELL_LANGUAGES),
+    **dict.fromkeys(("python_program", "code_blocks"), ("python",)),
 }
-DATA = ("text", "json", "toml", "yaml", "hcl", "mermaid")
-COMMAND = re.compile(r"^ *(\$ |\./|(curl|python3?|pip|make|cd|openssl|export) )", re.MULTILINE)
-# (page, heading): why no test here names it. An empty heading stands for the whole page.
-EXCEPTIONS = {
-    ("distributed-lock-py/docs/operating.md", ""): "the lock's test_operating.py plays all of it",
-    ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py runs its programs",
+DATA_LANGUAGES = ("", "text", "json", "toml", "yaml", "hcl", "mermaid")
+LOOKS_LIKE_COMMAND = re.compile(
+    r"^ *(\$ |\./|(curl|python3?|pip|make|cd|openssl|export) )", re.MULTILINE
+)
+# Sections that are tested elsewhere, as (page, heading). An empty heading means the whole page.
+TESTED_ELSEWHERE = {
+    ("distributed-lock-py/docs/operating.md", ""): "the lock manager's test_operating.py",
+    ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py",
 }
 
 
 @pytest.fixture(scope="module")
-def named() -> set[tuple[str, str, str]]:
-    """Each (page, heading, language) that a test asks for."""
-    found = set()
+def references() -> set[tuple[str, str, str]]:
+    """Return each (page, heading, language) that a test refers to."""
+    references = set()
     for file in [*ROOT.glob("scripts/tests/test_*.py"), *ROOT.glob("deploy/tests/test_*.py")]:
-        source = file.read_text(encoding="utf-8")
-        if not re.search(r"^from scripts\.tests\.(reader|pages) ", source, re.MULTILINE):
-            continue
-        for node in ast.walk(ast.parse(source)):
+        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
             match node:
                 case ast.Call(ast.Name(name) | ast.Attribute(_, name), [ast.Constant(page), *rest]):
-                    if all(isinstance(each, ast.Constant) for each in rest):
+                    if all(isinstance(argument, ast.Constant) for argument in rest):
                         heading = rest[0].value if rest else ""
-                        found |= {(page, heading, language) for language in READERS.get(name, ())}
-    return found
+                        for language in LANGUAGES_BY_FUNCTION.get(name, ()):
+                            references.add((page, heading, language))
+    return references
 
 
-def sections(block: Fenced) -> set[tuple[str, str]]:
+def enclosing_sections(block: CodeBlock) -> set[tuple[str, str]]:
     return {(block.page, block.heading), (block.page, "")}
 
 
 @pytest.fixture(scope="module")
-def not_run(named) -> list[Fenced]:
-    played = {block.text for block in powershell_blocks.blocks()}
+def unreferenced_blocks(references) -> list[CodeBlock]:
+    powershell_texts = {block.text for block in collect_blocks()}
 
-    def is_missed(block: Fenced) -> bool:
-        if block.language in ("", *DATA):
-            return bool(COMMAND.search(block.text))
+    def is_unreferenced(block: CodeBlock) -> bool:
+        if block.language in DATA_LANGUAGES:
+            return bool(LOOKS_LIKE_COMMAND.search(block.text))
         if block.language == "powershell":
-            return block.text not in played
-        return not any((*section, block.language) in named for section in sections(block))
+            return block.text not in powershell_texts
+        sections = enclosing_sections(block)
+        return not any((*section, block.language) in references for section in sections)
 
-    return [block for page in pages() for block in fenced(page) if is_missed(block)]
-
-
-def test_every_block_has_a_test_or_a_reason(not_run):
-    left = [block for block in not_run if sections(block).isdisjoint(EXCEPTIONS)]
-    assert not left, "\n".join(f"{each.page}:{each.line} ({each.heading})" for each in left)
+    return [block for page in all_pages() for block in code_blocks(page) if is_unreferenced(block)]
 
 
-def test_every_exception_is_still_needed(not_run):
-    assert set(EXCEPTIONS) <= {section for block in not_run for section in sections(block)}
+def test_every_block_is_tested(unreferenced_blocks):
+    untested = [
+        f"{block.page}:{block.line} ({block.heading})"
+        for block in unreferenced_blocks
+        if enclosing_sections(block).isdisjoint(TESTED_ELSEWHERE)
+    ]
+    assert not untested, "\n".join(untested)
 
 
-def test_what_tests_name_is_there_even_if_they_are_skipped(named):
-    there = {section for page in pages() for block in fenced(page) for section in sections(block)}
-    assert {(page, heading) for page, heading, _ in named} <= there
+def test_exemptions_are_still_needed(unreferenced_blocks):
+    sections = {section for block in unreferenced_blocks for section in enclosing_sections(block)}
+    assert set(TESTED_ELSEWHERE) <= sections
 
 
-@pytest.mark.parametrize("page", ["README.md", "README.id.md"])
-def test_the_pictures_of_the_first_screen_are_there(page):
-    pictures = re.findall(r'src(?:set)?="([^"]+)"', (ROOT / page).read_text(encoding="utf-8"))
-    assert pictures
-    assert all((ROOT / each).is_file() for each in pictures)
+def test_referenced_sections_exist(references):
+    """This catches a renamed heading even if the test that refers to it is skipped."""
+    blocks = [block for page in all_pages() for block in code_blocks(page)]
+    existing = {section for block in blocks for section in enclosing_sections(block)}
+    assert sorted({(page, heading) for page, heading, _ in references} - existing) == []

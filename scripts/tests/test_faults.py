@@ -1,4 +1,4 @@
-"""start.sh --classroom and break.sh: with stand-ins, and one partition of real lock managers."""
+"""Tests of break.sh and of start.sh --classroom."""
 
 from __future__ import annotations
 
@@ -8,82 +8,88 @@ import shutil
 import sys
 import time
 import tomllib
-import urllib.request
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import faults
-import processes
-from catalogue import SERVICES, Service
-from scripts.tests.sandbox import ROOT, Copy
+from clusters import local_opener
+from nodekit.system import process_control
+from scripts.tests.sandbox import ROOT, Sandbox, copy_sources
+from services import SERVICES, Service
 
 pytestmark = pytest.mark.cluster
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="bash, and a look into /proc")
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="requires bash and /proc")
 
 
-def succeeds(copy: Copy, line: str) -> str:
-    done = copy.run(*line.split())
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+def run_ok(sandbox: Sandbox, command: str) -> str:
+    """Run a script, check that it succeeds and return its output."""
+    result = sandbox.run(*command.split())
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
-def eventually(holds: Callable[[], bool]) -> None:
+def wait_until(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 60
-    while not holds():
+    while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.05)
 
 
-def proc(pid: int, file: str) -> str:
-    return Path(f"/proc/{pid}/{file}").read_text()
+def read_proc(pid: int, name: str) -> str:
+    return Path(f"/proc/{pid}/{name}").read_text()
 
 
-@on_linux
-def test_a_class_is_paused_killed_healed_and_leaves_nothing(copy: Copy) -> None:
-    assert "start.sh queue --classroom" in copy.run("break.sh", "queue", "kill", "nodeA").stderr
-    shutil.copytree(ROOT / "testkit/cluster", copy.root / "testkit/cluster")
-    assert "in slow motion" in succeeds(copy, "start.sh queue --classroom")
-    before = copy.pids("queue")
-    proxies = json.loads((copy.root / ".run/queue/faults/proxies.json").read_text())["pid"]
-    assert "tail -f .run/queue/nodeB.log" in succeeds(copy, "break.sh queue pause nodea")
-    eventually(lambda: "T (stopped)" in proc(before["nodeA"], "status"))
-    assert "nodeA is paused, on purpose" in copy.run("start.sh", "queue").stderr
-    assert "No majority is left" in succeeds(copy, "break.sh queue kill nodeB")
-    assert processes.started_at(before["nodeB"]) is None
-    assert "Now nodeA is paused." in succeeds(copy, "break.sh queue heal nodeB")
-    after = copy.pids("queue")
-    assert re.search(r"rerouted\.py.*--classroom", proc(after["nodeB"], "cmdline"))
-    assert "killing" not in succeeds(copy, "stop.sh queue")
-    assert not any(map(processes.started_at, [proxies, *after.values()]))
+@linux_only
+def test_pause_kill_and_heal_in_classroom_mode(sandbox: Sandbox) -> None:
+    assert "start.sh queue --classroom" in sandbox.run("break.sh", "queue", "kill", "nodeA").stderr
+    copy_sources(sandbox.root, "testkit/cluster")
+    assert "in slow motion" in run_ok(sandbox, "start.sh queue --classroom")
+    before = sandbox.pids("queue")
+    proxy_pid = json.loads((sandbox.root / ".run/queue/faults/proxies.json").read_text())["pid"]
+
+    assert "tail -f .run/queue/nodeB.log" in run_ok(sandbox, "break.sh queue pause nodea")
+    wait_until(lambda: "T (stopped)" in read_proc(before["nodeA"], "status"))
+    assert "injected faults: nodeA is paused" in sandbox.run("start.sh", "queue").stderr
+
+    assert "There is no majority" in run_ok(sandbox, "break.sh queue kill nodeB")
+    assert process_control.start_time(before["nodeB"]) is None
+
+    assert "Now nodeA is paused." in run_ok(sandbox, "break.sh queue heal nodeB")
+    after = sandbox.pids("queue")
+    assert re.search(r"proxy_launcher\.py.*--classroom", read_proc(after["nodeB"], "cmdline"))
+
+    assert "killing" not in run_ok(sandbox, "stop.sh queue")
+    assert not any(map(process_control.start_time, [proxy_pid, *after.values()]))
 
 
-@on_linux
-def test_ordinary_nodes_get_proxies_only_to_be_partitioned(copy: Copy) -> None:
-    def status(place: int) -> Any:
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://127.0.0.1:{copy.port_base + place}/status") as answer:
-            return json.load(answer)
+@linux_only
+def test_partition_restarts_real_cluster_behind_proxies(sandbox: Sandbox) -> None:
+    def leader_seen_by(node_index: int) -> str | None:
+        url = f"http://127.0.0.1:{sandbox.port_base + node_index}/status"
+        with local_opener().open(url) as response:
+            return json.load(response)["leader_id"]
 
-    shutil.rmtree(copy.root / "distributed-lock-py/src")
-    for folder in ("distributed-lock-py/src", "testkit"):
-        (copy.root / folder).symlink_to(ROOT / folder)
-    succeeds(copy, "start.sh lock")
-    assert "rerouted" not in proc(copy.pids("lock")["node1"], "cmdline")
-    assert not (copy.root / ".run/lock/faults/proxies.json").exists()
-    assert "Watch for" in succeeds(copy, "break.sh lock partition node1")
-    eventually(lambda: status(0)["leader_id"] is None)
-    eventually(lambda: status(1)["leader_id"] in ("node2", "node3"))
-    cut_off = copy.pids("lock")
-    succeeds(copy, "break.sh lock heal")
-    eventually(lambda: status(0)["leader_id"] is not None)
-    assert copy.pids("lock") == cut_off
+    shutil.rmtree(sandbox.root / "distributed-lock-py/src")
+    for directory in ("distributed-lock-py/src", "testkit"):
+        (sandbox.root / directory).symlink_to(ROOT / directory)
+    run_ok(sandbox, "start.sh lock")
+    assert "proxy_launcher" not in read_proc(sandbox.pids("lock")["node1"], "cmdline")
+    assert not (sandbox.root / ".run/lock/faults/proxies.json").exists()
+
+    assert "Watch for" in run_ok(sandbox, "break.sh lock partition node1")
+    wait_until(lambda: leader_seen_by(0) is None)
+    wait_until(lambda: leader_seen_by(1) in ("node2", "node3"))
+    pids_during_partition = sandbox.pids("lock")
+
+    run_ok(sandbox, "break.sh lock heal")
+    wait_until(lambda: leader_seen_by(0) is not None)
+    assert sandbox.pids("lock") == pids_during_partition
 
 
 @pytest.mark.parametrize(
-    ("line", "why"),
+    ("arguments", "message"),
     [
         ("lock", "a service and a fault"),
         ("all kill node1", "unknown service"),
@@ -94,16 +100,18 @@ def test_ordinary_nodes_get_proxies_only_to_be_partitioned(copy: Copy) -> None:
         ("lock slow node1 -5", "1 to 60000"),
     ],
 )
-def test_a_wrong_line_is_explained(line: str, why: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert faults.main(line.split()) == 2
-    assert why in capsys.readouterr().err
+def test_invalid_arguments_are_explained(
+    arguments: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert faults.main(arguments.split()) == 2
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("service", SERVICES, ids=lambda service: service.name)
-def test_every_fault_has_hints_that_quote_the_service(service: Service) -> None:
-    hints = tomllib.loads(faults.WATCH.read_text(encoding="utf-8"))[service.name]
+def test_hints_cover_all_faults_and_quote_real_messages(service: Service) -> None:
+    hints = tomllib.loads(faults.HINTS_FILE.read_text(encoding="utf-8"))[service.name]
     for role in ("leader", "follower"):
-        assert all((hints | hints.get(role, {}))[fault] for fault in [*faults.FAULTS, "most"])
+        assert all((hints | hints.get(role, {}))[fault] for fault in [*faults.FAULTS, "multiple"])
     (server,) = service.main.parent.glob("*/server.py")
     source = "".join(file.read_text(encoding="utf-8") for file in server.parent.rglob("*.py"))
     assert [quote for quote in re.findall(r"`(.+?)`", str(hints)) if quote not in source] == []

@@ -1,4 +1,4 @@
-"""Each service's main.py itself, before there is a server."""
+"""Tests of each service's main.py during startup, before the server is running."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-# Each main.py, and the module that it imports.
-MAINS = (
+# The directory of each main.py, and the package and module that it imports.
+ENTRY_POINTS = (
     ("distributed-lock-py/src", "lock_manager", "server"),
     ("queue-py", "message_queue", "server"),
     ("cache-py", "mesi_cache", "server"),
@@ -21,17 +21,17 @@ MAINS = (
 )
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no signals to send")
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.parametrize(("folder", "name", "module"), MAINS)
-def test_a_signal_during_the_imports_is_a_stop_like_any_other(
-    tmp_path: Path, folder: str, name: str, module: str, number: signal.Signals
+@pytest.mark.skipif(sys.platform == "win32", reason="requires POSIX signals")
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize(("directory", "package_name", "module"), ENTRY_POINTS)
+def test_signal_during_imports_exits_cleanly(
+    tmp_path: Path, directory: str, package_name: str, module: str, signum: signal.Signals
 ) -> None:
-    shutil.copy(ROOT / folder / "main.py", tmp_path)
-    package = tmp_path / name
+    shutil.copy(ROOT / directory / "main.py", tmp_path)
+    package = tmp_path / package_name
     package.mkdir()
     (package / "__init__.py").touch()
-    # An import that takes long, and that swallows what is raised in it.
+    # Simulate a slow import that swallows every exception, including KeyboardInterrupt.
     (package / f"{module}.py").write_text(
         "import pathlib, time\n"
         "pathlib.Path(__file__).with_name('importing').touch()\n"
@@ -49,9 +49,9 @@ def test_a_signal_during_the_imports_is_a_stop_like_any_other(
         while not (package / "importing").exists():
             assert time.monotonic() < deadline
             time.sleep(0.01)
-        process.send_signal(number)
-        _, said = process.communicate(timeout=30)
+        process.send_signal(signum)
+        _, stderr = process.communicate(timeout=30)
     finally:
         process.kill()
         process.wait()
-    assert (process.returncode, said) == (0, b"")
+    assert (process.returncode, stderr) == (0, b"")

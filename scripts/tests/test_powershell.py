@@ -1,4 +1,4 @@
-"""The PowerShell scripts in a real PowerShell: help, completion, letter case, exit codes, hints."""
+"""Tests of the PowerShell scripts and of the manuals' PowerShell examples, run with pwsh."""
 
 from __future__ import annotations
 
@@ -6,96 +6,132 @@ import json
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from scripts.tests.sandbox import SCRIPTS, Copy
+from scripts.tests.powershell_blocks import collect_blocks, run_blocks
+from scripts.tests.sandbox import Sandbox, copy_sources, real_sandbox
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
-PWSH = shutil.which("pwsh")
+PWSH = shutil.which("pwsh") or ""
 pytestmark = [
+    pytest.mark.full,
     pytest.mark.cluster,
-    pytest.mark.skipif(PWSH is None, reason="no pwsh here: the files are only parsed"),
-    pytest.mark.skipif(sys.platform == "win32", reason="the stand-ins are stopped by bash"),
+    pytest.mark.skipif(not PWSH, reason="requires pwsh"),
+    pytest.mark.skipif(sys.platform == "win32", reason="the sandbox is cleaned up with bash"),
 ]
-# What its commands leave goes to one JSON object, by the name of each.
-ASKED = """
+# PowerShell starts slowly, so one session runs all commands and saves their results by name.
+SESSION = """
 $ErrorActionPreference = 'Stop'
-$found = @{}
+$results = @{}
 foreach ($script in 'start', 'stop', 'demo', 'test', 'break', 'exercise') {
-    $found["help $script"] = (Get-Help "./scripts/$script.ps1").Synopsis
+    $results["help $script"] = (Get-Help "./scripts/$script.ps1").Synopsis
 }
 foreach ($line in 'start.ps1 ', 'stop.ps1 LO', 'demo.ps1 -Service Qu', 'demo.ps1 x',
     'break.ps1 lock kill ', 'exercise.ps1 7 -so') {
     $text = "./scripts/$line"
-    $matching = (TabExpansion2 $text $text.Length).CompletionMatches
-    $found["tab $line"] = @($matching.CompletionText) -join ' '
+    $completions = (TabExpansion2 $text $text.Length).CompletionMatches
+    $results["tab $line"] = @($completions.CompletionText) -join ' '
 }
-function Note($Name, [scriptblock]$Command) {
-    $printed = & $Command 6>&1 | Out-String
-    $found[$Name] = @{ code = $LASTEXITCODE; printed = $printed }
+function Record($Name, [scriptblock]$Command) {
+    $output = & $Command 6>&1 | Out-String
+    $results[$Name] = @{ code = $LASTEXITCODE; output = $output }
 }
-$PSNativeCommandUseErrorActionPreference = $true # as somebody's profile may have it
+$PSNativeCommandUseErrorActionPreference = $true # A user's profile may set this.
 foreach ($script in 'start', 'stop', 'demo') {
-    Note "unknown $script" { & "./scripts/$script.ps1" kunci }
-    Note "two $script" { & "./scripts/$script.ps1" lock queue }
-    Note "usage $script" { & "./scripts/$script.ps1" --help }
+    Record "unknown $script" { & "./scripts/$script.ps1" kunci }
+    Record "two $script" { & "./scripts/$script.ps1" lock queue }
+    Record "usage $script" { & "./scripts/$script.ps1" --help }
 }
-Note 'test' { ./scripts/test.ps1 --version }
-Note 'exercise' { ./scripts/exercise.ps1 7 -Check }
-Note 'started' { ./scripts/start.ps1 Queue -Classroom }
-Note 'slowed' { ./scripts/break.ps1 Queue Slow nodeb 250 }
-Note 'taken' { ./scripts/start.ps1 cache }
-Note 'stopped' { ./scripts/stop.ps1 QUEUE }
-$env:STAND_IN_NODEB = 'exit'
-Note 'failed' { ./scripts/start.ps1 queue }
-ConvertTo-Json $found -Depth 4 | Set-Content -LiteralPath answers.json -Encoding utf8
+Record 'test' { ./scripts/test.ps1 --version }
+Record 'exercise' { ./scripts/exercise.ps1 7 -Check }
+Record 'start' { ./scripts/start.ps1 Queue -Classroom }
+Record 'slow' { ./scripts/break.ps1 Queue Slow nodeb 250 }
+Record 'port conflict' { ./scripts/start.ps1 cache }
+Record 'stop' { ./scripts/stop.ps1 QUEUE }
+$env:STUB_NODEB = 'exit'
+Record 'failed start' { ./scripts/start.ps1 queue }
+ConvertTo-Json $results -Depth 4 | Set-Content -LiteralPath results.json -Encoding utf8
 """
 
 
-def test_the_scripts_are_at_home_in_powershell(copy: Copy) -> None:
-    shutil.copytree(SCRIPTS.parent / "testkit", copy.root / "testkit")
-    (copy.root / "asked.ps1").write_text(ASKED)
-    assert PWSH is not None
-    done = subprocess.run(
-        [PWSH, "-NoProfile", "-File", "asked.ps1"],
-        cwd=copy.root,
-        env=copy.environment(),
+def test_scripts_follow_powershell_conventions(sandbox: Sandbox) -> None:
+    """Check help, tab completion, case-insensitive arguments, exit codes and suggested commands."""
+    copy_sources(sandbox.root, "testkit")
+    (sandbox.root / "session.ps1").write_text(SESSION)
+    session = subprocess.run(
+        [PWSH, "-NoProfile", "-File", "session.ps1"],
+        cwd=sandbox.root,
+        env=sandbox.environment(),
         capture_output=True,
         text=True,
         timeout=110 * TIMEOUT_SCALE,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    found: dict[str, Any] = json.loads((copy.root / "answers.json").read_text())
+    assert session.returncode == 0, session.stderr
+    results: dict[str, Any] = json.loads((sandbox.root / "results.json").read_text())
+
     for script in ("start", "stop", "demo", "test", "break", "exercise"):
-        assert len(found[f"help {script}"]) > 30
-    assert found["tab start.ps1 "] == "all lock queue cache secure"
-    assert found["tab stop.ps1 LO"] == "lock"
-    assert found["tab demo.ps1 -Service Qu"] == "queue"
+        assert len(results[f"help {script}"]) > 30
+    assert results["tab start.ps1 "] == "all lock queue cache secure"
+    assert results["tab stop.ps1 LO"] == "lock"
+    assert results["tab demo.ps1 -Service Qu"] == "queue"
+    assert results["tab break.ps1 lock kill "] == "node1 node2 node3 leader"
+    assert results["tab exercise.ps1 7 -so"] == "-Solution"
+
     for script in ("start", "stop", "demo"):
         usage = f"usage: {script}.ps1 [all|lock|queue|cache|secure]"
-        assert found[f"unknown {script}"]["code"] == 2
-        assert found[f"two {script}"]["code"] == 2
-        assert done.stderr.count(usage) == 2
-        assert usage in found[f"usage {script}"]["printed"]
-        assert found[f"usage {script}"]["code"] == 0
-    assert done.stderr.count('error: unknown service "kunci"') == 3
-    assert found["test"]["code"] == 0
-    assert found["tab exercise.ps1 7 -so"] == "-Solution"
-    assert found["exercise"]["code"] == 1
-    assert "begin with: ./scripts/exercise.ps1 7" in done.stderr
-    started = found["started"]
-    assert started["code"] == 0
-    assert f"Invoke-RestMethod http://127.0.0.1:{copy.port_base}/produce" in started["printed"]
-    assert "Stop: ./scripts/stop.ps1 queue" in started["printed"]
-    assert "in slow motion" in started["printed"]
-    assert "nodeB is slow by 250 ms. Undo: ./scripts/break.ps1" in found["slowed"]["printed"]
-    assert found["tab break.ps1 lock kill "] == "node1 node2 node3 leader"
-    assert found["taken"]["code"] == 1
-    assert "$env:PORT_BASE = 18000; ./scripts/start.ps1" in done.stderr
-    assert found["stopped"]["code"] == 0
-    assert "stopped nodeA, nodeB, nodeC" in found["stopped"]["printed"]
-    assert found["failed"]["code"] == 1
-    assert ".sh" not in str(found) + done.stderr
+        assert results[f"unknown {script}"]["code"] == 2
+        assert results[f"two {script}"]["code"] == 2
+        assert session.stderr.count(usage) == 2
+        assert usage in results[f"usage {script}"]["output"]
+        assert results[f"usage {script}"]["code"] == 0
+    assert session.stderr.count('error: unknown service "kunci"') == 3
+    assert results["test"]["code"] == 0
+    assert results["exercise"]["code"] == 1
+    assert "begin with: ./scripts/exercise.ps1 7" in session.stderr
+
+    start = results["start"]
+    assert start["code"] == 0
+    assert f"Invoke-RestMethod http://127.0.0.1:{sandbox.port_base}/produce" in start["output"]
+    assert "Stop: ./scripts/stop.ps1 queue" in start["output"]
+    assert "in slow motion" in start["output"]
+    assert "nodeB is delayed by 250 ms. Undo: ./scripts/break.ps1" in results["slow"]["output"]
+    assert results["port conflict"]["code"] == 1
+    assert "$env:PORT_BASE = 18000; ./scripts/start.ps1" in session.stderr
+    assert results["stop"]["code"] == 0
+    assert "stopped nodeA, nodeB, nodeC" in results["stop"]["output"]
+    assert results["failed start"]["code"] == 1
+    assert ".sh" not in str(results) + session.stderr
+
+
+@pytest.fixture(scope="module")
+def real_services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
+    with real_sandbox(tmp_path_factory.mktemp("real") / "a path with spaces") as sandbox:
+        yield sandbox
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="requires curl")
+@pytest.mark.parametrize("argument_passing", ["Legacy", "Standard"])
+def test_powershell_examples_in_manuals(
+    real_services: Sandbox, tmp_path: Path, argument_passing: str
+) -> None:
+    """The examples include start.ps1 and demo.ps1. Legacy mode behaves like PowerShell 5.1."""
+    root, port_base = real_services.root, real_services.port_base
+    results, python_calls = run_blocks(PWSH, argument_passing, root, port_base, tmp_path)
+    blocks = collect_blocks()
+    assert len(blocks) >= 15
+    for block in blocks:
+        result = results[block.location]
+        assert result["error"] is None, (block.location, result)
+        # Without -UseBasicParsing, Windows PowerShell prompts for confirmation.
+        request_count = block.text.count("Invoke-WebRequest")
+        assert block.text.count("-UseBasicParsing") == request_count, block.location
+        for response in block.expected_responses:
+            assert response in result["output"], (block.location, response, result["output"])
+    assert "PS> Invoke-WebRequest" in str(results)
+    assert "Every response was as expected: lock queue cache secure" in str(results)
+    assert python_calls == [call for block in blocks for call in block.python_calls(port_base)]

@@ -1,7 +1,7 @@
-"""Programs keep working: what the first release answered is answered today.
+"""Clients written for the first release still receive compatible responses.
 
-Fields may have been added and explanations (`detail`) may say more; status, error sentences, fields
-and values stay. BETTER names the answers that were wrong.
+New fields may be added, and `detail` texts may change. Status codes, `error` strings and all other
+recorded values must stay the same.
 """
 
 from __future__ import annotations
@@ -13,18 +13,25 @@ from typing import Any
 import pytest
 
 from mesi_cache import __version__
-from scripts.tests.released_requests import ANSWERS, play, requests, run_cluster
+from scripts.tests.released_requests import (
+    RESPONSES_FILE,
+    load_requests,
+    make_cluster,
+    send_requests,
+)
 from scripts.tests.releases import MAIN
 from scripts.tests.sandbox import ROOT
 
 pytestmark = pytest.mark.cluster
 
-BETTER = {
-    ("lock", "GET /locks"): "locks come by name, so that a page can say where the next begins",
-    ("lock", "GET /locks?consistency=stale"): "the same",
-    ("secure", "GET /get?key=a/b If-None-Match"): "304, as HTTP says",
+# Responses that were changed on purpose, with the reason.
+INTENDED_CHANGES = {
+    ("lock", "GET /locks"): "Locks are sorted by name, which pagination requires.",
+    ("lock", "GET /locks?consistency=stale"): "Locks are sorted by name here too.",
+    ("secure", "GET /get?key=a/b If-None-Match"): "The status is 304, as HTTP requires.",
 }
-MOVING = {  # figures that every run has its own of
+# Fields whose values depend on timing. Only their types are compared.
+TIMING_DEPENDENT_FIELDS = {
     "term",
     "commit_index",
     "last_index",
@@ -34,37 +41,42 @@ MOVING = {  # figures that every run has its own of
     "epoch",
     "messages",
     "seq",
-    "peer_anchor_seq",  # of the audit log, which gets anchors as time passes
+    "peer_anchor_seq",  # The audit log receives anchors periodically.
 }
 
 
-def differs(then: Any, now: Any, name: str = "") -> str:
-    """What a program that knows `then` would miss in `now`; nothing if all is there."""
-    match then, now:
+def describe_incompatibility(old: Any, new: Any, name: str = "") -> str:
+    """Describe the values of `old` that are missing or different in `new`, or return ""."""
+    match old, new:
         case dict(), dict():
-            found = [differs(then[key], now.get(key), key) for key in then if key != "detail"]
-        case list(), list() if len(then) == len(now):
-            found = [differs(*pair, name) for pair in zip(then, now, strict=True)]
+            keys = [key for key in old if key != "detail"]
+            problems = [describe_incompatibility(old[key], new.get(key), key) for key in keys]
+        case list(), list() if len(old) == len(new):
+            problems = [describe_incompatibility(a, b, name) for a, b in zip(old, new, strict=True)]
         case _:
-            same = (
-                then == now
-                or (then == "0.1.0" and now == __version__)
-                or then == f"<{type(now).__name__}>"
-                or (type(then) is type(now) and (name in MOVING or name.endswith("_ms")))
-                or (name in ("content-type", "allow") and str(now).startswith(then))
+            depends_on_timing = name in TIMING_DEPENDENT_FIELDS or name.endswith("_ms")
+            is_compatible = (
+                old == new
+                or (old == "0.1.0" and new == __version__)
+                or old == f"<{type(new).__name__}>"
+                or (depends_on_timing and type(old) is type(new))
+                or (name in ("content-type", "allow") and str(new).startswith(old))
             )
-            found = [] if same else [f"{name}: {then!r} is {now!r}"]
-    return "; ".join(filter(None, found))
+            problems = [] if is_compatible else [f"{name} changed from {old!r} to {new!r}"]
+    return "; ".join(filter(None, problems))
 
 
 @pytest.mark.parametrize("service", MAIN)
-async def test_the_first_releases_answers_are_given_today(service: str, tmp_path: Path) -> None:
-    then = json.loads(ANSWERS.read_text(encoding="utf-8"))[service]
-    async with run_cluster(service, ROOT / MAIN[service], tmp_path) as cluster:
-        now = await play(service, cluster)
-    missed = {}
-    for (verb, path, body, headers), old, new in zip(requests(service), then, now, strict=True):
-        asked = " ".join([verb, path, *headers])
-        if (service, asked) not in BETTER and (what := differs(old, new)):
-            missed[asked, body] = what
-    assert not missed
+async def test_responses_are_compatible_with_first_release(service: str, tmp_path: Path) -> None:
+    recorded = json.loads(RESPONSES_FILE.read_text(encoding="utf-8"))[service]
+    async with make_cluster(service, ROOT / MAIN[service], tmp_path) as cluster:
+        current = await send_requests(service, cluster)
+    problems = {}
+    for request, old, new in zip(load_requests(service), recorded, current, strict=True):
+        method, path, body, headers = request
+        label = " ".join([method, path, *headers])
+        if (service, label) in INTENDED_CHANGES:
+            continue
+        if problem := describe_incompatibility(old, new):
+            problems[label, body] = problem
+    assert not problems

@@ -1,4 +1,4 @@
-"""What `make security` concludes from what bandit and pip-audit say."""
+"""Tests of the scripts with which `make security` evaluates bandit and pip-audit reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 CI = Path(__file__).resolve().parents[2] / ".ci"
 
 
-def step(name: str) -> ModuleType:
+def load_ci_script(name: str) -> ModuleType:
     spec = importlib.util.spec_from_file_location(f"ci_{name}", CI / f"{name}.py")
     assert spec is not None
     assert spec.loader is not None
@@ -23,13 +23,14 @@ def step(name: str) -> ModuleType:
     return module
 
 
-def audited(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], said: str
+def run_audit(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], audit_output: str
 ) -> tuple[int, str]:
-    vulnerabilities = step("vulnerabilities")
+    """Run vulnerabilities.py with a fake pip-audit, and return its exit code and output."""
+    vulnerabilities = load_ci_script("vulnerabilities")
 
     def run(command: list[str], **_: Any) -> subprocess.CompletedProcess[str]:
-        return subprocess.CompletedProcess(command, 0, said, "no route\n")
+        return subprocess.CompletedProcess(command, 0, audit_output, "no route\n")
 
     monkeypatch.setattr(vulnerabilities.subprocess, "run", run)
     return vulnerabilities.main(), capsys.readouterr().out
@@ -40,44 +41,44 @@ def report(*dependencies: dict[str, Any]) -> str:
 
 
 CLEAN = {"name": "aiohttp", "version": "1", "vulns": []}
-SKIPPED = {"name": "msgspec", "skip_reason": "Dependency not found on PyPI"}
-BAD = {"name": "x", "version": "1", "vulns": [{"id": "CVE-1", "fix_versions": ["2"]}]}
+SKIPPED = {"name": "msgspec", "skip_reason": "Dependency not finding on PyPI"}
+VULNERABLE = {"name": "x", "version": "1", "vulns": [{"id": "CVE-1", "fix_versions": ["2"]}]}
 
 
 @pytest.mark.parametrize(
-    ("said", "code", "word"),
+    ("audit_output", "expected_code", "expected_text"),
     [
         (report(CLEAN), 0, "0 vulnerabilities"),
         (report(CLEAN, SKIPPED), 0, "NOT AUDITED"),
-        (report(SKIPPED, BAD), 1, "VULNERABLE: x 1: CVE-1"),
+        (report(SKIPPED, VULNERABLE), 1, "VULNERABLE: x 1: CVE-1"),
         ("Traceback", 0, "no route"),
         ("", 0, "NOT AUDITED"),
     ],
 )
-def test_a_pin_that_was_not_looked_up_is_named_and_never_called_clean(
-    monkeypatch, capsys, said: str, code: int, word: str
+def test_audit_reports_vulnerable_and_unaudited_packages(
+    monkeypatch, capsys, audit_output: str, expected_code: int, expected_text: str
 ) -> None:
     monkeypatch.delenv("CI_AUDIT", raising=False)
-    got, out = audited(monkeypatch, capsys, said)
-    assert got == code
-    assert word in out
+    exit_code, output = run_audit(monkeypatch, capsys, audit_output)
+    assert exit_code == expected_code
+    assert expected_text in output
 
 
-def test_it_can_be_made_a_failure(monkeypatch, capsys) -> None:
+def test_unaudited_package_fails_if_audit_is_required(monkeypatch, capsys) -> None:
     monkeypatch.setenv("CI_AUDIT", "required")
-    assert audited(monkeypatch, capsys, report(SKIPPED))[0] == 3
-    assert audited(monkeypatch, capsys, report(CLEAN))[0] == 0
+    assert run_audit(monkeypatch, capsys, report(SKIPPED))[0] == 3
+    assert run_audit(monkeypatch, capsys, report(CLEAN))[0] == 0
 
 
-def test_every_requirements_file_is_looked_at() -> None:
-    pins = step("vulnerabilities").pins()
+def test_pins_come_from_all_requirements_files() -> None:
+    pins = load_ci_script("vulnerabilities").pins()
     assert any(pin.startswith("cryptography==") for pin in pins)
     assert any(pin.startswith("uvloop==") for pin in pins)
     assert all("==" in pin for pin in pins)
 
 
 @pytest.mark.parametrize(
-    ("line", "is_answered"),
+    ("line", "expected"),
     [
         ("x = f'SELECT {a}'  # noqa: S608 - constants", True),
         ("x = f'SELECT {a}'  # noqa: E501, S608 - constants", True),
@@ -86,13 +87,13 @@ def test_every_requirements_file_is_looked_at() -> None:
         ("x = f'SELECT {a}'", False),
     ],
 )
-def test_an_answer_names_the_finding_and_a_reason(
-    monkeypatch, tmp_path: Path, line: str, is_answered: bool
+def test_suppression_needs_matching_code_and_reason(
+    monkeypatch, tmp_path: Path, line: str, expected: bool
 ) -> None:
-    findings = step("bandit_findings")
+    findings = load_ci_script("bandit_findings")
     monkeypatch.setattr(findings, "ROOT", tmp_path)
     (tmp_path / "a.py").write_text(f"a = 1\n{line}\n")
-    found = {"test_id": "B608", "filename": "a.py", "line_number": 2, "line_range": [2]}
-    assert findings.is_answered(found, {}) is is_answered
-    assert findings.is_answered(found, {"**/a.py": {"S608"}})
-    assert findings.is_answered(found, {"**/core/**/a.py": {"S608"}}) is is_answered
+    finding = {"test_id": "B608", "filename": "a.py", "line_number": 2, "line_range": [2]}
+    assert findings.is_answered(finding, {}) is expected
+    assert findings.is_answered(finding, {"**/a.py": {"S608"}})
+    assert findings.is_answered(finding, {"**/core/**/a.py": {"S608"}}) is expected

@@ -1,6 +1,7 @@
-"""The services' manuals, typed into bash as they stand there.
+"""Run the shell examples of the services' manuals exactly as they are written.
 
-What a page asks for in words ("stop it", "copy it to the other machine") the test does in between.
+Steps that a manual describes only in prose, such as stopping a node or copying a file to another
+machine, are performed by the test between the documented commands.
 """
 
 import asyncio
@@ -13,229 +14,258 @@ import textwrap
 
 import pytest
 
-from scripts.tests.manual_pages import fenced, program
-from scripts.tests.manual_runner import Reader, commands
-from scripts.tests.session_runner import ShellReader
+from scripts.tests.manual_pages import code_blocks, python_program, shell_commands
+from scripts.tests.manual_runner import ManualRunner
+from scripts.tests.session_runner import SessionRunner
 from secure_store.client import SecureClient
 from secure_store.client.trust import Trust
 from testkit.cluster import until
 
 pytestmark = [
+    pytest.mark.full,
     pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform == "win32", reason="bash; Windows has blocks of its own"),
-    pytest.mark.skipif(not (shutil.which("curl") and shutil.which("openssl")), reason="no tools"),
+    pytest.mark.skipif(sys.platform == "win32", reason="requires bash"),
+    pytest.mark.skipif(
+        not (shutil.which("curl") and shutil.which("openssl")), reason="requires curl and openssl"
+    ),
 ]
-FOUNDERS = ("nodeA", "nodeB", "nodeC")
-AS_ADMIN = 'curl -sk -H "Authorization: Bearer $SECURE_STORE_TOKEN"'
+INITIAL_NODES = ("nodeA", "nodeB", "nodeC")
+CURL_AS_ADMIN = 'curl -sk -H "Authorization: Bearer $SECURE_STORE_TOKEN"'
 
 
-async def test_the_lock_managers_first_page(tmp_path):
-    with Reader("lock", tmp_path) as reader:
-        await reader.follow("distributed-lock-py/README.md")
+async def test_lock_readme(tmp_path):
+    with ManualRunner("lock", tmp_path) as runner:
+        await runner.follow("distributed-lock-py/README.md")
 
 
-async def test_the_queues_first_page_its_clients_and_its_tokens(tmp_path):
-    with ShellReader("queue", tmp_path) as reader:
-        await reader.follow("queue-py/README.md")
-        await reader.follow("queue-py/docs/coming-from-sqs.md", "Coming from SQS")
-        await work_on_messages(reader)
+async def test_queue_readme_clients_and_tokens(tmp_path):
+    with SessionRunner("queue", tmp_path) as runner:
+        await runner.follow("queue-py/README.md")
+        await runner.follow("queue-py/docs/coming-from-sqs.md", "Coming from SQS")
+        await run_consumer_examples(runner)
 
-        make, digest, write, use = commands("queue-py/docs/operating.md", "Tokens")
-        for step in (make, digest, write):
-            await reader.type(*step)
-        await reader.stop("nodeA")
-        reader.start_again("nodeA", "--tokens_file=tokens.json")
-        await reader.type(*use)
-        await reader.type("curl 127.0.0.1:8000/queues", '{"error":…}')
+        create_token, hash_token, write_file, use_token = shell_commands(
+            "queue-py/docs/operating.md", "Tokens"
+        )
+        for step in (create_token, hash_token, write_file):
+            await runner.run(*step)
+        await runner.stop("nodeA")
+        runner.restart("nodeA", "--tokens_file=tokens.json")
+        await runner.run(*use_token)
+        await runner.run("curl 127.0.0.1:8000/queues", '{"error":…}')
 
 
-async def work_on_messages(reader):
-    one_by_one, with_tasks = (block.text for block in fenced("queue-py/docs/python.md"))
-    before_the_loop = one_by_one.partition("    async for")[0]
+async def run_consumer_examples(runner):
+    """Run both Python examples of the queue manual until each has processed all messages."""
+    sequential, concurrent = (block.text for block in code_blocks("queue-py/docs/python.md"))
+    setup_code = sequential.partition("    async for")[0]
     pictures = {"cat.png", *(f"{n}.png" for n in range(100))}
-    done = []
+    processed = []
 
     async def work(message):
         async with message:
-            done.append(message.body)
+            processed.append(message.body)
 
-    for example in (one_by_one, before_the_loop + textwrap.indent(with_tasks, "    ")):
-        done.clear()
-        async with reader.running(example, resize=done.append, work=work, asyncio=asyncio):
-            await until(lambda: all({"resize": each} in done for each in pictures), "all are done")
+    for example in (sequential, setup_code + textwrap.indent(concurrent, "    ")):
+        processed.clear()
+        async with runner.background_program(
+            example, resize=processed.append, work=work, asyncio=asyncio
+        ):
+            await until(
+                lambda: all({"resize": name} in processed for name in pictures),
+                "all messages are processed",
+            )
 
 
-async def test_the_queues_nodes_join_leave_and_move(tmp_path):
-    with ShellReader("queue", tmp_path) as reader:
-        await reader.follow("queue-py/README.md", "Run it")
-        await reader.type("""curl -d '{"queue":"kept","body":"a"}' 127.0.0.1:8000/produce""")
-        await reader.repeat("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
-        await reader.follow("queue-py/docs/operating.md", "Is it well?")
-        assert "--virtual_nodes" in await reader.follow("queue-py/docs/operating.md", "Flags")
-        assert "nodeD" in await reader.follow("queue-py/docs/operating.md", "Add a node")
-        await reader.settled("/ring", 3)
-        members = await reader.follow("queue-py/docs/operating.md", "Take a node out")
+async def test_queue_membership_changes(tmp_path):
+    with SessionRunner("queue", tmp_path) as runner:
+        await runner.follow("queue-py/README.md", "Run it")
+        await runner.run("""curl -d '{"queue":"kept","body":"a"}' 127.0.0.1:8000/produce""")
+        await runner.poll("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
+        await runner.follow("queue-py/docs/operating.md", "Is it well?")
+        assert "--virtual_nodes" in await runner.follow("queue-py/docs/operating.md", "Flags")
+        assert "nodeD" in await runner.follow("queue-py/docs/operating.md", "Add a node")
+        await runner.wait_for_membership("/ring", 3)
+        members = await runner.follow("queue-py/docs/operating.md", "Take a node out")
         assert members.count("127.0.0.1:") == 3
-        await reader.settled("/ring", 5)
-        await reader.stop("nodeD", "nodeB")
-        await reader.follow("queue-py/docs/operating.md", "One node moves")
-        await reader.stop(*FOUNDERS)
-        await reader.follow("queue-py/docs/operating.md", "All nodes get new addresses")
-        await reader.repeat("curl 127.0.0.1:9101/queues/kept/peek", '"body":"a"')
+        await runner.wait_for_membership("/ring", 5)
+        await runner.stop("nodeD", "nodeB")
+        await runner.follow("queue-py/docs/operating.md", "One node moves")
+        await runner.stop(*INITIAL_NODES)
+        await runner.follow("queue-py/docs/operating.md", "All nodes get new addresses")
+        await runner.poll("curl 127.0.0.1:9101/queues/kept/peek", '"body":"a"')
 
 
-async def test_the_caches_first_page_and_nodes_that_join_leave_move_and_are_lost(tmp_path):
-    with ShellReader("cache", tmp_path) as reader:
-        await reader.follow("cache-py/README.md")
-        await reader.nodes["nodeB"].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
-        await reader.follow("cache-py/docs/http.md", "Repeating a change safely")
-        await reader.follow("cache-py/docs/operating.md", "Add a node")
-        await reader.settled("/members", 3)
-        await reader.repeat("curl 127.0.0.1:8002/members", '"version":3')
-        await reader.repeat("curl 127.0.0.1:8003/members", '"version":3')
+async def test_cache_readme_and_membership_changes(tmp_path):
+    with SessionRunner("cache", tmp_path) as runner:
+        await runner.follow("cache-py/README.md")
+        await runner.nodes["nodeB"].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
+        await runner.follow("cache-py/docs/http.md", "Repeating a change safely")
+        await runner.follow("cache-py/docs/operating.md", "Add a node")
+        await runner.wait_for_membership("/members", 3)
+        await runner.poll("curl 127.0.0.1:8002/members", '"version":3')
+        await runner.poll("curl 127.0.0.1:8003/members", '"version":3')
 
-        leave, look = commands("cache-py/docs/operating.md", "Take a node out")
-        await reader.type(*leave)
-        await reader.settled("/members", 5)
-        await reader.type(*look)
+        leave, list_members = shell_commands("cache-py/docs/operating.md", "Take a node out")
+        await runner.run(*leave)
+        await runner.wait_for_membership("/members", 5)
+        await runner.run(*list_members)
 
-        await reader.stop("nodeD", "nodeB")
-        await reader.follow("cache-py/docs/operating.md", "Move a node")
-        await reader.repeat("curl 127.0.0.1:9001/read?key=nama-kota", "Samarinda")
+        await runner.stop("nodeD", "nodeB")
+        await runner.follow("cache-py/docs/operating.md", "Move a node")
+        await runner.poll("curl 127.0.0.1:9001/read?key=nama-kota", "Samarinda")
 
-        reader.nodes["nodeC"].kill()
+        runner.nodes["nodeC"].kill()
 
-        async def is_missed():
-            said = [await reader.type(f"curl 127.0.0.1:{port}/status") for port in (8000, 9001)]
-            return all(len(json.loads(each)["peers_connected"]) == 1 for each in said)
+        async def is_failure_detected():
+            bodies = [await runner.run(f"curl 127.0.0.1:{port}/status") for port in (8000, 9001)]
+            return all(len(json.loads(body)["peers_connected"]) == 1 for body in bodies)
 
-        await until(is_missed, poll_s=0.1)
-        await reader.follow("cache-py/docs/operating.md", "Replace a node that is gone")
-        await reader.repeat("curl 127.0.0.1:9001/members", '"version":7', '"change":null')
+        await until(is_failure_detected, poll_s=0.1)
+        await runner.follow("cache-py/docs/operating.md", "Replace a node that is gone")
+        await runner.poll("curl 127.0.0.1:9001/members", '"version":7', '"change":null')
 
 
-async def test_the_secure_stores_first_page_with_openssls_certificate(tmp_path):
-    with ShellReader("secure", tmp_path) as reader:
-        *nodes, certificate = commands("secure-app-py/README.md", "Run")
+async def test_store_readme_with_openssl_certificate(tmp_path):
+    with SessionRunner("secure", tmp_path) as runner:
+        *nodes, certificate = shell_commands("secure-app-py/README.md", "Run")
         for step in (certificate, *nodes):
-            await reader.type(*step)
-        await in_step(reader, "https://127.0.0.1:8000")
-        await reader.follow("secure-app-py/README.md", "First values")
-        await reader.follow("secure-app-py/docs/http.md")
+            await runner.run(*step)
+        await wait_for_replica(runner, "https://127.0.0.1:8000")
+        await runner.follow("secure-app-py/README.md", "First values")
+        await runner.follow("secure-app-py/docs/http.md")
 
 
-async def in_step(reader, primary):
-    await reader.repeat(f"{AS_ADMIN} {primary}/status", '"link":"live"', '"in_step":true')
-    # A denial is on disk before its answer, and so are the earlier lines, which `doctor` reads.
-    await reader.type(f"curl -sk {primary}/status", '{"error":…}')
+async def wait_for_replica(runner, primary):
+    """Wait until the replica has caught up and the primary has flushed its audit log."""
+    await runner.poll(f"{CURL_AS_ADMIN} {primary}/status", '"link":"live"', '"in_step":true')
+    # A denied request is written to the audit log before its response is sent. That also flushes
+    # the earlier entries, which `doctor` reads.
+    await runner.run(f"curl -sk {primary}/status", '{"error":…}')
 
 
 @pytest.fixture
 async def pair(tmp_path):
-    """The README's secure nodes, with the certificate that they make themselves."""
-    with ShellReader("secure", tmp_path) as reader:
-        for node in commands("secure-app-py/README.md", "Run")[:2]:
-            await reader.type(*node)
-        await in_step(reader, "https://127.0.0.1:8000")
-        yield reader
+    """Start the two secure store nodes of the README, with their self-signed certificate."""
+    with SessionRunner("secure", tmp_path) as runner:
+        for node in shell_commands("secure-app-py/README.md", "Run")[:2]:
+            await runner.run(*node)
+        await wait_for_replica(runner, "https://127.0.0.1:8000")
+        yield runner
 
 
-async def test_the_secure_store_from_hvac_and_from_python(pair, tmp_path, monkeypatch):
+async def test_store_hvac_and_python_examples(pair, tmp_path, monkeypatch):
     await pair.follow("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
     pin = (await pair.follow("secure-app-py/docs/python.md")).partition("=")[2].strip()
-    url = await pair.type("printf $STORE")
+    url = await pair.run("printf $STORE")
     monkeypatch.chdir(tmp_path)
-    said = []
+    printed = []
     async with (
-        pair.running(program("secure-app-py/docs/python.md"), print=lambda *w: said.append(w)),
+        pair.background_program(
+            python_program("secure-app-py/docs/python.md"), print=lambda *args: printed.append(args)
+        ),
         SecureClient([url], "token-admin-123", trust=Trust(pin=[pin])) as store,
     ):
 
-        async def is_watched():
+        async def is_change_printed():
             await store.set("a/d", 1)
-            return said[1:]
+            return printed[1:]
 
-        await until(lambda: said, "the keys are listed")
-        await until(is_watched)
-    assert said[:2] == [(["a/b", "a/c"],), ("set", "a/d", 1)]
+        await until(lambda: printed, "the keys are listed")
+        await until(is_change_printed)
+    assert printed[:2] == [(["a/b", "a/c"],), ("set", "a/d", 1)]
 
 
-@pytest.mark.skipif(os.environ.get("LONG_COMMANDS") != "1", reason="needs LONG_COMMANDS=1")
-@pytest.mark.skipif(not shutil.which("terraform"), reason="no terraform")
-async def test_terraform_keeps_its_state_in_the_secure_store(pair, tmp_path):
-    blocks = fenced("secure-app-py/docs/coming-from-vault.md")
-    (tmp_path / "main.tf").write_text(next(b.text for b in blocks if b.language == "hcl"))
+@pytest.mark.skipif(os.environ.get("LONG_COMMANDS") != "1", reason="requires LONG_COMMANDS=1")
+@pytest.mark.skipif(not shutil.which("terraform"), reason="requires terraform")
+async def test_store_as_terraform_backend(pair, tmp_path):
+    blocks = code_blocks("secure-app-py/docs/coming-from-vault.md")
+    (tmp_path / "main.tf").write_text(
+        next(block.text for block in blocks if block.language == "hcl")
+    )
     await pair.follow("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
-    said = await pair.follow("secure-app-py/docs/coming-from-vault.md", "Terraform's state")
-    assert json.loads(said.splitlines()[-1])["value"]["lineage"]
+    output = await pair.follow("secure-app-py/docs/coming-from-vault.md", "Terraform's state")
+    assert json.loads(output.splitlines()[-1])["value"]["lineage"]
 
 
-async def test_a_secure_pair_on_two_machines_is_set_up_and_looked_after(tmp_path):
-    with ShellReader("secure", tmp_path / "a") as a, ShellReader("secure", tmp_path / "b") as b:
-        told = await a.follow("secure-app-py/docs/operating.md", "Commands and flags")
-        assert "--audit_keys" in told
-        assert "examples:" in told
-        await set_up(a, b)
+async def test_store_operations_manual(tmp_path):
+    with SessionRunner("secure", tmp_path / "a") as a, SessionRunner("secure", tmp_path / "b") as b:
+        help_text = await a.follow("secure-app-py/docs/operating.md", "Commands and flags")
+        assert "--audit_keys" in help_text
+        assert "Examples:" in help_text
+        await set_up_pair(a, b)
         assert await a.follow("secure-app-py/docs/operating.md", "Is it well?") == "ok\n"
         await renew_certificates(a, b)
         await a.follow("secure-app-py/docs/operating.md", "Changing keys")
-        await a.type("mv master.key.old ..")
-        await archive_a_segment(a)
+        await a.run("mv master.key.old ..")
+        await archive_audit_segment(a)
         await a.follow("secure-app-py/docs/operating.md", "Backup and restore")
 
-        await in_step(a, "$A")
-        ((doctor, _),) = commands("secure-app-py/docs/operating.md", "Production checklist")
-        report = await a.operate(doctor, code=1)
+        await wait_for_replica(a, "$A")
+        ((doctor, _),) = shell_commands("secure-app-py/docs/operating.md", "Production checklist")
+        report = await a.run_admin_command(doctor, exit_code=1)
         failed = set(re.findall(r"^FAIL +(\S+)", report, re.MULTILINE))
-        assert failed - {"disk"} == {"tls", "audit"}, report  # this machine's disk may be full
+        assert failed - {"disk"} == {"tls", "audit"}, report  # The disk check depends on the host.
 
         await a.follow("secure-app-py/docs/operating.md", "Another primary")
-        await a.repeat(f"{AS_ADMIN} $A/status", '"role":"replica"')
+        await a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
 
 
-async def set_up(a, b):
-    """Each machine is a folder, and a port on loopback."""
-    steps = commands("secure-app-py/docs/operating.md", "Setting the pair up")
+async def set_up_pair(a, b):
+    """Set up a primary and a replica. A directory and a loopback port represent each machine."""
+    steps = shell_commands("secure-app-py/docs/operating.md", "Setting the pair up")
     key, certificate, token, export, start = (command for command, _ in steps)
-    here, there = (await a.type("echo 127.0.0.1:8000 127.0.0.1:8001")).split()
-    a.instead = {"0.0.0.0:8000": here}
-    b.instead = {"0.0.0.0:8000": there, "store-a": "store-b", "id a": "id b", "--replica $B": ""}
-    for command in (f"A=https://{here} B=https://{there}", key, certificate, token, export):
-        await a.type(command)
+    address_a, address_b = (await a.run("echo 127.0.0.1:8000 127.0.0.1:8001")).split()
+    a.replacements = {"0.0.0.0:8000": address_a}
+    b.replacements = {
+        "0.0.0.0:8000": address_b,
+        "store-a": "store-b",
+        "id a": "id b",
+        "--replica $B": "",
+    }
+    for command in (
+        f"A=https://{address_a} B=https://{address_b}",
+        key,
+        certificate,
+        token,
+        export,
+    ):
+        await a.run(command)
     for command in (key, certificate):
-        await b.type(command)
-    await a.type("cp tokens.json ../b; cp node.crt ../b/peer.crt; cp ../b/node.crt peer.crt")
-    await b.type(start)
-    await a.type(start)
-    await in_step(a, "$A")
+        await b.run(command)
+    await a.run("cp tokens.json ../b; cp node.crt ../b/peer.crt; cp ../b/node.crt peer.crt")
+    await b.run(start)
+    await a.run(start)
+    await wait_for_replica(a, "$A")
 
 
 async def renew_certificates(a, b):
-    """By a self-signed one, then by one of an own authority."""
-    steps = commands("secure-app-py/docs/operating.md", "Renewing a certificate")
-    self_signed, pin, install, *by_authority = (command for command, _ in steps)
-    for making in ([self_signed], by_authority):
-        for command in making:
-            await a.type(command)
-        await a.type("cp new.crt ../b")
-        await b.type(pin)
-        await a.type(install)
-        shown = "openssl s_client -connect 127.0.0.1:8000 </dev/null"
-        await a.repeat(shown, await a.type("cat node.crt"))
+    """Renew the certificate twice: with a self-signed one, then with one from a private CA."""
+    steps = shell_commands("secure-app-py/docs/operating.md", "Renewing a certificate")
+    self_signed, pin, install, *ca_signed = (command for command, _ in steps)
+    for create_commands in ([self_signed], ca_signed):
+        for command in create_commands:
+            await a.run(command)
+        await a.run("cp new.crt ../b")
+        await b.run(pin)
+        await a.run(install)
+        show_certificate = "openssl s_client -connect 127.0.0.1:8000 </dev/null"
+        await a.poll(show_certificate, await a.run("cat node.crt"))
     await a.nodes["a"].wait_log("took over the changed certificate files")
 
 
-async def archive_a_segment(a):
-    archive, *checks = commands("secure-app-py/docs/operating.md", "Audit logs")
-    await a.stop("a")  # to end a segment as the node does after 64 MiB
-    await a.type("cd data/a/audit; mv audit.log audit.log.000001; touch audit.log")
-    a.start_again("a")
-    await in_step(a, "$A")
+async def archive_audit_segment(a):
+    archive, *checks = shell_commands("secure-app-py/docs/operating.md", "Audit logs")
+    # Rotate the audit log manually, because the node itself does so only after 64 MiB.
+    await a.stop("a")
+    await a.run("cd data/a/audit; mv audit.log audit.log.000001; touch audit.log")
+    a.restart("a")
+    await wait_for_replica(a, "$A")
 
-    async def has_moved():
-        await a.type(f"""{AS_ADMIN} -d '{{"key":"k","value":1}}' $A/set""")
-        return "1 segments moved" in await a.type(*archive)
+    async def is_archived():
+        await a.run(f"""{CURL_AS_ADMIN} -d '{{"key":"k","value":1}}' $A/set""")
+        return "1 segments moved" in await a.run(*archive)
 
-    await until(has_moved, "a later write has freed the segment")
+    await until(is_archived, "a later write allows the segment to be archived")
     for check in checks:
-        assert (await a.type(*check)).startswith("ok: ")
+        assert (await a.run(*check)).startswith("ok: ")

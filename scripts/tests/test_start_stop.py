@@ -1,4 +1,4 @@
-"""start.sh and stop.sh on stand-in services: what they promise whoever runs them."""
+"""Tests of start.sh and stop.sh with stub services."""
 
 import errno
 import json
@@ -13,287 +13,278 @@ from pathlib import Path
 
 import pytest
 
-import processes
-from scripts.tests.sandbox import SCRIPTS, Copy
+from nodekit.system import ports, process_control
+from port_conflicts import describe_conflict
+from scripts.tests.sandbox import SCRIPTS, Sandbox
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform == "win32", reason="bash; Windows has the .ps1 twins"),
+    pytest.mark.skipif(sys.platform == "win32", reason="requires bash"),
 ]
 
 
 def alive(pids: dict[str, int]) -> set[str]:
-    return {name for name, pid in pids.items() if processes.started_at(pid) is not None}
+    """Return the names of the nodes whose processes are running."""
+    return {name for name, pid in pids.items() if process_control.start_time(pid) is not None}
 
 
-def test_all_four_start_beside_each_other_and_stop_leaves_nothing(
-    copy: Copy, tmp_path: Path
-) -> None:
-    done = copy.run("start.sh", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    base = copy.port_base
-    for url in (
+def occupy(port: int) -> socket.socket:
+    """Return a socket that listens on `port`, as an unrelated program would."""
+    return socket.create_server(("127.0.0.1", port))
+
+
+def test_start_and_stop_all_services(sandbox: Sandbox, tmp_path: Path) -> None:
+    start = sandbox.run("start.sh", cwd=tmp_path)
+    assert start.returncode == 0, start.stderr
+    base = sandbox.port_base
+    for text in (
         f"http://127.0.0.1:{base}/",
         f"http://127.0.0.1:{base + 102}/",
         "dashboard",
         "curl",
     ):
-        assert url in done.stdout
-    everyone = {s: copy.pids(s) for s in ("lock", "queue", "cache", "secure")}
-    assert [len(alive(pids)) for pids in everyone.values()] == [3, 3, 3, 2]
-    done = copy.run("stop.sh", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert "stopped node1, node2, node3" in done.stdout
-    assert not any(alive(pids) for pids in everyone.values())
-    assert all(copy.pids(service) == {} for service in everyone)
+        assert text in start.stdout
+    pids = {service: sandbox.pids(service) for service in ("lock", "queue", "cache", "secure")}
+    assert [len(alive(nodes)) for nodes in pids.values()] == [3, 3, 3, 2]
+
+    stop = sandbox.run("stop.sh", cwd=tmp_path)
+    assert stop.returncode == 0, stop.stderr
+    assert "stopped node1, node2, node3" in stop.stdout
+    assert not any(alive(nodes) for nodes in pids.values())
+    assert all(sandbox.pids(service) == {} for service in pids)
 
 
-SCANNER = """
+# A sitecustomize module that makes the first rename and the first deletion of each path fail.
+FAKE_VIRUS_SCANNER = """
 import os
 
-def refusing(change, seen):
-    def once(path, *rest, **options):
+def fail_once(operation, seen):
+    def wrapper(path, *args, **kwargs):
         if path not in seen:
             seen.add(path)
-            raise PermissionError(13, "a virus scanner has it open")
-        change(path, *rest, **options)
-    return once
+            raise PermissionError(13, "the file is open in a virus scanner")
+        operation(path, *args, **kwargs)
+    return wrapper
 
-os.replace, os.unlink = refusing(os.replace, set()), refusing(os.unlink, set())
+os.replace, os.unlink = fail_once(os.replace, set()), fail_once(os.unlink, set())
 """
 
 
-def test_renames_and_deletions_that_are_refused_once_are_tried_again(
-    copy: Copy, tmp_path: Path
-) -> None:
-    (tmp_path / "sitecustomize.py").write_text(SCANNER)
+def test_blocked_renames_and_deletions_are_retried(sandbox: Sandbox, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(FAKE_VIRUS_SCANNER)
     for script in ("start.sh", "stop.sh"):
-        done = copy.run(script, "lock", PYTHONPATH=str(tmp_path))
-        assert (done.returncode, done.stderr) == (0, "")
-    assert "stopped node1, node2, node3" in done.stdout
-    assert copy.pids("lock") == {}
+        result = sandbox.run(script, "lock", PYTHONPATH=str(tmp_path))
+        assert (result.returncode, result.stderr) == (0, "")
+    assert "stopped node1, node2, node3" in result.stdout
+    assert sandbox.pids("lock") == {}
 
 
-def test_a_second_start_says_so_and_changes_nothing(copy: Copy) -> None:
-    assert copy.run("start.sh", "lock").returncode == 0
-    before = copy.pids("lock")
-    begun = time.monotonic()
-    again = copy.run("start.sh", "lock")
-    assert again.returncode == 0
-    assert "was running already: nothing changed" in again.stdout
-    assert copy.pids("lock") == before
+def test_start_is_idempotent(sandbox: Sandbox) -> None:
+    assert sandbox.run("start.sh", "lock").returncode == 0
+    before = sandbox.pids("lock")
+    start_time = time.monotonic()
+    result = sandbox.run("start.sh", "lock")
+    assert result.returncode == 0
+    assert "already running, nothing changed" in result.stdout
+    assert sandbox.pids("lock") == before
     assert alive(before) == {"node1", "node2", "node3"}
-    assert time.monotonic() - begun < 15
+    assert time.monotonic() - start_time < 15
 
 
-def test_a_node_that_was_killed_comes_back_with_its_data_and_the_others_stay(copy: Copy) -> None:
-    assert copy.run("start.sh", "queue").returncode == 0
-    before = copy.pids("queue")
+def test_start_restarts_only_the_killed_node(sandbox: Sandbox) -> None:
+    assert sandbox.run("start.sh", "queue").returncode == 0
+    before = sandbox.pids("queue")
+    started = process_control.start_time(before["nodeB"])
     os.kill(before["nodeB"], signal.SIGKILL)
-    processes.wait_gone({before["nodeB"]: "whatever"}, 5)
-    assert copy.run("start.sh", "queue").returncode == 0
-    after = copy.pids("queue")
+    process_control.wait_for_exit({before["nodeB"]: started}, 5)
+    assert sandbox.run("start.sh", "queue").returncode == 0
+    after = sandbox.pids("queue")
     assert after["nodeB"] != before["nodeB"]
     assert {**after, "nodeB": 0} == {**before, "nodeB": 0}
-    data = copy.root / ".run" / "queue" / "data" / str(copy.port_base) / "nodeB" / "starts"
-    assert data.read_text().splitlines() == ["started", "started"]
+    starts = sandbox.root / ".run/queue/data" / str(sandbox.port_base) / "nodeB/starts"
+    assert starts.read_text().splitlines() == ["started", "started"]
 
 
-def test_one_started_in_all_is_found_again_by_its_own_name(copy: Copy) -> None:
-    """`start all` puts the cache at base + 200: `start cache` must not start another at base."""
-    assert copy.run("start.sh", "cache", PORT_BASE=str(copy.port_base + 200)).returncode == 0
-    before = copy.pids("cache")
-    again = copy.run("start.sh", "cache")
-    assert "nothing changed" in again.stdout
-    assert copy.pids("cache") == before
+def test_start_finds_cluster_running_on_other_ports(sandbox: Sandbox) -> None:
+    """After `start all` has put the cache at base + 200, `start cache` must not start a second."""
+    assert sandbox.run("start.sh", "cache", PORT_BASE=str(sandbox.port_base + 200)).returncode == 0
+    before = sandbox.pids("cache")
+    result = sandbox.run("start.sh", "cache")
+    assert "nothing changed" in result.stdout
+    assert sandbox.pids("cache") == before
 
 
-def test_a_taken_port_is_named_with_its_holder_and_nothing_is_started(copy: Copy) -> None:
-    with socket.socket() as squatter:
-        squatter.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        squatter.bind(("127.0.0.1", copy.port_base + 1))
-        squatter.listen()
-        done = copy.run("start.sh", "lock")
-    assert done.returncode == 1
-    assert f"port {copy.port_base + 1} (for lock node2) is taken by" in done.stderr
+def test_port_conflict_names_the_process_and_starts_nothing(sandbox: Sandbox) -> None:
+    with occupy(sandbox.port_base + 1):
+        result = sandbox.run("start.sh", "lock")
+    assert result.returncode == 1
+    assert f"port {sandbox.port_base + 1} (for lock node2) is in use by" in result.stderr
     if sys.platform == "linux":
-        assert f"pid {os.getpid()}" in done.stderr
-    assert copy.pids("lock") == {}
-    assert "Traceback" not in done.stderr
+        assert f"pid {os.getpid()}" in result.stderr
+    assert sandbox.pids("lock") == {}
+    assert "Traceback" not in result.stderr
 
 
-def test_raft_ports_that_somebody_holds_move_once_and_stay(copy: Copy) -> None:
-    """Nobody types them, and AirPlay has 7000 on every Mac."""
-    record = copy.root / ".run" / "lock" / "node2.json"
-    with socket.socket() as airplay:
-        airplay.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        airplay.bind(("127.0.0.1", copy.port_base - 1000))
-        airplay.listen()
-        started = copy.run("start.sh", "lock")
-        assert started.returncode == 0, started.stderr
-        first = json.loads(record.read_text())["ports"]
-    assert first == [copy.port_base + 1, copy.port_base - 1000 + 101]
-    assert copy.run("stop.sh", "lock").returncode == 0
-    assert copy.run("start.sh", "lock").returncode == 0
-    assert json.loads(record.read_text())["ports"] == first
+def test_raft_ports_move_if_in_use_and_are_remembered(sandbox: Sandbox) -> None:
+    """On macOS, AirPlay listens on port 7000, the default Raft port."""
+    record = sandbox.root / ".run" / "lock" / "node2.json"
+    with occupy(sandbox.port_base - 1000):
+        result = sandbox.run("start.sh", "lock")
+        assert result.returncode == 0, result.stderr
+        first_ports = json.loads(record.read_text())["ports"]
+    assert first_ports == [sandbox.port_base + 1, sandbox.port_base - 1000 + 101]
+    assert sandbox.run("stop.sh", "lock").returncode == 0
+    assert sandbox.run("start.sh", "lock").returncode == 0
+    assert json.loads(record.read_text())["ports"] == first_ports
 
 
-def test_a_port_that_the_system_refuses_is_not_called_taken(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    class Refused(socket.socket):
+def test_forbidden_port_is_not_reported_as_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    class ForbiddenSocket(socket.socket):
         def bind(self, _address: object) -> None:
             raise PermissionError(errno.EACCES, "forbidden")
 
-    monkeypatch.setattr(processes.socket, "socket", Refused)
-    assert processes.port_trouble(8000) == "is for root alone on this system"
-    monkeypatch.setattr(processes.sys, "platform", "win32")
-    monkeypatch.setattr(processes.socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR, raising=False)
-    assert "is reserved by Windows" in str(processes.port_trouble(8000))
+    monkeypatch.setattr(socket, "socket", ForbiddenSocket)
+    assert describe_conflict(8000) == "requires root privileges on this system"
+    monkeypatch.setattr(sys, "platform", "win32")
+    monkeypatch.setattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR, raising=False)
+    assert "is reserved by Windows" in str(describe_conflict(8000))
 
 
-def test_a_start_whose_output_nobody_reads_on_goes_on(copy: Copy) -> None:
-    script = copy.root / "scripts" / "start.sh"
-    done = subprocess.run(
+def test_start_continues_when_stdout_is_closed(sandbox: Sandbox) -> None:
+    script = sandbox.root / "scripts" / "start.sh"
+    result = subprocess.run(
         ["bash", "-c", 'set -o pipefail; "$1" queue | head -1', "bash", script],
-        env=copy.environment(),
+        env=sandbox.environment(),
         capture_output=True,
         text=True,
         timeout=110,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (0, "")
-    assert len(alive(copy.pids("queue"))) == 3
+    assert (result.returncode, result.stderr) == (0, "")
+    assert len(alive(sandbox.pids("queue"))) == 3
 
 
-def test_two_services_that_want_the_same_ports_are_told_about_each_other(copy: Copy) -> None:
-    assert copy.run("start.sh", "queue").returncode == 0
-    done = copy.run("start.sh", "cache")
-    assert done.returncode == 1
-    assert "is taken by the queue node nodeA of this copy" in done.stderr
-    assert len(alive(copy.pids("queue"))) == 3
+def test_port_conflict_with_another_service_names_its_node(sandbox: Sandbox) -> None:
+    assert sandbox.run("start.sh", "queue").returncode == 0
+    result = sandbox.run("start.sh", "cache")
+    assert result.returncode == 1
+    assert "is in use by the queue node nodeA of this checkout" in result.stderr
+    assert len(alive(sandbox.pids("queue"))) == 3
 
 
 @pytest.mark.parametrize(
-    ("mode", "said"), [("exit", "exited with code 1"), ("unready", "no quorum yet")]
+    ("mode", "message"), [("exit", "exited with code 1"), ("unready", "no quorum yet")]
 )
-def test_a_failed_start_shows_the_log_and_stops_what_it_started(
-    copy: Copy, mode: str, said: str
+def test_failed_start_shows_log_and_stops_new_nodes(
+    sandbox: Sandbox, mode: str, message: str
 ) -> None:
-    done = copy.run("start.sh", "queue", STAND_IN_NODEC=mode, START_TIMEOUT="3")
-    assert done.returncode == 1
-    assert said in done.stderr
-    assert "| stand-in nodeC says hello" in done.stderr
-    assert copy.pids("queue") == {}
-    assert processes.port_is_free(copy.port_base)
+    result = sandbox.run("start.sh", "queue", STUB_NODEC=mode, START_TIMEOUT="3")
+    assert result.returncode == 1
+    assert message in result.stderr
+    assert "| stub nodeC is starting" in result.stderr
+    assert sandbox.pids("queue") == {}
+    assert ports.is_free(sandbox.port_base)
 
 
-def test_a_failed_start_leaves_nodes_alone_that_ran_before(copy: Copy) -> None:
-    assert copy.run("start.sh", "queue").returncode == 0
-    before = copy.pids("queue")
+def test_failed_start_keeps_existing_nodes(sandbox: Sandbox) -> None:
+    assert sandbox.run("start.sh", "queue").returncode == 0
+    before = sandbox.pids("queue")
     os.kill(before["nodeC"], signal.SIGKILL)
-    done = copy.run("start.sh", "queue", STAND_IN_NODEC="exit")
-    assert done.returncode == 1
+    result = sandbox.run("start.sh", "queue", STUB_NODEC="exit")
+    assert result.returncode == 1
     assert alive(before) == {"nodeA", "nodeB"}
 
 
-def test_a_node_deaf_to_sigterm_is_killed_after_its_grace(copy: Copy) -> None:
-    assert copy.run("start.sh", "queue", STAND_IN_NODEA="deaf").returncode == 0
-    pids = copy.pids("queue")
-    done = copy.run("stop.sh", "queue")
-    assert done.returncode == 0
-    assert f"nodeA (pid {pids['nodeA']}) did not stop in 6 s: killing it" in done.stdout
+def test_stop_kills_node_that_ignores_sigterm(sandbox: Sandbox) -> None:
+    assert sandbox.run("start.sh", "queue", STUB_NODEA="ignore-sigterm").returncode == 0
+    pids = sandbox.pids("queue")
+    result = sandbox.run("stop.sh", "queue")
+    assert result.returncode == 0
+    assert f"nodeA (pid {pids['nodeA']}) did not stop in 6 s: killing it" in result.stdout
     assert alive(pids) == set()
 
 
-def test_a_stale_record_never_gets_a_stranger_killed(copy: Copy) -> None:
-    """The machine was reset; the pid in our file is now somebody else's process."""
-    assert copy.run("start.sh", "queue").returncode == 0
-    record = copy.root / ".run" / "queue" / "nodeA.json"
-    ours = copy.pids("queue")["nodeA"]
-    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as stranger:
-        record.write_text(record.read_text().replace(f'"pid": {ours}', f'"pid": {stranger.pid}'))
-        done = copy.run("stop.sh", "queue")
+def test_stop_does_not_kill_process_with_reused_pid(sandbox: Sandbox) -> None:
+    """After a reboot, the PID in a node's record may belong to an unrelated process."""
+    assert sandbox.run("start.sh", "queue").returncode == 0
+    record = sandbox.root / ".run" / "queue" / "nodeA.json"
+    node_pid = sandbox.pids("queue")["nodeA"]
+    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as unrelated:
+        record.write_text(json.dumps(json.loads(record.read_text()) | {"pid": unrelated.pid}))
+        result = sandbox.run("stop.sh", "queue")
         try:
-            assert done.returncode == 0
-            assert stranger.poll() is None
+            assert result.returncode == 0
+            assert unrelated.poll() is None
         finally:
-            stranger.kill()
-            os.kill(ours, signal.SIGKILL)
-    assert "stopped nodeB, nodeC" in done.stdout
+            unrelated.kill()
+            os.kill(node_pid, signal.SIGKILL)
+    assert "stopped nodeB, nodeC" in result.stdout
 
 
-def test_stop_without_anything_running_is_fine_twice(copy: Copy) -> None:
+def test_stop_succeeds_when_nothing_is_running(sandbox: Sandbox) -> None:
     for _ in range(2):
-        done = copy.run("stop.sh")
-        assert done.returncode == 0
-        assert "lock: not running" in done.stdout
+        result = sandbox.run("stop.sh")
+        assert result.returncode == 0
+        assert "lock: not running" in result.stdout
 
 
 @pytest.mark.parametrize("script", ["start.sh", "stop.sh", "demo.sh"])
-@pytest.mark.parametrize("wrong", [["kunci"], ["lock", "queue"], ["lock "]])
-def test_a_wrong_argument_gets_the_usage_and_exit_code_2(script: str, wrong: list[str]) -> None:
-    done = subprocess.run(
-        ["bash", str(SCRIPTS / script), *wrong],
+@pytest.mark.parametrize("arguments", [["kunci"], ["lock", "queue"], ["lock "]])
+def test_invalid_arguments_print_usage(script: str, arguments: list[str]) -> None:
+    result = subprocess.run(
+        ["bash", str(SCRIPTS / script), *arguments],
         capture_output=True,
         text=True,
         timeout=20,
         check=False,
     )
-    assert done.returncode == 2
-    assert f"usage: {script} [all|lock|queue|cache|secure]" in done.stderr
+    assert result.returncode == 2
+    assert f"usage: {script} [all|lock|queue|cache|secure]" in result.stderr
 
 
-@pytest.mark.parametrize("named", [True, False], ids=["by PYTHON", "on PATH"])
-def test_a_python_that_is_too_old_is_named_with_its_version(tmp_path: Path, named: bool) -> None:
-    copied = tmp_path / "old python"
-    copied.mkdir()
+@pytest.mark.parametrize("set_variable", [True, False], ids=["from PYTHON", "from PATH"])
+def test_old_python_is_reported_with_its_version(tmp_path: Path, set_variable: bool) -> None:
+    root = tmp_path / "old python"
+    (root / "scripts").mkdir(parents=True)
     for name in ("lib.sh", "start.sh"):
-        (copied / "scripts").mkdir(exist_ok=True)
-        (copied / "scripts" / name).write_text((SCRIPTS / name).read_text())
-    tools = tmp_path / "bin"
-    tools.mkdir()
-    fake = tools / "python3"
-    fake.write_text("#!/bin/sh\necho '3.8 is too old'\n")
-    fake.chmod(0o755)
+        shutil.copy(SCRIPTS / name, root / "scripts")
+    bin_dir = tmp_path / "bin"
+    bin_dir.mkdir()
+    fake_python = bin_dir / "python3"
+    fake_python.write_text("#!/bin/sh\necho '3.8 is too old'\n")
+    fake_python.chmod(0o755)
     for tool in ("bash", "dirname"):
-        found = next(
-            Path(place, tool)
-            for place in os.environ["PATH"].split(os.pathsep)
-            if Path(place, tool).exists()
-        )
-        (tools / tool).symlink_to(found)
-    environ = {"PATH": str(tools)} | ({"PYTHON": str(fake)} if named else {})
-    done = subprocess.run(
-        ["bash", str(copied / "scripts" / "start.sh")],
-        env=environ,
+        (bin_dir / tool).symlink_to(str(shutil.which(tool)))
+    result = subprocess.run(
+        ["bash", str(root / "scripts" / "start.sh")],
+        env={"PATH": str(bin_dir)} | ({"PYTHON": str(fake_python)} if set_variable else {}),
         capture_output=True,
         text=True,
         timeout=20,
         check=False,
     )
-    assert done.returncode == 1
-    assert "Python 3.11 or newer is needed" in done.stderr
-    assert "3.8 is too old" in done.stderr
-    assert not (copied / ".venv").exists()
+    assert result.returncode == 1
+    assert "Python 3.11 or newer is required" in result.stderr
+    assert "3.8 is too old" in result.stderr
+    assert not (root / ".venv").exists()
 
 
-def test_a_wrong_port_base_is_one_clear_line(copy: Copy) -> None:
-    done = copy.run("start.sh", "lock", PORT_BASE="many")
-    assert done.returncode == 1
-    assert "PORT_BASE must be a port" in done.stderr
-    assert "Traceback" not in done.stderr
+def test_invalid_port_base_is_reported_without_traceback(sandbox: Sandbox) -> None:
+    result = sandbox.run("start.sh", "lock", PORT_BASE="many")
+    assert result.returncode == 1
+    assert "PORT_BASE must be a port" in result.stderr
+    assert "Traceback" not in result.stderr
 
 
-@pytest.mark.skipif(shutil.which("ps") is None, reason="no ps here")
-def test_a_process_is_told_apart_without_proc_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The way that macOS takes: ps, whatever the caller's language and time zone."""
-    monkeypatch.setattr(processes, "_PROC", Path("/no/proc/here"))
+@pytest.mark.skipif(shutil.which("ps") is None, reason="requires ps")
+def test_start_time_without_proc_ignores_time_zone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without /proc, as on macOS, the start time comes from ps."""
+    monkeypatch.setattr(process_control, "_PROC", Path("/no/proc/here"))
     monkeypatch.setenv("TZ", "Asia/Makassar")
-    here = processes.started_at(os.getpid())
+    started = process_control.start_time(os.getpid())
     monkeypatch.setenv("TZ", "America/Lima")
-    assert here is not None
-    assert processes.started_at(os.getpid()) == here
+    assert started is not None
+    assert process_control.start_time(os.getpid()) == started
     with subprocess.Popen([sys.executable, "-c", ""]) as child:
         child.wait(20)
-        assert processes.started_at(child.pid) is None
+        assert process_control.start_time(child.pid) is None

@@ -1,68 +1,69 @@
-"""The pages that begin at the top of the repository, typed into bash as they stand there."""
+"""Run the shell examples of the top-level manuals exactly as they are written."""
 
 import shlex
 
 import pytest
 
-from scripts.tests.checkout import NEEDS, checked_out
-from scripts.tests.manual_pages import program
-from scripts.tests.manual_runner import Reader, lines
+from scripts.tests.checkout import CHECKOUT_MARKS, temporary_checkout
+from scripts.tests.manual_pages import python_program, shell_lines
+from scripts.tests.manual_runner import ManualRunner
 from scripts.tests.releases import MAIN
 from scripts.tests.sandbox import ROOT
 
-pytestmark = NEEDS
-# A node that a busy machine holds up must not change the answers that the pages show.
-PATIENT = {"LOCK_MANAGER_ELECTION_TIMEOUT_MS": "2000", "MESI_CACHE_LEASE_MS": "6000"}
+pytestmark = [*CHECKOUT_MARKS, pytest.mark.full]
+# On a busy machine, the default timeouts could expire and change the documented responses.
+LONG_TIMEOUTS = {"LOCK_MANAGER_ELECTION_TIMEOUT_MS": "2000", "MESI_CACHE_LEASE_MS": "6000"}
 
 
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory):
-    with checked_out(tmp_path_factory.mktemp("pages") / "checkout") as made:
-        yield made
+    with temporary_checkout(tmp_path_factory.mktemp("pages") / "checkout") as checkout:
+        yield checkout
 
 
-def test_the_first_screen_the_walkthrough_and_a_program_with_locks(checkout):
-    start, demo, test, stop = lines("README.md")
-    assert lines("README.id.md") == [start, demo, test, stop]
-    checkout.type(start, **PATIENT)
+def test_readme_walkthrough_and_lock_example(checkout):
+    start, demo, test, stop = shell_lines("README.md")
+    assert shell_lines("README.id.md") == [start, demo, test, stop]
+    checkout.shell(start, **LONG_TIMEOUTS)
     assert "INVALIDATE key=nama-kota S->I" in checkout.follow("docs/running.md", "The walkthrough")
-    code = shlex.quote(program("distributed-lock-py/docs/python.md"))
-    said = checkout.type(f"python -c {code}", PYTHONPATH="distributed-lock-py/src")
-    assert said == "write with fencing token 2\nboth are held\n"
-    assert "Every answer was as expected: lock queue cache secure" in checkout.type(demo)
-    assert "pytest" in checkout.type(f"{test} --version")  # without it, this suite would recurse
-    assert checkout.type(stop).count(": stopped") == 4
+    code = shlex.quote(python_program("distributed-lock-py/docs/python.md"))
+    output = checkout.shell(f"python -c {code}", PYTHONPATH="distributed-lock-py/src")
+    assert output == "write with fencing token 2\nboth are held\n"
+    assert "Every response was as expected: lock queue cache secure" in checkout.shell(demo)
+    # Without --version, the command would run this test suite recursively.
+    assert "pytest" in checkout.shell(f"{test} --version")
+    assert checkout.shell(stop).count(": stopped") == 4
 
 
-def test_a_variable_moves_the_ports(checkout):
-    (start,) = lines("docs/running.md", "Ports, data, variables")
+def test_port_base_example(checkout):
+    (start,) = shell_lines("docs/running.md", "Starting and stopping with the scripts")
     base = checkout.port_base + 100
-    assert f"127.0.0.1:{base}" in checkout.type(start.replace("18000", str(base)))
-    checkout.type("./scripts/stop.sh lock")
+    assert f"127.0.0.1:{base}" in checkout.shell(start.replace("18000", str(base)))
+    checkout.shell("./scripts/stop.sh lock")
 
 
 @pytest.mark.parametrize("service", MAIN)
-async def test_nodes_start_by_hand(service, tmp_path):
-    folder = (ROOT / MAIN[service]).parent
-    section = "\n".join(lines("docs/running.md", "By hand, one terminal a node"))
-    block = section.split(f"cd {folder.relative_to(ROOT)}\n")[1].partition("\ncd ")[0]
+async def test_starting_nodes_manually(service, tmp_path):
+    directory = (ROOT / MAIN[service]).parent
+    section = "\n".join(shell_lines("docs/running.md", "Starting nodes manually"))
+    block = section.split(f"cd {directory.relative_to(ROOT)}\n")[1].partition("\ncd ")[0]
     install, *nodes = block.splitlines()
-    assert (folder / install.removeprefix("pip install -r ")).is_file()
-    with Reader(service, tmp_path) as reader:
+    assert (directory / install.removeprefix("pip install -r ")).is_file()
+    with ManualRunner(service, tmp_path) as runner:
         for node in nodes:
-            await reader.type(node)
-        await reader.ready()
-        assert len(reader.nodes) == (2 if service == "secure" else 3)
+            await runner.run(node)
+        await runner.wait_until_ready()
+        assert len(runner.nodes) == (2 if service == "secure" else 3)
 
 
-def test_make_lists_its_verbs_and_checks_with_linters_and_tests(checkout):
-    verbs, check = lines("CONTRIBUTING.md", "Contributing")
-    assert check in checkout.type(verbs)
-    would = checkout.type(f"{check} --dry-run")  # it includes this suite
-    assert all(tool in would for tool in ("ruff", "mypy", "shellcheck", "scripts/test.sh"))
+def test_make_help_and_make_check(checkout):
+    list_targets, check = shell_lines("CONTRIBUTING.md", "Contributing")
+    assert check in checkout.shell(list_targets)
+    commands = checkout.shell(f"{check} --dry-run")  # A real run would include this test.
+    assert all(tool in commands for tool in ("ruff", "mypy", "shellcheck", "scripts/test.sh"))
 
 
-def test_an_edit_of_nodekit_reaches_the_four_packages(checkout):
+def test_make_nodekit_updates_all_copies(checkout):
     (checkout.root / "nodekit/edited.py").touch()
     checkout.follow("nodekit/README.md", "nodekit")
     assert len(list(checkout.root.glob("*-py/**/vendor/nodekit/edited.py"))) == 4

@@ -1,0 +1,51 @@
+"""The commands in the guided tour (LEARN.md) and in the classroom manual work."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import faults
+from scripts.tests.manual_pages import shell_lines
+from scripts.tests.sandbox import ROOT
+from services import select_services
+from testkit import story
+
+pytestmark = pytest.mark.full
+
+
+def test_translation_has_the_same_commands() -> None:
+    assert shell_lines("LEARN.id.md") == shell_lines("LEARN.md")
+
+
+def documented_commands() -> list[str]:
+    """Return the distinct commands, except the exercises, which test_top_pages_long.py runs."""
+    commands = [line for page in ("LEARN.md", "docs/classroom.md") for line in shell_lines(page)]
+    return [command for command in dict.fromkeys(commands) if "exercise" not in command]
+
+
+@pytest.mark.parametrize("command", documented_commands())
+def test_command_works(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For calls of the scripts, only validate the arguments. Other tests run the scripts."""
+    monkeypatch.setattr(sys, "stdin", io.StringIO())
+    argv = [str(tmp_path / "page") if arg.endswith(".html") else arg for arg in command.split()]
+    match argv:
+        case [".venv/bin/python", "-m", "testkit.story", *rest] | ["make", "story", *rest]:
+            assert story.main(rest) == 0
+        case [".venv/bin/python", *rest]:
+            result = subprocess.run(
+                [sys.executable, *rest], cwd=ROOT, input=b"", capture_output=True, check=False
+            )
+            assert result.returncode == 0, result.stdout[-2000:] + result.stderr[-2000:]
+        case ["./scripts/test.sh", path, "-vv"]:
+            assert (ROOT / path).is_file()
+        case ["./scripts/break.sh", *rest]:
+            assert faults.parse_arguments(rest).fault == rest[1]
+        case ["./scripts/start.sh", service, "--classroom"] | ["./scripts/stop.sh", service]:
+            assert select_services(service)
+        case _:
+            pytest.fail(f"this test does not know how to check the command: {command}")
