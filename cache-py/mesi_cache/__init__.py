@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.2.0"
 
-_PUBLIC = {
+_MODULE_BY_NAME = {
     "CacheClient": "client",
     "CacheError": "errors",
     "CacheNode": "embedded",
@@ -54,6 +54,6 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import public names lazily, so that importing the core does not load other layers."""
-    if name not in _PUBLIC:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_PUBLIC[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)

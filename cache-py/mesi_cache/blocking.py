@@ -72,8 +72,8 @@ class CacheClient(Blocking[client.CacheClient]):
     """A blocking HTTP client. See `mesi_cache.CacheClient` for the arguments and methods."""
 
     @signature_of(client.CacheClient)
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(partial(client.CacheClient, *arguments, **named))
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(partial(client.CacheClient, *args, **kwargs))
 
     get = wrap_coroutine(client.CacheClient.get)
     entry = wrap_coroutine(client.CacheClient.entry)
@@ -92,8 +92,8 @@ class CacheNode(Blocking[embedded.CacheNode]):
     closes_at_exit = False
 
     @signature_of(embedded.CacheNode)
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(partial(embedded.CacheNode, *arguments, **named))
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(partial(embedded.CacheNode, *args, **kwargs))
 
     @property
     def url(self) -> str:
@@ -126,8 +126,8 @@ class CacheNode(Blocking[embedded.CacheNode]):
     @overload
     def memoize(self, function: Callable[P, T], /) -> Memoized[P, T]: ...
     @overload
-    def memoize(self, /, **how: Any) -> Callable[[Callable[P, T]], Memoized[P, T]]: ...
-    def memoize(self, function: Any = None, /, **how: Any) -> Any:
+    def memoize(self, /, **options: Any) -> Callable[[Callable[P, T]], Memoized[P, T]]: ...
+    def memoize(self, function: Any = None, /, **options: Any) -> Any:
         """Cache the results of a regular function, and compute each one on a single node.
 
         Args:
@@ -138,7 +138,9 @@ class CacheNode(Blocking[embedded.CacheNode]):
             A `Memoized` function, or a decorator that returns one.
         """
         return (
-            partial(Memoized, self, how=how) if function is None else Memoized(self, function, how)
+            partial(Memoized, self, options=options)
+            if function is None
+            else Memoized(self, function, options)
         )
 
 
@@ -149,52 +151,55 @@ class Memoized(Generic[P, T]):
     connection. If another thread is already computing the same result, the caller waits for it.
     """
 
-    def __init__(self, cache: CacheNode, function: Callable[P, T], how: dict[str, Any]) -> None:
-        given: Any = function
-        self._kind = type(given)
+    def __init__(self, cache: CacheNode, function: Callable[P, T], options: dict[str, Any]) -> None:
+        decorated: Any = function
+        self._kind = type(decorated)
         if self._kind in (classmethod, staticmethod):
-            function = given.__func__
+            function = decorated.__func__
         functools.update_wrapper(self, function)
         self._cache = cache
-        self._how = how
-        self._of: embedded.CacheNode | None = None  # Changes after a fork.
+        self._options = options
+        self._bound_node: embedded.CacheNode | None = None  # Changes after a fork.
         self._inner: AsyncMemoized[P, T]
 
         @functools.wraps(function)
-        async def computed(*arguments: P.args, **named: P.kwargs) -> T:
-            return await _caller.get().compute(partial(function, *arguments, **named))
+        async def async_wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+            return await _caller.get().compute(partial(function, *args, **kwargs))
 
-        self._computed = computed
+        self._async_wrapper = async_wrapper
 
-    def __call__(self, *arguments: P.args, **named: P.kwargs) -> T:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result, or compute and cache it."""
         memoized = self._memoized()
         caller = _Caller()
         _caller.set(caller)
-        return caller.wait(submit(memoized(*arguments, **named)))
+        return caller.wait(submit(memoized(*args, **kwargs)))
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind a method, so that `key` and `invalidate` also receive the instance."""
-        first: Any = owner if self._kind is classmethod else instance
-        if first is None or self._kind is staticmethod:
+        receiver: Any = owner if self._kind is classmethod else instance
+        if receiver is None or self._kind is staticmethod:
             return self
-        bound: Any = partial(self, first)
-        bound.key, bound.invalidate = partial(self.key, first), partial(self.invalidate, first)
+        bound: Any = partial(self, receiver)
+        bound.key, bound.invalidate = (
+            partial(self.key, receiver),
+            partial(self.invalidate, receiver),
+        )
         return bound
 
-    def key(self, *arguments: P.args, **named: P.kwargs) -> str:
+    def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Return the cache key for a call with these arguments."""
-        return self._memoized().key(*arguments, **named)
+        return self._memoized().key(*args, **kwargs)
 
-    def invalidate(self, *arguments: P.args, **named: P.kwargs) -> bool:
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the result for these arguments on all nodes. Return whether there was one."""
-        return run(self._memoized().invalidate(*arguments, **named))
+        return run(self._memoized().invalidate(*args, **kwargs))
 
     def _memoized(self) -> AsyncMemoized[P, T]:
         node = self._cache.inner()
-        if self._of is not node:
-            self._inner = node.memoize(**self._how)(self._computed)
-            self._of = node
+        if self._bound_node is not node:
+            self._inner = node.memoize(**self._options)(self._async_wrapper)
+            self._bound_node = node
         return self._inner
 
 
@@ -202,40 +207,40 @@ class _Caller:
     """A calling thread that waits for a result and runs the function when requested."""
 
     def __init__(self) -> None:
-        self._asked: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._left = False
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._abandoned = False
 
     async def compute(self, function: Callable[[], T]) -> T:
         """Run `function` in the calling thread. This is awaited on the background loop."""
         result: Future[T] = Future()
-        self._asked.put(partial(self._compute, function, result))
-        if self._left:
-            self._refuse()
+        self._jobs.put(partial(self._compute, function, result))
+        if self._abandoned:
+            self._fail_queued_jobs()
         return await asyncio.wrap_future(result)
 
     def wait(self, future: Future[T]) -> T:
         """Run submitted jobs in the calling thread until `future` is done, and return its result."""
-        future.add_done_callback(lambda _: self._asked.put(None))
+        future.add_done_callback(lambda _: self._jobs.put(None))
         try:
-            while (compute := self._asked.get()) is not None:
+            while (compute := self._jobs.get()) is not None:
                 compute()
             return future.result()
         finally:
             future.cancel()  # Has no effect if it is done.
-            self._left = True
-            self._refuse()  # Other callers may be waiting for this thread's jobs.
+            self._abandoned = True
+            self._fail_queued_jobs()  # Other callers may be waiting for this thread's jobs.
 
-    def _refuse(self) -> None:
+    def _fail_queued_jobs(self) -> None:
         with suppress(Empty):
             while True:
-                if (compute := self._asked.get_nowait()) is not None:
+                if (compute := self._jobs.get_nowait()) is not None:
                     compute()
 
     def _compute(self, function: Callable[[], T], result: Future[T]) -> None:
         if not result.set_running_or_notify_cancel():
             return
         try:
-            if self._left:
+            if self._abandoned:
                 raise RuntimeError(INTERRUPTED)
             value = function()
         except Exception as e:  # noqa: BLE001 - passed to the waiting callers

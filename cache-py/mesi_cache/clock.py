@@ -13,14 +13,14 @@ from collections.abc import Callable
 from functools import partial
 
 
-def _source() -> Callable[[], float]:
+def _select_clock() -> Callable[[], float]:
     clock: int | None = getattr(time, "CLOCK_BOOTTIME", None)
     if clock is None and sys.platform != "win32":
         clock = time.CLOCK_MONOTONIC
     return partial(time.clock_gettime, clock) if clock is not None else time.monotonic
 
 
-seconds = _source()
+seconds = _select_clock()
 
 
 def now_ms() -> float:

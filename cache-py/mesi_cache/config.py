@@ -42,10 +42,10 @@ __all__ = ["Address", "Config", "ConfigError", "TlsFiles", "parse"]
 
 log = logging.getLogger(__name__)
 
-_NO_SUCH = "expected memory, sqlite:PATH, redis://… or http(s)://…, got {!r}"
+_INVALID_STORE = "expected memory, sqlite:PATH, redis://… or http(s)://…, got {!r}"
 
 
-def _members(text: str) -> tuple[str, ...]:
+def _parse_members(text: str) -> tuple[str, ...]:
     """Parse member URLs. The node's own URL is allowed here, and `Config` removes it later."""
     try:
         return parse_urls(text)
@@ -53,12 +53,12 @@ def _members(text: str) -> tuple[str, ...]:
         raise ValueError(str(e).replace("an address twice", "a member twice")) from None
 
 
-def _dialled(text: str) -> tuple[str, str]:
-    member, _, where = text.partition("=")
-    return parse_url(member), parse_url(where)
+def _parse_dial(text: str) -> tuple[str, str]:
+    member, _, target = text.partition("=")
+    return parse_url(member), parse_url(target)
 
 
-def _store(text: str) -> str:
+def _parse_store(text: str) -> str:
     """Validate `--store` as far as possible without connecting to it."""
     text = strip_markdown_links(text)
     if text in ("", "memory"):
@@ -68,7 +68,7 @@ def _store(text: str) -> str:
         return text
     path = os.path.expanduser(text.removeprefix("sqlite:"))
     if not text.startswith("sqlite:") or not path:
-        raise ValueError(_NO_SUCH.format(text))
+        raise ValueError(_INVALID_STORE.format(text))
     if not Path(path).parent.is_dir():
         raise ValueError(f"no such directory: {Path(path).parent}")
     return f"sqlite:{path}"
@@ -107,13 +107,13 @@ class Config(settings.NodeConfig):
         default_text="--addr",
     )
     peers: tuple[str, ...] = setting(
-        _members,
+        _parse_members,
         "comma-separated URLs of the other members; all nodes must list the same members at the "
         "first start, and later the URLs are only used to find members that have moved",
         default=(),
     )
     join: tuple[str, ...] = setting(
-        _members,
+        _parse_members,
         "URL of one or more members through which to join a running cluster; replaces --peers "
         "and requires an empty data directory at the first start",
         default=(),
@@ -125,7 +125,7 @@ class Config(settings.NodeConfig):
         default=256 << 20,
     )
     store: str = setting(
-        _store,
+        _parse_store,
         "backing store: sqlite:PATH, memory (lost on restart), redis://HOST:PORT/DB, or the URL "
         "of an HTTP origin",
         default="",
@@ -162,7 +162,7 @@ class Config(settings.NodeConfig):
     )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     dials: tuple[tuple[str, str], ...] = setting(
-        _dialled,
+        _parse_dial,
         "http://MEMBER=http://PROXY: connect to a member through a proxy or tunnel; may be "
         "repeated",
         flag="dial",

@@ -42,17 +42,17 @@ class CacheUnavailable(CacheError):
         key: The affected key.
     """
 
-    def __init__(self, answer: Unavailable, key: str) -> None:
-        super().__init__(f"{key!r}: {answer.reason}")
-        self.definite = answer.definite
+    def __init__(self, response: Unavailable, key: str) -> None:
+        super().__init__(f"{key!r}: {response.reason}")
+        self.definite = response.definite
         self.key = key
 
 
 class NotRunning(CacheUnavailable, RuntimeError):
     """The node has been stopped, or is running in another process."""
 
-    def __init__(self, why: str) -> None:
-        RuntimeError.__init__(self, why)
+    def __init__(self, reason: str) -> None:
+        RuntimeError.__init__(self, reason)
         self.definite = True
         self.key = ""
 

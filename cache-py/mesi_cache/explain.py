@@ -18,10 +18,10 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.step import Transition
 
-Name = Callable[[str], str]
+NameLookup = Callable[[str], str]
 
 # The stable state that each transient state looks like to a client.
-_LETTER = {"IS_D": "I", "IS_D_I": "I", "IM_D": "I", "SM_D": "S", "MI_A": "I", "EI_A": "I",
+_STABLE_STATE = {"IS_D": "I", "IS_D_I": "I", "IM_D": "I", "SM_D": "S", "MI_A": "I", "EI_A": "I",
            "SI_A": "I", "II_A": "I"}  # fmt: skip
 
 _REASONS = {
@@ -42,53 +42,53 @@ _REASONS = {
 
 def letter(state: str) -> str:
     """Return the MESI letter for a stable or transient state."""
-    return _LETTER.get(state, state)
+    return _STABLE_STATE.get(state, state)
 
 
-def transition(note: Transition) -> str | None:
+def transition(change: Transition) -> str | None:
     """Explain a transition, or return None if the MESI letter did not change.
 
     An example is `nama-kota: S -> I, nodeA writes`.
     """
-    before, after = letter(note.before), letter(note.after)
+    before, after = letter(change.before), letter(change.after)
     if before == after:
         return None
-    does = "reads" if note.event == "fetch_keep" else "writes"
-    whose = f"{note.origin} {does}" if note.origin else "revoked by the home"
-    reason = _REASONS.get(note.event, whose)
-    return f"{note.key}: {before} -> {after}, {reason}"
+    verb = "reads" if change.event == "fetch_keep" else "writes"
+    remote_cause = f"{change.origin} {verb}" if change.origin else "revoked by the home"
+    reason = _REASONS.get(change.event, remote_cause)
+    return f"{change.key}: {before} -> {after}, {reason}"
 
 
-def message(to: str, sent: Message, name: Name) -> str | None:
+def message(recipient: str, outgoing: Message, name: NameLookup) -> str | None:
     """Explain an outgoing message, or return None if it does not concern a key."""
-    other = name(to)
-    match sent:
+    peer = name(recipient)
+    match outgoing:
         case GetS(key):
-            return f"{key}: requests a readable copy from its home {other} (GetS)"
+            return f"{key}: requests a readable copy from its home {peer} (GetS)"
         case GetM(key):
-            return f"{key}: sends a write to its home {other} (GetM)"
+            return f"{key}: sends a write to its home {peer} (GetM)"
         case Inv(key, _, ""):
             return (
-                f"{key}: the lease of {other} expired without a response, so its copy is "
+                f"{key}: the lease of {peer} expired without a response, so its copy is "
                 "invalid (Inv)"
             )
         case Inv(key, _, origin):
-            return f"{key}: {origin} writes, so {other} must drop its copy (Inv)"
+            return f"{key}: {origin} writes, so {peer} must drop its copy (Inv)"
         case InvAck(key):
-            return f"{key}: confirms the invalidation to its home {other} (InvAck)"
+            return f"{key}: confirms the invalidation to its home {peer} (InvAck)"
         case Fetch(key, _, keep, origin):
-            left = "keeps a shared copy" if keep else "drops its copy"
-            does = "reads" if keep else "writes"
-            return f"{key}: {origin or 'a node'} {does}, so its owner {other} {left} (Fetch)"
+            effect = "keeps a shared copy" if keep else "drops its copy"
+            verb = "reads" if keep else "writes"
+            return f"{key}: {origin or 'a node'} {verb}, so its owner {peer} {effect} (Fetch)"
         case FetchAck(key):
-            return f"{key}: returns ownership to its home {other} (FetchAck)"
+            return f"{key}: returns ownership to its home {peer} (FetchAck)"
         case Grant(key, _, _, state):
-            return f"{key}: grants state {state} to {other} (Grant)"
+            return f"{key}: grants state {state} to {peer} (Grant)"
         case Put(key, _, state):
             return (
-                f"{key}: reports the eviction of its {state} copy to its home {other} (Put{state})"
+                f"{key}: reports the eviction of its {state} copy to its home {peer} (Put{state})"
             )
         case Backup(key):
-            return f"{key}: sends the new value to its home {other} (Backup)"
+            return f"{key}: sends the new value to its home {peer} (Backup)"
         case _:
             return None

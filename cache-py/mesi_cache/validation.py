@@ -52,7 +52,7 @@ def encode(value: Any, max_bytes: int) -> bytes:
     return encoded
 
 
-def milliseconds(ttl: float | None) -> int:
+def ttl_to_ms(ttl: float | None) -> int:
     """Convert a TTL in seconds to milliseconds. None becomes 0, which means no expiry."""
     if ttl is None:
         return 0

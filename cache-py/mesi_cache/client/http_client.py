@@ -26,13 +26,13 @@ from mesi_cache.errors import (
     NotAnInteger,
     VersionMismatch,
 )
-from mesi_cache.validation import check_key, decode, encode, milliseconds
+from mesi_cache.validation import check_key, decode, encode, ttl_to_ms
 from mesi_cache.vendor.nodekit.client import admin_client
 from mesi_cache.vendor.nodekit.config.addresses import strip_markdown_links
 
 MAX_BATCH = 1000
 BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
-ANY_SIZE = 1 << 62  # Only the node knows its --max_body_bytes.
+NO_SIZE_LIMIT = 1 << 62  # Only the node knows its --max_body_bytes.
 
 
 class Row(msgspec.Struct, frozen=True):
@@ -88,11 +88,13 @@ class CacheClient:
         tls: ssl.SSLContext | None = None,
         timeout_s: float = admin_client.REQUEST_TIMEOUT_S,
     ) -> None:
-        named = strip_markdown_links(urls if isinstance(urls, str) else ",".join(urls)).replace(
+        joined = strip_markdown_links(urls if isinstance(urls, str) else ",".join(urls)).replace(
             ",", " "
         )
-        self._urls = [(u if "://" in u else f"http://{u}").rstrip("/") for u in named.split()]
-        if not self._urls or not all(u.startswith(("http://", "https://")) for u in self._urls):
+        self._urls = [
+            (url if "://" in url else f"http://{url}").rstrip("/") for url in joined.split()
+        ]
+        if not self._urls or not all(url.startswith(("http://", "https://")) for url in self._urls):
             raise ValueError(f"urls: expected http://host:port, got {urls!r}")
         self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         self._tls = tls
@@ -137,7 +139,7 @@ class CacheClient:
         Returns:
             The entry, or None if the key is absent.
         """
-        row = _available((await self.rows((key,)))[key])
+        row = _raise_if_unavailable((await self.rows((key,)))[key])
         if not row.value:
             return None
         ttl = None if row.ttl_ms is None else row.ttl_ms / 1000
@@ -170,7 +172,9 @@ class CacheClient:
             The decoded values by key. Absent keys are omitted.
         """
         rows = await self.rows(keys)
-        return {key: decode(row.value) for key, row in rows.items() if _available(row).value}
+        return {
+            key: decode(row.value) for key, row in rows.items() if _raise_if_unavailable(row).value
+        }
 
     async def rows(self, keys: Iterable[str]) -> dict[str, Row]:
         """Read several keys without decoding their values or raising for individual keys.
@@ -184,28 +188,30 @@ class CacheClient:
         Raises:
             CacheUnavailable: No node responded at all.
         """
-        left = dict.fromkeys(map(check_key, keys))
+        unresolved = dict.fromkeys(map(check_key, keys))
         rows: dict[str, Row] = {}
-        order, trouble = list(left), []
+        order, failures = list(unresolved), []
         for url in self._urls:
-            wanted = dict(left)
-            while wanted:
-                said = await self._post(url, "/mread", {"keys": list(islice(wanted, MAX_BATCH))})
-                if said.definite is not None:
-                    trouble.append(f"{url}: {said.reason}")
+            to_request = dict(unresolved)
+            while to_request:
+                result = await self._post(
+                    url, "/mread", {"keys": list(islice(to_request, MAX_BATCH))}
+                )
+                if result.definite is not None:
+                    failures.append(f"{url}: {result.reason}")
                     break
-                for row in said.results:
+                for row in result.results:
                     if row.error != "Answer is full":
                         rows[row.key] = row
-                        del wanted[row.key]
+                        del to_request[row.key]
                         if row.definite is None:
-                            del left[row.key]
-            if not left:
+                            del unresolved[row.key]
+            if not unresolved:
                 self._prefer(url)
                 break
         for key in order:
             if key not in rows:
-                raise CacheUnavailable(Unavailable(True, "; ".join(trouble)), key)
+                raise CacheUnavailable(Unavailable(True, "; ".join(failures)), key)
         return {key: rows[key] for key in order}
 
     # --- Writing ---
@@ -228,7 +234,7 @@ class CacheClient:
         Raises:
             KeyReused: `once` was already used for a different write.
         """
-        return (await self._change("/write", key, once, **_value(value, ttl))).version
+        return (await self._change("/write", key, once, **_value_fields(value, ttl))).version
 
     async def cas(
         self,
@@ -256,13 +262,13 @@ class CacheClient:
             VersionMismatch: The key is at a different version.
             KeyReused: `once` was already used for a different write.
         """
-        fields = _value(value, None if isinstance(ttl, EllipsisType) else ttl)
+        fields = _value_fields(value, None if isinstance(ttl, EllipsisType) else ttl)
         if ttl is None:
             fields["ttl_ms"] = 0
-        said = await self._change("/cas", key, once, expected_version=expected_version, **fields)
-        if said.error:
-            raise VersionMismatch(key, said.version)
-        return said.version
+        result = await self._change("/cas", key, once, expected_version=expected_version, **fields)
+        if result.error:
+            raise VersionMismatch(key, result.version)
+        return result.version
 
     async def delete(self, key: str, *, once: str | None = None) -> bool:
         """Delete a key. When this returns, no node serves the old value.
@@ -293,10 +299,10 @@ class CacheClient:
         Raises:
             NotAnInteger: The value is not an integer, or the sum is out of range.
         """
-        said = await self._change("/incr", key, once, by=by, ttl_ms=milliseconds(ttl) or None)
-        if said.error:
+        result = await self._change("/incr", key, once, by=by, ttl_ms=ttl_to_ms(ttl) or None)
+        if result.error:
             raise NotAnInteger(f"the value of {key!r} is not an integer in range")
-        return int(bytes(said.value))
+        return int(bytes(result.value))
 
     async def set_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None
@@ -313,41 +319,43 @@ class CacheClient:
         Raises:
             CacheUnavailable: At least one write failed. The others may have been applied.
         """
-        items = {k: _encode({"key": check_key(k), **_value(v, ttl)}) for k, v in values.items()}
+        items = {
+            k: _encode({"key": check_key(k), **_value_fields(v, ttl)}) for k, v in values.items()
+        }
         versions: dict[str, int] = {}
         for keys in _batches(items):
             for url in self._urls:
                 body = {"items": [msgspec.Raw(items[key]) for key in keys]}
-                said = await self._post(url, "/mwrite", body)
-                rows = said.results or [msgspec.structs.replace(said, key=key) for key in keys]
+                result = await self._post(url, "/mwrite", body)
+                rows = result.results or [msgspec.structs.replace(result, key=key) for key in keys]
                 versions |= {row.key: row.version for row in rows if row.definite is None}
                 keys = [row.key for row in rows if row.definite is not None]
                 # Batches have no idempotency key, so never resend a write that may have been
                 # applied.
                 for row in rows:
                     if row.definite is False:
-                        _available(row)
+                        _raise_if_unavailable(row)
                 if not keys:
                     self._prefer(url)
                     break
             for row in rows:
-                _available(row)
+                _raise_if_unavailable(row)
         return versions
 
     async def _change(self, path: str, key: str, once: str | None, **fields: object) -> Row:
         body = {"key": check_key(key), **fields}
-        definite, trouble = True, []
+        definite, failures = True, []
         for url in self._urls:
-            said = await self._post(url, path, body, once)
-            if said.definite is None:
+            result = await self._post(url, path, body, once)
+            if result.definite is None:
                 self._prefer(url)
-                return said
-            definite &= said.definite
-            trouble.append(f"{url}: {said.reason}")
+                return result
+            definite &= result.definite
+            failures.append(f"{url}: {result.reason}")
             if once is None and not definite:
-                self._urls = [*(each for each in self._urls if each != url), url]
+                self._urls = [*(other for other in self._urls if other != url), url]
                 break
-        raise CacheUnavailable(Unavailable(definite, "; ".join(trouble)), key)
+        raise CacheUnavailable(Unavailable(definite, "; ".join(failures)), key)
 
     # --- Transport ---
 
@@ -356,11 +364,11 @@ class CacheClient:
 
         Any other response raises an exception.
         """
-        here = os.getpid(), asyncio.get_running_loop()
+        context = os.getpid(), asyncio.get_running_loop()
         if self._session is None:
             self._session = aiohttp.ClientSession(headers=self._headers, timeout=self._timeout)
-            self._opened_in = here
-        elif here != self._opened_in:
+            self._opened_in = context
+        elif context != self._opened_in:
             # Users of a shared connection would receive each other's responses.
             raise RuntimeError(
                 "this client is open in another process or event loop: create a separate client"
@@ -372,38 +380,38 @@ class CacheClient:
                 ssl=self._tls or True,
                 allow_redirects=False,
                 headers=None if name is None else {"Idempotency-Key": name},
-            ) as answer:
-                status, text = answer.status, await answer.read()
+            ) as response:
+                status, text = response.status, await response.read()
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as e:
             return Row(definite=True, reason=str(e))
         except (aiohttp.ClientError, OSError) as e:
             return Row(definite=False, reason=str(e) or "the request timed out")
         try:
-            said = _decode_row(text)
+            result = _decode_row(text)
         except (msgspec.MsgspecError, UnicodeError):  # For example, an error page from a proxy.
-            said = Row()
+            result = Row()
         if status >= 500:
-            reason = said.reason or said.error or f"HTTP status {status}"
-            return Row(definite=bool(said.definite), reason=reason)
-        if status in (200, 409) and (said.key or said.results):
-            return said
+            reason = result.reason or result.error or f"HTTP status {status}"
+            return Row(definite=bool(result.definite), reason=reason)
+        if status in (200, 409) and (result.key or result.results):
+            return result
         if status == 422:
             raise KeyReused(f"{name!r} was already used for a different write")
-        why = ": ".join(filter(None, (said.error, said.field, said.detail)))
+        message = ": ".join(filter(None, (result.error, result.field, result.detail)))
         raise (ValueError if status in (400, 413) else CacheError)(
-            why or f"{url} returned HTTP {status}, which is not a response of the cache"
+            message or f"{url} returned HTTP {status}, which is not a response of the cache"
         )
 
     def _prefer(self, url: str) -> None:
         if url != self._urls[0]:  # Build a new list, because other calls may be iterating.
-            self._urls = [url, *(each for each in self._urls if each != url)]
+            self._urls = [url, *(other for other in self._urls if other != url)]
 
 
-def _value(value: Any, ttl: float | None) -> dict[str, object]:
-    return {"value": msgspec.Raw(encode(value, ANY_SIZE)), "ttl_ms": milliseconds(ttl) or None}
+def _value_fields(value: Any, ttl: float | None) -> dict[str, object]:
+    return {"value": msgspec.Raw(encode(value, NO_SIZE_LIMIT)), "ttl_ms": ttl_to_ms(ttl) or None}
 
 
-def _available(row: Row) -> Row:
+def _raise_if_unavailable(row: Row) -> Row:
     if row.definite is not None:
         raise CacheUnavailable(Unavailable(row.definite, row.reason), row.key)
     return row

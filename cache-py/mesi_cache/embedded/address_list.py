@@ -18,37 +18,37 @@ from mesi_cache.storage.members_file import MEMBERS_FILE, StoredMembership
 from mesi_cache.vendor.nodekit.system import files
 
 
-def as_they_begin(places: Sequence[Config]) -> list[Config]:
+def startup_configs(slots: Sequence[Config]) -> list[Config]:
     """Return the configuration for each slot: existing members first, then joining ones."""
-    known = {url for place in places for url in _members(place)}
-    if not known or len(places) == 1:
-        return list(places)  # Either the first start, or a single member that may have moved.
-    begin = [
-        place if place.url in known else replace(place, peers=(), join=tuple(sorted(known)))
-        for place in places
+    known = {url for slot in slots for url in _stored_addresses(slot)}
+    if not known or len(slots) == 1:
+        return list(slots)  # Either the first start, or a single member that may have moved.
+    configs = [
+        slot if slot.url in known else replace(slot, peers=(), join=tuple(sorted(known)))
+        for slot in slots
     ]
-    return sorted(begin, key=lambda place: bool(place.join))
+    return sorted(configs, key=lambda slot: bool(slot.join))
 
 
-def was_here(place: Config) -> bool:
+def has_local_data(slot: Config) -> bool:
     """Return whether a member at this address has a data directory on this machine."""
-    return bool(_members(place))
+    return bool(_stored_addresses(slot))
 
 
-def put_away(place: Config) -> None:
+def archive_data_dir(slot: Config) -> None:
     """Rename the directory of a member that has left, because a rejoin needs an empty one."""
-    left = f"{place.data_dir.name}-left-{time.time_ns() // 1_000_000_000}"
-    files.replace(place.data_dir, place.data_dir.with_name(left))
+    archive_name = f"{slot.data_dir.name}-left-{time.time_ns() // 1_000_000_000}"
+    files.replace(slot.data_dir, slot.data_dir.with_name(archive_name))
 
 
-def _members(place: Config) -> set[str]:
+def _stored_addresses(slot: Config) -> set[str]:
     """Return the member URLs that are stored in the data directory of `slot`."""
     try:
-        kept = msgspec.json.decode(
-            (place.data_dir / MEMBERS_FILE).read_bytes(), type=StoredMembership
+        state = msgspec.json.decode(
+            (slot.data_dir / MEMBERS_FILE).read_bytes(), type=StoredMembership
         )
     except (FileNotFoundError, NotADirectoryError):
         return set()
     except (OSError, msgspec.MsgspecError) as e:
-        raise ConfigError(f"{place.data_dir / MEMBERS_FILE} is not readable: {e}") from e
-    return {*kept.addresses.values()} if kept.cluster else set()
+        raise ConfigError(f"{slot.data_dir / MEMBERS_FILE} is not readable: {e}") from e
+    return {*state.addresses.values()} if state.cluster else set()

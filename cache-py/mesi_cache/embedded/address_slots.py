@@ -21,7 +21,7 @@ import aiohttp
 
 from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, check_secret
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.embedded.address_list import as_they_begin, put_away, was_here
+from mesi_cache.embedded.address_list import archive_data_dir, has_local_data, startup_configs
 from mesi_cache.node.member import Member, MemberResources, SlotInUseError, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
@@ -29,13 +29,13 @@ from mesi_cache.vendor.nodekit.http.routes import Route
 
 log = logging.getLogger(__name__)
 
-LOOK_AGAIN_S = 0.1
-ASK_AGAIN_S = 0.5
-ABSENT_S = 0.25  # A slot gets a stand-in after two consecutive checks find it vacant.
-ROOM_PATH = "/peer/room"
+POLL_INTERVAL_S = 0.1
+RELEASE_RETRY_S = 0.5
+VACANCY_CHECK_S = 0.25  # A slot gets a stand-in after two consecutive checks find it vacant.
+RELEASE_PATH = "/peer/room"
 
 
-async def take(places: Sequence[Config], within_s: float) -> MemberResources:
+async def claim_slot(slots: Sequence[Config], timeout_s: float) -> MemberResources:
     """Open the first slot that is free or becomes free within `timeout_s`.
 
     Raises:
@@ -43,78 +43,78 @@ async def take(places: Sequence[Config], within_s: float) -> MemberResources:
         ConfigError: A slot cannot be opened for a reason that waiting does not fix.
     """
     loop = asyncio.get_running_loop()
-    began = asked = loop.time()
+    started = next_request_at = loop.time()
     while True:
-        for place in await asyncio.to_thread(as_they_begin, places):
+        for slot in await asyncio.to_thread(startup_configs, slots):
             try:
-                return await _open(place)
+                return await _open(slot)
             except SlotInUseError as e:
-                taken = e
+                error = e
         now = loop.time()
-        if now >= began + within_s:
-            raise taken
-        if now >= asked:
-            asked = now + ASK_AGAIN_S
-            await asyncio.gather(*map(_ask_for, places))
-        await asyncio.sleep(LOOK_AGAIN_S)
+        if now >= started + timeout_s:
+            raise error
+        if now >= next_request_at:
+            next_request_at = now + RELEASE_RETRY_S
+            await asyncio.gather(*map(_request_release, slots))
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _open(place: Config) -> MemberResources:
-    opening = asyncio.ensure_future(asyncio.to_thread(open_member, place))
+async def _open(slot: Config) -> MemberResources:
+    opening = asyncio.ensure_future(asyncio.to_thread(open_member, slot))
     try:
         return await asyncio.shield(opening)
     except asyncio.CancelledError:
-        opening.add_done_callback(_close_after_all)
+        opening.add_done_callback(_close_abandoned)
         raise
 
 
-def _close_after_all(opening: asyncio.Future[MemberResources]) -> None:
+def _close_abandoned(opening: asyncio.Future[MemberResources]) -> None:
     """Release the resources that were opened for a caller that has been canceled."""
     if not opening.cancelled() and opening.exception() is None:
         opening.result().close()
 
 
-async def _ask_for(place: Config) -> None:
+async def _request_release(slot: Config) -> None:
     """Request `slot` from its current holder, which releases it only if it is a stand-in."""
-    secret = (place.cluster_secret or b"").decode("latin-1")
-    context = TlsContexts(place.tls).client if place.tls else True
+    secret = (slot.cluster_secret or b"").decode("latin-1")
+    context = TlsContexts(slot.tls).client if slot.tls else True
     try:
         async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ASK_AGAIN_S)) as http,
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)) as http,
             http.post(
-                place.url + ROOM_PATH, headers={CLUSTER_SECRET_HEADER: secret}, ssl=context
-            ) as said,
+                slot.url + RELEASE_PATH, headers={CLUSTER_SECRET_HEADER: secret}, ssl=context
+            ) as response,
         ):
-            log.debug("%s responded to a release request with status %s", place.url, said.status)
+            log.debug("%s responded to a release request with status %s", slot.url, response.status)
     except (aiohttp.ClientError, OSError, TimeoutError) as e:
-        log.debug("%s: %s", place.url, e)
+        log.debug("%s: %s", slot.url, e)
 
 
 class _StandIn:
     """A member that serves a vacant slot until a worker requests it."""
 
-    def __init__(self, opened: MemberResources) -> None:
-        self.opened = opened
-        self.wanted = asyncio.Event()
+    def __init__(self, resources: MemberResources) -> None:
+        self.resources = resources
+        self.release_requested = asyncio.Event()
         self._member: Member | None = None
 
     async def start(self) -> None:
-        route = Route("POST", ROOM_PATH, self._give_way, "", None)
+        route = Route("POST", RELEASE_PATH, self._handle_release, "", None)
         self._member = await Member.start(
-            self.opened,
-            self.wanted.set,
+            self.resources,
+            self.release_requested.set,
             transition_log_level=logging.DEBUG,
             routes=[route],
             expect_replacement=True,
         )
 
-    async def leave(self) -> None:
+    async def stop(self) -> None:
         if self._member is not None:
             await self._member.stop()
 
-    def _give_way(self, call: Request) -> None:
-        check_secret(call, self.opened.config.cluster_secret)
-        self.wanted.set()
+    def _handle_release(self, call: Request) -> None:
+        check_secret(call, self.resources.config.cluster_secret)
+        self.release_requested.set()
         call.respond(b'{"status":"ok"}')
 
 
@@ -128,98 +128,98 @@ class StandIns:
     """
 
     def __init__(
-        self, places: Sequence[Config], place_at: Callable[[str], Config], member: Member
+        self, slots: Sequence[Config], config_for: Callable[[str], Config], member: Member
     ) -> None:
-        self._places = places
-        self._place_at = place_at
+        self._slots = slots
+        self._config_for = config_for
         self._member = member
-        self._members: dict[str, _StandIn] = {}
-        self._parting: asyncio.Future[None] | None = None
+        self._by_url: dict[str, _StandIn] = {}
+        self._releasing: asyncio.Future[None] | None = None
 
     @property
-    def opened(self) -> list[MemberResources]:
+    def resources(self) -> list[MemberResources]:
         """The resources that the stand-ins hold."""
-        return [each.opened for each in self._members.values()]
+        return [stand_in.resources for stand_in in self._by_url.values()]
 
     async def watch(self) -> None:
         """Start and stop stand-ins as slots become vacant or are requested, until canceled."""
-        absent: set[str] = set()
+        vacant: set[str] = set()
         while True:
-            await asyncio.sleep(ABSENT_S)
-            members, changing = _members(self._member)
-            former = self._former(members)
-            for place in (*self._places, *former):
-                url = place.url
-                standing = self._members.get(url)
-                if standing is not None:
-                    if standing.wanted.is_set():
-                        await self._part(standing)
-                    elif place in former and not changing:
+            await asyncio.sleep(VACANCY_CHECK_S)
+            members, changing = _member_urls(self._member)
+            removed = self._removed_slots(members)
+            for slot in (*self._slots, *removed):
+                url = slot.url
+                stand_in = self._by_url.get(url)
+                if stand_in is not None:
+                    if stand_in.release_requested.is_set():
+                        await self._release(stand_in)
+                    elif slot in removed and not changing:
                         if url in members:
                             await self._member.node.change_members("leave", url, lost=False)
                         else:  # It has handed over its keys.
-                            await self._part(standing)
-                            await asyncio.to_thread(put_away, place)
+                            await self._release(stand_in)
+                            await asyncio.to_thread(archive_data_dir, slot)
                 elif url in (
                     self._member.url,
                     *self._member.connected,
-                ) or not await asyncio.to_thread(_is_free, place):
-                    absent.discard(url)
-                elif url not in absent:
-                    absent.add(url)
+                ) or not await asyncio.to_thread(_is_free, slot):
+                    vacant.discard(url)
+                elif url not in vacant:
+                    vacant.add(url)
                 else:
-                    absent.discard(url)
-                    await self._stand_in(place)
+                    vacant.discard(url)
+                    await self._start_stand_in(slot)
 
-    def _former(self, members: set[str]) -> list[Config]:
+    def _removed_slots(self, members: set[str]) -> list[Config]:
         """Return the members that are no longer in the list but have data on this machine."""
-        listed = {place.url for place in self._places}.union(self._places[0].peers)
-        left = sorted({*members, *self._members} - listed)
-        places = [self._place_at(url.partition("://")[2]) for url in left]
-        return [place for place in places if place.url in self._members or was_here(place)]
+        listed = {slot.url for slot in self._slots}.union(self._slots[0].peers)
+        unlisted = sorted({*members, *self._by_url} - listed)
+        slots = [self._config_for(url.partition("://")[2]) for url in unlisted]
+        return [slot for slot in slots if slot.url in self._by_url or has_local_data(slot)]
 
-    async def _part(self, standing: _StandIn) -> None:
-        del self._members[standing.opened.config.url]
-        self._parting = asyncio.ensure_future(_close(standing))
-        await asyncio.shield(self._parting)
+    async def _release(self, stand_in: _StandIn) -> None:
+        del self._by_url[stand_in.resources.config.url]
+        self._releasing = asyncio.ensure_future(_close(stand_in))
+        await asyncio.shield(self._releasing)
 
-    async def _stand_in(self, place: Config) -> None:
+    async def _start_stand_in(self, slot: Config) -> None:
         try:
-            today = await asyncio.to_thread(as_they_begin, self._places)
-            begins = next((each for each in today if each.url == place.url), place)
-            standing = _StandIn(await _open(begins))
+            configs = await asyncio.to_thread(startup_configs, self._slots)
+            config = next((candidate for candidate in configs if candidate.url == slot.url), slot)
+            stand_in = _StandIn(await _open(config))
         except ConfigError as e:
             log.debug("%s", e)  # Another process claimed the slot first.
             return
-        self._members[place.url] = standing
-        log.info("no process is serving %s: standing in until a worker claims it", place.url)
-        await standing.start()
+        self._by_url[slot.url] = stand_in
+        log.info("no process is serving %s: standing in until a worker claims it", slot.url)
+        await stand_in.start()
 
     async def stop(self) -> None:
         """Stop all stand-ins. The caller must still close their resources."""
-        await asyncio.gather(*(each.leave() for each in self._members.values()))
-        if self._parting is not None:
-            await self._parting
+        await asyncio.gather(*(stand_in.stop() for stand_in in self._by_url.values()))
+        if self._releasing is not None:
+            await self._releasing
 
 
-async def _close(standing: _StandIn) -> None:
+async def _close(stand_in: _StandIn) -> None:
     try:
-        await standing.leave()
+        await stand_in.stop()
     finally:
-        await asyncio.to_thread(standing.opened.close)
+        await asyncio.to_thread(stand_in.resources.close)
 
 
-def _members(member: Member) -> tuple[set[str], bool]:
+def _member_urls(member: Member) -> tuple[set[str], bool]:
     """Return the URLs of current and leaving members, and whether a change is in progress."""
-    shown: Any = member.node.members()
-    change = shown["change"]
-    urls = {each["url"] for each in shown["members"]}
+    description: Any = member.node.members()
+    change = description["change"]
+    urls = {entry["url"] for entry in description["members"]}
     return urls.union(change["leaving"] if change else ()), change is not None
 
 
-def _is_free(place: Config) -> bool:
+def _is_free(slot: Config) -> bool:
     try:
-        bind(place.addr, "--addr").close()
+        bind(slot.addr, "--addr").close()
     except ConfigError:
         return False
     return True

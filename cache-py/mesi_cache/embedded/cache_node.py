@@ -47,18 +47,18 @@ from mesi_cache.core.records import (
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.errors import CacheUnavailable, Entry, KeyReused, NotAnInteger, VersionMismatch
-from mesi_cache.memoize import Memoized, Shared, memoize
-from mesi_cache.validation import MAX_KEY_BYTES, check_key, decode, encode, milliseconds
+from mesi_cache.memoize import Memoized, MemoizeState, memoize
+from mesi_cache.validation import MAX_KEY_BYTES, check_key, decode, encode, ttl_to_ms
 
 log = logging.getLogger(__name__)
 
-TIMED_MS = 10  # Timing every hit would double its cost.
+HIT_SAMPLE_INTERVAL_MS = 10  # Timing every hit would double its cost.
 
 P = ParamSpec("P")
 T = TypeVar("T")
 # Everything that a hit needs, in one tuple for speed: the lines, their `touch` method, the
 # counters, the node's conflicts, the ID of its thread, and the JSON decoder.
-_Hit = tuple[
+_HitPath = tuple[
     Slots | dict[str, Line],
     Callable[[str], None],
     Counters,
@@ -67,7 +67,7 @@ _Hit = tuple[
     Callable[[bytes], Any],
 ]
 _decode = msgspec.json.Decoder().decode
-_NO_HIT: _Hit = ({}, lambda _: None, Counters(), {}, 0, _decode)
+_NO_HIT_PATH: _HitPath = ({}, lambda _: None, Counters(), {}, 0, _decode)
 
 
 class CacheNode:
@@ -115,27 +115,27 @@ class CacheNode:
         if not addrs:
             raise ConfigError("addr: expected at least one address")
 
-        def place(addr: str) -> Config:
+        def config_for(addr: str) -> Config:
             return configuration.parse(
                 _argv(
                     {
                         "addr": addr,
                         "peers": ",".join(dict.fromkeys((*urls, *others))),
-                        "id": id or addr.translate(_FOLDER),
+                        "id": id or addr.translate(_TO_DIRECTORY_NAME),
                         "data_dir": data_dir,
                         **flags,
                     }
                 )
             )
 
-        places = [place(each) for each in addrs]
+        slots = [config_for(each) for each in addrs]
         if len(addrs) > 1 and (id is not None or data_dir is not None):
             raise ConfigError("id and data_dir cannot be used with several addresses: omit them")
-        self.memoized = Shared()
-        shared = None if isinstance(addr, str) else place
-        self._member = EmbeddedMember(places, shared, self._changed)
-        self._hit: _Hit = _NO_HIT
-        self._timed_ms = 0.0
+        self.memoized = MemoizeState()
+        shared = None if isinstance(addr, str) else config_for
+        self._member = EmbeddedMember(slots, shared, self._update_hit_path)
+        self._hit_path: _HitPath = _NO_HIT_PATH
+        self._next_sample_ms = 0.0
 
     # --- Lifecycle ---
 
@@ -157,20 +157,30 @@ class CacheNode:
         """Evict all lines, save logged writes and release the port, within 5 s."""
         await self._member.stop()
 
-    def _changed(self) -> None:
+    def _update_hit_path(self) -> None:
         """Refresh the fast path after the node has started, stopped or halted."""
         node, host = self._member.node, self._member.host
         if node is None or host is None or self._member.halted:
-            self._hit = _NO_HIT
+            self._hit_path = _NO_HIT_PATH
             return
         cache, counts = node.machine.cache, node.machine.counts
-        self._hit = cache.lines, cache.lines.touch, counts, node.conflicts, host.thread, _decode
+        self._hit_path = (
+            cache.lines,
+            cache.lines.touch,
+            counts,
+            node.conflicts,
+            host.thread,
+            _decode,
+        )
 
     async def __aenter__(self) -> Self:
         return await self.start()
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, e: BaseException | None, tb: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        exc: BaseException | None,
+        tb: TracebackType | None,
     ) -> None:
         await self.stop()
 
@@ -194,11 +204,11 @@ class CacheNode:
 
     def status(self) -> dict[str, object]:
         """Return the same data as `GET /status`."""
-        return self._member.running().status()
+        return self._member.require_node().status()
 
     def metrics(self) -> dict[str, object]:
         """Return the same data as `GET /metrics`."""
-        return self._member.running().metrics_json()
+        return self._member.require_node().metrics_json()
 
     # --- Reading ---
 
@@ -213,24 +223,24 @@ class CacheNode:
             The decoded value, or `default`.
         """
         # This is `NodeDriver.lookup`, inlined for speed.
-        lines, touch, counts, differ, thread, quickly = self._hit
+        lines, touch, counts, conflicts, thread, fast_decode = self._hit_path
         line = lines.get(key)
         if line is not None and get_ident() == thread:
             now_ms = seconds() * 1000
             if (
                 now_ms < line.ttl_deadline_ms
                 and (now_ms < line.until_ms or now_ms < line.session.until_ms)
-                and not differ
+                and not conflicts
             ):
                 touch(key)
                 line.last_used = next_use()
                 counts.reads += 1
                 counts.hits += 1
-                if now_ms > self._timed_ms:
-                    self._timed_ms = now_ms + TIMED_MS
-                    self._member.running().record_hit_latency(now_ms)
+                if now_ms > self._next_sample_ms:
+                    self._next_sample_ms = now_ms + HIT_SAMPLE_INTERVAL_MS
+                    self._member.require_node().record_hit_latency(now_ms)
                 try:
-                    return quickly(line.record.value)  # type: ignore[arg-type]  # never None
+                    return fast_decode(line.record.value)  # type: ignore[arg-type]  # never None
                 except msgspec.ValidationError:
                     pass  # Fall back to `decode`, which handles huge numbers.
         found = await self.read(key)
@@ -248,7 +258,7 @@ class CacheNode:
         found = await self.read(key)
         if found is None:
             return None
-        return Entry(decode(found.value), found.version, _ttl(found))
+        return Entry(decode(found.value), found.version, _remaining_ttl(found))
 
     async def ttl(self, key: str) -> float | None:
         """Read the remaining time to live of a value.
@@ -265,7 +275,7 @@ class CacheNode:
         found = await self.read(key)
         if found is None:
             raise KeyError(key)
-        return _ttl(found)
+        return _remaining_ttl(found)
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Read several values, with one round trip to each home.
@@ -277,18 +287,18 @@ class CacheNode:
             The decoded values by key. Absent keys are omitted.
         """
         names = [check_key(key) for key in dict.fromkeys(keys)]
-        node = self._member.here()
+        node = self._member.node_if_ready()
         if node is None:
-            if not self._member.is_here():
+            if not self._member.is_current():
                 return await self._member.call(self.get_many, names)
-            node = await self._member.arrived()
+            node = await self._member.wait_for_node()
         values: dict[str, Any] = {}
-        for key, answer in zip(names, await node.read_many(names), strict=True):
-            match answer:
+        for key, response in zip(names, await node.read_many(names), strict=True):
+            match response:
                 case Found(value):
                     values[key] = decode(value)
                 case Unavailable():
-                    raise CacheUnavailable(answer, key)
+                    raise CacheUnavailable(response, key)
                 case Missing():
                     pass
         return values
@@ -303,20 +313,20 @@ class CacheNode:
             The JSON text with its metadata, or None if the key is absent.
         """
         check_key(key)
-        node = self._member.here()
+        node = self._member.node_if_ready()
         if node is None:
-            if not self._member.is_here():
+            if not self._member.is_current():
                 return await self._member.call(self.read, key)
-            node = await self._member.arrived()
-        answer = node.lookup(key) or await node.read(key)
-        if isinstance(answer, Unavailable):
-            raise CacheUnavailable(answer, key)
-        return None if isinstance(answer, Missing) else answer
+            node = await self._member.wait_for_node()
+        response = node.lookup(key) or await node.read(key)
+        if isinstance(response, Unavailable):
+            raise CacheUnavailable(response, key)
+        return None if isinstance(response, Missing) else response
 
     def held(self, key: str) -> Found | None:
         """Return the result of `read` if it is a local hit, or else None, without waiting."""
         node = self._member.node
-        if node is None or get_ident() != self._hit[4]:
+        if node is None or get_ident() != self._hit_path[4]:
             return None
         return node.lookup(key)
 
@@ -340,7 +350,7 @@ class CacheNode:
         Raises:
             KeyReused: `once` was already used for a different write.
         """
-        operation = Write(self._value(value), milliseconds(ttl))
+        operation = Write(self._encode_value(value), ttl_to_ms(ttl))
         return (await self.change(key, operation, once)).version
 
     async def cas(
@@ -369,8 +379,8 @@ class CacheNode:
             VersionMismatch: The key is at a different version.
             KeyReused: `once` was already used for a different write.
         """
-        ttl_ms = KEEP_TTL if isinstance(ttl, EllipsisType) else milliseconds(ttl)
-        operation = Cas(expected_version, self._value(value), ttl_ms)
+        ttl_ms = KEEP_TTL if isinstance(ttl, EllipsisType) else ttl_to_ms(ttl)
+        operation = Cas(expected_version, self._encode_value(value), ttl_ms)
         outcome = await self.change(key, operation, once)
         if outcome.status == "mismatch":
             raise VersionMismatch(key, outcome.version)
@@ -407,7 +417,7 @@ class CacheNode:
         """
         if type(by) is not int or abs(by) > 1 << 53:  # `isinstance` would accept a bool.
             raise ValueError(f"by: expected an integer of at most 53 bits, got {by!r}")
-        outcome = await self.change(key, Incr(by, milliseconds(ttl)), once)
+        outcome = await self.change(key, Incr(by, ttl_to_ms(ttl)), once)
         if outcome.status == "not_integer" or outcome.value is None:
             raise NotAnInteger(f"the value of {key!r} is not an integer in range")
         return int(outcome.value)
@@ -427,19 +437,19 @@ class CacheNode:
         Raises:
             CacheUnavailable: At least one write failed. The others may have been applied.
         """
-        ttl_ms = milliseconds(ttl)
+        ttl_ms = ttl_to_ms(ttl)
         changes: list[tuple[str, Operation]] = [
-            (check_key(key), Write(self._value(v), ttl_ms)) for key, v in values.items()
+            (check_key(key), Write(self._encode_value(v), ttl_ms)) for key, v in values.items()
         ]
-        if not self._member.is_here():
+        if not self._member.is_current():
             return await self._member.call(self._set_many, changes)
         return await self._set_many(changes)
 
     async def _set_many(self, changes: list[tuple[str, Operation]]) -> dict[str, int]:
-        answers = await (await self._member.arrived()).change_many(changes)
+        responses = await (await self._member.wait_for_node()).change_many(changes)
         return {
-            key: _outcome(answer, key).version
-            for (key, _), answer in zip(changes, answers, strict=True)
+            key: _outcome_or_raise(response, key).version
+            for (key, _), response in zip(changes, responses, strict=True)
         }
 
     async def change(self, key: str, operation: Operation, once: str | None = None) -> Outcome:
@@ -447,12 +457,12 @@ class CacheNode:
         if once is not None and not 0 < len(once) <= MAX_KEY_BYTES:
             raise ValueError(f"once: expected 1 to {MAX_KEY_BYTES} characters")
         check_key(key)
-        node = self._member.here()
+        node = self._member.node_if_ready()
         if node is None:
-            if not self._member.is_here():
+            if not self._member.is_current():
                 return await self._member.call(self.change, key, operation, once)
-            node = await self._member.arrived()
-        outcome = _outcome(await node.change(key, operation, once), key)
+            node = await self._member.wait_for_node()
+        outcome = _outcome_or_raise(await node.change(key, operation, once), key)
         if outcome.status == "reused":
             raise KeyReused(f"{once!r} was already used for a different write")
         return outcome
@@ -503,9 +513,9 @@ class CacheNode:
 
     async def changed(self, key: str, within_s: float) -> None:
         """Wait until this node's line for `key` changes state, for at most `within_s` seconds."""
-        if not self._member.is_here():
+        if not self._member.is_current():
             return await self._member.call(self.changed, key, within_s)
-        watcher = self._member.running().watch(key)
+        watcher = self._member.require_node().watch(key)
         try:
             async with asyncio.timeout(within_s):
                 await watcher
@@ -515,11 +525,11 @@ class CacheNode:
 
     # --- Helpers ---
 
-    def _value(self, value: Any) -> bytes:
+    def _encode_value(self, value: Any) -> bytes:
         return encode(value, self._member.config.max_body_bytes)
 
 
-_FOLDER = str.maketrans({":": "-", "[": "", "]": ""})
+_TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})
 
 
 def _argv(flags: Mapping[str, object]) -> list[str]:
@@ -534,11 +544,11 @@ def _argv(flags: Mapping[str, object]) -> list[str]:
     return argv
 
 
-def _ttl(found: Found) -> float | None:
+def _remaining_ttl(found: Found) -> float | None:
     return max(0.0, found.expires_ms / 1000 - time.time()) if found.expires_ms else None
 
 
-def _outcome(answer: WriteResult | Unavailable, key: str) -> Outcome:
-    if isinstance(answer, Unavailable):
-        raise CacheUnavailable(answer, key)
-    return answer.outcome
+def _outcome_or_raise(response: WriteResult | Unavailable, key: str) -> Outcome:
+    if isinstance(response, Unavailable):
+        raise CacheUnavailable(response, key)
+    return response.outcome

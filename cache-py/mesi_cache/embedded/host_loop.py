@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-ANSWER_S = 5.0  # The node responds within this time unless its loop is blocked.
+CALL_TIMEOUT_S = 5.0  # The node responds within this time unless its loop is blocked.
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ class HostLoop:
         self._loop = asyncio.get_running_loop()
         self.thread = threading.get_ident()
 
-    def is_here(self) -> bool:
+    def is_current(self) -> bool:
         """Return whether the caller is running on this loop."""
         return threading.get_ident() == self.thread and self._loop.is_running()
 
@@ -34,29 +34,29 @@ class HostLoop:
         """Return whether the loop has stopped running."""
         return not self._loop.is_running()
 
-    async def call(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
+    async def call(self, function: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
         """Run `function` on this loop. Raise TimeoutError if the loop is blocked."""
-        doing = asyncio.run_coroutine_threadsafe(work(*arguments), self._loop)
-        async with asyncio.timeout(ANSWER_S):
-            return await asyncio.wrap_future(doing)
+        future = asyncio.run_coroutine_threadsafe(function(*args), self._loop)
+        async with asyncio.timeout(CALL_TIMEOUT_S):
+            return await asyncio.wrap_future(future)
 
 
-class Host(Protocol):
+class ForkListener(Protocol):
     """An object that must be notified when the process forks."""
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         """Release inherited resources. This is called in the child process."""
 
 
-hosts: weakref.WeakSet[Host] = weakref.WeakSet()
+running_members: weakref.WeakSet[ForkListener] = weakref.WeakSet()
 """The embedded members that are running in this process."""
 
 
-def _tell_hosts() -> None:
-    for host in list(hosts):
-        host.forked()
-    hosts.clear()
+def _notify_after_fork() -> None:
+    for member in list(running_members):
+        member.after_fork()
+    running_members.clear()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_tell_hosts)
+    os.register_at_fork(after_in_child=_notify_after_fork)

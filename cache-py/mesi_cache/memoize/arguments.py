@@ -43,7 +43,7 @@ SCALARS: Final = frozenset({str, int, bool, types.NoneType})
 
 _encode = msgspec.json.Encoder().encode
 _DICTS: Final = frozenset({dict, defaultdict, Counter})
-_AS_TEXT: Final = frozenset(
+_STRING_TYPES: Final = frozenset(
     {
         bytes,
         bytearray,
@@ -56,7 +56,7 @@ _AS_TEXT: Final = frozenset(
     }
 )
 
-_BASES: Final[dict[type, Callable[[Any], Any]]] = {
+_BASE_CONVERTERS: Final[dict[type, Callable[[Any], Any]]] = {
     uuid.UUID: lambda value: uuid.UUID(int=value.int),
     list: list,
     tuple: tuple,
@@ -71,11 +71,11 @@ _BASES: Final[dict[type, Callable[[Any], Any]]] = {
 }
 
 
-class Unspeakable(TypeError):
+class UnsupportedArgumentError(TypeError):
     """A value whose type provides no reliable way to compare it across processes."""
 
 
-class Place(NamedTuple):
+class ExpectedTypes(NamedTuple):
     """The type that is written untagged for each kind of JSON value at one position.
 
     `item_types` holds the annotations of a container's items.
@@ -85,79 +85,92 @@ class Place(NamedTuple):
     number: type = int
     array: type = list
     object: type = dict
-    within: tuple[Any, ...] = ()
+    item_types: tuple[Any, ...] = ()
 
 
-ANYWHERE: Final = Place()
+UNANNOTATED: Final = ExpectedTypes()
 
 
 def are_plain(values: Iterable[Any]) -> bool:
     """Return whether all values are scalars or flat lists of scalars."""
-    for each in values:
-        kind = type(each)
-        if kind not in SCALARS and not (kind is list and SCALARS.issuperset(map(type, each))):
+    for item in values:
+        cls = type(item)
+        if cls not in SCALARS and not (cls is list and SCALARS.issuperset(map(type, item))):
             return False
     return True
 
 
-def means_json(here: Place) -> bool:
+def expects_plain_json(expected: ExpectedTypes) -> bool:
     """Return whether plain values at this position are written as untagged JSON."""
-    owners = (here.text, here.number, here.array)
-    return owners == (str, int, list) and all(means_json(place(each)) for each in here.within)
+    types_ = (expected.text, expected.number, expected.array)
+    return types_ == (str, int, list) and all(
+        expects_plain_json(expected_types(item)) for item in expected.item_types
+    )
 
 
-def spell(value: Any, here: Place = ANYWHERE) -> str:
+def canonical_text(value: Any, expected: ExpectedTypes = UNANNOTATED) -> str:
     """Return the canonical text of `value`, or raise `UnsupportedArgumentError`."""
-    kind: Any = type(value)
-    if kind in SCALARS:
-        owner = here.text if kind is str else here.number if kind is int else kind
-        return _typed(kind, _json(value), owner)
-    if kind is float:
+    cls: Any = type(value)
+    if cls in SCALARS:
+        expected_type = expected.text if cls is str else expected.number if cls is int else cls
+        return _tagged(cls, _json(value), expected_type)
+    if cls is float:
         if not math.isfinite(value):
             return f'float("{value}")'
         return _json(value + 0.0)  # Adding 0.0 turns -0.0 into 0.0.
-    if kind in _AS_TEXT:
-        return _typed(kind, _json(_normal(value)), here.text)
-    if kind in _DICTS:
-        return _mapping(value, here)
-    if kind is list or kind is tuple:
-        return _typed(kind, _array(value, here if kind is here.array else ANYWHERE), here.array)
-    if kind is set or kind is frozenset:
-        within = _each(here) if kind is here.array else ANYWHERE
+    if cls in _STRING_TYPES:
+        return _tagged(cls, _json(_normalize(value)), expected.text)
+    if cls in _DICTS:
+        return _mapping_text(value, expected)
+    if cls is list or cls is tuple:
+        return _tagged(
+            cls,
+            _array_text(value, expected if cls is expected.array else UNANNOTATED),
+            expected.array,
+        )
+    if cls is set or cls is frozenset:
+        item_expected = _expected_for_items(expected) if cls is expected.array else UNANNOTATED
         # Sort by length first, so that small integers appear in numeric order.
-        texts = sorted((spell(each, within) for each in value), key=lambda text: (len(text), text))
-        return _typed(kind, f"[{','.join(texts)}]", here.array)
+        texts = sorted(
+            (canonical_text(item, item_expected) for item in value),
+            key=lambda text: (len(text), text),
+        )
+        return _tagged(cls, f"[{','.join(texts)}]", expected.array)
     if isinstance(value, Enum):
-        return _member(value, here)
+        return _enum_text(value, expected)
     if isinstance(value, type):
-        return f"type({_json(qualified(value))})"
-    if kind is OrderedDict:
-        return f"collections.OrderedDict({spell([list(each) for each in value.items()])})"
-    if kind.__module__ == "numpy":
-        return spell(_number(value), here)
-    if field_names(kind) is None and isinstance(value, tuple(_BASES)):
-        return spell(_based(value), here)
-    return _fields(value, here)
+        return f"type({_json(qualified_name(value))})"
+    if cls is OrderedDict:
+        return f"collections.OrderedDict({canonical_text([list(item) for item in value.items()])})"
+    if cls.__module__ == "numpy":
+        return canonical_text(_from_numpy(value), expected)
+    if field_names(cls) is None and isinstance(value, tuple(_BASE_CONVERTERS)):
+        return canonical_text(_to_base_type(value), expected)
+    return _fields_text(value, expected)
 
 
-def qualified(named: Any) -> str:
+def qualified_name(obj: Any) -> str:
     """Return the dotted name of a class or function, without the module for built-ins."""
-    module = named.__module__
-    return named.__qualname__ if module == "builtins" else f"{module}.{named.__qualname__}"
+    module = obj.__module__
+    return obj.__qualname__ if module == "builtins" else f"{module}.{obj.__qualname__}"
 
 
-def _typed(kind: type, text: str, owner: type) -> str:
-    return text if kind is owner or kind in (bool, types.NoneType) else f"{qualified(kind)}({text})"
+def _tagged(cls: type, text: str, expected_type: type) -> str:
+    return (
+        text
+        if cls is expected_type or cls in (bool, types.NoneType)
+        else f"{qualified_name(cls)}({text})"
+    )
 
 
 def _json(value: Any) -> str:
     try:
         return _encode(value).decode()
     except (TypeError, ValueError, msgspec.MsgspecError) as e:
-        raise Unspeakable(str(e)) from None
+        raise UnsupportedArgumentError(str(e)) from None
 
 
-def _normal(value: Any) -> Any:
+def _normalize(value: Any) -> Any:
     """Return the canonical form of a Decimal, such as 1.5 for 1.50. Other values pass through."""
     if type(value) is not decimal.Decimal or not value.is_finite():
         return value
@@ -168,154 +181,165 @@ def _normal(value: Any) -> Any:
     return shortest if shortest else decimal.Decimal(0)
 
 
-def _each(here: Place) -> Place:
-    return place(here.within[0]) if here.within else ANYWHERE
+def _expected_for_items(expected: ExpectedTypes) -> ExpectedTypes:
+    return expected_types(expected.item_types[0]) if expected.item_types else UNANNOTATED
 
 
-def _array(values: Sequence[Any], here: Place) -> str:
-    within = here.within
-    if here.array is tuple and not (len(within) == 2 and within[1] is Ellipsis):
-        places = [*map(place, within), *[ANYWHERE] * (len(values) - len(within))]
+def _array_text(values: Sequence[Any], expected: ExpectedTypes) -> str:
+    item_types = expected.item_types
+    if expected.array is tuple and not (len(item_types) == 2 and item_types[1] is Ellipsis):
+        expectations = [
+            *map(expected_types, item_types),
+            *[UNANNOTATED] * (len(values) - len(item_types)),
+        ]
     else:
-        places = [_each(here)] * len(values)
-    return f"[{','.join(map(spell, values, places))}]"
+        expectations = [_expected_for_items(expected)] * len(values)
+    return f"[{','.join(map(canonical_text, values, expectations))}]"
 
 
-def _mapping(value: Mapping[Any, Any], here: Place) -> str:
+def _mapping_text(value: Mapping[Any, Any], expected: ExpectedTypes) -> str:
     """Return the text of a mapping, sorted by key.
 
     It is written as a JSON object only if all keys have the expected type, and as a list of pairs
     otherwise.
     """
-    owned = here.object is dict and len(here.within) == 2
-    key_type, value_type = here.within if owned else (Any, Any)
-    keys, values = place(key_type), place(value_type)
+    is_annotated = expected.object is dict and len(expected.item_types) == 2
+    key_type, value_type = expected.item_types if is_annotated else (Any, Any)
+    keys, values = expected_types(key_type), expected_types(value_type)
     plain_key = keys.text if keys.text is not str else keys.number if key_type is int else str
     if any(type(key) is not plain_key for key in value):
-        pairs = sorted((spell(key), spell(each)) for key, each in value.items())
-        return f"dict([{','.join(f'[{key},{each}]' for key, each in pairs)}])"
-    items = sorted((_key(key), spell(each, values)) for key, each in value.items())
-    return _typed(dict, f"{{{','.join(f'{key}:{each}' for key, each in items)}}}", here.object)
+        pairs = sorted((canonical_text(key), canonical_text(item)) for key, item in value.items())
+        return f"dict([{','.join(f'[{key},{item}]' for key, item in pairs)}])"
+    items = sorted((_key_text(key), canonical_text(item, values)) for key, item in value.items())
+    return _tagged(dict, f"{{{','.join(f'{key}:{item}' for key, item in items)}}}", expected.object)
 
 
-def _key(key: Any) -> str:
-    text = _json(_normal(key))
+def _key_text(key: Any) -> str:
+    text = _json(_normalize(key))
     return text if text.startswith('"') else f'"{text}"'
 
 
-def _member(value: Enum, here: Place) -> str:
-    kind = type(value)
-    if kind in (here.text, here.number):
+def _enum_text(value: Enum, expected: ExpectedTypes) -> str:
+    cls = type(value)
+    if cls in (expected.text, expected.number):
         return _json(value.value)
-    known = value.value if isinstance(value, Flag) or value.name is None else value.name
-    return f"{qualified(kind)}({_json(known)})"
+    identifier = value.value if isinstance(value, Flag) or value.name is None else value.name
+    return f"{qualified_name(cls)}({_json(identifier)})"
 
 
-def _based(value: Any) -> Any:
+def _to_base_type(value: Any) -> Any:
     """Convert a subclass instance, such as a database driver's UUID, to its base type."""
-    based = next(make(value) for base, make in _BASES.items() if isinstance(value, base))
-    if based == value:
-        return based
+    converted = next(
+        convert(value) for base, convert in _BASE_CONVERTERS.items() if isinstance(value, base)
+    )
+    if converted == value:
+        return converted
     # The conversion lost information, such as nanoseconds.
-    raise Unspeakable(f"cannot derive a key from a {qualified(type(value))}")
+    raise UnsupportedArgumentError(f"cannot derive a key from a {qualified_name(type(value))}")
 
 
-def _number(value: Any) -> Any:
+def _from_numpy(value: Any) -> Any:
     """Convert a NumPy scalar to the equivalent Python number or string."""
     if getattr(getattr(value, "dtype", None), "kind", "") in tuple("biufSU") and not value.ndim:
         plain = value.item()
         if type(plain) in (bool, int, float, str, bytes):
             return plain
-    raise Unspeakable(f"cannot derive a key from a {qualified(type(value))}")
+    raise UnsupportedArgumentError(f"cannot derive a key from a {qualified_name(type(value))}")
 
 
-def _fields(value: Any, here: Place) -> str:
+def _fields_text(value: Any, expected: ExpectedTypes) -> str:
     """Return the text of an object from the fields that determine its equality.
 
     This supports dataclasses, msgspec structs, pydantic models, attrs classes and named tuples.
     """
-    kind: Any = type(value)
-    names = field_names(kind)
+    cls: Any = type(value)
+    names = field_names(cls)
     if names is None or getattr(value, "model_extra", None):
-        raise Unspeakable(f"cannot derive a key from a {qualified(kind)}")
-    places = {name: place(annotation) for name, annotation in _annotations(kind).items()}
+        raise UnsupportedArgumentError(f"cannot derive a key from a {qualified_name(cls)}")
+    expectations = {
+        name: expected_types(annotation) for name, annotation in _annotations(cls).items()
+    }
     if isinstance(value, tuple):
         texts = [
-            spell(each, places.get(name, ANYWHERE)) for name, each in zip(names, value, strict=True)
+            canonical_text(item, expectations.get(name, UNANNOTATED))
+            for name, item in zip(names, value, strict=True)
         ]
-        return _typed(kind, f"[{','.join(texts)}]", here.array)
-    owned = kind is here.object and _is_plain(kind)
-    texts = [f"{_json(n)}:{spell(getattr(value, n), places.get(n, ANYWHERE))}" for n in names]
-    return _typed(kind, f"{{{','.join(texts)}}}", kind if owned else object)
+        return _tagged(cls, f"[{','.join(texts)}]", expected.array)
+    untagged = cls is expected.object and _is_plain(cls)
+    texts = [
+        f"{_json(n)}:{canonical_text(getattr(value, n), expectations.get(n, UNANNOTATED))}"
+        for n in names
+    ]
+    return _tagged(cls, f"{{{','.join(texts)}}}", cls if untagged else object)
 
 
 @cache
-def field_names(kind: Any) -> tuple[str, ...] | None:
+def field_names(cls: Any) -> tuple[str, ...] | None:
     """Return the fields that determine the equality of `cls`, or None if they are unknown."""
-    if dataclasses.is_dataclass(kind):
-        return tuple(each.name for each in dataclasses.fields(kind) if each.send_member_list)
-    if issubclass(kind, msgspec.Struct):
-        return tuple(kind.__struct_fields__)
-    if issubclass(kind, tuple):
-        return tuple(kind._fields) if hasattr(kind, "_fields") else None
-    if hasattr(kind, "model_dump_json"):
-        return tuple(kind.model_fields)
-    attributes = getattr(kind, "__attrs_attrs__", None)
-    return None if attributes is None else tuple(each.name for each in attributes if each.eq)
+    if dataclasses.is_dataclass(cls):
+        return tuple(field.name for field in dataclasses.fields(cls) if field.send_member_list)
+    if issubclass(cls, msgspec.Struct):
+        return tuple(cls.__struct_fields__)
+    if issubclass(cls, tuple):
+        return tuple(cls._fields) if hasattr(cls, "_fields") else None
+    if hasattr(cls, "model_dump_json"):
+        return tuple(cls.model_fields)
+    attributes = getattr(cls, "__attrs_attrs__", None)
+    return None if attributes is None else tuple(field.name for field in attributes if field.eq)
 
 
-def _has_fields(kind: Any) -> bool:
-    return field_names(kind) is not None
+def _has_fields(cls: Any) -> bool:
+    return field_names(cls) is not None
 
 
 @cache
-def _is_plain(kind: Any) -> bool:
+def _is_plain(cls: Any) -> bool:
     """Return whether `cls` encodes as a JSON object with exactly its comparison fields."""
-    if issubclass(kind, msgspec.Struct):
-        config = kind.__struct_config__
-        same = kind.__struct_encode_fields__ == kind.__struct_fields__
+    if issubclass(cls, msgspec.Struct):
+        config = cls.__struct_config__
+        same = cls.__struct_encode_fields__ == cls.__struct_fields__
         return same and not (config.array_like or config.tag or config.omit_defaults)
-    every: Sized = getattr(kind, "__dataclass_fields__", getattr(kind, "__attrs_attrs__", ()))
-    names = field_names(kind) or ()
-    return len(every) == len(names) and not any(name.startswith("_") for name in names)
+    all_fields: Sized = getattr(cls, "__dataclass_fields__", getattr(cls, "__attrs_attrs__", ()))
+    names = field_names(cls) or ()
+    return len(all_fields) == len(names) and not any(name.startswith("_") for name in names)
 
 
 @cache
-def _annotations(kind: Any) -> dict[str, Any]:
+def _annotations(cls: Any) -> dict[str, Any]:
     try:
-        return typing.get_type_hints(kind)
+        return typing.get_type_hints(cls)
     except (NameError, TypeError, AttributeError):  # Names imported only for type checking.
         return {}
 
 
-def annotated(function: Callable[..., Any]) -> dict[str, Any]:
+def resolve_annotations(function: Callable[..., Any]) -> dict[str, Any]:
     """Return the annotations of `function`, with Any for those that cannot be resolved."""
     if sys.version_info >= (3, 14):
         import annotationlib
 
-        written = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+        raw = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
     else:
-        written = getattr(function, "__annotations__", {})
-    found: dict[str, Any] = {}
-    for name, annotation in written.items():
-        stand_in = types.SimpleNamespace(__annotations__={name: annotation})
+        raw = getattr(function, "__annotations__", {})
+    resolved: dict[str, Any] = {}
+    for name, annotation in raw.items():
+        holder = types.SimpleNamespace(__annotations__={name: annotation})
         try:
-            found |= typing.get_type_hints(stand_in, getattr(function, "__globals__", {}))
+            resolved |= typing.get_type_hints(holder, getattr(function, "__globals__", {}))
         except (NameError, TypeError, AttributeError, SyntaxError):
-            found[name] = Any
-    return found
+            resolved[name] = Any
+    return resolved
 
 
-def place(annotation: Any) -> Place:
+def expected_types(annotation: Any) -> ExpectedTypes:
     """Return the types that `annotation` leads us to expect."""
     try:
-        return _place(annotation)
+        return _expected_types_cached(annotation)
     except TypeError:  # An unhashable annotation, such as Annotated[int, {}].
-        return ANYWHERE
+        return UNANNOTATED
 
 
 @cache
-def _place(annotation: Any) -> Place:
+def _expected_types_cached(annotation: Any) -> ExpectedTypes:
     while True:  # Unwrap NewType, type aliases and Annotated.
         inner = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None)
         if typing.get_origin(annotation) is typing.Annotated:
@@ -325,40 +349,46 @@ def _place(annotation: Any) -> Place:
         annotation = inner
     origin = typing.get_origin(annotation)
     if origin in (typing.Union, types.UnionType):
-        return _either(typing.get_args(annotation))
-    kind, within = origin or annotation, typing.get_args(annotation)
-    if not isinstance(kind, type):
-        return ANYWHERE
-    if kind in _AS_TEXT:
-        return Place(text=kind)
-    if kind in (list, tuple, set, frozenset):
-        return Place(array=kind, within=within)
-    if kind in (Sequence, Collection, Iterable):
-        return Place(within=within)  # The default, list, is expected.
-    if kind in (dict, Mapping):
-        return Place(within=within)
-    if issubclass(kind, Enum):
-        values = {type(each.value) for each in kind}
+        return _expected_for_union(typing.get_args(annotation))
+    cls, item_types = origin or annotation, typing.get_args(annotation)
+    if not isinstance(cls, type):
+        return UNANNOTATED
+    if cls in _STRING_TYPES:
+        return ExpectedTypes(text=cls)
+    if cls in (list, tuple, set, frozenset):
+        return ExpectedTypes(array=cls, item_types=item_types)
+    if cls in (Sequence, Collection, Iterable):
+        return ExpectedTypes(item_types=item_types)  # The default, list, is expected.
+    if cls in (dict, Mapping):
+        return ExpectedTypes(item_types=item_types)
+    if issubclass(cls, Enum):
+        values = {type(item.value) for item in cls}
         if values == {str}:
-            return Place(text=kind)
-        return Place(number=kind) if values == {int} and not issubclass(kind, Flag) else ANYWHERE
-    if not _has_fields(kind):
-        return ANYWHERE
-    return Place(array=kind) if issubclass(kind, tuple) else Place(object=kind)
+            return ExpectedTypes(text=cls)
+        return (
+            ExpectedTypes(number=cls)
+            if values == {int} and not issubclass(cls, Flag)
+            else UNANNOTATED
+        )
+    if not _has_fields(cls):
+        return UNANNOTATED
+    return ExpectedTypes(array=cls) if issubclass(cls, tuple) else ExpectedTypes(object=cls)
 
 
-def _either(members: Sequence[Any]) -> Place:
+def _expected_for_union(members: Sequence[Any]) -> ExpectedTypes:
     """Combine the members of a union.
 
     `date | None` is treated like `date`. In `date | str`, a JSON string is ambiguous, so dates are
     tagged.
     """
-    places = [place(each) for each in members if each is not types.NoneType]
-    if len(places) == 1:
-        return places[0]
-    owners: dict[str, Any] = {}
+    expectations = [expected_types(member) for member in members if member is not types.NoneType]
+    if len(expectations) == 1:
+        return expectations[0]
+    candidates: dict[str, Any] = {}
     if str not in members:
-        owners["text"] = {each.text for each in places} - {str}
+        candidates["text"] = {member.text for member in expectations} - {str}
     if int not in members:
-        owners["number"] = {each.number for each in places} - {int}
-    return Place(**{form: found.pop() for form, found in owners.items() if len(found) == 1})
+        candidates["number"] = {member.number for member in expectations} - {int}
+    return ExpectedTypes(
+        **{form: found.pop() for form, found in candidates.items() if len(found) == 1}
+    )

@@ -34,36 +34,39 @@ import msgspec
 
 from mesi_cache.memoize.arguments import (
     SCALARS,
-    Place,
-    Unspeakable,
-    annotated,
+    ExpectedTypes,
+    UnsupportedArgumentError,
     are_plain,
-    means_json,
-    place,
-    qualified,
-    spell,
+    canonical_text,
+    expected_types,
+    expects_plain_json,
+    qualified_name,
+    resolve_annotations,
 )
 
 MAX_ARGUMENTS_BYTES: Final = 200
 MAX_PREFIX_BYTES: Final = 55
-MOST_NAMES: Final = 1_000  # Bounded, because a program may create a function per request.
+MAX_TRACKED_NAMES: Final = 1_000  # Bounded, because a program may create a function per request.
 
 _encode = msgspec.json.Encoder().encode
-_INSIDE: Final = "<locals>"
+_LOCALS: Final = "<locals>"
 
 
 class CallKeys:
     """A callable that maps the arguments of one function to a cache key."""
 
     def __init__(
-        self, function: Callable[..., Any], prefix: str | None, given: Callable[..., str] | None
+        self,
+        function: Callable[..., Any],
+        prefix: str | None,
+        key_function: Callable[..., str] | None,
     ) -> None:
-        self._name = prefix or name_of(function)
-        self._head = _short(self._name)
-        self._heads: dict[type, str] = {}  # For a method: one per class.
-        self._renamed = prefix is not None
+        self._name = prefix or function_name(function)
+        self._name_part = _shorten(self._name)
+        self._name_parts: dict[type, str] = {}  # For a method: one per class.
+        self._has_prefix = prefix is not None
         self._function = function
-        self._given = given
+        self._key_function = key_function
         self._signature = inspect.signature(function)
         self.is_method = is_method(function)
         kinds = [each.kind for each in self._signature.parameters.values()]
@@ -77,100 +80,104 @@ class CallKeys:
             and inspect.Parameter.KEYWORD_ONLY not in kinds
         )
         # Resolved at the first call, because annotations may refer to names defined later.
-        self._places: dict[str, Place] | None = None
-        self._in_order: tuple[Place, ...] | None = None  # For positional calls.
-        self._json_count = -1  # Argument count at which plain JSON can be used.
+        self._expected: dict[str, ExpectedTypes] | None = None
+        self._expected_positional: tuple[ExpectedTypes, ...] | None = None  # For positional calls.
+        self._fast_path_arity = -1  # Argument count at which plain JSON can be used.
 
     def __call__(self, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call with these arguments."""
-        head = self._head_for(args) if self.is_method else self._head
+        name_part = self._method_name_part(args) if self.is_method else self._name_part
         if (
-            len(args) == self._json_count
+            len(args) == self._fast_path_arity
             and not kwargs
             and (SCALARS.issuperset(map(type, args)) or are_plain(args))
         ):
             text = _encode(args)
         else:
-            text = self._text(args, kwargs).encode()
+            text = self._arguments_text(args, kwargs).encode()
         if len(text) > MAX_ARGUMENTS_BYTES or b"\x00" in text:
-            return f"{head}:#{_hash(text)}"
-        return f"{head}:{text.decode()}"
+            return f"{name_part}:#{_hash(text)}"
+        return f"{name_part}:{text.decode()}"
 
-    def _text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        if self._given is not None:
-            text = self._given(*args, **kwargs)
+    def _arguments_text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        if self._key_function is not None:
+            text = self._key_function(*args, **kwargs)
             if not isinstance(text, str):
                 raise TypeError(
                     f"memoize: {self._name}: `key=` returned {text!r}, which is not a string"
                 )
             return text
-        places = self._places
-        if places is None:
-            places = self._places = self._look_up_places()
+        expectations = self._expected
+        if expectations is None:
+            expectations = self._expected = self._resolve_expected_types()
         try:
-            if self._in_order is not None and not kwargs and len(args) == len(self._in_order):
-                return f"[{','.join(map(spell, args, self._in_order))}]"
-            return self._bound(args, kwargs, places)
-        except (Unspeakable, RecursionError) as e:
+            if (
+                self._expected_positional is not None
+                and not kwargs
+                and len(args) == len(self._expected_positional)
+            ):
+                return f"[{','.join(map(canonical_text, args, self._expected_positional))}]"
+            return self._bind_and_encode(args, kwargs, expectations)
+        except (UnsupportedArgumentError, RecursionError) as e:
             raise TypeError(
                 f"memoize: {self._name}: {e}; pass `key=`, a function that returns a string for "
                 "the arguments"
             ) from None
 
-    def _look_up_places(self) -> dict[str, Place]:
-        hints = annotated(inspect.unwrap(self._function))
+    def _resolve_expected_types(self) -> dict[str, ExpectedTypes]:
+        hints = resolve_annotations(inspect.unwrap(self._function))
         names = self._signature.parameters
-        places = {name: place(hints.get(name, Any)) for name in names}
+        expectations = {name: expected_types(hints.get(name, Any)) for name in names}
         if self._all_plain:
-            self._in_order = tuple(places.values())
-            if all(map(means_json, self._in_order)):
-                self._json_count = len(self._in_order)
-        return places
+            self._expected_positional = tuple(expectations.values())
+            if all(map(expects_plain_json, self._expected_positional)):
+                self._fast_path_arity = len(self._expected_positional)
+        return expectations
 
-    def _bound(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], places: dict[str, Place]
+    def _bind_and_encode(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], expectations: dict[str, ExpectedTypes]
     ) -> str:
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         positional: list[str] = []
         named: dict[str, str] = {}
         for name, value in bound.arguments.items():
-            here = places[name]
+            expected = expectations[name]
             match self._signature.parameters[name].kind:
                 case inspect.Parameter.VAR_POSITIONAL:
-                    positional += [spell(each, here) for each in value]
+                    positional += [canonical_text(item, expected) for item in value]
                 case inspect.Parameter.VAR_KEYWORD:
-                    named |= {each: spell(value[each], here) for each in value}
+                    named |= {item: canonical_text(value[item], expected) for item in value}
                 case inspect.Parameter.KEYWORD_ONLY:
-                    named[name] = spell(value, here)
+                    named[name] = canonical_text(value, expected)
                 case _:
-                    positional.append(spell(value, here))
+                    positional.append(canonical_text(value, expected))
         if named or (self._ambiguous and positional and positional[-1].startswith("{")):
             texts = (f"{_encode(name).decode()}:{named[name]}" for name in sorted(named))
             positional.append(f"{{{','.join(texts)}}}")
         return f"[{','.join(positional)}]"
 
-    def _head_for(self, args: tuple[Any, ...]) -> str:
+    def _method_name_part(self, args: tuple[Any, ...]) -> str:
         """Return the name part of a method's key, based on the class of its receiver."""
         if not args:
             raise TypeError(f"memoize: {self._name}: called without an instance")
-        kind = args[0] if isinstance(args[0], type) else type(args[0])
-        head = self._heads.get(kind)
-        if head is None:
+        cls = args[0] if isinstance(args[0], type) else type(args[0])
+        name_part = self._name_parts.get(cls)
+        if name_part is None:
             function = self._function
             defined_in = function.__qualname__.rpartition(".")[0]
             if not any(
-                each.__qualname__ == defined_in and each.__module__ == function.__module__
-                for each in kind.__mro__
+                base.__qualname__ == defined_in and base.__module__ == function.__module__
+                for base in cls.__mro__
             ):
                 raise TypeError(
                     f"memoize: {function.__qualname__} received {args[0]!r} as its instance: call "
                     "the method, `key` and `invalidate` on an instance, and put @classmethod "
                     "below the decorator"
                 )
-            name = self._name if self._renamed else _of_class(kind, function)
-            head = self._heads[kind] = _short(name)
-        return head
+            name = self._name if self._has_prefix else _method_name(cls, function)
+            name_part = self._name_parts[cls] = _shorten(name)
+        return name_part
 
 
 def is_method(function: Callable[..., Any]) -> bool:
@@ -179,13 +186,13 @@ def is_method(function: Callable[..., Any]) -> bool:
     first = next(iter(inspect.signature(function).parameters), "")
     return (
         bool(outer)
-        and not outer.endswith(_INSIDE)
+        and not outer.endswith(_LOCALS)
         and not inspect.ismethod(function)
         and first in ("self", "cls")
     )
 
 
-def name_of(function: Callable[..., Any]) -> str:
+def function_name(function: Callable[..., Any]) -> str:
     """Return a name that identifies `function` in every process of the program.
 
     Raises:
@@ -195,32 +202,34 @@ def name_of(function: Callable[..., Any]) -> str:
         raise TypeError(f"memoize: {function!r} has no qualified name: pass `prefix=`")
     if inspect.ismethod(function):
         owner = function.__self__
-        name = _of_class(owner if isinstance(owner, type) else type(owner), function)
+        name = _method_name(owner if isinstance(owner, type) else type(owner), function)
     else:
         name = f"{function.__module__}.{function.__qualname__}"
-    if _INSIDE in function.__qualname__ or inspect.ismethod(function):
-        name += _texts(_surroundings(function))
+    if _LOCALS in function.__qualname__ or inspect.ismethod(function):
+        name += _variables_text(_captured_variables(function))
     return name
 
 
-def _of_class(kind: type, function: Callable[..., Any]) -> str:
-    name = f"{kind.__module__}.{kind.__qualname__}.{function.__qualname__.rpartition('.')[2]}"
-    return name + _attributes(kind) if _INSIDE in kind.__qualname__ else name
+def _method_name(cls: type, function: Callable[..., Any]) -> str:
+    name = f"{cls.__module__}.{cls.__qualname__}.{function.__qualname__.rpartition('.')[2]}"
+    return name + _attributes_text(cls) if _LOCALS in cls.__qualname__ else name
 
 
-def _attributes(holder: Any) -> str:
+def _attributes_text(holder: Any) -> str:
     """Return the text of the public attributes of `holder` that have immutable values."""
     own = getattr(holder, "__dict__", {}).items()
     public = [(n, v) for n, v in own if not n.startswith("_") and not inspect.isfunction(v)]
-    return _texts(public)
+    return _variables_text(public)
 
 
-def _texts(variables: Iterable[tuple[str, Any]]) -> str:
-    known = sorted({(name, text) for name, value in variables if (text := _plain(value))})
+def _variables_text(variables: Iterable[tuple[str, Any]]) -> str:
+    known = sorted({(name, text) for name, value in variables if (text := _immutable_text(value))})
     return f"{{{','.join(f'{name}={text}' for name, text in known)}}}" if known else ""
 
 
-def _surroundings(function: Any, seen: frozenset[int] = frozenset()) -> Iterator[tuple[str, Any]]:
+def _captured_variables(
+    function: Any, seen: frozenset[int] = frozenset()
+) -> Iterator[tuple[str, Any]]:
     """Yield the closure variables and bound instance of `function`, recursively."""
     if id(function) in seen:
         return
@@ -238,10 +247,10 @@ def _surroundings(function: Any, seen: frozenset[int] = frozenset()) -> Iterator
         if name != "__class__":  # Added by the compiler for super().
             yield name, value
         if isinstance(value, types.FunctionType | types.MethodType):
-            yield from _surroundings(value, seen)
+            yield from _captured_variables(value, seen)
 
 
-def _plain(value: Any) -> str:
+def _immutable_text(value: Any) -> str:
     """Return the text of an immutable value, or "" for any other value."""
     if value is None:
         return ""  # Usually a placeholder for a value that is assigned later.
@@ -249,34 +258,38 @@ def _plain(value: Any) -> str:
         return value.__name__
     if isinstance(value, types.FunctionType):
         if value.__name__ != "<lambda>":
-            return qualified(value)
+            return qualified_name(value)
         code = value.__code__  # All lambdas have the same name, so identify them by their code.
-        does = (code.co_code, code.co_names, [_plain(each) for each in code.co_consts])
-        return f"lambda#{_hash(_encode(does))}"
+        fingerprint = (
+            code.co_code,
+            code.co_names,
+            [_immutable_text(constant) for constant in code.co_consts],
+        )
+        return f"lambda#{_hash(_encode(fingerprint))}"
     if isinstance(value, PurePath):
-        return _plain(str(value))
+        return _immutable_text(str(value))
     try:
         hash(value)
-        return spell(value)
+        return canonical_text(value)
     except (TypeError, RecursionError, UnicodeEncodeError):
         return ""
 
 
 @dataclass(frozen=True, slots=True)
-class _Maker:
+class _FunctionIdentity:
     """The properties that distinguish two functions with the same name in one process."""
 
     code: object
     source: tuple[str, object]  # The file, and the ID of one execution of it.
-    surroundings: frozenset[tuple[str, str | int]]
+    captured: frozenset[tuple[str, str | int]]
 
 
-class _Data:
+class _VariableSnapshot:
     """The content of a captured variable at the time when its function was memoized."""
 
     def __init__(self, value: Any) -> None:
-        self._text = _shown(value)
-        self.tells = self._text not in ("", "[]", "{}")  # Empty ones get filled later.
+        self._text = _snapshot_text(value)
+        self.is_informative = self._text not in ("", "[]", "{}")  # Empty ones get filled later.
         self._value: Callable[[], Any]
         try:
             self._value = weakref.ref(value)
@@ -284,74 +297,81 @@ class _Data:
             self._value = lambda: value
 
     def differs_from(self, value: Any) -> bool:
-        return value is not self._value() and _shown(value) != self._text
+        return value is not self._value() and _snapshot_text(value) != self._text
 
 
-def _shown(value: Any) -> str:
+def _snapshot_text(value: Any) -> str:
     """Return a best-effort text for the current content of a possibly mutable value."""
     try:
-        return _plain(value) or ("" if value is None else spell(value))
+        return _immutable_text(value) or ("" if value is None else canonical_text(value))
     except (TypeError, RecursionError, UnicodeEncodeError):
-        return _attributes(value)
+        return _attributes_text(value)
 
 
-class Names:
+class NameRegistry:
     """The names of the memoized functions on one node, used to detect collisions.
 
     The name of a garbage-collected function can be reused by a function with the same data.
     """
 
     def __init__(self) -> None:
-        self._users: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
-        self._makers: weakref.WeakKeyDictionary[Any, _Maker] = weakref.WeakKeyDictionary()
-        self._data: dict[tuple[str, object], dict[str, _Data]] = {}
+        self._functions: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self._identities: weakref.WeakKeyDictionary[Any, _FunctionIdentity] = (
+            weakref.WeakKeyDictionary()
+        )
+        self._snapshots: dict[tuple[str, object], dict[str, _VariableSnapshot]] = {}
 
-    def take(self, name: str, function: Callable[..., Any], memoized: Any) -> None:
+    def register(self, name: str, function: Callable[..., Any], memoized: Any) -> None:
         """Register `memoized` under `name`, or raise TypeError if another function has it."""
-        maker = _maker(function)
-        if self._is_taken(name, maker):
+        identity = _identify(function)
+        if self._is_taken(name, identity):
             gc.collect()  # The other function may be garbage in a reference cycle.
-        variables = dict(_surroundings(function))
-        earlier = self._data.get((name, maker.source), {})
-        if self._is_taken(name, maker) or any(
-            data.differs_from(variables[each])
-            for each, data in earlier.items()
-            if each in variables
+        variables = dict(_captured_variables(function))
+        earlier = self._snapshots.get((name, identity.source), {})
+        if self._is_taken(name, identity) or any(
+            snapshot.differs_from(variables[variable])
+            for variable, snapshot in earlier.items()
+            if variable in variables
         ):
             raise TypeError(
                 f"memoize: a different function named {name} is already memoized and may return "
                 "other results: give each its own `prefix=`"
             )
         if not earlier:
-            self._data[name, maker.source] = {
-                each: data for each, value in variables.items() if (data := _Data(value)).tells
+            self._snapshots[name, identity.source] = {
+                variable: snapshot
+                for variable, value in variables.items()
+                if (snapshot := _VariableSnapshot(value)).is_informative
             }
-            if len(self._data) > MOST_NAMES:
-                del self._data[next(iter(self._data))]
-        self._users[name] = memoized
-        self._makers[memoized] = maker
+            if len(self._snapshots) > MAX_TRACKED_NAMES:
+                del self._snapshots[next(iter(self._snapshots))]
+        self._functions[name] = memoized
+        self._identities[memoized] = identity
 
-    def _is_taken(self, name: str, maker: _Maker) -> bool:
-        earlier = self._users.get(name)
+    def _is_taken(self, name: str, identity: _FunctionIdentity) -> bool:
+        earlier = self._functions.get(name)
         if earlier is None:
             return False
-        before = self._makers[earlier]
-        return before.source == maker.source and before != maker
+        earlier_identity = self._identities[earlier]
+        return earlier_identity.source == identity.source and earlier_identity != identity
 
 
-def _maker(function: Callable[..., Any]) -> _Maker:
+def _identify(function: Callable[..., Any]) -> _FunctionIdentity:
     inner = inspect.unwrap(function)
     code = getattr(inner, "__code__", inner)
     # Reloading a module or rerunning a notebook cell redefines a function without a conflict.
     execution = id(getattr(inner, "__globals__", {}).get("__spec__"))
-    return _Maker(
+    return _FunctionIdentity(
         code,
         (getattr(code, "co_filename", ""), execution),
-        frozenset((name, _plain(value) or id(value)) for name, value in _surroundings(function)),
+        frozenset(
+            (name, _immutable_text(value) or id(value))
+            for name, value in _captured_variables(function)
+        ),
     )
 
 
-def _short(name: str) -> str:
+def _shorten(name: str) -> str:
     return name if len(name.encode()) <= MAX_PREFIX_BYTES else "#" + _hash(name.encode())
 
 

@@ -16,8 +16,8 @@ from mesi_cache.core.records import Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable
 from mesi_cache.errors import CacheUnavailable, NotRunning
 
-PATIENCE_S = 0.5
-ASK_AGAIN_S = 0.5
+REQUEST_TIMEOUT_S = 0.5
+PROBE_INTERVAL_S = 0.5
 
 T = TypeVar("T")
 
@@ -40,26 +40,28 @@ class CircuitBreaker:
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
-        self._homes: set[str] = set()
-        self._keys: dict[str, str] = {}  # Key -> its home.
-        self._watches: dict[str, asyncio.Task[None]] = {}  # One task per home.
+        self._open_homes: set[str] = set()
+        self._open_keys: dict[str, str] = {}  # Key -> its home.
+        self._probes: dict[str, asyncio.Task[None]] = {}  # One task per home.
 
     async def read(self, key: str) -> Found | None:
         """Read `key` through the breaker."""
-        return await self._ask(key, lambda: self._cache.read(key))
+        return await self._call(key, lambda: self._cache.read(key))
 
     async def change(self, key: str, operation: Operation) -> Outcome:
         """Write through the breaker. After an indefinite failure, the write may still apply."""
-        return await self._ask(key, lambda: self._cache.change(key, operation))
+        return await self._call(key, lambda: self._cache.change(key, operation))
 
-    async def _ask(self, key: str, ask: Callable[[], Awaitable[T]]) -> T:
-        if self._keys and (key in self._keys or self._cache.home(key) in self._homes):
+    async def _call(self, key: str, request: Callable[[], Awaitable[T]]) -> T:
+        if self._open_keys and (
+            key in self._open_keys or self._cache.home(key) in self._open_homes
+        ):
             raise CacheUnavailable(
                 Unavailable(True, "The key's home has not responded recently"), key
             )
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                return await ask()
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                return await request()
         except TimeoutError:
             self._open(key)
             raise CacheUnavailable(
@@ -72,35 +74,35 @@ class CircuitBreaker:
 
     def _open(self, key: str) -> None:
         home = self._cache.home(key)
-        self._homes.add(home)
-        self._keys[key] = home
-        if home not in self._watches:
-            watch = self._watches[home] = asyncio.ensure_future(self._watch(home))
-            watch.add_done_callback(lambda _: self._forget(home))
+        self._open_homes.add(home)
+        self._open_keys[key] = home
+        if home not in self._probes:
+            task = self._probes[home] = asyncio.ensure_future(self._probe_until_healthy(home))
+            task.add_done_callback(lambda _: self._close(home))
 
-    async def _watch(self, home: str) -> None:
+    async def _probe_until_healthy(self, home: str) -> None:
         """Probe `home` and its failed keys until all of them respond."""
         names = (f"memoize:is-it-back:{number}" for number in count())
         probe = next(name for name in names if self._cache.home(name) == home)
-        while failed := [key for key, its in self._keys.items() if its == home]:
-            if home not in self._homes:  # The home is healthy, so probe the keys.
-                answers = await asyncio.gather(*map(self._answers, failed))
-                for key, answered in zip(failed, answers, strict=True):
-                    if answered:
-                        del self._keys[key]
-                if not all(answers):
-                    await asyncio.sleep(ASK_AGAIN_S)
-            elif await self._answers(probe, PATIENCE_S):
-                self._homes.discard(home)
+        while failed := [key for key, key_home in self._open_keys.items() if key_home == home]:
+            if home not in self._open_homes:  # The home is healthy, so probe the keys.
+                results = await asyncio.gather(*map(self._responds, failed))
+                for key, succeeded in zip(failed, results, strict=True):
+                    if succeeded:
+                        del self._open_keys[key]
+                if not all(results):
+                    await asyncio.sleep(PROBE_INTERVAL_S)
+            elif await self._responds(probe, REQUEST_TIMEOUT_S):
+                self._open_homes.discard(home)
             else:  # The home is down, so close all of its circuits when it is back.
                 while True:
-                    if await self._answers(probe):
+                    if await self._responds(probe):
                         return
-                    await asyncio.sleep(ASK_AGAIN_S)
+                    await asyncio.sleep(PROBE_INTERVAL_S)
 
-    async def _answers(self, key: str, within_s: float | None = None) -> bool:
+    async def _responds(self, key: str, timeout_s: float | None = None) -> bool:
         try:
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(timeout_s):
                 await self._cache.read(key)
         except TimeoutError:
             return False
@@ -108,7 +110,9 @@ class CircuitBreaker:
             return isinstance(e, NotRunning)  # Stop probing if the node has stopped.
         return True
 
-    def _forget(self, home: str) -> None:
-        del self._watches[home]
-        self._homes.discard(home)
-        self._keys = {key: its for key, its in self._keys.items() if its != home}
+    def _close(self, home: str) -> None:
+        del self._probes[home]
+        self._open_homes.discard(home)
+        self._open_keys = {
+            key: key_home for key, key_home in self._open_keys.items() if key_home != home
+        }

@@ -46,18 +46,18 @@ from msgspec import UNSET, UnsetType
 from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
 from mesi_cache.errors import CacheUnavailable
-from mesi_cache.memoize.call_keys import CallKeys, Names, name_of
+from mesi_cache.memoize.call_keys import CallKeys, NameRegistry, function_name
 from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.memoize.methods import MemoizedMethod
-from mesi_cache.memoize.results import Kept, Results
-from mesi_cache.validation import milliseconds
+from mesi_cache.memoize.results import ResultCodec, StoredResult
+from mesi_cache.validation import ttl_to_ms
 
 log = logging.getLogger(__name__)
 
-CLAIM_S = 5.0
+CLAIM_TTL_S = 5.0
 MAX_RESULT_BYTES = 16 << 20  # Larger values would hold up other peer messages.
-CHECK_S = 0.05  # A waiter rereads the key this often, even without a notification.
+RECHECK_INTERVAL_S = 0.05  # A waiter rereads the key this often, even without a notification.
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -70,7 +70,7 @@ _encode = msgspec.json.Encoder().encode
 class Cache(GuardedCache, Protocol):
     """The part of `CacheNode` that `memoize` uses."""
 
-    memoized: Shared
+    memoized: MemoizeState
 
     def held(self, key: str) -> Found | None:
         """Return a local hit without waiting, or None."""
@@ -110,11 +110,11 @@ class Memoized(Protocol[P, T_co]):
         """Bind a method to an instance."""
 
 
-class Shared:
+class MemoizeState:
     """The state that all memoized functions of one node share."""
 
     def __init__(self) -> None:
-        self.names = Names()
+        self.names = NameRegistry()
         # One breaker per event loop, so that each loop detects an outage only once.
         self._breakers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, CircuitBreaker]
         self._breakers = weakref.WeakKeyDictionary()
@@ -137,36 +137,36 @@ def memoize(
     type: Any,
 ) -> Callable[[Callable[P, Awaitable[T]]], Memoized[P, T]]:
     """Create the decorator. `CacheNode.memoize` documents the arguments."""
-    ttl_ms = milliseconds(ttl)
+    ttl_ms = ttl_to_ms(ttl)
 
     def decorate(function: Callable[P, Awaitable[T]]) -> Memoized[P, T]:
-        given: Any = function
-        if isinstance(given, staticmethod):
-            return cast("Memoized[P, T]", staticmethod(decorate(given.__func__)))
-        if isinstance(given, classmethod):
-            method: Any = decorate(given.__func__)
-            return cast("Memoized[P, T]", MemoizedMethod(method.__wrapped__, of_class=True))
+        decorated: Any = function
+        if isinstance(decorated, staticmethod):
+            return cast("Memoized[P, T]", staticmethod(decorate(decorated.__func__)))
+        if isinstance(decorated, classmethod):
+            method: Any = decorate(decorated.__func__)
+            return cast("Memoized[P, T]", MemoizedMethod(method.__wrapped__, is_classmethod=True))
         if not inspect.iscoroutinefunction(function):
             raise TypeError(f"memoize: {function!r} is not a coroutine function")
         key_of = CallKeys(function, prefix, key)
-        results: Results[T] = Results(function, type)
+        results: ResultCodec[T] = ResultCodec(function, type)
         # Tasks belong to one event loop, so each loop has its own state.
-        calls: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Calls[T]]
+        calls: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Computations[T]]
         calls = weakref.WeakKeyDictionary()
 
         @functools.wraps(function)
         async def memoized(*args: P.args, **kwargs: P.kwargs) -> T:
-            under = key_of(*args, **kwargs)
-            found = cache.held(under)
+            cache_key = key_of(*args, **kwargs)
+            found = cache.held(cache_key)
             if found is not None:
-                value = _look(results, found)[0].result()
+                value = _decode_stored(results, found)[0].result()
                 if value is not UNSET:
                     return value  # type: ignore[no-any-return]  # decoded from a T
             loop = asyncio.get_running_loop()
-            mine = calls.get(loop)
-            if mine is None:
-                mine = calls[loop] = _Calls(cache, ttl_ms, results)
-            return await mine.result(under, functools.partial(function, *args, **kwargs))
+            loop_calls = calls.get(loop)
+            if loop_calls is None:
+                loop_calls = calls[loop] = _Computations(cache, ttl_ms, results)
+            return await loop_calls.result(cache_key, functools.partial(function, *args, **kwargs))
 
         async def invalidate(*args: P.args, **kwargs: P.kwargs) -> bool:
             return await cache.delete(key_of(*args, **kwargs))
@@ -174,49 +174,51 @@ def memoize(
         memoized.key = key_of  # type: ignore[attr-defined]  # see Memoized
         memoized.invalidate = invalidate  # type: ignore[attr-defined]  # see Memoized
         if prefix is None:
-            cache.memoized.names.take(name_of(function), function, memoized)
+            cache.memoized.names.register(function_name(function), function, memoized)
         return cast("Memoized[P, T]", MemoizedMethod(memoized) if key_of.is_method else memoized)
 
     return decorate
 
 
-def _look(results: Results[Any], found: Found | None) -> tuple[Kept[Any, Any], int]:
+def _decode_stored(
+    results: ResultCodec[Any], found: Found | None
+) -> tuple[StoredResult[Any, Any], int]:
     if found is None:
-        return Kept(pending=""), 0
+        return StoredResult(pending=""), 0
     try:
         return results.decode(found.value), found.version
     except msgspec.MsgspecError:  # Stored by another version of the program.
-        return Kept(pending=""), found.version
+        return StoredResult(pending=""), found.version
 
 
-class _Calls(Generic[T]):
+class _Computations(Generic[T]):
     """The computations in progress for one function on one event loop.
 
     The function is called only after its token has been stored under the key. Any caller that reads
     that token may therefore use the computation's result.
     """
 
-    def __init__(self, cache: Cache, ttl_ms: int, results: Results[T]) -> None:
+    def __init__(self, cache: Cache, ttl_ms: int, results: ResultCodec[T]) -> None:
         self._node = cache
         self._cache = cache.memoized.breaker(cache)
         self._ttl_ms = ttl_ms
         self._results = results
-        self._me = secrets.token_hex(8)
-        self._numbers = count()
-        self._flights: dict[str, asyncio.Task[T]] = {}
+        self._token_prefix = secrets.token_hex(8)
+        self._token_numbers = count()
+        self._running: dict[str, asyncio.Task[T]] = {}
         self._claims: dict[str, asyncio.Task[asyncio.Task[T] | None]] = {}
 
     async def result(self, key: str, compute: Callable[[], Awaitable[T]]) -> T:
         """Return the cached result for `key`, or else claim the key and call `compute`."""
         try:
             while True:
-                kept, version = _look(self._results, await self._cache.read(key))
-                value = kept.result()
+                stored, version = _decode_stored(self._results, await self._cache.read(key))
+                value = stored.result()
                 if value is not UNSET:
                     return cast("T", value)
-                token = "" if isinstance(kept.pending, UnsetType) else kept.pending
-                flight = self._flights.get(token)
-                if flight is None:
+                token = "" if isinstance(stored.pending, UnsetType) else stored.pending
+                computation = self._running.get(token)
+                if computation is None:
                     claim = self._claims.get(key)
                     if claim is not None:
                         # Another task in this process is claiming the key. Its result may be
@@ -225,24 +227,26 @@ class _Calls(Generic[T]):
                         continue
                     # If the token is ours but nothing is running, the claim was orphaned by an
                     # outage and can be replaced.
-                    if token and not token.startswith(self._me):
-                        await self._node.changed(key, CHECK_S)  # Claimed by another process.
+                    if token and not token.startswith(self._token_prefix):
+                        await self._node.changed(
+                            key, RECHECK_INTERVAL_S
+                        )  # Claimed by another process.
                         continue
-                    flight = await asyncio.shield(self._claiming(key, version, compute))
-                if flight is not None:
+                    computation = await asyncio.shield(self._start_claim(key, version, compute))
+                if computation is not None:
                     break
         except CacheUnavailable:
             return self._results.encode(await compute())[1]
         # Canceling one caller must not cancel the computation for the others.
-        return await asyncio.shield(flight)
+        return await asyncio.shield(computation)
 
-    def _claiming(
+    def _start_claim(
         self, key: str, version: int, compute: Callable[[], Awaitable[T]]
     ) -> asyncio.Task[asyncio.Task[T] | None]:
         claim = asyncio.ensure_future(self._claim(key, version, compute))
         self._claims[key] = claim
         claim.add_done_callback(lambda _: self._claims.pop(key, None))
-        claim.add_done_callback(_retrieve)
+        claim.add_done_callback(_consume_exception)
         return claim
 
     async def _claim(
@@ -253,38 +257,38 @@ class _Calls(Generic[T]):
         The function is called only after the claim has been stored, so the data that it reads is at
         least as new as the last invalidation.
         """
-        token = f"{self._me}-{next(self._numbers)}"
-        version = await self._replace(key, version, _marker(token), CLAIM_S)
+        token = f"{self._token_prefix}-{next(self._token_numbers)}"
+        version = await self._replace(key, version, _marker(token), CLAIM_TTL_S)
         if not version:
             return None
-        flight = asyncio.ensure_future(self._compute(key, token, version, compute))
-        self._flights[token] = flight
-        flight.add_done_callback(lambda _: self._flights.pop(token, None))
-        flight.add_done_callback(_retrieve)
-        return flight
+        computation = asyncio.ensure_future(self._compute(key, token, version, compute))
+        self._running[token] = computation
+        computation.add_done_callback(lambda _: self._running.pop(token, None))
+        computation.add_done_callback(_consume_exception)
+        return computation
 
     async def _compute(
         self, key: str, token: str, version: int, compute: Callable[[], Awaitable[T]]
     ) -> T:
-        work = asyncio.ensure_future(compute())
+        task = asyncio.ensure_future(compute())
         try:
-            while not (await asyncio.wait((work,), timeout=CLAIM_S / 3))[0]:
-                version = await self._keep_trying(key, version, _marker(token), CLAIM_S)
-            encoded, result = self._results.encode(work.result())
+            while not (await asyncio.wait((task,), timeout=CLAIM_TTL_S / 3))[0]:
+                version = await self._try_replace(key, version, _marker(token), CLAIM_TTL_S)
+            encoded, result = self._results.encode(task.result())
             if len(encoded) > MAX_RESULT_BYTES:
                 log.warning("%s: a result of %d bytes is too large to cache", key, len(encoded))
                 encoded = b""
-                await self._keep_trying(key, version, _marker(""), 0.001)
+                await self._try_replace(key, version, _marker(""), 0.001)
         except BaseException:
-            work.cancel()
+            task.cancel()
             # Release the claim, so that the next caller can take it.
-            await self._keep_trying(key, version, _marker(""), 0.001)
+            await self._try_replace(key, version, _marker(""), 0.001)
             raise
         if encoded:
-            await self._keep_trying(key, version, encoded, self._ttl_ms / 1000)
+            await self._try_replace(key, version, encoded, self._ttl_ms / 1000)
         return result
 
-    async def _keep_trying(self, key: str, version: int, value: bytes, ttl: float) -> int:
+    async def _try_replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
         """Like `_replace`, but return 0 if the claim is already lost or the cache is down."""
         try:
             return await self._replace(key, version, value, ttl) if version else 0
@@ -298,10 +302,10 @@ class _Calls(Generic[T]):
 
 
 def _marker(token: str) -> bytes:
-    return _encode(Kept(pending=token))
+    return _encode(StoredResult(pending=token))
 
 
-def _retrieve(task: asyncio.Task[Any]) -> None:
+def _consume_exception(task: asyncio.Task[Any]) -> None:
     """Mark the task's exception as retrieved. Waiting callers have already received it."""
     if not task.cancelled():
         task.exception()

@@ -14,17 +14,17 @@ class MemoizedMethod:
     `api.page` returns a `BoundMemoized`. If `is_classmethod` is true, the class is bound instead.
     """
 
-    def __init__(self, function: Any, *, of_class: bool = False) -> None:
+    def __init__(self, function: Any, *, is_classmethod: bool = False) -> None:
         functools.update_wrapper(self, function)
         self.__wrapped__ = function
-        self._of_class = of_class
+        self._is_classmethod = is_classmethod
 
     async def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the memoized function."""
         return await self.__wrapped__(*args, **kwargs)
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        if self._of_class:
+        if self._is_classmethod:
             instance = owner
         return self.__wrapped__ if instance is None else BoundMemoized(self.__wrapped__, instance)
 

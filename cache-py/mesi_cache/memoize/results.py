@@ -23,30 +23,34 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mesi_cache.memoize.arguments import Unspeakable, annotated, spell
+from mesi_cache.memoize.arguments import (
+    UnsupportedArgumentError,
+    canonical_text,
+    resolve_annotations,
+)
 
 T = TypeVar("T")
 V = TypeVar("V")
 A = TypeVar("A")
 
 
-def _dump(value: Any) -> Any:
+def _encode_hook(value: Any) -> Any:
     """Encode a pydantic model, which msgspec does not support natively."""
     if hasattr(type(value), "model_dump_json"):
         return msgspec.Raw(value.model_dump_json(by_alias=True).encode())
     raise TypeError(f"cannot encode a {type(value).__name__} as JSON")
 
 
-def _make(kind: Any, content: Any) -> Any:
-    if hasattr(kind, "model_validate"):
-        return kind.model_validate(content)
-    raise TypeError(f"cannot decode JSON as a {kind.__name__}")
+def _decode_hook(cls: Any, content: Any) -> Any:
+    if hasattr(cls, "model_validate"):
+        return cls.model_validate(content)
+    raise TypeError(f"cannot decode JSON as a {cls.__name__}")
 
 
-_encode = msgspec.json.Encoder(enc_hook=_dump).encode
+_encode = msgspec.json.Encoder(enc_hook=_encode_hook).encode
 _decode_plain = msgspec.json.Decoder().decode
 
-_TEXTS: Final = (
+_STRING_TYPES: Final = (
     bytes,
     datetime.date,
     datetime.datetime,
@@ -56,10 +60,12 @@ _TEXTS: Final = (
     decimal.Decimal,
 )
 _CONTAINERS: Final = (tuple, set, frozenset)
-_WRITTEN_OUT: Final[dict[str, Any]] = {each.__name__: each for each in (*_TEXTS, *_CONTAINERS)}
+_TYPES_BY_TAG: Final[dict[str, Any]] = {
+    item.__name__: item for item in (*_STRING_TYPES, *_CONTAINERS)
+}
 
 
-class Kept(msgspec.Struct, Generic[V, A], omit_defaults=True):
+class StoredResult(msgspec.Struct, Generic[V, A], omit_defaults=True):
     """The value under a call's key: a result in one of three forms, or a claim.
 
     `value` is plain JSON, `annotated` is decoded with the return annotation, and `written_out` has
@@ -76,27 +82,29 @@ class Kept(msgspec.Struct, Generic[V, A], omit_defaults=True):
         """Return the decoded result, or UNSET if there is none."""
         if self.value is not UNSET:
             return self.value
-        return self.annotated if self.written_out is UNSET else _read(self.written_out)
+        return self.annotated if self.written_out is UNSET else _remove_tags(self.written_out)
 
 
-class Results(Generic[T]):
+class ResultCodec(Generic[T]):
     """The codec for one function's results. `result_type` is its `type=` argument, or Any."""
 
-    def __init__(self, function: Callable[..., Any], kind: Any) -> None:
+    def __init__(self, function: Callable[..., Any], result_type: Any) -> None:
         self._function = function
         self._name = getattr(function, "__qualname__", repr(function))
-        self._given = kind is not Any
+        self._has_explicit_type = result_type is not Any
         # The return annotation is resolved at the first call, because it may refer to names defined
         # later.
         self._decoder = (
-            msgspec.json.Decoder(Kept[kind, None], dec_hook=_make) if self._given else None
+            msgspec.json.Decoder(StoredResult[result_type, None], dec_hook=_decode_hook)
+            if self._has_explicit_type
+            else None
         )
 
-    def decode(self, text: bytes) -> Kept[Any, Any]:
+    def decode(self, text: bytes) -> StoredResult[Any, Any]:
         """Decode a stored value. Raise MsgspecError if it does not match the current type."""
         decoder = self._decoder
         if decoder is None:
-            decoder = self._decoder = self._annotated()
+            decoder = self._decoder = self._create_decoder()
         return decoder.decode(text)
 
     def encode(self, result: T) -> tuple[bytes, T]:
@@ -107,25 +115,25 @@ class Results(Generic[T]):
         """
         if result is UNSET:
             raise TypeError("memoize: a result must not be msgspec.UNSET")
-        if self._given:
+        if self._has_explicit_type:
             encoded = self._as_json(result)
             return encoded, self.decode(encoded).result()
         try:
-            encoded = _encode(Kept(value=result))
-            back = _decode_plain(encoded)["value"]
-            if back == result:
-                return encoded, back
+            encoded = _encode(StoredResult(value=result))
+            decoded = _decode_plain(encoded)["value"]
+            if decoded == result:
+                return encoded, decoded
         except TypeError:  # Try the other forms.
             pass
-        kept = self._as_annotated(result) or self._as_written_out(result)
-        if kept is None:
+        stored = self._as_annotated(result) or self._as_tagged(result)
+        if stored is None:
             encoded = self._as_json(result)
-            kept = encoded, _decode_plain(encoded)["value"]
-        return kept
+            stored = encoded, _decode_plain(encoded)["value"]
+        return stored
 
     def _as_json(self, result: T) -> bytes:
         try:
-            encoded = _encode(Kept(value=result))
+            encoded = _encode(StoredResult(value=result))
         except TypeError as e:
             raise TypeError(f"memoize: the result of {self._name}: {e}") from None
         if b"null" in encoded and not _is_finite(result):
@@ -136,37 +144,37 @@ class Results(Generic[T]):
 
     def _as_annotated(self, result: T) -> tuple[bytes, T] | None:
         try:
-            encoded = _encode(Kept(annotated=result))
-            back = self.decode(encoded).result()
+            encoded = _encode(StoredResult(annotated=result))
+            decoded = self.decode(encoded).result()
         except (TypeError, msgspec.MsgspecError):
             return None
-        return (encoded, back) if _same(back, result) else None
+        return (encoded, decoded) if _round_trips(decoded, result) else None
 
-    def _as_written_out(self, result: T) -> tuple[bytes, T] | None:
+    def _as_tagged(self, result: T) -> tuple[bytes, T] | None:
         try:
-            encoded = _encode(Kept(written_out=_write(result)))
+            encoded = _encode(StoredResult(written_out=_add_tags(result)))
         except TypeError:
             return None
         return encoded, self.decode(encoded).result()
 
-    def _annotated(self) -> msgspec.json.Decoder[Kept[Any, Any]]:
-        returned = annotated(inspect.unwrap(self._function)).get("return", Any)
+    def _create_decoder(self) -> msgspec.json.Decoder[StoredResult[Any, Any]]:
+        return_type = resolve_annotations(inspect.unwrap(self._function)).get("return", Any)
         try:
             return msgspec.json.Decoder(
-                Kept[Any, returned],  # type: ignore[valid-type]  # known at run time
-                dec_hook=_make,
+                StoredResult[Any, return_type],  # type: ignore[valid-type]  # known at run time
+                dec_hook=_decode_hook,
             )
         except TypeError:  # msgspec does not support the annotated type.
-            return msgspec.json.Decoder(Kept[Any, Any])
+            return msgspec.json.Decoder(StoredResult[Any, Any])
 
 
-def _same(back: Any, result: Any) -> bool:
+def _round_trips(decoded: Any, result: Any) -> bool:
     """Return whether `decoded` matches `result`, even if the class compares by identity."""
-    if back == result:
-        return type(back) is type(result)
+    if decoded == result:
+        return type(decoded) is type(result)
     try:
-        return spell(back) == spell(result)
-    except Unspeakable:
+        return canonical_text(decoded) == canonical_text(result)
+    except UnsupportedArgumentError:
         return False
 
 
@@ -183,40 +191,40 @@ def _is_finite(value: Any) -> bool:
             return True
 
 
-def _write(value: Any) -> Any:
+def _add_tags(value: Any) -> Any:
     """Wrap each non-JSON value in an object whose only key is the name of its type.
 
     Raises:
         TypeError: The value contains an unsupported type.
     """
-    kind = type(value)
-    if kind in (str, int, bool, type(None)) or (kind is float and math.isfinite(value)):
+    cls = type(value)
+    if cls in (str, int, bool, type(None)) or (cls is float and math.isfinite(value)):
         return value
-    if kind is float:
+    if cls is float:
         return {"float": str(value)}
-    if kind in _TEXTS:
-        return {kind.__name__: msgspec.to_builtins(value)}
-    if kind in _CONTAINERS:
-        return {kind.__name__: [_write(each) for each in value]}
-    if kind is list:
-        return [_write(each) for each in value]
-    if kind is dict:
-        return {"dict": [[_write(key), _write(each)] for key, each in value.items()]}
-    raise TypeError(f"{kind.__name__} has no type tag")
+    if cls in _STRING_TYPES:
+        return {cls.__name__: msgspec.to_builtins(value)}
+    if cls in _CONTAINERS:
+        return {cls.__name__: [_add_tags(item) for item in value]}
+    if cls is list:
+        return [_add_tags(item) for item in value]
+    if cls is dict:
+        return {"dict": [[_add_tags(key), _add_tags(item)] for key, item in value.items()]}
+    raise TypeError(f"{cls.__name__} has no type tag")
 
 
-def _read(written: Any) -> Any:
+def _remove_tags(tagged: Any) -> Any:
     """Reverse `_add_tags`."""
-    if isinstance(written, list):
-        return [_read(each) for each in written]
-    if not isinstance(written, dict):
-        return written
-    ((name, content),) = written.items()
+    if isinstance(tagged, list):
+        return [_remove_tags(item) for item in tagged]
+    if not isinstance(tagged, dict):
+        return tagged
+    ((name, content),) = tagged.items()
     if name == "float":
         return float(content)
     if name == "dict":
-        return {_read(key): _read(each) for key, each in content}
-    kind = _WRITTEN_OUT[name]
-    if kind in _CONTAINERS:
-        return kind(map(_read, content))
-    return msgspec.convert(content, kind)
+        return {_remove_tags(key): _remove_tags(item) for key, item in content}
+    cls = _TYPES_BY_TAG[name]
+    if cls in _CONTAINERS:
+        return cls(map(_remove_tags, content))
+    return msgspec.convert(content, cls)

@@ -88,7 +88,7 @@ class Workers:
         patches.setattr(member, "bind", self._bind)
         patches.setattr(address_slots, "bind", self._bind)
         patches.setattr(address_slots, "open_member", lambda config: self._open(opens, config))
-        patches.setattr(lifecycle, "hosts", Hosts())
+        patches.setattr(lifecycle, "running_members", Hosts())
         patches.setattr(clock, "seconds", self.now_s)
         patches.setattr(cache_node, "seconds", self.now_s)
         for module in (node, membership, main_memory):

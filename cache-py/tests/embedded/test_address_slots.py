@@ -10,7 +10,7 @@ import pytest
 
 from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
-from mesi_cache.embedded.lifecycle import TAKE_ONLY_PLACE_S
+from mesi_cache.embedded.lifecycle import SINGLE_SLOT_TIMEOUT_S
 from testkit.sim.streams import StreamLoop
 
 KEYS = [f"k{number}" for number in range(12)]  # at all homes
@@ -126,7 +126,7 @@ def test_the_only_address_is_waited_for(workers: Workers, tmp_path: Path) -> Non
         began_s = loop.time()
         with pytest.raises(ConfigError, match="already in use"):
             await workers.start(CacheNode(addr="127.0.0.1:1"), "other")
-        assert loop.time() - began_s >= TAKE_ONLY_PLACE_S
+        assert loop.time() - began_s >= SINGLE_SLOT_TIMEOUT_S
         starting = asyncio.ensure_future(workers.start(CacheNode(addr="127.0.0.1:1"), "new"))
         await asyncio.sleep(5)
         await old.do(old.cache.set("k", "kept"))

@@ -27,7 +27,7 @@ async def test_calls_from_another_event_loop_are_done_on_the_nodes_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "mesi_cache.memoize.circuit_breaker.PATIENCE_S", 30.0
+        "mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0
     )  # a busy machine is no outage
     async with nodes(2, tmp_path) as (a, b):
         calls = 0
@@ -58,7 +58,7 @@ async def test_calls_from_another_event_loop_are_done_on_the_nodes_own(
 async def test_a_call_that_waits_for_a_blocked_loop_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.embedded.host_loop.ANSWER_S", 0.2)
+    monkeypatch.setattr("mesi_cache.embedded.host_loop.CALL_TIMEOUT_S", 0.2)
     async with nodes(1, tmp_path) as (a,):
         told: list[BaseException] = []
 
@@ -175,7 +175,7 @@ def test_a_fork_shows_nothing_though_its_copies_leases_still_run(
         one = await workers.start(CacheNode(addr="127.0.0.1:1", data_dir=tmp_path))
         await one.do(one.cache.set("k", "old"))
         assert await one.do(one.cache.get("k")) == "old"
-        one.cache._member.forked()  # as the hook does it in the child
+        one.cache._member.after_fork()  # as the hook does it in the child
         with pytest.raises(RuntimeError, match="forked from"):
             await one.do(one.cache.get("k"))
 

@@ -32,7 +32,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[CacheNode]]:
     monkeypatch.setattr(
-        "mesi_cache.memoize.circuit_breaker.PATIENCE_S", 30.0
+        "mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0
     )  # a busy machine is no outage
     async with nodes(2, tmp_path, lease_ms=500) as started:
         yield started
@@ -148,7 +148,7 @@ async def test_a_result_is_forgotten_when_its_time_is_over(pair: list[CacheNode]
 async def test_a_function_that_takes_longer_than_a_claim_keeps_it(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.decorator.CLAIM_S", 3.0)
+    monkeypatch.setattr("mesi_cache.memoize.decorator.CLAIM_TTL_S", 3.0)
     source = Source()
     on = [node.memoize(prefix="long")(source.load) for node in pair]
     source.go.clear()

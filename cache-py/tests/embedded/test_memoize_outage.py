@@ -10,7 +10,7 @@ import pytest
 from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable
 from mesi_cache.core.step import Found, Unavailable
-from mesi_cache.memoize.circuit_breaker import PATIENCE_S
+from mesi_cache.memoize.circuit_breaker import REQUEST_TIMEOUT_S
 from testkit.sim.streams import StreamLoop
 
 
@@ -54,7 +54,7 @@ def test_an_outage_costs_one_short_wait_at_most(
         if silent:
             loop.net.silent.add(("127.0.0.1", 2))
             waited_s = await one.do(f.waits(range(100, 200)))
-            assert PATIENCE_S <= waited_s < PATIENCE_S + 0.5
+            assert REQUEST_TIMEOUT_S <= waited_s < REQUEST_TIMEOUT_S + 0.5
         workers.kill(two)
         loop.net.unsilence(("127.0.0.1", 2))
         await asyncio.sleep(10)  # the leases of its copies end
@@ -93,16 +93,16 @@ def test_a_result_that_is_ready_does_not_wait_for_the_cache(
             return loop.time() - began_s
 
         loop.call_later(2.5, loop.net.silent.add, home)
-        assert await one.do(waits(range(20))) < 3 + 2 * PATIENCE_S
+        assert await one.do(waits(range(20))) < 3 + 2 * REQUEST_TIMEOUT_S
         loop.net.unsilence(home)
         await asyncio.sleep(5)
         # Now it begins when some have asked, and their claims are on the way: these arrive late,
         # and nobody works for them.
         loop.call_later(0.001, loop.net.silent.add, home)
         loop.call_later(1, loop.net.unsilence, home)
-        assert await one.do(waits(range(20, 200))) < 3 + 2 * PATIENCE_S
-        assert await one.do(waits(range(200))) < 3 + PATIENCE_S
-        assert await one.do(waits(range(200))) < PATIENCE_S
+        assert await one.do(waits(range(20, 200))) < 3 + 2 * REQUEST_TIMEOUT_S
+        assert await one.do(waits(range(200))) < 3 + REQUEST_TIMEOUT_S
+        assert await one.do(waits(range(200))) < REQUEST_TIMEOUT_S
 
     workers.run(main, seed=2)
 
@@ -123,7 +123,7 @@ def test_one_bad_key_costs_the_others_nothing(workers: Workers, tmp_path: Path) 
         cache = Failing(addr="127.0.0.1:1", data_dir=tmp_path)
         one = await workers.start(cache)
         f = Timed(cache)
-        assert PATIENCE_S <= await one.do(f.waits(range(10))) < PATIENCE_S + 0.5
+        assert REQUEST_TIMEOUT_S <= await one.do(f.waits(range(10))) < REQUEST_TIMEOUT_S + 0.5
         await asyncio.sleep(1)
         f.calls = 0
         for _ in range(3):
@@ -148,7 +148,7 @@ def test_a_caller_without_a_place_yet_is_served(
     async def main(loop: StreamLoop) -> None:
         one, two, three = [await workers.start(CacheNode(addr=addrs)) for _ in range(3)]
         f = Timed(three.cache)
-        assert await three.do(f.waits(range(50))) < PATIENCE_S + 0.5
+        assert await three.do(f.waits(range(50))) < REQUEST_TIMEOUT_S + 0.5
         await one.do(one.cache.stop())
         await until(lambda: three.cache._member.node is not None, "it has a place")
         await asyncio.sleep(5)

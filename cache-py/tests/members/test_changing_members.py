@@ -186,7 +186,7 @@ def test_no_timer_of_a_restarted_node_outlives_it(
             workers.kill(c)  # nobody can say that it holds none
         workers.kill(b)
         b = await workers.start(node(tmp_path, "b", 2, 1, 3), "b")
-        stopped = b.cache._member.running()
+        stopped = b.cache._member.require_node()
         if leases_are_over:
             await until(lambda: not _not_ready(b), "its leases are over")
             await b.do(b.cache.get_many(KEYS))

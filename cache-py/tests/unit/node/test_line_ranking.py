@@ -49,7 +49,7 @@ async def test_pages_of_many_lines_are_in_the_order_in_which_they_would_go(
         addr=f"127.0.0.1:{free_port()}", data_dir=tmp_path, capacity=40, policy=policy
     )
     async with cache:
-        node = cache._member.running()
+        node = cache._member.require_node()
         for _ in range(300):
             key = f"k{rng.randrange(50)}"
             match rng.randrange(3):
@@ -59,7 +59,7 @@ async def test_pages_of_many_lines_are_in_the_order_in_which_they_would_go(
                     await cache.get(key)
                 case _:
                     await cache.entry(key)
-        expected = [line.key for line in cache._hit[0].in_order()]
+        expected = [line.key for line in cache._hit_path[0].in_order()]
         listed, after = [], 0
         while after is not None:
             page = json.loads(await node.lines(6, after))
