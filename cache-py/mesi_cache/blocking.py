@@ -219,7 +219,7 @@ class _Caller:
         return await asyncio.wrap_future(result)
 
     def wait(self, future: Future[T]) -> T:
-        """Run submitted jobs in the calling thread until `future` is done, and return its result."""
+        """Run jobs in the calling thread until `future` is done, and return its result."""
         future.add_done_callback(lambda _: self._jobs.put(None))
         try:
             while (compute := self._jobs.get()) is not None:

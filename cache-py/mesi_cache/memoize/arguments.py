@@ -277,7 +277,7 @@ def _fields_text(value: Any, expected: ExpectedTypes) -> str:
 def field_names(cls: Any) -> tuple[str, ...] | None:
     """Return the fields that determine the equality of `cls`, or None if they are unknown."""
     if dataclasses.is_dataclass(cls):
-        return tuple(field.name for field in dataclasses.fields(cls) if field.send_member_list)
+        return tuple(field.name for field in dataclasses.fields(cls) if field.compare)
     if issubclass(cls, msgspec.Struct):
         return tuple(cls.__struct_fields__)
     if issubclass(cls, tuple):

@@ -102,7 +102,7 @@ async def test_a_change_with_a_name_counts_once_whichever_node_is_asked_again(
             await a.incr("n", once="")
         assert await a.get("n") == 5
         assert [
-            key for key in a._member.running().machine.cache.lines if key.startswith("\x00")
+            key for key in a._member.require_node().machine.cache.lines if key.startswith("\x00")
         ] == []  # a claim holds no slot
 
 
