@@ -69,61 +69,63 @@ class Handlers:
 
     # --- Single keys ---
 
-    def read(self, call: Request) -> None:
+    def read(self, request: Request) -> None:
         """Handle `GET /read`."""
-        plain = _PLAIN_READ.fullmatch(call.target)  # Fast path: no decoding or validation needed.
-        key = plain[1] if plain else check_key(convert(call.query(), schemas.KeyQuery).key)
+        plain = _PLAIN_READ.fullmatch(
+            request.target
+        )  # Fast path: no decoding or validation needed.
+        key = plain[1] if plain else check_key(convert(request.query(), schemas.KeyQuery).key)
         found = self._service.lookup(key)
         if found is not None:
-            call.respond(_encode(read_body(key, found)))
+            request.respond(_encode(read_body(key, found)))
         else:
-            self._service.begin(key, None, _ResponseWriter(call, key, None, self._metrics))
+            self._service.begin(key, None, _ResponseWriter(request, key, None, self._metrics))
 
-    def write(self, call: Request) -> MaybeCoroutine:
+    def write(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /write`."""
-        return self._change(call, schemas.decode_write)
+        return self._change(request, schemas.decode_write)
 
-    def cas(self, call: Request) -> MaybeCoroutine:
+    def cas(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /cas`."""
-        return self._change(call, schemas.decode_cas)
+        return self._change(request, schemas.decode_cas)
 
-    def delete(self, call: Request) -> MaybeCoroutine:
+    def delete(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /delete`."""
-        return self._change(call, schemas.decode_delete)
+        return self._change(request, schemas.decode_delete)
 
-    def incr(self, call: Request) -> MaybeCoroutine:
+    def incr(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /incr`."""
-        return self._change(call, schemas.decode_incr)
+        return self._change(request, schemas.decode_incr)
 
     def _change(
-        self, call: Request, decode: Callable[[bytes], schemas.KeyOperation]
+        self, request: Request, decode: Callable[[bytes], schemas.KeyOperation]
     ) -> MaybeCoroutine:
-        if self._offload_parsing and is_expensive_to_parse(call.body):
-            return self._change_large(call, decode)
-        key, operation = decode(call.body)
-        name = idempotency_key(call.headers) if call.headers else None
+        if self._offload_parsing and is_expensive_to_parse(request.body):
+            return self._change_large(request, decode)
+        key, operation = decode(request.body)
+        name = idempotency_key(request.headers) if request.headers else None
         if name is not None:
-            return self._change_async(call, key, operation, name)
-        self._service.begin(key, operation, _ResponseWriter(call, key, operation, self._metrics))
+            return self._change_async(request, key, operation, name)
+        self._service.begin(key, operation, _ResponseWriter(request, key, operation, self._metrics))
         return None
 
     async def _change_large(
-        self, call: Request, decode: Callable[[bytes], schemas.KeyOperation]
+        self, request: Request, decode: Callable[[bytes], schemas.KeyOperation]
     ) -> None:
-        key, operation = await run_offloaded(decode, call.body)
-        await self._change_async(call, key, operation, idempotency_key(call.headers))
+        key, operation = await run_offloaded(decode, request.body)
+        await self._change_async(request, key, operation, idempotency_key(request.headers))
 
     async def _change_async(
-        self, call: Request, key: str, operation: Operation, name: str | None
+        self, request: Request, key: str, operation: Operation, name: str | None
     ) -> None:
         response = await self._service.change(key, operation, name)
-        call.respond(_encode(response_body(key, operation, response)))
+        request.respond(_encode(response_body(key, operation, response)))
 
     # --- Batches ---
 
-    async def mread(self, call: Request) -> None:
+    async def mread(self, request: Request) -> None:
         """Handle `POST /mread`. Read in chunks until the response reaches its size limit."""
-        requested = decode_json(call.body, _read_many).keys
+        requested = decode_json(request.body, _read_many).keys
         keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(requested)]
         results: list[object] = []
         size, chunk_size = 0, FIRST_READ_CHUNK
@@ -138,91 +140,97 @@ class Handlers:
             chunk_size = (MAX_READ_BYTES - size) * len(results) // max(1, size)
             chunk_size = min(max(1, chunk_size), MAX_READ_CHUNK)
         results += [{"key": key, "error": "Answer is full"} for key in keys[len(results) :]]
-        call.respond(_encode({"results": results}))
+        request.respond(_encode({"results": results}))
 
-    async def mwrite(self, call: Request) -> None:
+    async def mwrite(self, request: Request) -> None:
         """Handle `POST /mwrite`."""
-        if schemas.IDEMPOTENCY_KEY in call.headers:  # Ignoring it would make retries unsafe.
+        if schemas.IDEMPOTENCY_KEY in request.headers:  # Ignoring it would make retries unsafe.
             field = schemas.IDEMPOTENCY_KEY
             raise ApiError(400, "Idempotency-Key is for single changes", field=field)
         decode = schemas.decode_write_many
         changes = (
-            await run_offloaded(decode, call.body) if self._offload_parsing else decode(call.body)
+            await run_offloaded(decode, request.body)
+            if self._offload_parsing
+            else decode(request.body)
         )
         responses = await self._service.change_many(changes)
         results = [
             batch_item(key, operation, response)
             for (key, operation), response in zip(changes, responses, strict=True)
         ]
-        call.respond(_encode({"results": results}))
+        request.respond(_encode({"results": results}))
 
     # --- Diagnostics ---
 
-    async def lines(self, call: Request) -> None:
+    async def lines(self, request: Request) -> None:
         """Handle `GET /lines`."""
         # Ignore unknown parameters, for compatibility with the first release.
-        query = {name: value for name, value in call.query().items() if name in ("most", "after")}
+        query = {
+            name: value for name, value in request.query().items() if name in ("most", "after")
+        }
         params = convert(query, schemas.LinesQuery)
-        call.respond(await self._service.lines(params.most, params.after))
+        request.respond(await self._service.lines(params.most, params.after))
 
-    async def directory(self, call: Request) -> None:
+    async def directory(self, request: Request) -> None:
         """Handle `GET /directory`."""
-        key = check_key(convert(call.query(), schemas.KeyQuery).key)
+        key = check_key(convert(request.query(), schemas.KeyQuery).key)
         entry = await self._service.directory(key)
         if isinstance(entry, Unavailable):
             raise unavailable(entry, key)
-        call.respond(_encode(entry))
+        request.respond(_encode(entry))
 
-    async def copies(self, call: Request) -> None:
+    async def copies(self, request: Request) -> None:
         """Handle `GET /copies`."""
-        params = convert(call.query(), schemas.CopiesQuery)
-        call.respond(_encode(await self._service.copies(params.search, params.after)))
+        params = convert(request.query(), schemas.CopiesQuery)
+        request.respond(_encode(await self._service.copies(params.search, params.after)))
 
-    def readyz(self, call: Request) -> None:
+    def readyz(self, request: Request) -> None:
         """Handle `GET /readyz`."""
         reason, warnings = self._service.not_ready_reason(), self._service.warnings()
         if reason is not None:
             raise not_ready(reason)
-        call.respond(_encode({"status": "ready", **({"warnings": warnings} if warnings else {})}))
+        request.respond(
+            _encode({"status": "ready", **({"warnings": warnings} if warnings else {})})
+        )
 
     # --- Membership ---
 
-    def members(self, call: Request) -> None:
+    def members(self, request: Request) -> None:
         """Handle `GET /members`."""
-        call.respond(_encode(self._service.members()))
+        request.respond(_encode(self._service.members()))
 
-    async def join(self, call: Request) -> None:
+    async def join(self, request: Request) -> None:
         """Handle `POST /admin/join`."""
-        addr = decode_json(call.body, _join).addr
-        await self._change_members(call, "join", addr, lost=False)
+        addr = decode_json(request.body, _join).addr
+        await self._change_members(request, "join", addr, lost=False)
 
-    async def leave(self, call: Request) -> None:
+    async def leave(self, request: Request) -> None:
         """Handle `POST /admin/leave`."""
-        body = decode_json(call.body, _leave)
-        await self._change_members(call, "leave", body.addr, lost=body.lost)
+        body = decode_json(request.body, _leave)
+        await self._change_members(request, "leave", body.addr, lost=body.lost)
 
     async def _change_members(
-        self, call: Request, kind: Literal["join", "leave"], addr: str, *, lost: bool
+        self, request: Request, kind: Literal["join", "leave"], addr: str, *, lost: bool
     ) -> None:
-        check_secret(call, self._secret)
+        check_secret(request, self._secret)
         urls = ",".join(
             f"{self._scheme}://{address}" if ":" in address and "://" not in address else address
             for address in (part.strip().rstrip("/") for part in addr.split(","))
         )
         status, body = await self._service.change_members(kind, urls, lost=lost)
-        call.respond(_encode(body), status)
+        request.respond(_encode(body), status)
 
-    def peer_name(self, call: Request) -> None:
+    def peer_name(self, request: Request) -> None:
         """Return this node's member name to the coordinator that is admitting it."""
-        check_secret(call, self._secret)
-        call.respond(_encode({"name": self._service.name}))
+        check_secret(request, self._secret)
+        request.respond(_encode({"name": self._service.name}))
 
-    async def peer_join(self, call: Request) -> None:
+    async def peer_join(self, request: Request) -> None:
         """Handle the join request of a node that was started with `--join`."""
-        check_secret(call, self._secret)
-        addr = decode_json(call.body, _join).addr
+        check_secret(request, self._secret)
+        addr = decode_json(request.body, _join).addr
         status, body = await self._service.change_members("join", addr, lost=False)
-        call.respond(_encode(body), status)
+        request.respond(_encode(body), status)
 
     def peer_routes(self) -> tuple[Route, ...]:
         """Return the routes for other members, which use the cluster secret instead of a token."""
@@ -357,11 +365,11 @@ class Handlers:
         )
 
 
-def check_secret(call: Request, secret: bytes | None) -> None:
+def check_secret(request: Request, secret: bytes | None) -> None:
     """Raise a 403 `ApiError` unless the request carries the cluster secret."""
     if secret is None:
         return
-    header = call.headers.get(CLUSTER_SECRET_HEADER, "")
+    header = request.headers.get(CLUSTER_SECRET_HEADER, "")
     # For a non-ASCII secret, curl sends the raw bytes, whereas a node sends each byte as one
     # Latin-1 character.
     encodings = header.encode("utf-8", "surrogateescape"), header.encode("latin-1", "replace")
@@ -377,28 +385,28 @@ def _as_handler(handler: Callable[[Request], MaybeCoroutine]) -> Handler:
 class _ResponseWriter:
     """A `Listener` that sends the result as the HTTP response."""
 
-    __slots__ = ("_call", "_key", "_metrics", "_operation", "_started_ms")
+    __slots__ = ("_key", "_metrics", "_operation", "_request", "_started_ms")
 
     def __init__(
-        self, call: Request, key: str, operation: Operation | None, metrics: Metrics
+        self, request: Request, key: str, operation: Operation | None, metrics: Metrics
     ) -> None:
-        self._call = call
+        self._request = request
         self._key = key
         self._operation = operation
         self._metrics = metrics
         self._started_ms = now_ms()
 
     def done(self) -> bool:
-        return not self._call.is_open
+        return not self._request.is_open
 
     def set_result(self, response: Response, /) -> None:
         operation = self._operation
         latency = self._metrics.miss_ms if operation is None else self._metrics.write_ms
         latency.observe(now_ms() - self._started_ms)
         try:
-            self._call.respond(_encode(response_body(self._key, operation, response)))
+            self._request.respond(_encode(response_body(self._key, operation, response)))
         except ApiError as e:
-            self._call.reject(e)
+            self._request.reject(e)
 
 
 _COMMON_ERRORS = {

@@ -112,10 +112,10 @@ class _StandIn:
         if self._member is not None:
             await self._member.stop()
 
-    def _handle_release(self, call: Request) -> None:
-        check_secret(call, self.resources.config.cluster_secret)
+    def _handle_release(self, request: Request) -> None:
+        check_secret(request, self.resources.config.cluster_secret)
         self.release_requested.set()
-        call.respond(b'{"status":"ok"}')
+        request.respond(b'{"status":"ok"}')
 
 
 class StandIns:

@@ -102,8 +102,8 @@ def are_plain(values: Iterable[Any]) -> bool:
 
 def expects_plain_json(expected: ExpectedTypes) -> bool:
     """Return whether plain values at this position are written as untagged JSON."""
-    types_ = (expected.text, expected.number, expected.array)
-    return types_ == (str, int, list) and all(
+    current = (expected.text, expected.number, expected.array)
+    return current == (str, int, list) and all(
         expects_plain_json(expected_types(item)) for item in expected.item_types
     )
 
