@@ -1,4 +1,4 @@
-"""Closed loops, medians, and the lines that are printed."""
+"""Closed-loop measurement, statistics and output formatting."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Operation = Callable[[int], Awaitable[object]]
 
 @dataclass(frozen=True)
 class Figure:
-    """Operations a second, and milliseconds."""
+    """The throughput, in operations per second, and the latency of one measurement."""
 
     rate: float
     p50_ms: float
@@ -22,7 +22,7 @@ class Figure:
 
 
 async def closed_loop(operation: Operation, clients: int, seconds: float) -> Figure:
-    """`clients` callers, each waiting for its answer."""
+    """Run `clients` concurrent clients that each repeat the operation for `seconds`."""
     latencies: list[float] = []
     stop = time.perf_counter() + seconds
 
@@ -37,6 +37,7 @@ async def closed_loop(operation: Operation, clients: int, seconds: float) -> Fig
 
 
 def of(latencies_ms: list[float], seconds: float | None = None) -> Figure:
+    """Summarize latencies. Without `seconds`, the operations are assumed to be sequential."""
     latencies_ms.sort()
     count = len(latencies_ms)
     rate = count / (seconds if seconds is not None else sum(latencies_ms) / 1000)
@@ -44,7 +45,7 @@ def of(latencies_ms: list[float], seconds: float | None = None) -> Figure:
 
 
 class Table:
-    """Measures in turn: every round does each line once, so that all see the same weather."""
+    """A set of workloads that run once per round, so that they see similar background load."""
 
     def __init__(self, seconds: float, rounds: int) -> None:
         self.seconds = seconds
@@ -52,9 +53,11 @@ class Table:
         self._lines: dict[str, tuple[Operation, int, list[Figure]]] = {}
 
     def add(self, name: str, operation: Operation, clients: int) -> None:
+        """Add a workload."""
         self._lines[name] = (operation, clients, [])
 
     async def measure(self) -> dict[str, Figure]:
+        """Run all rounds and return the medians for each workload."""
         gc.collect()
         for _ in range(self.rounds):
             for operation, clients, figures in self._lines.values():
@@ -63,6 +66,7 @@ class Table:
 
 
 def median(figures: list[Figure]) -> Figure:
+    """Return the median of each statistic."""
     middle = statistics.median
     return Figure(
         middle(f.rate for f in figures),
@@ -72,7 +76,7 @@ def median(figures: list[Figure]) -> Figure:
 
 
 def show(name: str, figure: Figure, against: dict[str, Figure] | None = None) -> None:
-    """One line; `against` names what its rate is compared with."""
+    """Print a sample, with the ratio of its throughput to that of each baseline."""
     others = (against or {}).items()
     ratios = "  ".join(f"{figure.rate / f.rate:5.2f}x {other}" for other, f in others)
     print(
@@ -83,7 +87,7 @@ def show(name: str, figure: Figure, against: dict[str, Figure] | None = None) ->
 
 
 def show_latency(name: str, figure: Figure, note: str = "", *, unit: str = "ms") -> None:
-    """One line where a rate says nothing. `unit`: ms or µs."""
+    """Print only the latencies of a sample, in `unit` ("ms" or "µs")."""
     times = 1000 if unit == "µs" else 1
     print(
         f"{name:<52} {'':>9}     p50 {figure.p50_ms * times:7.3f} {unit}   "

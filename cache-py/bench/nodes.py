@@ -1,4 +1,4 @@
-"""Our nodes and the aiohttp floor, for the time of a `with`: free ports, scratch directories."""
+"""Context managers that run cache nodes and the aiohttp floor, and helpers for requests."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ web.run_app(app, host="127.0.0.1", port=int(sys.argv[1]), access_log=None, print
 
 
 def free_ports(count: int) -> list[int]:
+    """Return ports that are currently unused."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [s.getsockname()[1] for s in sockets]
     for s in sockets:
@@ -44,12 +45,13 @@ def free_ports(count: int) -> list[int]:
 
 
 class Children:
-    """Processes that end with the block, by their own ids."""
+    """Base class for context managers that terminate their child processes on exit."""
 
     def __init__(self) -> None:
         self._children: list[subprocess.Popen[bytes]] = []
 
     def start(self, command: Sequence[str]) -> None:
+        """Start a child process."""
         self._children.append(subprocess.Popen(command, stdout=subprocess.DEVNULL))
 
     def __exit__(self, *_: object) -> None:
@@ -60,7 +62,7 @@ class Children:
 
 
 class Floor(Children):
-    """What an aiohttp handler does that answers a constant."""
+    """An aiohttp server with a constant response, which shows the cost of aiohttp alone."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,7 +76,7 @@ class Floor(Children):
 
 
 class Nodes(Children):
-    """A cluster of this service with durable defaults."""
+    """A local cache cluster with the durable default settings."""
 
     def __init__(self, root: Path, count: int = 3, flags: Sequence[str] = ()) -> None:
         super().__init__()
@@ -106,7 +108,7 @@ class Nodes(Children):
         return status is not None and len(status["peers_connected"]) == len(self.addresses) - 1
 
     def keys_at(self, node: int, count: int, prefix: str) -> list[str]:
-        """Keys whose home is `node`."""
+        """Return `count` keys whose home is the node with index `node`."""
         placement, found = Placement(self.members), list[str]()
         number = 0
         while len(found) < count:
@@ -124,20 +126,23 @@ def _get(address: str, path: str) -> dict[str, list[str]] | None:
 
 
 def wait(condition: Callable[[], bool], what: str) -> None:
+    """Poll until the condition holds, or exit after 30 seconds."""
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
         with suppress(OSError):
             if condition():
                 return
         time.sleep(0.05)
-    raise SystemExit(f"{what} does not come up")
+    raise SystemExit(f"{what} did not start within 30 s")
 
 
 async def connect(address: str, count: int) -> list[LeanClient]:
+    """Open `count` connections to a node."""
     return [await LeanClient.connect(address) for _ in range(count)]
 
 
 async def write(client: LeanClient, key: str, value: str = "x" * 64) -> None:
+    """Write a key, and exit if that fails."""
     body = b'{"key":"%b","value":"%b"}' % (key.encode(), value.encode())
     status, answer = await client.post(b"/write", body)
     if status != 200:
@@ -145,6 +150,7 @@ async def write(client: LeanClient, key: str, value: str = "x" * 64) -> None:
 
 
 async def read(client: LeanClient, key: str) -> None:
+    """Read a key, and exit if that fails."""
     status, answer = await client.get(b"/read?key=" + key.encode())
     if status != 200:
         raise SystemExit(f"read: {status} {answer!r}")

@@ -1,7 +1,7 @@
-"""The peers: a Redis and a memcached of our own, in a scratch directory on a free port, no daemons.
+"""Redis and memcached servers for comparison, and minimal clients for their protocols.
 
-Neither writes anything to a disk (`--save '' --appendonly no`), while ours logs every change at its
-home: that is said beside the figures. Clients: raw protocol on uvloop, and redis-py with hiredis.
+Neither server writes to disk in this setup, whereas the cache logs every change at the key's home
+node. Keep this in mind when comparing writes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def _answers(port: int) -> bool:
 
 
 class Redis(Children):
-    """`available()` first."""
+    """A temporary Redis server without persistence. Check `available()` first."""
 
     def __init__(self, root: Path) -> None:
         super().__init__()
@@ -49,6 +49,7 @@ class Redis(Children):
 
     @staticmethod
     def available() -> bool:
+        """Return whether `redis-server` is installed."""
         return shutil.which("redis-server") is not None
 
     def __enter__(self) -> Redis:
@@ -57,7 +58,7 @@ class Redis(Children):
 
 
 class Memcached(Children):
-    """`available()` first."""
+    """A temporary memcached server. Check `available()` first."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -66,6 +67,7 @@ class Memcached(Children):
 
     @staticmethod
     def available() -> bool:
+        """Return whether `memcached` is installed."""
         return shutil.which("memcached") is not None
 
     def __enter__(self) -> Memcached:
@@ -74,7 +76,7 @@ class Memcached(Children):
 
 
 class _Raw(asyncio.Protocol):
-    """Requests answered in order; `_next` cuts one answer off the buffer."""
+    """Base class for clients of protocols that respond in request order."""
 
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[bytes]] = deque()
@@ -106,7 +108,7 @@ class _Raw(asyncio.Protocol):
         self._buffer = buffer
 
     def _end(self, buffer: bytes) -> int:
-        """Where the first answer ends; 0 if it is not all there."""
+        """Return the offset at which the first response ends, or 0 if it is incomplete."""
         raise NotImplementedError
 
     async def get(self, key: str) -> bytes:
@@ -117,7 +119,7 @@ class _Raw(asyncio.Protocol):
 
 
 class RawRedis(_Raw):
-    """RESP2, as much of it as GET and SET need."""
+    """A RESP2 client that supports only GET and SET."""
 
     def _end(self, buffer: bytes) -> int:
         line = buffer.find(b"\r\n") + 2
@@ -127,9 +129,11 @@ class RawRedis(_Raw):
         return end if len(buffer) >= end else 0
 
     async def get(self, key: str) -> bytes:
+        """Send GET and return the raw response."""
         return await self._ask(b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(key), key.encode()))
 
     async def set(self, key: str, value: bytes) -> bytes:
+        """Send SET and return the raw response."""
         return await self._ask(
             b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
             % (len(key), key.encode(), len(value), value)
@@ -137,7 +141,7 @@ class RawRedis(_Raw):
 
 
 class RawMemcached(_Raw):
-    """The text protocol, as much of it as get and set need."""
+    """A client for memcached's text protocol that supports only get and set."""
 
     def _end(self, buffer: bytes) -> int:
         line = buffer.find(b"\r\n") + 2
@@ -147,7 +151,9 @@ class RawMemcached(_Raw):
         return end if len(buffer) >= end else 0
 
     async def get(self, key: str) -> bytes:
+        """Send get and return the raw response."""
         return await self._ask(b"get %b\r\n" % key.encode())
 
     async def set(self, key: str, value: bytes) -> bytes:
+        """Send set and return the raw response."""
         return await self._ask(b"set %b 0 0 %d\r\n%b\r\n" % (key.encode(), len(value), value))

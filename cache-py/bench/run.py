@@ -1,9 +1,12 @@
-"""Our nodes beside Redis and memcached, in one run on this machine: `python bench/run.py --help`.
+"""Benchmark the cache against Redis and memcached on this machine.
 
-Parts: hits, writes, misses, invalidation, inside (the same process), zipf, growth. Every round does
-each line of a part once; printed are medians of the rounds, and ratios. The floor is an aiohttp
-handler that answers a constant, asked by the same lean client. Without a peer its lines are left
-out. Ours are durable (every change is logged at its home); Redis and memcached write no disk here.
+The parts are hits, writes, misses, invalidation, inside (a node embedded in this process), zipf and
+growth. Each round runs every workload of a part once. The output shows the medians over all rounds
+and their ratios.
+
+The "floor" is an aiohttp handler that returns a constant, measured with the same client. Redis and
+memcached are skipped if they are not installed. They do not write to disk here, whereas the cache
+logs every change at the key's home node.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ VALUE = b"x" * 64
 
 
 class Bench:
-    """What all parts share."""
+    """The options that apply to all parts of the benchmark."""
 
     def __init__(self, seconds: float, rounds: int, flags: list[str]) -> None:
         self.seconds = seconds
@@ -44,15 +47,17 @@ class Bench:
         self.flags = flags
 
     def table(self) -> Table:
+        """Return an empty comparison with the configured duration and number of rounds."""
         return Table(self.seconds, self.rounds)
 
 
 def root_of(stack: ExitStack) -> Path:
+    """Create a directory that is deleted when `stack` closes."""
     return Path(stack.enter_context(tempfile.TemporaryDirectory()))
 
 
 def redis_py() -> Any:
-    """The redis package with hiredis, or None."""
+    """Return the `redis` package if both it and hiredis are installed, or else None."""
     try:
         import_module("hiredis")
         return import_module("redis")
@@ -60,7 +65,7 @@ def redis_py() -> Any:
         return None
 
 
-# --- hits and writes beside the peers -------------------------------------------------------------
+# --- Hits and writes, compared with other systems ---
 
 
 async def beside(
@@ -70,9 +75,9 @@ async def beside(
     verb: str,
     what: str,
 ) -> None:
-    """One operation by 64 clients and by one: floor, ours, Redis, memcached."""
+    """Measure one operation with 64 clients and with one client, on every system."""
     nodes = stack.enter_context(Nodes(root_of(stack), 3, bench.flags))
-    keys = nodes.keys_at(1, 64, "away")  # node 0's clients use keys whose home is node 1
+    keys = nodes.keys_at(1, 64, "away")  # The clients use node 0, but the keys' home is node 1.
     clients = await connect(nodes.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
@@ -116,18 +121,20 @@ def _peer(clients: list[Any], verb: str) -> Callable[[int], Awaitable[object]]:
 
 
 async def hits(bench: Bench, stack: ExitStack) -> None:
+    """Measure reads that hit."""
     await beside(bench, stack, read, "GET", "read hit")
 
 
 async def writes(bench: Bench, stack: ExitStack) -> None:
-    await beside(bench, stack, write, "SET", "write of an owned line (M), home elsewhere")
+    """Measure writes to lines that the node already owns."""
+    await beside(bench, stack, write, "SET", "write to an owned line (M), remote home")
 
 
-# --- what only a coherent cache does --------------------------------------------------------------
+# --- Coherence operations ---
 
 
 async def one_by_one(operation: Callable[[str], Awaitable[None]], keys: list[str]) -> Figure:
-    """A section that uses up its keys."""
+    """Run an operation once for each key, for workloads that cannot reuse a key."""
     latencies = []
     for key in keys:
         began = time.perf_counter()
@@ -137,6 +144,7 @@ async def one_by_one(operation: Callable[[str], Awaitable[None]], keys: list[str
 
 
 async def fill(client: LeanClient, keys: list[str]) -> None:
+    """Write all keys in batches."""
     for start in range(0, len(keys), 500):
         items = [{"key": key, "value": "x"} for key in keys[start : start + 500]]
         status, _ = await client.post(b"/mwrite", json.dumps({"items": items}).encode())
@@ -144,7 +152,7 @@ async def fill(client: LeanClient, keys: list[str]) -> None:
 
 
 class Beside:
-    """The floor for one client, measured anew before each line: what the machine does just now."""
+    """A printer that measures the floor again before each result, to reflect the current load."""
 
     def __init__(
         self,
@@ -158,27 +166,30 @@ class Beside:
         self._client: LeanClient | None = None
 
     async def floor(self) -> Figure:
+        """Measure the floor with one client."""
         client = self._client = self._client or (await connect(self._address, 1))[0]
         return await closed_loop(lambda _: self._operation(client, "k"), 1, self._seconds)
 
     async def show(self, name: str, figure: Awaitable[Figure]) -> None:
+        """Measure the floor, await the measurement, and print both latencies."""
         base, mine = await self.floor(), await figure
         times = mine.p50_ms / base.p50_ms
         show_latency(name, mine, f"{times:4.1f}x floor ({base.p50_ms:.3f} ms)")
 
 
 async def misses(bench: Bench, stack: ExitStack) -> None:
+    """Measure read misses for each state that the line can be in."""
     count = int(600 * bench.seconds) + 100
     root = root_of(stack)
     nodes = stack.enter_context(Nodes(root, 3, ["--capacity=100", *bench.flags]))
     a, b, c = [(await connect(address, 1))[0] for address in nodes.addresses]
     clean = nodes.keys_at(1, count, "clean")
     await fill(b, clean)
-    await fill(b, nodes.keys_at(1, 200, "other"))  # puts the first ones back
-    await asyncio.sleep(1.5)  # and lets them be stored
+    await fill(b, nodes.keys_at(1, 200, "other"))  # Evict the clean keys, which writes them back.
+    await asyncio.sleep(1.5)  # Wait until they are stored.
     beside = Beside(bench, stack, read)
-    await beside.show("miss, home elsewhere, clean", one_by_one(_by(read, a), clean))
-    await beside.show("miss, home elsewhere, another sharer", one_by_one(_by(read, c), clean[-60:]))
+    await beside.show("miss, remote home, clean", one_by_one(_by(read, a), clean))
+    await beside.show("miss, remote home, another sharer", one_by_one(_by(read, c), clean[-60:]))
     owned = nodes.keys_at(1, count, "owned")
 
     async def taken_over() -> Figure:
@@ -189,10 +200,10 @@ async def misses(bench: Bench, stack: ExitStack) -> None:
             parts.append(await one_by_one(_by(read, a), part))
         return median(parts)
 
-    await beside.show("miss, home elsewhere, owned by a third node (M)", taken_over())
+    await beside.show("miss, remote home, owned by a third node (M)", taken_over())
     absent = nodes.keys_at(1, count, "absent")
     await beside.show(
-        "miss, absent: the store's file is asked", one_by_one(_by(_read_none, a), absent)
+        "miss, absent key (reads the store's file)", one_by_one(_by(_read_none, a), absent)
     )
 
 
@@ -208,7 +219,10 @@ def _by(
 
 
 async def invalidation(bench: Bench, stack: ExitStack) -> None:
-    """Write → gone from the other caches. Ours is gone before the answer; redis-py's is not."""
+    """Measure how long a write takes to invalidate the copies in other caches.
+
+    This cache invalidates them before the write returns. redis-py's client-side cache does not.
+    """
     times = int(400 * bench.seconds) + 50
     nodes = stack.enter_context(Nodes(root_of(stack), 5, bench.flags))
     clients = [(await connect(address, 1))[0] for address in nodes.addresses]
@@ -228,7 +242,7 @@ async def invalidation(bench: Bench, stack: ExitStack) -> None:
         return of(latencies)
 
     for sharers in (0, 1, 2, 4):
-        await beside.show(f"write, gone from {sharers} other caches", gone_from(sharers))
+        await beside.show(f"write that invalidates {sharers} sharers", gone_from(sharers))
     package = redis_py()
     if Redis.available() and package is not None:
         server = stack.enter_context(Redis(root_of(stack)))
@@ -239,7 +253,7 @@ async def invalidation(bench: Bench, stack: ExitStack) -> None:
 
 
 def _client_side(package: Any, port: int, most: int) -> Any:
-    # redis-py asks for 7.4 before it caches; what it needs, RESP3's CLIENT TRACKING, is in 7.0.
+    # redis-py requires Redis 7.4 for caching, but 7.0 already has RESP3's CLIENT TRACKING.
     connection = import_module("redis.connection")
     connection.CacheProxyConnection.MIN_ALLOWED_VERSION = "6.0.0"
     config = import_module("redis.cache").CacheConfig(max_size=most)
@@ -261,10 +275,11 @@ def _client_side_invalidation(package: Any, port: int, times: int) -> Figure:
     return of(latencies)
 
 
-# --- inside one process ---------------------------------------------------------------------------
+# --- Embedded nodes ---
 
 
 async def inside(bench: Bench, stack: ExitStack) -> None:
+    """Compare hits on an embedded node with redis-py, with and without client-side caching."""
     times = int(20_000 * bench.seconds)
     (port,) = free_ports(1)
     lines: dict[str, Figure] = {}
@@ -302,7 +317,7 @@ async def inside(bench: Bench, stack: ExitStack) -> None:
 
 
 async def zipf(bench: Bench, stack: ExitStack) -> None:
-    """Hit ratios on one Zipf trace (s = 0.9): 10,000 keys, 1,000 lines."""
+    """Measure hit ratios on a Zipf trace (s = 0.9) with 10,000 keys and 1,000 lines."""
     keys, slots = 10_000, 1_000
     rng = random.Random(5)
     weights = list(accumulate(1 / rank**0.9 for rank in range(1, keys + 1)))
@@ -317,7 +332,7 @@ async def zipf(bench: Bench, stack: ExitStack) -> None:
             exact[key] = None
             if len(exact) > slots:
                 exact.popitem(last=False)
-    print(f"{'exact LRU, by a model':<52} {100 * found / len(trace):6.1f} % hits")
+    print(f"{'exact LRU (simulated)':<52} {100 * found / len(trace):6.1f} % hits")
     for policy in ("lru", "s3fifo"):
         (port,) = free_ports(1)
         async with CacheNode(
@@ -339,7 +354,7 @@ def _hits_of(cache: CacheNode) -> int:
 
 
 async def growth(bench: Bench, stack: ExitStack) -> None:
-    """The same work on 1, 3 and 5 nodes, all on this machine's cores."""
+    """Run the same workloads on 1, 3 and 5 nodes, which all share this machine's cores."""
     for size in (1, 3, 5):
         with ExitStack() as inner:
             nodes = inner.enter_context(Nodes(root_of(inner), size, bench.flags))
@@ -374,6 +389,7 @@ PARTS: dict[str, Callable[[Bench, ExitStack], Awaitable[None]]] = {
 
 
 async def main_async(parts: list[str], bench: Bench) -> None:
+    """Run the selected parts in order."""
     for part in parts:
         print(f"\n{part}", flush=True)
         with ExitStack() as stack:
@@ -381,18 +397,28 @@ async def main_async(parts: list[str], bench: Bench) -> None:
 
 
 def main() -> int:
+    """Parse the command line and run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--parts", default=",".join(PARTS), help="some of them, by comma")
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each round (1)")
-    parser.add_argument("--rounds", type=int, default=3, help="medians of so many (3)")
-    parser.add_argument("--quick", action="store_true", help="one round of 0.3 s")
-    parser.add_argument("flags", nargs="*", help="more flags for our nodes, after --")
+    parser.add_argument(
+        "--parts", default=",".join(PARTS), help="Comma-separated parts to run. Default: all."
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=1.0, help="Duration of each measurement. Default: 1."
+    )
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        default=3,
+        help="Number of rounds. The output shows medians. Default: 3.",
+    )
+    parser.add_argument("--quick", action="store_true", help="Run one round of 0.3 s.")
+    parser.add_argument("flags", nargs="*", help="Additional flags for the cache nodes, after --.")
     arguments = parser.parse_args()
     parts = arguments.parts.split(",")
     if unknown := set(parts) - PARTS.keys():
-        parser.error(f"no such part: {', '.join(sorted(unknown))}")
+        parser.error(f"unknown part: {', '.join(sorted(unknown))}")
     seconds, rounds = (0.3, 1) if arguments.quick else (arguments.seconds, arguments.rounds)
     run_with_uvloop(main_async(parts, Bench(seconds, rounds, arguments.flags)))
     return 0

@@ -1,4 +1,4 @@
-"""What every lock service under measurement can do for the bench."""
+"""The interface that the benchmark uses to run and measure a lock service."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from testkit.bench.lean_client import LeanClient
 
 
 class Contender(ABC):
-    """Three nodes (or `size`) on this machine, started by `start`, ended by `stop`."""
+    """A local cluster of a lock service under test, with `size` nodes."""
 
     name = ""
-    note = ""  # what a reader of the table must know
+    note = ""  # A caveat that is printed with the results.
 
     def __init__(self, scratch: Path, size: int = 3) -> None:
         self.scratch = scratch / self.name
@@ -28,45 +28,50 @@ class Contender(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Starts all nodes and returns when they serve."""
+        """Start all nodes and wait until they serve requests."""
 
     @abstractmethod
     def leader(self) -> int | None:
-        """Which node leads; None: nobody, or not known."""
+        """Return the index of the leader, or None if no leader is known."""
 
     @abstractmethod
     def restart(self, node: int) -> None:
-        """Starts a killed node again and returns when it takes part."""
+        """Restart a killed node and wait until it has rejoined."""
 
     @abstractmethod
     def pairs(self, clients: int, seconds: float) -> Sample:
-        """Acquire and release, each client its own lock."""
+        """Measure acquire and release pairs, with a separate lock for each client."""
 
     @abstractmethod
     def hand_overs(self, clients: int, seconds: float) -> Sample:
-        """Acquire and release, all clients the same lock."""
+        """Measure acquire and release pairs, with all clients contending for one lock."""
 
     def reads(self, clients: int, seconds: float) -> Sample | None:
-        """Linearizable reads of one lock (or key); None: it has no such thing."""
+        """Measure linearizable reads, or return None if the service has none."""
         del clients, seconds
         return None
 
     @abstractmethod
     def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
-        """Clients at work on the other nodes; the leader is killed. Returns when that was and
-        when pairs were completed, on time.perf_counter's clock."""
+        """Kill the leader while clients acquire and release locks.
+
+        Returns:
+            The time of the kill and the completion time of each pair, from `time.perf_counter`.
+        """
 
     def stop(self) -> None:
+        """Kill all nodes."""
         for node in self.nodes:
             if node is not None and node.alive:
                 node.kill()
 
     def cpu_s(self) -> float:
+        """Return the total CPU time of the running nodes."""
         return sum(node.cpu_s() for node in self.nodes if node is not None)
 
 
 class HttpContender(Contender):
-    """A service driven by lean HTTP clients on its leader."""
+    """A lock service that is driven through its HTTP API."""
 
     def run_on(
         self,
@@ -75,8 +80,10 @@ class HttpContender(Contender):
         seconds: float,
         work_of: Callable[[LeanClient, int], Awaitable[Callable[[], Awaitable[None]]]],
     ) -> Sample:
-        """Drives `clients` connections, spread over `addresses`; `work_of(connection, number)`
-        prepares what one of them repeats."""
+        """Measure a closed-loop load on `clients` connections, spread over `addresses`.
+
+        `make_operation(connection, index)` returns the operation that one client repeats.
+        """
 
         async def drive() -> Sample:
             connections = [
@@ -94,7 +101,10 @@ class HttpContender(Contender):
 
 
 def expect_ok(answer: tuple[int, bytes], what: str) -> bytes:
-    """The body of a 200; a bench that measures failures measures nothing."""
+    """Return the body of a 200 response.
+
+    Raise for any other status, so that errors are never timed.
+    """
     status, body = answer
     if status != 200:
         raise RuntimeError(f"{what}: {status} {body.decode(errors='replace')[:300]}")

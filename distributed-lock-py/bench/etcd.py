@@ -1,6 +1,6 @@
-"""etcd as a contender: Debian's etcd-server, durable defaults, its HTTP/JSON gateway (`/v3/lock`).
+"""etcd as a contender, with its durable default settings and its HTTP gateway (`/v3/lock`).
 
-Each client has a lease, as `etcdctl lock` has; `name/lease` is the key that an unlock deletes.
+Each client has its own lease, as with `etcdctl lock`. Unlocking deletes the key `<name>/<lease>`.
 """
 
 from __future__ import annotations
@@ -25,10 +25,13 @@ from testkit.bench.lean_client import LeanClient
 
 
 def installed() -> bool:
+    """Return whether etcd is on the path. Debian provides it as `etcd-server`."""
     return shutil.which("etcd") is not None
 
 
 class Etcd(HttpContender):
+    """A three-node etcd cluster."""
+
     name = "etcd"
     note = "durable defaults, HTTP gateway"
 
@@ -39,17 +42,19 @@ class Etcd(HttpContender):
         self._peers = [f"http://127.0.0.1:{port}" for port in ports[self.size :]]
 
     def start(self) -> None:
+        """Start all nodes and wait for a leader."""
         for node in range(self.size):
             self._launch(node)
         wait_until("etcd's leader", lambda: self.leader() is not None)
 
     def restart(self, node: int) -> None:
+        """Restart a killed node."""
         self._launch(node)
         wait_until("the restarted etcd", lambda: self._status(node) is not None)
-        time.sleep(2)  # it is asked for nothing while it catches up
+        time.sleep(2)  # Let the node catch up before the next measurement.
 
     def leader(self) -> int | None:
-        """Raises OSError while a running node does not answer."""
+        """Return the leader's index. Raise `OSError` if a running node does not respond."""
         members: dict[str, int] = {}
         leader = "0"
         for node, server in enumerate(self.nodes):
@@ -97,15 +102,19 @@ class Etcd(HttpContender):
             status: dict[str, Any] = json.load(answer)
         return status
 
-    # ---------------------------------------------------------------------------------- measures
+    # --- Measurements ---
 
     def pairs(self, clients: int, seconds: float) -> Sample:
+        """Measure pairs on separate locks."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, f"own{i}"))
 
     def hand_overs(self, clients: int, seconds: float) -> Sample:
+        """Measure pairs on one contended lock."""
         return self._on_leader(clients, seconds, lambda c, _: _pair(c, "hot"))
 
     def reads(self, clients: int, seconds: float) -> Sample:
+        """Measure linearizable range requests."""
+
         async def prepared(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
             body = json.dumps({"key": _b64(f"own{number}")}).encode()
 
@@ -128,6 +137,7 @@ class Etcd(HttpContender):
         return self.run_on(addresses, clients, seconds, work_of)
 
     def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+        """Kill the leader while eight clients use the other nodes."""
         wait_until("etcd's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
         survivors = [a for i, a in enumerate(self._clients) if i != leader]
@@ -154,7 +164,7 @@ def _b64(text: str) -> str:
 
 
 async def _bodies(client: LeanClient, lock: str) -> tuple[bytes, bytes]:
-    """What locks and unlocks `lock` under a new lease."""
+    """Obtain a lease, and return the request bodies that lock and unlock `lock` with it."""
     answer = expect_ok(await client.post(b"/v3/lease/grant", b'{"TTL":60}'), "lease")
     lease = int(json.loads(answer)["ID"])
     return (

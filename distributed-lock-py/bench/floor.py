@@ -1,4 +1,4 @@
-"""What the machine itself allows: a synced append, a loopback round trip."""
+"""The machine's lower bounds ("floor") for latency: a synced write and a loopback round trip."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REPEAT = 300
 
 
 def sync_us(scratch: Path) -> float:
-    """Median of writing 300 bytes into a file of full size and syncing them."""
+    """Return the median time to write and sync 300 bytes in a preallocated file, in microseconds."""
     sync = getattr(os, "fdatasync", os.fsync)
     took: list[float] = []
     with (scratch / "floor.dat").open("w+b", buffering=0) as file:
@@ -37,7 +37,7 @@ class _Echo(asyncio.Protocol):
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        self._transport.write(data)  # type: ignore[attr-defined]  # uvloop's has it
+        self._transport.write(data)  # type: ignore[attr-defined]  # It is a writable transport.
 
 
 async def _round_trips() -> list[float]:
@@ -56,5 +56,5 @@ async def _round_trips() -> list[float]:
 
 
 def loopback_us() -> float:
-    """Median of 300 bytes there and back over TCP, both ends in this process."""
+    """Return the median TCP round trip for 300 bytes within this process, in microseconds."""
     return statistics.median(run_with_uvloop(_round_trips())) * 1e6

@@ -1,4 +1,4 @@
-"""How cost grows: with the number of nodes, and with the number of locks that are held."""
+"""Scaling measurements for the number of nodes and the number of held locks."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """The cluster with so many locks held."""
+    """The measurements for one number of held locks."""
 
     locks: int
-    bytes_a_lock: float  # resident memory of the leader, over that of an empty one
-    pair_p50_ms: float  # one client, another lock
-    pairs_per_second: float  # 32 clients
-    snapshots_ms: float  # until every node had taken one under that client's load
-    longest_ms: float  # the longest of one client's requests meanwhile
-    calm_longest_ms: float  # the same afterwards, for at most as long
+    bytes_a_lock: float  # Growth of the leader's resident memory.
+    pair_p50_ms: float  # One client on a separate lock.
+    pairs_per_second: float  # With 32 clients.
+    snapshots_ms: float  # Time until every node has taken a snapshot under one client's load.
+    longest_ms: float  # That client's slowest request during this time.
+    calm_longest_ms: float  # Its slowest request afterwards, over at most the same duration.
 
 
 def by_nodes(
     scratch: Path, sizes: tuple[int, ...], seconds: float
 ) -> list[tuple[int, Sample, Sample]]:
-    """(nodes, pairs of 1 client, of 32) for each size."""
+    """Return the cluster size and the samples for 1 and 32 clients, for each size."""
     rows = []
     for size in sizes:
         directory = scratch / f"{size}-nodes"
@@ -57,7 +57,7 @@ def by_nodes(
 
 
 def by_locks(scratch: Path, steps: tuple[int, ...], seconds: float) -> list[Held]:
-    """Holds more and more locks in one cluster, and measures at each step."""
+    """Acquire increasing numbers of locks in one cluster, and measure after each step."""
     directory = scratch / "many-locks"
     directory.mkdir()
     ours = Ours(directory, flags=(f"--snapshot_entries={SNAPSHOT_ENTRIES}",))
@@ -94,7 +94,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 
 
 async def _hold(address: str, first: int, last: int) -> None:
-    """Takes locks number `first` up to `last`, 64 in a request, for ever."""
+    """Acquire the locks numbered from `first` to `last` in batches, and keep them."""
     connections = [await LeanClient.connect(address) for _ in range(CONNECTIONS)]
     starts = iter(range(first, last, LOCKS_A_REQUEST))
 
@@ -104,7 +104,7 @@ async def _hold(address: str, first: int, last: int) -> None:
                 f'{{"lock_name":"held-{i}"}}'
                 for i in range(start, min(last, start + LOCKS_A_REQUEST))
             )
-            # As many clients as in a large installation, not one that holds everything.
+            # Spread the locks over many clients, as in a large installation.
             body = f'{{"client_id":"holder-{start % 9973}","locks":[{asks}]}}'
             expect_ok(await connection.post(b"/acquire", body.encode()), "/acquire")
 
@@ -114,7 +114,7 @@ async def _hold(address: str, first: int, last: int) -> None:
 
 
 async def _longest(address: str, until: Callable[[], bool]) -> float:
-    """The longest that one acquire or release of one client took until `until()`, in seconds."""
+    """Return one client's slowest acquire or release, in seconds, until `until()` is true."""
     client = await LeanClient.connect(address)
     body, longest = b'{"lock_name":"probe","client_id":"probe"}', 0.0
     deadline, looked = time.perf_counter() + PATIENCE_S, 0.0
@@ -132,7 +132,7 @@ async def _longest(address: str, until: Callable[[], bool]) -> float:
 
 
 def _snapshots(ours: Ours) -> list[int]:
-    """How many snapshots each node has taken."""
+    """Return the number of snapshots that each node has logged."""
     return [
         sum("snapshot at index" in line for line in (ours.scratch / f"node{i}.log").open())
         for i in range(ours.size)
@@ -140,8 +140,12 @@ def _snapshots(ours: Ours) -> list[int]:
 
 
 def _pauses(ours: Ours, leader: int) -> tuple[float, float, float]:
-    """(longest request while every node takes a snapshot, longest for as long without, how long
-    that was), in seconds."""
+    """Measure the pauses that snapshots cause.
+
+    Returns:
+        The slowest request while the nodes take snapshots, the slowest request afterwards, and the
+        time until every node has taken a snapshot. All are in seconds.
+    """
     before = _snapshots(ours)
     began = time.perf_counter()
 

@@ -1,4 +1,4 @@
-"""Closed-loop load: so many clients, each sending its next request when the last is answered."""
+"""Closed-loop load: each client sends its next request when the previous one has completed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One measurement. `server_cpu_us` is the servers' processor time for each operation."""
+    """The result of one measurement. `server_cpu_us` is the CPU time of all nodes per operation."""
 
     per_second: float
     p50_ms: float
@@ -19,9 +19,9 @@ class Sample:
 
 
 def sample(took_s: Sequence[float], seconds: float, server_cpu_s: float = 0.0) -> Sample:
-    """What operations that took so long, within `seconds`, amount to."""
+    """Compute throughput and percentiles for the operations that completed in `seconds`."""
     if not took_s:
-        raise RuntimeError("nothing was done within the time")
+        raise RuntimeError("no operation completed during the measurement")
     ordered = sorted(took_s)
     count = len(ordered)
     return Sample(
@@ -35,8 +35,7 @@ def sample(took_s: Sequence[float], seconds: float, server_cpu_s: float = 0.0) -
 async def closed_loop(
     works: Sequence[Callable[[], Awaitable[None]]], seconds: float
 ) -> tuple[list[float], float]:
-    """Repeats each of `works` until the time is over; returns each repetition's seconds, and how
-    long it took in all."""
+    """Repeat all operations concurrently, and return the latencies and the elapsed time."""
     took: list[float] = []
     began_all = time.perf_counter()
     until = began_all + seconds

@@ -1,4 +1,4 @@
-"""Our lock manager as a contender: real `main.py` processes, default flags, durable."""
+"""This project's lock manager as a contender, run as `main.py` processes with default flags."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(__file__).resolve().parents[1] / "src" / "main.py"
-RETRY_S = 0.005  # a client that found no leader asks again after this
-PATIENCE_S = 0.1  # and asks elsewhere if a node does not answer for so long
+RETRY_S = 0.005  # Wait this long after a failed attempt.
+PATIENCE_S = 0.1  # After this time, the client tries another node.
 
 
 class Ours(HttpContender):
+    """A local cluster of the lock manager. The result tables label it "ours"."""
+
     name = "ours"
-    note = "durable on a majority before each answer"
+    note = "durable on a majority before each response"
 
     def __init__(self, scratch: Path, size: int = 3, flags: tuple[str, ...] = ()) -> None:
         super().__init__(scratch, size)
@@ -36,15 +38,18 @@ class Ours(HttpContender):
         self._flags = flags
 
     def start(self) -> None:
+        """Start all nodes and wait for a leader."""
         for node in range(self.size):
             self._launch(node)
         wait_until("a leader", lambda: self.leader() is not None)
 
     def restart(self, node: int) -> None:
+        """Restart a killed node and wait until it has caught up."""
         self._launch(node)
         wait_until("the restarted node", lambda: self._caught_up(node))
 
     def leader(self) -> int | None:
+        """Return the index of a leader that has applied entries, or None."""
         for node, server in enumerate(self.nodes):
             if server is not None and server.alive:
                 try:
@@ -56,20 +61,22 @@ class Ours(HttpContender):
         return None
 
     def lead(self) -> int:
-        """The leader, once there is one."""
+        """Wait until there is a leader, and return its index."""
         wait_until("a leader", lambda: self.leader() is not None)
         node = self.leader()
         return self.lead() if node is None else node
 
     def status(self, node: int) -> dict[str, Any]:
+        """Return a node's response to `GET /status`."""
         with urllib.request.urlopen(f"http://{self.http[node]}/status", timeout=1) as answer:
             status: dict[str, Any] = json.load(answer)
         return status
 
     def server(self, node: int) -> Server:
+        """Return the process of a running node."""
         server = self.nodes[node]
         if server is None:
-            raise RuntimeError(f"node {node} does not run")
+            raise RuntimeError(f"node {node} is not running")
         return server
 
     def _launch(self, node: int) -> None:
@@ -96,15 +103,18 @@ class Ours(HttpContender):
         behind: int = self.status(leader)["commit_index"] - status["applied_index"]
         return behind < 100
 
-    # ---------------------------------------------------------------------------------- measures
+    # --- Measurements ---
 
     def pairs(self, clients: int, seconds: float, prefix: str = "own") -> Sample:
+        """Measure pairs on separate locks."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, f"{prefix}-{i}", i))
 
     def hand_overs(self, clients: int, seconds: float) -> Sample:
+        """Measure pairs on one contended lock."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, "hot", i))
 
     def reads(self, clients: int, seconds: float) -> Sample:
+        """Measure linearizable reads of a lock's state."""
         return self._on_leader(clients, seconds, _read)
 
     def _on_leader(
@@ -118,9 +128,10 @@ class Ours(HttpContender):
 
         return self.run_on([self.http[self.lead()]], clients, seconds, prepared)
 
-    # ------------------------------------------------------------------------------------ faults
+    # --- Faults ---
 
     def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+        """Kill the leader while eight clients are using it."""
         leader = self.lead()
 
         def kill() -> None:
@@ -132,8 +143,11 @@ class Ours(HttpContender):
     def successes_around(
         self, fault: Callable[[], None], before_s: float, after_s: float, start_at: list[int]
     ) -> tuple[float, list[float]]:
-        """Eight clients do pairs, first on the nodes `start_at`, and look for the leader whenever
-        they lose it."""
+        """Inject a fault while eight clients acquire and release locks.
+
+        The clients start at the first node in `start_at` and search for the new leader after the
+        fault. The result is the same as for `run_with_leader_kill`.
+        """
         done: list[float] = []
 
         async def drive() -> float:
@@ -174,7 +188,7 @@ def _read(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
 async def _persist(
     addresses: list[str], node: int, number: int, until: float, done: list[float]
 ) -> None:
-    """One client that keeps doing pairs, whatever happens to the nodes."""
+    """Acquire and release a lock until the deadline, failing over to other nodes as needed."""
     body = b'{"lock_name":"f%d","client_id":"c%d"}' % (number, number)
     client: LeanClient | None = None
     while time.perf_counter() < until:

@@ -1,4 +1,4 @@
-"""Time without service: how long no pair was completed after the leader was killed or hung."""
+"""Measurement of the time without service after the leader is killed or hangs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ AFTER_S = 2.0
 
 
 def gap_s(at: float, done: list[float]) -> float:
-    """The longest pause in `done` that the fault at `at` falls into or that follows it."""
+    """Return the longest gap between completed operations, from just before the fault onward."""
     around = [moment for moment in done if moment > at - 0.1]
     if len(around) < 2 or around[-1] < at:
         return float("inf")
@@ -20,7 +20,7 @@ def gap_s(at: float, done: list[float]) -> float:
 
 
 def after_kill(contender: Contender, after_s: float = AFTER_S) -> float:
-    """kill -9 of the leader under load; the node is back when this returns. Seconds."""
+    """Kill the leader under load, restart it afterwards, and return the outage in seconds."""
     alive = {i for i, node in enumerate(contender.nodes) if node is not None}
     found = gap_s(*contender.successes_around_kill(BEFORE_S, after_s))
     for gone in alive - {i for i, node in enumerate(contender.nodes) if node is not None}:
@@ -29,7 +29,7 @@ def after_kill(contender: Contender, after_s: float = AFTER_S) -> float:
 
 
 def after_hang(ours: Ours) -> float:
-    """SIGSTOP of the leader under load; it goes on before this returns. Seconds."""
+    """Suspend the leader under load, resume it afterwards, and return the outage in seconds."""
     leader = ours.lead()
     server = ours.server(leader)
     try:

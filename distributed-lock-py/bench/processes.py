@@ -1,4 +1,4 @@
-"""Server processes under measurement: started, killed and counted by their own pid."""
+"""Helpers for starting, signaling and measuring server processes."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from pathlib import Path
 
 
 class Server:
-    """One child process. Its output goes to `log`."""
+    """A child process whose output goes to a log file."""
 
     def __init__(self, arguments: Sequence[str], log: Path, *, spoken_to: bool = False) -> None:
-        """`spoken_to`: its input and output are pipes, and only its errors go to the log."""
+        """Start the process.
+
+        With `use_pipes`, stdin and stdout are pipes and only stderr is logged.
+        """
         pipe = subprocess.PIPE if spoken_to else None
         with log.open("ab") as out:
             self._process = subprocess.Popen(
@@ -26,21 +29,24 @@ class Server:
 
     @property
     def alive(self) -> bool:
+        """Whether the process is still running."""
         return self._process.poll() is None
 
     def kill(self) -> None:
-        """SIGKILL, as `kill -9`."""
+        """Send SIGKILL and wait for the process to exit."""
         self._process.kill()
         self._process.wait()
 
     def pause(self) -> None:
+        """Suspend the process."""
         os.kill(self.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
+        """Resume the process."""
         os.kill(self.pid, signal.SIGCONT)
 
     def cpu_s(self) -> float:
-        """Processor time so far, in seconds; 0 where /proc is not there."""
+        """Return the CPU time used so far, or 0 on systems without /proc."""
         try:
             fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
         except OSError:
@@ -48,7 +54,7 @@ class Server:
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def rss_bytes(self) -> int:
-        """Resident memory now; 0 where /proc is not there."""
+        """Return the resident memory, or 0 on systems without /proc."""
         try:
             pages = int(Path(f"/proc/{self.pid}/statm").read_text().split()[1])
         except OSError:
@@ -60,8 +66,7 @@ _next_port = count(20_000 + os.getpid() % 5_000)
 
 
 def free_ports(how_many: int) -> list[int]:
-    """Ports that nobody listens on, each given out once; below the range from which the system
-    takes its own."""
+    """Return unused ports below the ephemeral range. No port is returned twice."""
     found: list[int] = []
     while len(found) < how_many:
         port = next(_next_port)
@@ -75,8 +80,10 @@ def free_ports(how_many: int) -> list[int]:
 
 
 def wait_until(what: str, condition: Callable[[], bool], seconds: float = 60.0) -> None:
-    """Polls until `condition()`; an OSError or ValueError of it means not yet. Raises
-    TimeoutError."""
+    """Poll until `condition()` is true, or raise `TimeoutError`.
+
+    An `OSError` or `ValueError` from the condition counts as false.
+    """
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         try:
@@ -85,9 +92,10 @@ def wait_until(what: str, condition: Callable[[], bool], seconds: float = 60.0) 
         except (OSError, ValueError):
             pass
         time.sleep(0.02)
-    raise TimeoutError(f"{what}: not within {seconds:.0f} s")
+    raise TimeoutError(f"timed out after {seconds:.0f} s waiting for {what}")
 
 
 def listens(port: int) -> bool:
+    """Return True if the port accepts a connection, or raise `OSError`."""
     with socket.create_connection(("127.0.0.1", port), 0.3):
         return True

@@ -1,4 +1,4 @@
-"""Medians, ratios and tables in Markdown."""
+"""Formatting of medians, ratios and Markdown tables."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 
 def figure(value: float) -> str:
-    """A number with as many digits as mean anything on such a machine."""
+    """Format a measurement with about three significant digits."""
     if value != value or value == float("inf"):
         return "none"
     if abs(value) >= 100:
@@ -16,21 +16,21 @@ def figure(value: float) -> str:
 
 
 def median_of(values: Sequence[float]) -> str:
-    """The median and the spread."""
+    """Format the median, followed by the range."""
     low, high = figure(min(values)), figure(max(values))
     middle = figure(statistics.median(values))
     return middle if low == high else f"{middle} ({low}–{high})"
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
-    """Ours to theirs, of the medians; the worst and the best of the rounds beside it."""
+    """Format the ratio of the medians, followed by the range of the per-round ratios."""
     rounds = [mine / other for mine, other in zip(ours, theirs, strict=True)]
     middle = statistics.median(ours) / statistics.median(theirs)
     return f"{middle:.2f}× ({min(rounds):.2f}–{max(rounds):.2f})"
 
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A Markdown table whose columns line up."""
+    """Format a Markdown table with aligned columns."""
     widths = [max(len(row[i]) for row in (heads, *rows)) for i in range(len(heads))]
     lines = [heads, ["-" * width for width in widths], *rows]
     return "\n".join(

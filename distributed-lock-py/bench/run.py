@@ -1,8 +1,9 @@
-"""How fast is the lock manager on this machine, beside its peers? See README.md here.
+"""Benchmark the lock manager against other lock services on this machine.
 
-Starts three nodes of ours and of each peer that is installed, drives them in turn with the same
-work, prints medians and ratios, and stops everything. Figures of different machines or days do not
-compare; ratios within one run do.
+The benchmark starts three nodes of the lock manager and of each installed peer system, runs the
+same workloads on them in turn, and prints medians and ratios. Compare only ratios from a single
+run, because absolute results vary between machines and over time. README.md in this directory
+describes the method.
 """
 
 from __future__ import annotations
@@ -35,19 +36,49 @@ PARTS = ("speed", "outage", "nodes", "locks")
 
 
 def arguments() -> argparse.Namespace:
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--peers", default=",".join(PEERS), help="which to compare with, or none")
-    parser.add_argument("--parts", default="speed,outage", help=f"of {','.join(PARTS)}, or all")
-    parser.add_argument("--seconds", type=float, default=3.0, help="per measurement (3)")
-    parser.add_argument("--runs", type=int, default=3, help="rounds; medians are shown (3)")
-    parser.add_argument("--kills", type=int, default=20, help="leaders to kill, ours (20)")
-    parser.add_argument("--peer_kills", type=int, default=3, help="of each peer (3)")
-    parser.add_argument("--held", default="1000,10000,100000", help="steps of --parts locks")
-    parser.add_argument("--nodes", default="3,5,7", help="sizes of --parts nodes")
+    parser.add_argument(
+        "--peers",
+        default=",".join(PEERS),
+        help="Comma-separated systems to compare with, or none. Default: all that are installed.",
+    )
+    parser.add_argument(
+        "--parts",
+        default="speed,outage",
+        help=f"Comma-separated parts from {','.join(PARTS)}, or all. Default: speed,outage.",
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=3.0, help="Duration of each measurement. Default: 3."
+    )
+    parser.add_argument(
+        "--runs", type=int, default=3, help="Number of rounds. The table shows medians. Default: 3."
+    )
+    parser.add_argument(
+        "--kills",
+        type=int,
+        default=20,
+        help="How often to kill the lock manager's leader. Default: 20.",
+    )
+    parser.add_argument(
+        "--peer_kills",
+        type=int,
+        default=3,
+        help="How often to kill the leader of each other system. Default: 3.",
+    )
+    parser.add_argument(
+        "--held",
+        default="1000,10000,100000",
+        help="Numbers of held locks for --parts locks. Default: %(default)s.",
+    )
+    parser.add_argument(
+        "--nodes", default="3,5,7", help="Cluster sizes for --parts nodes. Default: %(default)s."
+    )
     return parser.parse_args()
 
 
 def chosen_peers(names: str) -> list[type[Contender]]:
+    """Return the classes of the requested peer systems that are installed."""
     found: list[type[Contender]] = []
     for name in () if names == "none" else names.split(","):
         if name not in PEERS:
@@ -56,12 +87,12 @@ def chosen_peers(names: str) -> list[type[Contender]]:
         if installed():
             found.append(contender)
         else:
-            print(f"{name} is not installed: left out", file=sys.stderr)
+            print(f"skipping {name}: not installed", file=sys.stderr)
     return found
 
 
 def compare(options: argparse.Namespace, parts: set[str], scratch: Path) -> None:
-    """Ours and one peer at a time: a third cluster would take processor time even when idle."""
+    """Compare with one peer system at a time, because even an idle cluster uses CPU time."""
     peers: list[type[Contender] | None] = [*chosen_peers(options.peers)]
     for number, make in enumerate(peers or [None]):
         directory = scratch / (make.name if make else "alone")
@@ -83,7 +114,10 @@ def compare(options: argparse.Namespace, parts: set[str], scratch: Path) -> None
 def show_outages(
     options: argparse.Namespace, contenders: list[Contender], *, is_first: bool
 ) -> None:
-    """Ours is measured once, beside the first peer."""
+    """Print the outage table.
+
+    The lock manager is measured only along with the first peer system.
+    """
     ours = contenders[0]
     measured = contenders if is_first else contenders[1:]
     rows = side_by_side.outages(
@@ -98,16 +132,18 @@ def show_outages(
 
 
 def show_nodes(options: argparse.Namespace, scratch: Path) -> None:
+    """Print how latency, throughput and CPU time depend on the cluster size."""
     sizes = tuple(int(size) for size in options.nodes.split(","))
     rows = [
         [str(size), figure(alone.p50_ms), figure(many.per_second), figure(many.server_cpu_us)]
         for size, alone, many in growth.by_nodes(scratch, sizes, options.seconds)
     ]
-    heads = ["nodes", "pair p50 alone, ms", "pairs/s, 32 clients", "CPU of all a pair, us"]
+    heads = ["nodes", "pair p50, 1 client, ms", "pairs/s, 32 clients", "total CPU per pair, us"]
     print(table(heads, rows) + "\n", flush=True)
 
 
 def show_locks(options: argparse.Namespace, scratch: Path) -> None:
+    """Print how memory, speed and snapshot pauses depend on the number of held locks."""
     steps = tuple(int(step) for step in options.held.split(","))
     rows = [
         [
@@ -123,17 +159,18 @@ def show_locks(options: argparse.Namespace, scratch: Path) -> None:
     ]
     heads = [
         "locks held",
-        "bytes a lock",
-        "pair p50 alone, ms",
+        "bytes per lock",
+        "pair p50, 1 client, ms",
         "pairs/s, 32 clients",
-        "all snapshots within, ms",
-        "longest request meanwhile, ms",
-        "and in calm, ms",
+        "time for all snapshots, ms",
+        "slowest request during snapshots, ms",
+        "slowest request afterwards, ms",
     ]
     print(table(heads, rows) + "\n", flush=True)
 
 
 def main() -> None:
+    """Run the selected parts of the benchmark."""
     options = arguments()
     parts = set(PARTS if options.parts == "all" else options.parts.split(","))
     if unknown := parts - set(PARTS):

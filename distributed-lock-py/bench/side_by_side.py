@@ -1,4 +1,4 @@
-"""The same work against every contender in turn, several rounds."""
+"""Interleaved measurement of the same workloads on several contenders."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Figure = Callable[[Sample], float]
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A line of the table: one measurement, and one number of it."""
+    """A row of the result table, which shows one statistic of one workload."""
 
     title: str
     measure: str
@@ -36,11 +36,11 @@ ROWS = (
     Row("acquire+release pairs/s, 32 clients, own locks", "pairs-32", lambda s: s.per_second),
     Row("- p50, ms", "pairs-32", lambda s: s.p50_ms),
     Row("- p99, ms", "pairs-32", lambda s: s.p99_ms),
-    Row("- CPU of all nodes a pair, us", "pairs-32", lambda s: s.server_cpu_us),
+    Row("- total CPU per pair, us", "pairs-32", lambda s: s.server_cpu_us),
     Row("pairs/s, 1 client", "pairs-1", lambda s: s.per_second),
     Row("- p50, ms", "pairs-1", lambda s: s.p50_ms),
     Row("- p99, ms", "pairs-1", lambda s: s.p99_ms),
-    Row("hand-overs/s, 8 clients, one lock", "hot-8", lambda s: s.per_second),
+    Row("handovers/s, 8 clients, one lock", "hot-8", lambda s: s.per_second),
     Row("- p99 of a pair, ms", "hot-8", lambda s: s.p99_ms),
     Row("linearizable reads/s, 32 clients", "reads-32", lambda s: s.per_second),
     Row("- p50, ms", "reads-32", lambda s: s.p50_ms),
@@ -49,7 +49,7 @@ ROWS = (
 
 @dataclass(slots=True)
 class Results:
-    """Per contender and measurement, one sample a round; and the floor meanwhile."""
+    """One sample per round for each contender and workload, and the floor in each round."""
 
     samples: dict[tuple[str, str], list[Sample]] = field(default_factory=dict)
     sync_us: list[float] = field(default_factory=list)
@@ -57,8 +57,7 @@ class Results:
 
 
 def measure(contenders: Sequence[Contender], scratch: Path, seconds: float, rounds: int) -> Results:
-    """Every measurement, every contender right after the other, so that what else the machine does
-    meets all alike."""
+    """Run each workload on all contenders back to back, so that they see similar background load."""
     results = Results()
     for number in range(rounds):
         results.sync_us.append(floor.sync_us(scratch))
@@ -73,6 +72,7 @@ def measure(contenders: Sequence[Contender], scratch: Path, seconds: float, roun
 
 
 def as_table(contenders: Sequence[Contender], results: Results) -> str:
+    """Format the results, including the ratio of the first contender to each of the others."""
     names = [contender.name for contender in contenders]
     others = names[1:]
     rows: list[list[str]] = []
@@ -99,7 +99,7 @@ def _floor_row(title: str, values: list[float], columns: int) -> list[str]:
 def outages(
     contenders: Sequence[Contender], repeat: Callable[[Contender], int]
 ) -> list[tuple[str, list[float]]]:
-    """Seconds without service after kill -9 of the leader, `repeat(contender)` times each."""
+    """Kill each contender's leader `repeat(contender)` times, and return the outages in seconds."""
     return [
         (
             one.name,

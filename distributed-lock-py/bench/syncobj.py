@@ -1,4 +1,7 @@
-"""PySyncObj as a contender: Raft in Python, its journal on. Not durable: it never syncs."""
+"""PySyncObj, a Raft library for Python, as a contender.
+
+Its journal is enabled, but it is not durable, because PySyncObj never syncs to disk.
+"""
 
 from __future__ import annotations
 
@@ -18,28 +21,34 @@ NODE = Path(__file__).resolve().parent / "syncobj_node.py"
 
 
 def installed() -> bool:
+    """Return whether the `pysyncobj` package is installed."""
     return find_spec("pysyncobj") is not None
 
 
 class SpokenTo(Server):
-    """A node that is driven over its standard input and output."""
+    """A node that receives JSON commands on stdin and writes results to stdout."""
 
     def tell(self, **command: object) -> None:
+        """Send a command without waiting for its result."""
         pipe = self._process.stdin
         if pipe is not None:
             pipe.write(json.dumps(command).encode() + b"\n")
             pipe.flush()
 
     def hear(self) -> Any:
+        """Read the next result."""
         pipe = self._process.stdout
         return json.loads(pipe.readline()) if pipe is not None else None
 
     def ask(self, **command: object) -> Any:
+        """Send a command and return its result."""
         self.tell(**command)
         return self.hear()
 
 
 class SyncObj(Contender):
+    """A three-node PySyncObj cluster."""
+
     name = "pysyncobj"
     note = "not durable (never syncs); clients are threads in the leader, no HTTP"
 
@@ -49,16 +58,19 @@ class SyncObj(Contender):
         self._spoken: list[SpokenTo | None] = [None] * self.size
 
     def start(self) -> None:
+        """Start all nodes and wait for a leader."""
         for node in range(self.size):
             self._launch(node)
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
 
     def restart(self, node: int) -> None:
+        """Restart a killed node and wait until it is ready."""
         self._launch(node)
         wait_until("the restarted PySyncObj", lambda: self._node(node).ask(do="status")["ready"])
         time.sleep(1)
 
     def leader(self) -> int | None:
+        """Return the leader's index if there is exactly one leader and all nodes are ready."""
         rows = [
             (i, node.ask(do="status")) for i, node in enumerate(self._spoken) if node is not None
         ]
@@ -68,7 +80,7 @@ class SyncObj(Contender):
     def _node(self, node: int) -> SpokenTo:
         spoken = self._spoken[node]
         if spoken is None:
-            raise RuntimeError(f"node {node} does not run")
+            raise RuntimeError(f"node {node} is not running")
         return spoken
 
     def _launch(self, node: int) -> None:
@@ -81,12 +93,14 @@ class SyncObj(Contender):
             spoken_to=True,
         )
 
-    # ---------------------------------------------------------------------------------- measures
+    # --- Measurements ---
 
     def pairs(self, clients: int, seconds: float) -> Sample:
+        """Measure pairs on separate locks."""
         return self._load(clients, seconds, "")
 
     def hand_overs(self, clients: int, seconds: float) -> Sample:
+        """Measure pairs on one contended lock."""
         return self._load(clients, seconds, "hot")
 
     def _load(self, clients: int, seconds: float, lock: str) -> Sample:
@@ -98,13 +112,14 @@ class SyncObj(Contender):
         return sample(took, elapsed, self.cpu_s() - before)
 
     def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+        """Kill the leader while clients in the other nodes acquire and release locks."""
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
         survivors = [n for i, n in enumerate(self._spoken) if n is not None and i != leader]
         for node in survivors:
             node.tell(do="stream", seconds=before_s + after_s)
         time.sleep(before_s)
-        at = time.perf_counter()  # one clock for all processes of a machine
+        at = time.perf_counter()  # This clock is shared by all processes on the machine.
         self._node(leader).kill()
         self.nodes[leader] = self._spoken[leader] = None
         return at, sorted(moment for node in survivors for moment in node.hear())

@@ -1,7 +1,9 @@
-"""One PySyncObj node with its lock manager; commands come on stdin, answers leave on stdout.
+"""A PySyncObj node with a lock manager, controlled through stdin and stdout.
 
-Its clients are threads inside the node (it has no network API), so they pay for no HTTP: an
-advantage that the table should mention. Arguments: own address, the others, the data directory.
+PySyncObj has no network API for clients, so the clients are threads in this process. This saves the
+cost of HTTP, an advantage that the result table mentions.
+
+The arguments are this node's address, the other nodes' addresses and the data directory.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ STEP_S = 5.0
 
 
 def main() -> None:
+    """Start the node and execute commands until stdin is closed."""
     own, others, directory = sys.argv[1], sys.argv[2].split(","), sys.argv[3]
     library: Any = import_module("pysyncobj")
     batteries: Any = import_module("pysyncobj.batteries")
@@ -28,7 +31,7 @@ def main() -> None:
         fullDumpFile=f"{directory}/dump",
         logCompactionMinEntries=10**9,
         logCompactionMinTime=10**9,
-        # Tuned: by default it looks at its sockets and sends every 50 ms only.
+        # By default, PySyncObj polls its sockets and sends only every 50 ms.
         autoTickPeriod=0.001,
         appendEntriesPeriod=0.002,
     )
@@ -48,14 +51,14 @@ def main() -> None:
 
 
 def _works(manager: Any, own: str, clients: int, lock: str) -> list[Callable[[], None]]:
-    shared = manager._consumer()  # below tryAcquire, which names the client by the node
+    shared = manager._consumer()  # Bypass tryAcquire, which uses the node's ID as the client ID.
 
     def work_of(number: int) -> Callable[[], None]:
         name, client = lock or f"own-{own}-{number}", f"{own}-{number}"
 
         def pair() -> None:
             deadline = time.monotonic() + STEP_S
-            # It has no queue: whoever wants a lock that is held asks again and again.
+            # PySyncObj has no wait queue, so clients poll for a held lock.
             while not shared.acquire(name, client, time.time(), sync=True, timeout=STEP_S):
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"{name} was not acquired")
@@ -67,7 +70,7 @@ def _works(manager: Any, own: str, clients: int, lock: str) -> list[Callable[[],
 
 
 def _stream(manager: Any, own: str, seconds: float) -> list[float]:
-    """When pairs were completed, by four patient clients."""
+    """Run four clients that retry on errors, and return the completion time of each pair."""
     done: list[float] = []
     until = time.perf_counter() + seconds
 

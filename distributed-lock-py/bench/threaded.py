@@ -1,4 +1,4 @@
-"""Closed-loop load by threads, for clients that block."""
+"""Closed-loop load for blocking clients, with one thread per client."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 
 def closed_loop(works: Sequence[Callable[[], object]], seconds: float) -> tuple[list[float], float]:
-    """As load.closed_loop, each of `works` in a thread of its own. The first error ends it."""
+    """Run like `load.closed_loop`, but with threads. The first error ends the run and is raised."""
     took: list[list[float]] = [[] for _ in works]
     errors: list[Exception] = []
     began_all = time.perf_counter()
@@ -19,7 +19,7 @@ def closed_loop(works: Sequence[Callable[[], object]], seconds: float) -> tuple[
             while (began := time.perf_counter()) < until and not errors:
                 work()
                 mine.append(time.perf_counter() - began)
-        except Exception as error:  # noqa: BLE001 - raised again below, in the caller's thread
+        except Exception as error:  # noqa: BLE001 - raised again in the calling thread
             errors.append(error)
 
     threads = [threading.Thread(target=repeat, args=pair) for pair in zip(works, took, strict=True)]

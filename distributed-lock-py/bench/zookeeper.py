@@ -1,4 +1,4 @@
-"""ZooKeeper as a contender: Debian's package (forceSync as by default), kazoo's Lock recipe."""
+"""ZooKeeper as a contender, with its default `forceSync` and kazoo's Lock recipe."""
 
 from __future__ import annotations
 
@@ -22,10 +22,13 @@ JAR = Path("/usr/share/java/zookeeper.jar")
 
 
 def installed() -> bool:
+    """Return whether Java, Debian's ZooKeeper package and kazoo are installed."""
     return JAR.exists() and shutil.which("java") is not None and find_spec("kazoo") is not None
 
 
 class ZooKeeper(Contender):
+    """A three-node ZooKeeper ensemble."""
+
     name = "zookeeper"
     note = "durable defaults, kazoo"
 
@@ -38,6 +41,7 @@ class ZooKeeper(Contender):
         )
 
     def start(self) -> None:
+        """Configure and start all nodes, wait for a leader, and warm up."""
         (self.scratch / "log4j.properties").write_text("log4j.rootLogger=OFF\n")
         for node in range(self.size):
             data = self.scratch / f"n{node}" / "data"
@@ -50,16 +54,19 @@ class ZooKeeper(Contender):
             )
             self._launch(node)
         for port in self._clients:
-            wait_until("ZooKeeper", lambda port=port: listens(port))  # type: ignore[misc]  # mypy: a default in a lambda
+            # mypy cannot infer lambdas with defaults.
+            wait_until("ZooKeeper", lambda port=port: listens(port))  # type: ignore[misc]
         wait_until("ZooKeeper's leader", lambda: self.leader() is not None)
-        self.pairs(8, 3.0)  # a JVM is slow until it has compiled what is hot
+        self.pairs(8, 3.0)  # Warm up the JIT compiler.
 
     def restart(self, node: int) -> None:
+        """Restart a killed node."""
         self._launch(node)
         wait_until("the restarted ZooKeeper", lambda: listens(self._clients[node]))
-        time.sleep(3)  # it is asked for nothing while it joins
+        time.sleep(3)  # Let the node rejoin before the next measurement.
 
     def leader(self) -> int | None:
+        """Return the index of the node that reports being the leader, or None."""
         for node, server in enumerate(self.nodes):
             if server is not None and server.alive:
                 try:
@@ -83,12 +90,14 @@ class ZooKeeper(Contender):
             self.scratch / f"n{node}.log",
         )
 
-    # ---------------------------------------------------------------------------------- measures
+    # --- Measurements ---
 
     def pairs(self, clients: int, seconds: float) -> Sample:
+        """Measure pairs on separate locks."""
         return self._locks([f"/own{i}" for i in range(clients)], seconds)
 
     def hand_overs(self, clients: int, seconds: float) -> Sample:
+        """Measure pairs on one contended lock."""
         return self._locks(["/hot"] * clients, seconds)
 
     def _locks(self, paths: list[str], seconds: float) -> Sample:
@@ -117,6 +126,7 @@ class ZooKeeper(Contender):
             _end(sessions)
 
     def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+        """Kill the leader while eight clients use the other nodes."""
         wait_until("ZooKeeper's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
         sessions = _sessions(8, [p for i, p in enumerate(self._clients) if i != leader])
@@ -153,7 +163,7 @@ class ZooKeeper(Contender):
 
 
 def _sessions(count: int, ports: list[int]) -> list[Any]:
-    logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # it tells of every lost connection
+    logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # kazoo logs every lost connection.
     patient = {"max_tries": -1, "delay": 0.05, "max_delay": 0.2}
     hosts = [f"127.0.0.1:{port}" for port in ports]
     client = import_module("kazoo.client").KazooClient
@@ -173,7 +183,7 @@ def _end(sessions: list[Any]) -> None:
 
 
 def _ask(port: int, word: bytes) -> bytes:
-    """One of ZooKeeper's four-letter words."""
+    """Send one of ZooKeeper's four-letter commands and return the response."""
     with socket.create_connection(("127.0.0.1", port), 1) as connection:
         connection.sendall(word)
         answer = b""

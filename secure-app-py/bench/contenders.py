@@ -1,4 +1,4 @@
-"""Who is measured: our pair, a bare aiohttp TLS handler (the floor), etcd with TLS and auth on."""
+"""The systems under test: the secure store, a bare aiohttp TLS server (the floor) and etcd."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ports = count(21_000 + getpid() % 5_000)
 
 
 def free_port() -> int:
-    """One that nobody listens on, below the range from which the system takes its own."""
+    """Return an unused port below the ephemeral range."""
     while True:
         port = next(_ports)
         with socket.socket() as probe:
@@ -35,7 +35,7 @@ def free_port() -> int:
 
 
 def certificate(folder: Path) -> None:
-    """The same P-256 certificate for everybody, made by our own command."""
+    """Create the P-256 certificate that all contenders use, with the store's `cert` command."""
     subprocess.run(
         [sys.executable, str(MAIN), "cert", "--host", "localhost", "--host", "127.0.0.1"],
         cwd=folder,
@@ -45,7 +45,7 @@ def certificate(folder: Path) -> None:
 
 
 class Contender:
-    """Started in `folder`, which holds server.crt and server.key."""
+    """A system under test. It runs in a directory that contains `server.crt` and `server.key`."""
 
     name = ""
 
@@ -56,27 +56,32 @@ class Contender:
 
     @property
     def pids(self) -> list[int]:
+        """The IDs of the system's processes."""
         return [process.pid for process in self.processes]
 
     def start(self) -> None:
+        """Start the system and wait until it serves requests."""
         raise NotImplementedError
 
     def get(self, number: int) -> bytes:
+        """Return the raw HTTP request that reads key `number`."""
         raise NotImplementedError
 
     def set(self, number: int) -> bytes | None:
-        """None: it stores nothing."""
+        """Return the raw HTTP request that writes key `number`, or None if there are no writes."""
         raise NotImplementedError
 
     def hello(self) -> bytes:
-        """The cheapest request, for new connections."""
+        """Return the cheapest possible request, for measuring new connections."""
         return b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 
     def launch(self, *words: str) -> None:
+        """Start a process that belongs to this system."""
         with (self.folder / f"{self.name.split()[0]}.log").open("ab") as log:
             self.processes.append(subprocess.Popen(words, cwd=self.folder, stdout=log, stderr=log))
 
     def stop(self) -> None:
+        """Terminate all processes."""
         for process in self.processes:
             process.terminate()
         for process in self.processes:
@@ -85,7 +90,7 @@ class Contender:
 
 
 def wait_for(port: int, path: str = "/healthz", seconds: float = 30.0) -> None:
-    """Until something answers 200 there."""
+    """Wait until a GET request for `path` succeeds."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname = False
     tls.verify_mode = ssl.CERT_NONE
@@ -101,8 +106,11 @@ def wait_for(port: int, path: str = "/healthz", seconds: float = 30.0) -> None:
 
 
 class Ours(Contender):
-    """Primary and replica as a user starts them. `without`: a part switched off, in the bench only
-    (parts_node.py); "replication": the primary alone."""
+    """A primary and a replica with the default settings. The result tables label them "ours".
+
+    `without` names a component that `parts_node.py` disables. With "replication", only the primary
+    is started.
+    """
 
     name = "ours"
 
@@ -111,6 +119,7 @@ class Ours(Contender):
         self.without = without
 
     def start(self) -> None:
+        """Start the nodes and wait until the primary is ready."""
         main = [str(MAIN)] if not self.without else [str(HERE / "parts_node.py"), self.without]
         primary = [f"--id=A{self.port}", f"--addr=127.0.0.1:{self.port}"]
         if self.without != "replication":
@@ -123,15 +132,17 @@ class Ours(Contender):
             self.launch(sys.executable, *main, *words)
             wait_for(replica)
         wait_for(self.port, "/readyz")
-        time.sleep(1.2)  # a link is being made, or the wait for one has run out
+        time.sleep(1.2)  # Let the replication link open, or the wait for it expire.
 
     def get(self, number: int) -> bytes:
+        """Return a request for `/get`."""
         return (
             f"GET /get?key=bench-{number} HTTP/1.1\r\nHost: x\r\n"
             "Authorization: Bearer token-admin-123\r\n\r\n"
         ).encode()
 
     def set(self, number: int) -> bytes:
+        """Return a request for `/set`."""
         body = json.dumps({"key": f"bench-{number}", "value": VALUE}).encode()
         return (
             f"POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer token-admin-123\r\n"
@@ -140,34 +151,39 @@ class Ours(Contender):
 
 
 class Floor(Contender):
-    """The same answers from a bare aiohttp handler: no audit, no authorisation, no store."""
+    """An aiohttp server that returns a constant, without auditing, authorization or storage."""
 
     name = "floor"
 
     def start(self) -> None:
+        """Start the server."""
         self.launch(sys.executable, str(HERE / "floor_tls.py"), str(self.port), VALUE)
         wait_for(self.port)
 
     def get(self, number: int) -> bytes:
+        """Return the same request as for the secure store."""
         return (
             f"GET /get?key=bench-{number} HTTP/1.1\r\nHost: x\r\n"
             "Authorization: Bearer token-admin-123\r\n\r\n"
         ).encode()
 
     def set(self, number: int) -> None:
+        """Return None, because the floor stores nothing."""
         return None
 
 
 class Etcd(Contender):
-    """Two members, TLS for clients and between them, auth on, durable defaults, JSON gateway."""
+    """Two etcd members with TLS, authentication and durable defaults, used through the gateway."""
 
     name = "etcd"
 
     @staticmethod
     def installed() -> bool:
+        """Return whether etcd is on the path."""
         return shutil.which("etcd") is not None
 
     def start(self) -> None:
+        """Start both members and enable authentication."""
         self._clients = [self.port, free_port()]
         peers = [free_port(), free_port()]
         cluster = ",".join(f"n{i}=https://127.0.0.1:{port}" for i, port in enumerate(peers))
@@ -259,12 +275,15 @@ class Etcd(Contender):
         ).encode() + raw
 
     def get(self, number: int) -> bytes:
+        """Return a range request."""
         return self._post("range", {"key": _b64(f"k{number}")})
 
     def set(self, number: int) -> bytes:
+        """Return a put request."""
         return self._post("put", {"key": _b64(f"k{number}"), "value": _b64(VALUE)})
 
     def hello(self) -> bytes:
+        """Return a request for etcd's health endpoint."""
         return b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 
 

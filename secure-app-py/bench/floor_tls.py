@@ -1,6 +1,6 @@
-"""The floor: a bare aiohttp TLS 1.3 handler that gives the answer of /get, and nothing else.
+"""The floor of the benchmark: an aiohttp TLS 1.3 server with a constant response to `/get`.
 
-python floor_tls.py PORT VALUE   (server.crt and server.key in the working directory)
+Run `python floor_tls.py PORT VALUE` in a directory with `server.crt` and `server.key`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from aiohttp import web
 
 
 def main(port: int, value: str) -> None:
+    """Serve until the process is terminated."""
     body = b'{"key":"bench-1","value":"%s"}' % value.encode()
 
     async def get(_: web.Request) -> web.Response:

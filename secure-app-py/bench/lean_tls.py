@@ -1,5 +1,7 @@
-"""A lean client: raw asyncio.Protocol over TLS, one request in flight a connection. (An aiohttp
-client would cost more than the server it measures.)"""
+"""A minimal HTTPS client for generating load, with one request in flight per connection.
+
+An aiohttp client would use more CPU time than the server under test.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,10 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """What one measurement found. `cpu_us`: the servers' processor time per operation (Linux)."""
+    """The result of one measurement.
+
+    `cpu_us` is the servers' CPU time per operation (Linux only).
+    """
 
     per_s: float
     p50_ms: float
@@ -23,7 +28,7 @@ class Sample:
 
 
 class Failed(Exception):
-    """The server answered something else than 200."""
+    """The server responded with a status other than 200."""
 
 
 class Client(asyncio.Protocol):
@@ -35,9 +40,11 @@ class Client(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport  # type: ignore[assignment]  # uvloop's is no subclass of it
+        """Store the transport."""
+        self.transport = transport  # type: ignore[assignment]  # uvloop's does not inherit from it.
 
     def data_received(self, data: bytes) -> None:
+        """Resolve the pending request once its response is complete."""
         self._buffer += data
         end = self._buffer.find(b"\r\n\r\n")
         if end < 0:
@@ -54,11 +61,15 @@ class Client(asyncio.Protocol):
                 waiting.set_result(answer)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fail the pending request."""
         if self._waiting is not None and not self._waiting.done():
             self._waiting.set_exception(exc or ConnectionResetError("closed"))
 
     async def ask(self, request: bytes) -> bytes:
-        """Send a request, wait for its whole answer; raises Failed unless that is 200."""
+        """Send a request and return the raw response.
+
+        Raise `RequestFailedError` unless it is 200.
+        """
         if self.transport is None:
             raise ConnectionError("not connected")
         self._waiting = asyncio.get_running_loop().create_future()
@@ -70,7 +81,7 @@ class Client(asyncio.Protocol):
 
 
 def context() -> ssl.SSLContext:
-    """TLS 1.3 without a check of the certificate: the same for every contender."""
+    """Return the TLS 1.3 context for all contenders. It does not verify certificates."""
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     made.check_hostname = False
     made.verify_mode = ssl.CERT_NONE
@@ -79,6 +90,7 @@ def context() -> ssl.SSLContext:
 
 
 async def connect(port: int, tls: ssl.SSLContext) -> Client:
+    """Open a TLS connection to a local port."""
     loop = asyncio.get_running_loop()
     _, client = await loop.create_connection(Client, "127.0.0.1", port, ssl=tls)
     return client
@@ -90,7 +102,10 @@ async def drive(
     pids: Sequence[int],
     prepare: Callable[[int], Awaitable[Callable[[], Awaitable[object]]]],
 ) -> Sample:
-    """`clients` at once do one operation after the other; `prepare(number)` gives a client's."""
+    """Measure a closed-loop load.
+
+    `prepare(number)` returns the operation that one client repeats.
+    """
     operations = [await prepare(number) for number in range(clients)]
     took: list[float] = []
     clock = time.perf_counter
@@ -116,7 +131,7 @@ async def drive(
 async def requests(
     port: int, pids: Sequence[int], clients: int, seconds: float, make: Callable[[int], bytes]
 ) -> Sample:
-    """One request after the other on each of `clients` connections."""
+    """Measure sequential requests on each of `clients` persistent connections."""
     tls = context()
     opened: list[Client] = []
 
@@ -124,7 +139,7 @@ async def requests(
         client = await connect(port, tls)
         opened.append(client)
         request = make(number)
-        await client.ask(request)  # whatever is made once is made now
+        await client.ask(request)  # Warm up, to exclude one-time costs.
         return lambda: client.ask(request)
 
     try:
@@ -138,7 +153,7 @@ async def requests(
 async def connections(
     port: int, pids: Sequence[int], clients: int, seconds: float, request: bytes
 ) -> Sample:
-    """A full handshake and one request, again and again (no session is resumed)."""
+    """Measure full TLS handshakes, without session resumption, each followed by one request."""
 
     async def prepare(_: int) -> Callable[[], Awaitable[object]]:
         tls = context()
@@ -155,7 +170,7 @@ async def connections(
 
 
 def cpu_s(pid: int) -> float:
-    """Processor time of a process so far; 0 where /proc is not."""
+    """Return a process's CPU time so far, or 0 on systems without /proc."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:

@@ -1,13 +1,12 @@
-"""Ours beside etcd with TLS and auth on, and beside a bare aiohttp TLS handler, in one run.
+"""Benchmark the secure store against etcd and against a bare aiohttp TLS server (the floor).
 
-    python bench/run.py                 the table (about two minutes and a half)
-    python bench/run.py --quick         one short round of it
-    python bench/run.py --parts         what audit, encryption, replication … cost, each apart,
-                                        and what front, batching and loop commits save
+    python bench/run.py            Run the full comparison (about 2.5 minutes).
+    python bench/run.py --quick    Run one short round.
+    python bench/run.py --parts    Disable one component at a time to measure its effect.
 
-Every contender is measured in turn, in each of several rounds; the table shows the medians. `cpu`
-is the processor time of all of a contender's processes per operation, which a busy machine distorts
-least. Compare figures of one run only: absolute ones drift from machine to machine.
+etcd runs with TLS and authentication. Each round measures every contender in turn, and the table
+shows the medians. `cpu` is the CPU time of all of a contender's processes per operation, which is
+the result least affected by other load. Compare results only within one run.
 """
 
 from __future__ import annotations
@@ -30,10 +29,13 @@ Work = Callable[[Contender, float], Coroutine[Any, Any, Sample] | None]
 
 
 def gets(clients: int) -> Work:
+    """Return a workload of reads."""
     return lambda c, seconds: requests(c.port, c.pids, clients, seconds, c.get)
 
 
 def sets(clients: int) -> Work:
+    """Return a workload of writes, which skips contenders that store nothing."""
+
     def work(c: Contender, seconds: float) -> Coroutine[Any, Any, Sample] | None:
         if c.set(0) is None:
             return None
@@ -43,6 +45,7 @@ def sets(clients: int) -> Work:
 
 
 def handshakes(clients: int) -> Work:
+    """Return a workload of new TLS connections."""
     return lambda c, seconds: connections(c.port, c.pids, clients, seconds, c.hello())
 
 
@@ -68,6 +71,7 @@ PARTS = (
 
 
 def measure(work: Work, contender: Contender, seconds: float) -> Sample | None:
+    """Run a workload, or return None if the contender does not support it."""
     coroutine = work(contender, seconds)
     if coroutine is None:
         return None
@@ -75,6 +79,8 @@ def measure(work: Work, contender: Contender, seconds: float) -> Sample | None:
 
 
 def median(samples: list[Sample]) -> Sample:
+    """Return the median of each statistic."""
+
     def of(field: str) -> float:
         return statistics.median(getattr(sample, field) for sample in samples)
 
@@ -84,7 +90,7 @@ def median(samples: list[Sample]) -> Sample:
 def rounds(
     contenders: list[Contender], names: list[str], count: int, seconds: float
 ) -> dict[str, dict[str, Sample]]:
-    """Medians by work and contender."""
+    """Run `count` rounds, and return the medians by workload and contender."""
     found: dict[str, dict[str, list[Sample]]] = {name: {} for name in names}
     for number in range(count):
         for name in names:
@@ -99,6 +105,7 @@ def rounds(
 
 
 def show(name: str, row: dict[str, Sample], baseline: str) -> None:
+    """Print one workload's results, with each throughput relative to the baseline."""
     print(f"\n{name}")
     base = row.get(baseline)
     for who, s in row.items():
@@ -114,13 +121,13 @@ TARGETS = (
     ("get, 1 client", "p50_ms", "etcd", 0.6, "get p50, 1 client, against etcd", "<="),
     ("set, 32 clients", "per_s", "etcd", 1.25, "sets/s, 32 clients, against etcd", ">="),
     ("set, 1 client", "p50_ms", "etcd", 1.0, "set p50, 1 client, against etcd", "<="),
-    ("new TLS connection, 8 clients", "per_s", "floor", 1.0, "connections/s, by the floor", ">="),
+    ("new TLS connection, 8 clients", "per_s", "floor", 1.0, "connections/s, against the floor", ">="),
     ("get, 32 clients", "cpu_us", "floor", 1.25, "cpu of a get, against the floor", "<="),
 )  # fmt: skip
 
 
 def judge(table: dict[str, dict[str, Sample]]) -> None:
-    """The targets of the design, each with what this run found. Under 25 % apart is a tie."""
+    """Print whether each performance target is met. Differences under 25% may be noise."""
     print("\ntargets")
     for name, field, other, wanted, text, sense in TARGETS:
         row = table.get(name, {})
@@ -129,15 +136,16 @@ def judge(table: dict[str, dict[str, Sample]]) -> None:
         ratio = getattr(row["ours"], field) / getattr(row[other], field)
         good = ratio >= wanted if sense == ">=" else ratio <= wanted
         verdict = "met" if good else "missed"
-        print(f"  {text:36} {ratio:5.2f}x  (wanted {sense} {wanted}x)  {verdict}")
+        print(f"  {text:36} {ratio:5.2f}x  (target {sense} {wanted}x)  {verdict}")
 
 
 def compare(args: argparse.Namespace, folder: Path) -> None:
+    """Compare the secure store with the floor and, if it is installed, with etcd."""
     contenders: list[Contender] = [Ours(folder), Floor(folder)]
     if Etcd.installed():
         contenders.append(Etcd(folder))
     else:
-        print("etcd is not installed: ours and the floor only", file=sys.stderr)
+        print("skipping etcd: not installed", file=sys.stderr)
     try:
         for contender in contenders:
             contender.start()
@@ -151,7 +159,7 @@ def compare(args: argparse.Namespace, folder: Path) -> None:
 
 
 def parts(args: argparse.Namespace, folder: Path) -> None:
-    """Ours whole, then with one part off, in turn; only one pair runs at a time."""
+    """Measure the complete store, and then the store without each component, one at a time."""
     names = ["set, 32 clients", "set, 1 client", "get, 32 clients"]
     found: dict[str, dict[str, list[Sample]]] = {name: {} for name in names}
     for _ in range(args.rounds):
@@ -171,13 +179,16 @@ def parts(args: argparse.Namespace, folder: Path) -> None:
 
 
 def main() -> None:
+    """Parse the command line and run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--quick", action="store_true", help="one short round")
-    parser.add_argument("--parts", action="store_true", help="each part's cost")
+    parser.add_argument("--quick", action="store_true", help="Run one short round.")
+    parser.add_argument(
+        "--parts", action="store_true", help="Measure the effect of each component."
+    )
     parser.add_argument("--rounds", type=int, default=None)
-    parser.add_argument("--seconds", type=float, default=None, help="per measurement")
+    parser.add_argument("--seconds", type=float, default=None, help="Duration of each measurement.")
     args = parser.parse_args()
     args.rounds = args.rounds or (1 if args.quick or args.parts else 3)
     args.seconds = args.seconds or (1.0 if args.quick else 2.5 if not args.parts else 2.0)
