@@ -23,8 +23,6 @@ SNAPSHOT_ENTRIES = 1500
 PATIENCE_S = 60.0
 CALM_S = 5.0
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
 class Held:
@@ -68,7 +66,7 @@ def by_locks(scratch: Path, steps: tuple[int, ...], seconds: float) -> list[Held
         ours.pairs(32, min(seconds, 1.0))
         empty, held = ours.server(leader).rss_bytes(), 0
         for step in steps:
-            run(_hold(ours.http[leader], held, step))
+            run_with_uvloop(_hold(ours.http[leader], held, step))
             held = step
             rss = ours.server(leader).rss_bytes()
             alone, many = ours.pairs(1, seconds), ours.pairs(32, seconds)
@@ -87,10 +85,6 @@ def by_locks(scratch: Path, steps: tuple[int, ...], seconds: float) -> list[Held
     finally:
         ours.stop()
     return rows
-
-
-def run(work: Coroutine[Any, Any, T]) -> T:
-    return run_with_uvloop(work)
 
 
 async def _hold(address: str, first: int, last: int) -> None:
@@ -152,8 +146,8 @@ def _pauses(ours: Ours, leader: int) -> tuple[float, float, float]:
     def all_took_one() -> bool:
         return all(now > then for now, then in zip(_snapshots(ours), before, strict=True))
 
-    during = run(_longest(ours.http[leader], all_took_one))
+    during = run_with_uvloop(_longest(ours.http[leader], all_took_one))
     took = time.perf_counter() - began
     calm_until = time.perf_counter() + min(took, CALM_S)
-    calm = run(_longest(ours.http[leader], lambda: time.perf_counter() > calm_until))
+    calm = run_with_uvloop(_longest(ours.http[leader], lambda: time.perf_counter() > calm_until))
     return during, calm, took

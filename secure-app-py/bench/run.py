@@ -187,7 +187,7 @@ def main() -> None:
     parser.add_argument(
         "--parts", action="store_true", help="Measure the effect of each component."
     )
-    parser.add_argument("--rounds", type=int, default=None)
+    parser.add_argument("--rounds", type=int, default=None, help="Number of rounds.")
     parser.add_argument("--seconds", type=float, default=None, help="Duration of each measurement.")
     args = parser.parse_args()
     args.rounds = args.rounds or (1 if args.quick or args.parts else 3)
