@@ -85,7 +85,7 @@ class Message(Wrapped[client.Message]):
 
     @property
     def lost(self) -> bool:
-        """Whether the lease was lost, in which case another consumer may process the message too."""
+        """Whether the lease was lost, so that another consumer may process the message too."""
         return self._inner.lost
 
     @property

@@ -16,6 +16,7 @@ suspended or the cluster is unreachable for too long. Another consumer may then 
 In that case, `message.lost` becomes true and `async with message` raises `LeaseLost`.
 """
 
+from message_queue import _compat
 from message_queue.client.delivery import (
     LeaseLost,
     Message,
@@ -36,3 +37,6 @@ __all__ = [
     "Refused",
     "Unavailable",
 ]
+
+_compat.add_aliases(QueueClient, _compat.QUEUE_CLIENT_ALIASES)
+_compat.add_aliases(Message, _compat.MESSAGE_ALIASES)

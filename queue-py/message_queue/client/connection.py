@@ -65,7 +65,7 @@ if hasattr(os, "register_at_fork"):  # Not available on Windows.
 
 
 class Incoming(msgspec.Struct, frozen=True):
-    """An item from the server: a response (`cid`), a delivery (`messages`) or a subscription error."""
+    """A server item: a response (`cid`), a delivery (`messages`) or a subscription error."""
 
     cid: int | None = None
     status: int = 0

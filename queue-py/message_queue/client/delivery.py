@@ -99,7 +99,7 @@ class Client(Protocol):
     def handle_cancellation(self, message: Message) -> None:
         """Return a message whose processing was canceled."""
 
-    async def wait_until_idle(self, timeout_s: float) -> None:
+    async def wait_until_idle(self, within_s: float) -> None:
         """Wait until no message is being processed, or until the timeout expires."""
 
 

@@ -136,7 +136,7 @@ class LeaseKeeper:
 
     @staticmethod
     def stop_all() -> None:
-        """Return the messages of all clients at process exit, instead of letting the leases expire."""
+        """Return all clients' messages at process exit, instead of letting the leases expire."""
         for keeper in list(_active_keepers):
             keeper._request_stop()
         for keeper in list(_active_keepers):

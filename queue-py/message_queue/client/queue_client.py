@@ -440,10 +440,10 @@ class QueueClient:
         self._interrupted.add(message.id)
         message.settle_in_background("nack" if canceled_before else "release")
 
-    async def wait_until_idle(self, timeout_s: float) -> None:
+    async def wait_until_idle(self, within_s: float) -> None:
         """Wait until no message is being processed, or until the timeout expires."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(within_s):
                 while self._in_progress:
                     self._idle.clear()
                     await self._idle.wait()

@@ -82,7 +82,7 @@ NEW_QUEUE_SETTINGS: Final[Mapping[str, object]] = {
 
 
 class RedrivePolicy(msgspec.Struct, omit_defaults=True):
-    """The dead-letter queue of a queue, and the number of deliveries before a message moves there."""
+    """A queue's dead-letter queue, and the number of deliveries before a message moves there."""
 
     deadLetterTargetArn: str
     maxReceiveCount: int

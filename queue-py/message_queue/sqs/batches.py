@@ -44,7 +44,7 @@ class BatchResult(Struct):
     """The response to a batch action."""
 
     Successful: Sequence[Struct]
-    Failed: Sequence[Failed]
+    Failed: Sequence[ErrorEntry]
 
 
 def error_entry(entry_id: str, error: SqsError) -> ErrorEntry:

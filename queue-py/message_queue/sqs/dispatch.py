@@ -72,7 +72,7 @@ class SqsDispatcher:
                 raise SqsError("UnknownOperationException", f"Unknown operation {target}.")
             action, decoder = entry
             if self._tokens is not None:
-                signatures.authorize(self._tokens, http_request, action.right)
+                signatures.authorize(self._tokens, http_request, action.permission)
             pending = action.handler(request, _decode_params(decoder, http_request.body))
         except SqsError as e:
             request.reject(e)
@@ -139,33 +139,35 @@ def _actions(service: Service) -> Mapping[str, Action]:
     sending, receiving = SendActions(service, cache), ReceiveActions(service, cache)
     queues, move_tasks = QueueActions(service, cache), MoveTaskActions(service, cache)
     return {
-        "SendMessage": Action(r.SendMessage, sending.send, "write"),
-        "SendMessageBatch": Action(r.SendMessageBatch, sending.send_batch, "write"),
-        "ReceiveMessage": Action(r.ReceiveMessage, receiving.receive, "write"),
-        "DeleteMessage": Action(r.DeleteMessage, receiving.delete, "write"),
-        "DeleteMessageBatch": Action(r.DeleteMessageBatch, receiving.delete_batch, "write"),
+        "SendMessage": Action(schemas.SendMessage, sending.send, "write"),
+        "SendMessageBatch": Action(schemas.SendMessageBatch, sending.send_batch, "write"),
+        "ReceiveMessage": Action(schemas.ReceiveMessage, receiving.receive, "write"),
+        "DeleteMessage": Action(schemas.DeleteMessage, receiving.delete, "write"),
+        "DeleteMessageBatch": Action(schemas.DeleteMessageBatch, receiving.delete_batch, "write"),
         "ChangeMessageVisibility": Action(
-            r.ChangeMessageVisibility, receiving.change_visibility, "write"
+            schemas.ChangeMessageVisibility, receiving.change_visibility, "write"
         ),
         "ChangeMessageVisibilityBatch": Action(
-            r.ChangeMessageVisibilityBatch, receiving.change_visibility_batch, "write"
+            schemas.ChangeMessageVisibilityBatch, receiving.change_visibility_batch, "write"
         ),
-        "GetQueueUrl": Action(r.GetQueueUrl, queues.url, "read"),
-        "ListQueues": Action(r.ListQueuesRequest, queues.list, "read"),
-        "ListDeadLetterSourceQueues": Action(r.ListDeadLetterSourceQueues, queues.sources, "read"),
-        "GetQueueAttributes": Action(r.GetQueueAttributes, queues.get_attributes, "read"),
-        "ListQueueTags": Action(r.OfQueue, queues.tags, "read"),
-        "ListMessageMoveTasks": Action(r.ListMessageMoveTasks, move_tasks.list_tasks, "read"),
-        "CreateQueue": Action(r.CreateQueue, queues.create, "write"),
-        "SetQueueAttributes": Action(r.SetQueueAttributes, queues.set_attributes, "admin"),
-        "TagQueue": Action(r.TagQueue, queues.tag, "admin"),
-        "UntagQueue": Action(r.UntagQueue, queues.untag, "admin"),
-        "PurgeQueue": Action(r.OfQueue, queues.purge, "admin"),
-        "DeleteQueue": Action(r.OfQueue, queues.delete, "admin"),
-        "StartMessageMoveTask": Action(r.StartMessageMoveTask, move_tasks.start, "admin"),
-        "CancelMessageMoveTask": Action(r.CancelMessageMoveTask, move_tasks.cancel, "admin"),
-        "AddPermission": Action(r.OfQueue, _reject_permission_action, "admin"),
-        "RemovePermission": Action(r.OfQueue, _reject_permission_action, "admin"),
+        "GetQueueUrl": Action(schemas.GetQueueUrl, queues.url, "read"),
+        "ListQueues": Action(schemas.ListQueuesRequest, queues.list, "read"),
+        "ListDeadLetterSourceQueues": Action(
+            schemas.ListDeadLetterSourceQueues, queues.sources, "read"
+        ),
+        "GetQueueAttributes": Action(schemas.GetQueueAttributes, queues.get_attributes, "read"),
+        "ListQueueTags": Action(schemas.QueueParams, queues.tags, "read"),
+        "ListMessageMoveTasks": Action(schemas.ListMessageMoveTasks, move_tasks.list_tasks, "read"),
+        "CreateQueue": Action(schemas.CreateQueue, queues.create, "write"),
+        "SetQueueAttributes": Action(schemas.SetQueueAttributes, queues.set_attributes, "admin"),
+        "TagQueue": Action(schemas.TagQueue, queues.tag, "admin"),
+        "UntagQueue": Action(schemas.UntagQueue, queues.untag, "admin"),
+        "PurgeQueue": Action(schemas.QueueParams, queues.purge, "admin"),
+        "DeleteQueue": Action(schemas.QueueParams, queues.delete, "admin"),
+        "StartMessageMoveTask": Action(schemas.StartMessageMoveTask, move_tasks.start, "admin"),
+        "CancelMessageMoveTask": Action(schemas.CancelMessageMoveTask, move_tasks.cancel, "admin"),
+        "AddPermission": Action(schemas.QueueParams, _reject_permission_action, "admin"),
+        "RemovePermission": Action(schemas.QueueParams, _reject_permission_action, "admin"),
     }
 
 

@@ -44,7 +44,7 @@ class QueueActions:
         self._cache = cache
 
     async def create(self, request: SqsRequest, params: CreateQueue) -> None:
-        """Handle `CreateQueue`, which also succeeds if the queue exists with the same attributes."""
+        """Handle `CreateQueue`. It also succeeds if the queue exists with equal attributes."""
         name, requested = params.QueueName, attributes.normalize(params.Attributes)
         attributes.check_queue_name(name, requested)
         attributes.validate(name, requested)
