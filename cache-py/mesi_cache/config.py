@@ -29,13 +29,11 @@ from mesi_cache.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
     TlsFiles,
+    bounded_int,
     one_of,
     positive_int,
     setting,
     yes_or_no,
-)
-from mesi_cache.vendor.nodekit.config.settings import (
-    bounded_int as whole,
 )
 
 __all__ = ["Address", "Config", "ConfigError", "TlsFiles", "parse"]
@@ -43,14 +41,6 @@ __all__ = ["Address", "Config", "ConfigError", "TlsFiles", "parse"]
 log = logging.getLogger(__name__)
 
 _INVALID_STORE = "expected memory, sqlite:PATH, redis://… or http(s)://…, got {!r}"
-
-
-def _parse_members(text: str) -> tuple[str, ...]:
-    """Parse member URLs. The node's own URL is allowed here, and `Config` removes it later."""
-    try:
-        return parse_urls(text)
-    except ValueError as e:
-        raise ValueError(str(e).replace("an address twice", "a member twice")) from None
 
 
 def _parse_dial(text: str) -> tuple[str, str]:
@@ -98,79 +88,84 @@ def _check_store_url(store: str) -> None:
 class Config(settings.NodeConfig):
     """The configuration of one cache node."""
 
-    addr: Address = setting(parse_address, "host:port on which to listen for clients and peers")
+    addr: Address = setting(
+        parse_address, "Address (host:port) on which to listen for clients and peers."
+    )
     advertise_addr: Address | None = setting(
         parse_advertised_address,
-        "host:port at which peers reach this node, if it differs from --addr (NAT, published "
-        "ports)",
+        "Address at which peers reach this node, if NAT or published ports make it differ "
+        "from --addr.",
         default=None,
         default_text="--addr",
     )
     peers: tuple[str, ...] = setting(
-        _parse_members,
-        "comma-separated URLs of the other members; all nodes must list the same members at the "
-        "first start, and later the URLs are only used to find members that have moved",
+        parse_urls,
+        "Comma-separated URLs of the other members. At the first start, all nodes must list "
+        "the same members. Later, the URLs are only used to find members that have moved.",
         default=(),
     )
     join: tuple[str, ...] = setting(
-        _parse_members,
-        "URL of one or more members through which to join a running cluster; replaces --peers "
-        "and requires an empty data directory at the first start",
+        parse_urls,
+        "URLs of members through which to join a running cluster. Use this instead of "
+        "--peers, and start with an empty data directory.",
         default=(),
     )
-    capacity: int = setting(positive_int, "maximum number of cached lines", default=1024)
+    capacity: int = setting(positive_int, "Maximum number of cached lines.", default=1024)
     capacity_bytes: int = setting(
         positive_int,
-        "maximum total size of cached values; a larger value is cached on its own",
+        "Maximum total size of cached values. A larger value is cached on its own.",
         default=256 << 20,
     )
     store: str = setting(
         _parse_store,
-        "backing store: sqlite:PATH, memory (lost on restart), redis://HOST:PORT/DB, or the URL "
-        "of an HTTP origin",
+        "Backing store: sqlite:PATH, memory (lost on restart), redis://HOST:PORT/DB, or the "
+        "URL of an HTTP origin.",
         default="",
         default_text="SQLite in --data_dir",
     )
     lease_ms: int = setting(
-        whole(100, 600_000),
-        "how long a copy stays valid without renewal, which is also the longest that a write "
-        "waits for an unreachable sharer",
+        bounded_int(100, 600_000),
+        "How long a copy stays valid without renewal. This is also the longest time that a "
+        "write waits for an unreachable sharer.",
         default=2000,
         classroom_default=9000,
     )
     flush_ms: int = setting(
         positive_int,
-        "interval between syncs of the write log; a power failure can lose this much",
+        "Interval between syncs of the write log. A power failure can lose this much.",
         default=200,
     )
     fsync: str = setting(
         one_of("interval", "always"),
-        "when to sync the write log: `interval` (every --flush_ms) or `always` (before every "
-        "response)",
+        "When to sync the write log: `interval` (every --flush_ms) or `always` (before every "
+        "response).",
         default="interval",
     )
     write_policy: str = setting(
         one_of("back", "through", "back_unsafe"),
-        "when writes reach the store: `back` (within a second), `through` (before the response), "
-        "or `back_unsafe` (like back but without a log, so a crash loses unsaved writes)",
+        "When writes reach the store: `back` (within a second), `through` (before the "
+        "response), or `back_unsafe` (like back but without a log, so a crash loses unsaved "
+        "writes).",
         default="back",
     )
     policy: Policy = setting(
         one_of(*get_args(Policy)),
-        "eviction policy: `lru` (exact) or `s3fifo` (better for scans and keys that are used once)",
+        "Eviction policy: `lru` (exact) or `s3fifo` (better for scans and keys that are used "
+        "only once).",
         default="lru",
     )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     dials: tuple[tuple[str, str], ...] = setting(
         _parse_dial,
-        "http://MEMBER=http://PROXY: connect to a member through a proxy or tunnel; may be "
-        "repeated",
+        "Connect to a member through a proxy or tunnel, written as http://MEMBER=http://PROXY. "
+        "May be repeated.",
         flag="dial",
         many=True,
     )
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        # The walkthrough lists a node among its own peers, so ignore that entry.
         vars(self)["peers"] = tuple(peer for peer in self.peers if peer != self.url)
         vars(self)["join"] = tuple(member for member in self.join if member != self.url)
         if self.join and self.peers:
