@@ -24,8 +24,8 @@ from message_queue.node.node import AnyMessage, QueueNode
 from message_queue.node.service import NodeService
 from message_queue.sqs import dispatch
 from message_queue.storage.data_dir import open_data_dir
-from message_queue.storage.log import make_room_to_start
-from message_queue.transport.peers import LINK_PATH, Hello, Links
+from message_queue.storage.log import free_space_for_startup
+from message_queue.transport.peers import LINK_PATH, Hello, PeerTransport
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.config.tls import TlsContexts
 from message_queue.vendor.nodekit.http.auth import Tokens
@@ -99,7 +99,7 @@ async def start_node(
     with closing(
         open_data_dir(config.data_dir, bootstrap.identity(config, assignment))
     ) as data_dir:
-        make_room_to_start(config.data_dir / "log")
+        free_space_for_startup(config.data_dir / "log")
         metrics, events = Metrics(), EventHub()
         try:
             bootstrap.save_ring(config.data_dir, assignment.ring)
@@ -125,7 +125,7 @@ async def serve(
 ) -> int:
     """Connect to peers and serve clients until the node stops or halts. Return the exit code."""
     config, client_ssl = node.config, tls.client if tls else None
-    links: Links[AnyMessage] = Links(
+    links: PeerTransport[AnyMessage] = PeerTransport(
         Hello(
             position=config.position,
             node_id=config.node_id,
@@ -143,8 +143,8 @@ async def serve(
         on_left=node.membership.on_rejected_as_departed,
         has_left=node.membership.has_left,
         may_be_new=node.membership.may_be_new,
-        on_dialled=node.membership.on_inbound_connection,
-        turn=node.scheduler,
+        on_incoming=node.membership.on_inbound_connection,
+        scheduler=node.scheduler,
         slow_motion=config.classroom,
     )
     node.attach(links)

@@ -148,7 +148,7 @@ class BodyReader:
             found, damaged = await store.read(partition, lsns)
             if len(found) + len(damaged) < len(lsns):
                 # The other replicas committed these records before they reached the local disk.
-                await store.flushed()
+                await store.flush()
                 found, damaged = await store.read(partition, lsns)
         except OSError as e:
             log.error("cannot read the log: %s", e)

@@ -49,7 +49,7 @@ from message_queue.node.bootstrap import (
     save_ring,
     send_join_request,
 )
-from message_queue.transport.peers import Hello, Links
+from message_queue.transport.peers import Hello, PeerTransport
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http.events import EventHub
 
@@ -75,7 +75,7 @@ class MemberNode(Protocol):
     config: Config
     events: EventHub
     replicator: Replicator
-    links: Links[Any]
+    links: PeerTransport[Any]
     ids: dict[int, str]
     addresses: dict[int, str]
 
@@ -186,7 +186,7 @@ class ClusterMembership:
         node = self._node
         if position in nodes(self.ring) and position not in node.links.connected:
             url = f"{node.config.scheme}://{addr}"
-            node.links.move(position, url, self._preferred_url(position, url))
+            node.links.add_urls(position, url, self._preferred_url(position, url))
 
     def _handle_address_update(self, request: JoinRequest) -> RingAssignment | Response:
         """Record a member's new address, and return the ring with the addresses of the others."""

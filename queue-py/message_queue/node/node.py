@@ -66,9 +66,9 @@ from message_queue.node.partition_leader import PartitionLeader, reply_when_done
 from message_queue.node.routing import ForwardHandler, Router
 from message_queue.node.step_scheduler import StepScheduler
 from message_queue.storage.data_dir import Identity
-from message_queue.storage.log import Fsync, Trouble
+from message_queue.storage.log import Fsync, WriteBlockReason
 from message_queue.storage.store import Store
-from message_queue.transport.peers import Hello, Links
+from message_queue.transport.peers import Hello, PeerTransport
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.system.data_dir import DataDir
@@ -140,7 +140,7 @@ class QueueNode:
         """Set and then replaced whenever a leader or the ring changes. See `wait_for_change`."""
         self.store: Store
         self.replicator: Replicator
-        self.links: Links[AnyMessage]
+        self.links: PeerTransport[AnyMessage]
         self._proposing: list[PartitionLeader] = []
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
         """For each partition that had no leader at the last check, the loop time since when."""
@@ -187,7 +187,7 @@ class QueueNode:
             fsync=Fsync(config.fsync),
             on_durable=node._on_durable,
             on_halt=node._halt,
-            on_trouble=node._on_disk_state,
+            on_blocked=node._on_disk_state,
         )
         recovered = node.store.recovered
         now_ms = monotonic_ms()
@@ -233,7 +233,7 @@ class QueueNode:
         )
         return node
 
-    def attach(self, links: Links[AnyMessage]) -> None:
+    def attach(self, links: PeerTransport[AnyMessage]) -> None:
         """Give the node its peer connections."""
         self.links = links
 
@@ -380,11 +380,11 @@ class QueueNode:
         flushed = False
         for chunk in list(state.held.iter_chunks()):
             await asyncio.sleep(0)
-            part = index_view.part(*chunk)
+            part = index_view.describe_chunk(*chunk)
             if part.missing and not flushed:
-                await self.store.flushed()
+                await self.store.flush()
                 flushed = True
-                part = index_view.part(*chunk)
+                part = index_view.describe_chunk(*chunk)
             if state.sealed != epoch or not self.leads(partition):
                 return
             missing += runs_in(*unpack_lsn(part.base), part.missing)
@@ -451,7 +451,7 @@ class QueueNode:
             self._propose(leaders[0])
             return
         # Combine the batches of all partitions into one frame per peer.
-        with self.links.together():
+        with self.links.batching():
             for leader in leaders:
                 self._propose(leader)
 
@@ -674,7 +674,7 @@ class QueueNode:
             log.critical("halting: %s", reason)
             self.halted.set_result(reason)
 
-    def _on_disk_state(self, reason: Trouble | None) -> None:
+    def _on_disk_state(self, reason: WriteBlockReason | None) -> None:
         if reason is None:
             log.warning("the disk accepts new messages again")
         else:

@@ -45,7 +45,7 @@ from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader, ReadAhead
 from message_queue.node.dead_letters import DeadLetterMover, MovingNode
 from message_queue.node.memory_budget import MemoryBudget
-from message_queue.storage.log import Trouble
+from message_queue.storage.log import WriteBlockReason
 from message_queue.storage.store import Store
 
 log = logging.getLogger(__name__)
@@ -351,9 +351,9 @@ class PartitionLeader:
 
     def _check_can_store(self) -> Response | None:
         """Return an error response if the node cannot accept new messages, or None if it can."""
-        block_reason = self.store.log.trouble
+        block_reason = self.store.log.block_reason
         if block_reason is not None:
-            if block_reason is Trouble.FULL:
+            if block_reason is WriteBlockReason.FULL:
                 return error_response(507, str(block_reason.value), 5, definite=True)
             return error_response(503, str(block_reason.value), 1, definite=True)
         if self.node.memory.full:

@@ -201,8 +201,8 @@ class NodeService:
             "messages": sum(leader.machine.queues.held for leader in node.leaders.values()),
             "changes": node.metrics.changes,
             "message_memory_bytes": node.memory.used,
-            "disk": node.store.log.trouble.value if node.store.log.trouble else "ok",
-            "storage": node.store.figures(),
+            "disk": node.store.log.block_reason.value if node.store.log.block_reason else "ok",
+            "storage": node.store.stats(),
         }
 
     def metrics_json(self) -> object:
@@ -223,7 +223,7 @@ class NodeService:
         return self._current_metrics().as_prometheus(stats, len(led))
 
     def _current_metrics(self) -> Metrics:
-        self._node.links.measure(self._node.metrics)
+        self._node.links.update_metrics(self._node.metrics)
         return self._node.metrics
 
     def not_ready_reason(self) -> str | None:

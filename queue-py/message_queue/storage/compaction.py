@@ -32,28 +32,36 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.storage import segments
 from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.storage.log import SegmentLog
-from message_queue.storage.records import Bodies, Moved, UnreadableRecord, decode
+from message_queue.storage.records import Moved, RecordPuts, UnreadableRecordError, decode
 from message_queue.storage.segments import segment_path
-from message_queue.storage.snapshot import MAGIC, End, Page, SnapshotState, encode, pages, path_in
+from message_queue.storage.snapshot import (
+    MAGIC,
+    SnapshotEnd,
+    SnapshotPage,
+    SnapshotState,
+    encode,
+    pages,
+    snapshot_path,
+)
 from message_queue.vendor.nodekit.system.files import replace, unlink
 
 log = logging.getLogger(__name__)
 
-CHECK_S = 1.0
-REWRITE_BELOW = 0.5
+CHECK_INTERVAL_S = 1.0
+MIN_LIVE_FRACTION = 0.5
 """A segment is rewritten when less than this fraction of its bytes is live."""
-MANY_SEGMENTS = 32
-_FRUITLESS_PAUSE_S = 30.0
+MAX_EXTRA_SEGMENTS = 32
+_NO_GAIN_PAUSE_S = 30.0
 _MOVE_BYTES = 512 * 1024
 _WRITE_BYTES = 1 << 20
-_BLOCKS_A_STEP: Final = 32
-TAIL_COST = 20_000
+_BLOCKS_PER_STEP: Final = 32
+MIN_SNAPSHOT_REPLAY_COST = 20_000
 """No snapshot is written until the records after the last one cost this much to replay (see
 `records.replay_cost`).
 
 Above it, a snapshot is due when the cost exceeds a quarter of the stored puts.
 """
-TAIL_SIZE = 4
+SNAPSHOT_SIZE_FACTOR = 4
 """A snapshot is also due once the log has grown by this many times the snapshot's size.
 
 That covers large batches of small messages, which are cheap to replay but not to snapshot.
@@ -82,74 +90,77 @@ class Compactor:
 
     def __init__(
         self,
-        log_: SegmentLog[Any],
+        segment_log: SegmentLog[Any],
         index: Index,
         states: dict[int, PartitionState],
         *,
         append: Callable[[LogRecord | Moved], None],
         barrier: Callable[[], Awaitable[None]],
-        replay: Callable[[], int],
+        appended_cost: Callable[[], int],
         clock: Callable[[], ClockRecord],
         on_damage: Callable[[int, Spans], None],
         quarantine: set[int],
-        marked: frozenset[int],
-        behind: int,
+        snapshot_segments: frozenset[int],
+        initial_replay_cost: int,
     ) -> None:
         self.compactions = 0
         self.snapshots = 0
-        self._log = log_
+        self._log = segment_log
         self._index = index
         self._states = states
         self._append = append
         self._barrier = barrier
-        self._replay = replay
+        self._appended_cost = appended_cost
         self._clock = clock
         self._on_damage = on_damage
         self._quarantine = quarantine
-        self._marked = marked
+        self._snapshot_segments = snapshot_segments
         """The segments that the snapshot on disk depends on."""
-        self._snapshot_at = -behind
+        self._cost_at_snapshot = -initial_replay_cost
         self._replay_from = (0, 0)
         """The (segment, offset) at which replay starts after loading that snapshot."""
-        self._path = path_in(log_.directory)
+        self._path = snapshot_path(segment_log.directory)
 
     async def run(self) -> None:
         """Check once per second whether compaction or a snapshot is due, until canceled."""
-        pause_s = CHECK_S
+        pause_s = CHECK_INTERVAL_S
         while True:
             await asyncio.sleep(pause_s)
-            pause_s = CHECK_S
+            pause_s = CHECK_INTERVAL_S
             try:
-                if self._quarantine or self._worth_it():
-                    before = sum(self._log.sizes.values())
+                if self._quarantine or self._is_compaction_due():
+                    size_before = sum(self._log.sizes.values())
                     await self.compact()
-                    fruitless = sum(self._log.sizes.values()) > 0.9 * before
-                    if fruitless and self._log.trouble is None:
+                    no_gain = sum(self._log.sizes.values()) > 0.9 * size_before
+                    if no_gain and self._log.block_reason is None:
                         # Compaction freed almost nothing, for example because a file size limit
                         # keeps the segments small.
-                        pause_s = _FRUITLESS_PAUSE_S
-                elif self.due:
+                        pause_s = _NO_GAIN_PAUSE_S
+                elif self.is_snapshot_due:
                     await self.snapshot()
-            except OSError as failure:
-                log.warning("postponing log maintenance: %s", failure)
+            except OSError as error:
+                log.warning("postponing log maintenance: %s", error)
 
     @property
-    def tail(self) -> int:
+    def pending_replay_cost(self) -> int:
         """The cost of the records that a restart would have to replay."""
-        return self._replay() - self._snapshot_at
+        return self._appended_cost() - self._cost_at_snapshot
 
     @property
-    def due(self) -> bool:
+    def is_snapshot_due(self) -> bool:
         """Whether a new snapshot is worth its cost."""
-        if self.tail <= TAIL_COST:
+        if self.pending_replay_cost <= MIN_SNAPSHOT_REPLAY_COST:
             return False
         segment, offset = self._replay_from
         sizes = self._log.sizes
         written = sum(size for number, size in sizes.items() if number >= segment) - offset
         count = self._index.count()
-        return self.tail > count // 4 or written > TAIL_SIZE * self._size(count)
+        return (
+            self.pending_replay_cost > count // 4
+            or written > SNAPSHOT_SIZE_FACTOR * self._snapshot_size(count)
+        )
 
-    def _size(self, count: int) -> int:
+    def _snapshot_size(self, count: int) -> int:
         """Estimate the size of a snapshot with `count` puts."""
         return _ROW_BYTES * count + self._index.extra_bytes + (1 << 20)
 
@@ -161,21 +172,21 @@ class Compactor:
         Those segments must hold no live data. If the disk is nearly full, delete the old snapshot
         instead and return False, because acks need the space. Raise OSError if a write fails.
         """
-        size = self._size(self._index.count())
-        if self._log.trouble is not None or not await self._log.has_room(size):
+        size = self._snapshot_size(self._index.count())
+        if self._log.block_reason is not None or not await self._log.has_space(size):
             await self.drop_snapshot()
             return False
-        scratch = self._path.with_suffix(".new")
+        temp_path = self._path.with_suffix(".new")
         replay_from = self._log.segment, self._log.sizes.get(self._log.segment, 0)
         if replay_from[1] == 0:  # A failed write left no open segment.
             replay_from = max(self._log.sizes, default=0), 0
-        at = self._replay()
+        cost = self._appended_cost()
         frames = 0
-        async with aiofiles.open(scratch, "wb", buffering=0) as file:
+        async with aiofiles.open(temp_path, "wb", buffering=0) as file:
             await file.write(MAGIC)
             batched: list[bytes] = []
             size = 0
-            for part in self._parts():
+            for part in self._snapshot_parts():
                 batched.append(encode(part))
                 size += len(batched[-1])
                 frames += 1
@@ -185,20 +196,20 @@ class Compactor:
                 else:
                     await asyncio.sleep(0)
             await self._barrier()
-            await self._log.synced()
-            marks = tuple(m for m in self._log.marks() if m.segment not in without)
+            await self._log.force_sync()
+            marks = tuple(m for m in self._log.segment_ends() if m.segment not in without)
             clock = self._clock()
-            end = End(frames, sys.byteorder, replay_from, marks, clock.cluster_ms, clock)
+            end = SnapshotEnd(frames, sys.byteorder, replay_from, marks, clock.cluster_ms, clock)
             await file.write(b"".join([*batched, encode(end)]))
             await wrap(segments.sync_data)(file.fileno())
-        await wrap(scratch.replace)(self._path)
+        await wrap(temp_path.replace)(self._path)
         await wrap(segments.sync_directory)(self._path.parent)
-        self._marked = frozenset(mark.segment for mark in marks)
-        self._snapshot_at, self._replay_from = at, replay_from
+        self._snapshot_segments = frozenset(mark.segment for mark in marks)
+        self._cost_at_snapshot, self._replay_from = cost, replay_from
         self.snapshots += 1
         return True
 
-    def _parts(self) -> Iterator[SnapshotState | Page]:
+    def _snapshot_parts(self) -> Iterator[SnapshotState | SnapshotPage]:
         for state in list(self._states.values()):
             yield SnapshotState(state.checkpoint())
         yield from pages(self._index)
@@ -207,26 +218,26 @@ class Compactor:
         """Delete the snapshot, so that the next startup replays the whole log."""
         await wrap(unlink)(self._path, missing_ok=True)
         await wrap(segments.sync_directory)(self._path.parent)
-        self._marked = frozenset()
+        self._snapshot_segments = frozenset()
 
     # ── compaction ──────────────────────────────────────────────────────────────────────────────
 
-    def _needed(self, segment: int) -> int:
+    def _live_bytes(self, segment: int) -> int:
         """Return the number of live bytes in a segment."""
         live = self._index.live.get(segment)
         return min(live.bytes, self._log.sizes[segment]) if live is not None else 0
 
-    def _worth_it(self) -> bool:
+    def _is_compaction_due(self) -> bool:
         closed = [s for s in self._log.sizes if s != self._log.segment]
-        needed = sum(self._needed(s) for s in closed)
+        needed = sum(self._live_bytes(s) for s in closed)
         total = sum(self._log.sizes[s] for s in closed)
         # Keep dead data below half of a large log. Also limit the number of segments, because every
         # restart leaves a small one.
-        many = len(closed) > MANY_SEGMENTS + 4 * needed // self._log.segment_bytes
+        too_many = len(closed) > MAX_EXTRA_SEGMENTS + 4 * needed // self._log.segment_bytes
         wasted = total - needed
-        if self._log.trouble is not None:
+        if self._log.block_reason is not None:
             return wasted > total / 10
-        return many or wasted > max(self._log.segment_bytes, needed)
+        return too_many or wasted > max(self._log.segment_bytes, needed)
 
     async def compact(self) -> None:
         """Run one round: checkpoint all partitions, then rewrite and delete closed segments."""
@@ -238,24 +249,24 @@ class Compactor:
             self._append(state.checkpoint())
             await asyncio.sleep(0)
         await self._barrier()
-        victims = []
+        obsolete = []
         for segment in closed:
             live = self._index.live.get(segment)
             if live is not None:
                 size = self._log.sizes[segment]
                 small = size * 2 < self._log.segment_bytes
-                share = self._needed(segment) / size
-                wanted = share < REWRITE_BELOW or small or segment in quarantined
+                share = self._live_bytes(segment) / size
+                should_rewrite = share < MIN_LIVE_FRACTION or small or segment in quarantined
                 # On a full disk, the copies would use the space that acks need.
-                if wanted and await self._log.has_room(live.bytes):
+                if should_rewrite and await self._log.has_space(live.bytes):
                     await self._rewrite(segment)
             if segment not in self._index.live:
-                victims.append(segment)
-        if self._marked & set(victims):
-            await self.snapshot(without=victims)
-            if self._marked & set(victims):
+                obsolete.append(segment)
+        if self._snapshot_segments & set(obsolete):
+            await self.snapshot(without=obsolete)
+            if self._snapshot_segments & set(obsolete):
                 await self.drop_snapshot()
-        for segment in victims:
+        for segment in obsolete:
             await self._remove(segment, keep=segment in quarantined)
         self.compactions += 1
 
@@ -264,7 +275,7 @@ class Compactor:
         for partition in self._index.partitions():
             page: dict[int, list[int]] = {}
             size = 0
-            for lsn, locator, body_bytes in await self._puts_of(segment, partition):
+            for lsn, locator, body_bytes in await self._live_puts(segment, partition):
                 page.setdefault(locator, []).append(lsn)
                 size += body_bytes + FRAME_BYTES
                 if size > _MOVE_BYTES:
@@ -273,14 +284,14 @@ class Compactor:
             if page:
                 await self._move(partition, page)
 
-    async def _puts_of(self, segment: int, partition: int) -> list[tuple[int, int, int]]:
+    async def _live_puts(self, segment: int, partition: int) -> list[tuple[int, int, int]]:
         """Return the (LSN, locator, body size) of a partition's live puts in a segment.
 
         They come from the index, so dead records are never read.
         """
-        found = []
+        puts = []
         for count, (key, block) in enumerate(list(self._index.blocks(partition).items())):
-            if count % _BLOCKS_A_STEP == 0:
+            if count % _BLOCKS_PER_STEP == 0:
                 await asyncio.sleep(0)
             frames = block.frames
             if not frames or not min(frames) >> 32 <= segment <= max(frames) >> 32:
@@ -289,20 +300,20 @@ class Compactor:
                 block.rows, frames, block.lengths, block.sizes, strict=True
             ):
                 if length and frame >> 32 == segment:
-                    found.append((key << BLOCK_BITS | row, frame << 32 | length, size))
-        return found
+                    puts.append((key << BLOCK_BITS | row, frame << 32 | length, size))
+        return puts
 
     async def _move(self, partition: int, page: dict[int, list[int]]) -> None:
         payloads = await self._log.read(list(page))
         copies: list[Copy] = []
         lost: list[int] = []
         for locator, lsns in page.items():
-            needed = [d for d in lsns if self._index.locator(partition, d) == locator]
+            needed = [lsn for lsn in lsns if self._index.locator(partition, lsn) == locator]
             if not needed:
                 continue
             try:
-                bodies = Bodies(decode(payloads.get(locator, b"")))
-            except UnreadableRecord:
+                bodies = RecordPuts(decode(payloads.get(locator, b"")))
+            except UnreadableRecordError:
                 lost += needed
                 continue
             copies += [Copy(*unpack_lsn(lsn), *bodies.find(lsn)) for lsn in needed]
@@ -315,13 +326,13 @@ class Compactor:
 
     async def _remove(self, segment: int, keep: bool) -> None:
         if keep:
-            await wrap(_set_aside)(self._log.directory, segment)
+            await wrap(_move_to_quarantine)(self._log.directory, segment)
             self._quarantine.discard(segment)
             log.warning("moved segment %d to quarantine/ because it has damaged records", segment)
         await self._log.delete(segment)
 
 
-def _set_aside(directory: Path, segment: int) -> None:
+def _move_to_quarantine(directory: Path, segment: int) -> None:
     quarantine = directory / "quarantine"
     quarantine.mkdir(exist_ok=True)
     path = segment_path(directory, segment)

@@ -32,10 +32,10 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
             be read or created. Nothing has been written.
     """
 
-    def refuse(stored: Identity) -> str | None:
+    def describe_mismatch(stored: Identity) -> str | None:
         return None if stored == identity else f"belongs to {stored}, not to {identity}"
 
-    opened = DataDir.open(path, Identity, refuse)
-    if opened.identity is None:
-        opened.claim(identity)
-    return opened
+    data_dir = DataDir.open(path, Identity, describe_mismatch)
+    if data_dir.identity is None:
+        data_dir.claim(identity)
+    return data_dir

@@ -28,11 +28,11 @@ from message_queue.core.ids import SEQ_BITS, pack_lsn
 from message_queue.core.sequence_sets import Spans
 
 BLOCK_BITS: Final = 10
-BLOCK: Final = 1 << BLOCK_BITS
-_LOW: Final = BLOCK - 1
-_PRIORITY: Final = (1 << PRIORITY_BITS) - 1
-_ROWS: Final = array("H", range(BLOCK))
-_TRIM_ABOVE: Final = 16
+BLOCK_SIZE: Final = 1 << BLOCK_BITS
+_ROW_MASK: Final = BLOCK_SIZE - 1
+_PRIORITY_MASK: Final = (1 << PRIORITY_BITS) - 1
+_ALL_ROWS: Final = array("H", range(BLOCK_SIZE))
+_TRIM_SLACK: Final = 16
 FRAME_BYTES: Final = 64
 """The estimated size of a put's meta and its share of the frame, in addition to its body."""
 
@@ -48,7 +48,7 @@ class Location(NamedTuple):
     """For any other put, its meta without headers and origin."""
 
 
-class Names:
+class QueueNameTable:
     """A reference-counted table that maps queue names to small numbers."""
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class Names:
         self._uses: list[int] = [1]
         self._free: list[int] = []
 
-    def take(self, name: str, times: int = 1) -> int:
+    def acquire(self, name: str, times: int = 1) -> int:
         """Add `times` references to a name and return its number, which is never 0."""
         number = self._numbers.get(name)
         if number is None:
@@ -72,7 +72,7 @@ class Names:
         self._uses[number] += times
         return number
 
-    def give_back(self, number: int, times: int = 1) -> None:
+    def release(self, number: int, times: int = 1) -> None:
         """Drop `times` references to a name, and free its number if none are left."""
         self._uses[number] -= times
         if not self._uses[number]:
@@ -120,25 +120,25 @@ class Block:
     def find(self, row: int) -> int:
         """Return the position of a row, whether live or dead, or -1."""
         rows = self.rows
-        at = bisect_left(rows, row)
-        return at if at < len(rows) and rows[at] == row else -1
+        position = bisect_left(rows, row)
+        return position if position < len(rows) and rows[position] == row else -1
 
     def bits(self) -> int:
         """Return a bitmap of the live rows."""
         rows = self.rows
         if self.live == len(rows) == rows[-1] - rows[0] + 1:
             return ((1 << self.live) - 1) << rows[0]
-        found = bytearray(BLOCK >> 3)
+        bitmap = bytearray(BLOCK_SIZE >> 3)
         for row, length in zip(rows, self.lengths, strict=True):
             if length:
-                found[row >> 3] |= 1 << (row & 7)
-        return int.from_bytes(found, "little")
+                bitmap[row >> 3] |= 1 << (row & 7)
+        return int.from_bytes(bitmap, "little")
 
     def extend(
         self, row: int, count: int, locator: int, sizes: array[int], kind: int, time: int
     ) -> None:
         """Append `count` consecutive rows of one frame. They must follow all existing rows."""
-        self.rows.extend(_ROWS[row : row + count])
+        self.rows.extend(_ALL_ROWS[row : row + count])
         self.frames.extend(array("Q", (locator >> 32,)) * count)
         self.lengths.extend(array("I", (locator & 0xFFFFFFFF,)) * count)
         self.sizes.extend(sizes)
@@ -154,16 +154,16 @@ class Block:
             for column in self.columns():
                 del column[:dead]
             return
-        kept = [at for at, length in enumerate(self.lengths) if length]
-        self.rows = array("H", [self.rows[at] for at in kept])
-        self.frames = array("Q", [self.frames[at] for at in kept])
-        self.sizes = array("I", [self.sizes[at] for at in kept])
-        self.kinds = array("I", [self.kinds[at] for at in kept])
-        self.times = array("Q", [self.times[at] for at in kept])
-        self.lengths = array("I", [self.lengths[at] for at in kept])
+        live_positions = [position for position, length in enumerate(self.lengths) if length]
+        self.rows = array("H", [self.rows[position] for position in live_positions])
+        self.frames = array("Q", [self.frames[position] for position in live_positions])
+        self.sizes = array("I", [self.sizes[position] for position in live_positions])
+        self.kinds = array("I", [self.kinds[position] for position in live_positions])
+        self.times = array("Q", [self.times[position] for position in live_positions])
+        self.lengths = array("I", [self.lengths[position] for position in live_positions])
 
 
-class Live(Struct, gc=False):
+class SegmentUsage(Struct, gc=False):
     """The amount of live data in a segment."""
 
     puts: int = 0
@@ -178,8 +178,8 @@ class Index:
 
     def __init__(self) -> None:
         self._partitions: dict[int, dict[int, Block]] = {}
-        self.names = Names()
-        self.live: dict[int, Live] = {}
+        self.names = QueueNameTable()
+        self.live: dict[int, SegmentUsage] = {}
         self._count = 0
         self.extra_bytes = 0
         """The total size of all extras."""
@@ -197,10 +197,10 @@ class Index:
         block = blocks.get(lsn >> BLOCK_BITS)
         if block is None:
             block = blocks[lsn >> BLOCK_BITS] = Block()
-        row = lsn & _LOW
+        row = lsn & _ROW_MASK
         summary = digest(meta)
         if isinstance(summary, PlainMeta):
-            kind = self.names.take(summary.queue) << PRIORITY_BITS | summary.priority
+            kind = self.names.acquire(summary.queue) << PRIORITY_BITS | summary.priority
             enqueued_ms = summary.enqueued_ms
         else:
             kind = enqueued_ms = 0
@@ -214,21 +214,21 @@ class Index:
             block.kinds.append(kind)
             block.times.append(enqueued_ms)
         else:
-            at = bisect_left(rows, row)
-            if rows[at] == row:
-                self._clear(block, at, row)
-                block.frames[at] = frame
-                block.lengths[at] = length
-                block.sizes[at] = body_bytes
-                block.kinds[at] = kind
-                block.times[at] = enqueued_ms
+            position = bisect_left(rows, row)
+            if rows[position] == row:
+                self._clear(block, position, row)
+                block.frames[position] = frame
+                block.lengths[position] = length
+                block.sizes[position] = body_bytes
+                block.kinds[position] = kind
+                block.times[position] = enqueued_ms
             else:
-                rows.insert(at, row)
-                block.frames.insert(at, frame)
-                block.lengths.insert(at, length)
-                block.sizes.insert(at, body_bytes)
-                block.kinds.insert(at, kind)
-                block.times.insert(at, enqueued_ms)
+                rows.insert(position, row)
+                block.frames.insert(position, frame)
+                block.lengths.insert(position, length)
+                block.sizes.insert(position, body_bytes)
+                block.kinds.insert(position, kind)
+                block.times.insert(position, enqueued_ms)
         if not isinstance(summary, PlainMeta):
             if block.extras is None:
                 block.extras = {}
@@ -238,7 +238,7 @@ class Index:
         self._count += 1
         live = self.live.get(locator >> 64)
         if live is None:
-            live = self.live[locator >> 64] = Live()
+            live = self.live[locator >> 64] = SegmentUsage()
         live.puts += 1
         live.bytes += body_bytes + FRAME_BYTES
 
@@ -255,57 +255,57 @@ class Index:
                 self.put(partition, first + offset, locator, meta, size)
             return
         blocks = self._partitions.setdefault(partition, {})
-        at, end = first, first + len(sizes)
-        while at < end:
-            key, row = at >> BLOCK_BITS, at & _LOW
-            count = min(end - at, BLOCK - row)
-            part = sizes[at - first : at - first + count]
+        lsn, end = first, first + len(sizes)
+        while lsn < end:
+            key, row = lsn >> BLOCK_BITS, lsn & _ROW_MASK
+            count = min(end - lsn, BLOCK_SIZE - row)
+            part = sizes[lsn - first : lsn - first + count]
             block = blocks.get(key)
             if block is None:
                 block = blocks[key] = Block()
             if block.rows and block.rows[-1] >= row:
                 for offset, size in enumerate(part):
-                    self.put(partition, at + offset, locator, meta, size)
+                    self.put(partition, lsn + offset, locator, meta, size)
             else:
-                kind = self.names.take(summary.queue, count) << PRIORITY_BITS | summary.priority
+                kind = self.names.acquire(summary.queue, count) << PRIORITY_BITS | summary.priority
                 block.extend(row, count, locator, part, kind, summary.enqueued_ms)
                 self._count += count
-                live = self.live.setdefault(locator >> 64, Live())
+                live = self.live.setdefault(locator >> 64, SegmentUsage())
                 live.puts += count
                 live.bytes += sum(part) + count * FRAME_BYTES
-            at += count
+            lsn += count
 
     def get(self, partition: int, lsn: int) -> Location | None:
         """Return the location of a put, or None if it is not indexed."""
         found = self.row(partition, lsn)
         if found is None:
             return None
-        block, at = found
-        return self._place(block, at)
+        block, position = found
+        return self._location(block, position)
 
     def locator(self, partition: int, lsn: int) -> int | None:
         """Return the locator of a put's frame, or None if the put is not indexed."""
         found = self.row(partition, lsn)
         if found is None:
             return None
-        block, at = found
-        return block.frames[at] << 32 | block.lengths[at]
+        block, position = found
+        return block.frames[position] << 32 | block.lengths[position]
 
     def locators(self, partition: int, lsns: Sequence[int]) -> list[int]:
         """Return the locator for each LSN, with 0 for those that are not indexed."""
         blocks = self._partitions.get(partition, {})
-        found: list[int] = []
+        locators: list[int] = []
         key, block = -1, None
         for lsn in lsns:
             if lsn >> BLOCK_BITS != key:
                 key = lsn >> BLOCK_BITS
                 block = blocks.get(key)
-            at = block.find(lsn & _LOW) if block is not None else -1
-            if block is None or at < 0 or not block.lengths[at]:
-                found.append(0)
+            position = block.find(lsn & _ROW_MASK) if block is not None else -1
+            if block is None or position < 0 or not block.lengths[position]:
+                locators.append(0)
             else:
-                found.append(block.frames[at] << 32 | block.lengths[at])
-        return found
+                locators.append(block.frames[position] << 32 | block.lengths[position])
+        return locators
 
     def drop(self, partition: int, lsn: int) -> None:
         """Remove a put from the index if it is present."""
@@ -313,10 +313,10 @@ class Index:
         block = blocks.get(lsn >> BLOCK_BITS) if blocks else None
         if blocks is None or block is None:
             return
-        at = block.find(lsn & _LOW)
-        if at >= 0 and block.lengths[at]:
-            self._clear(block, at, lsn & _LOW)
-            self._tidy(partition, blocks, lsn >> BLOCK_BITS, block)
+        position = block.find(lsn & _ROW_MASK)
+        if position >= 0 and block.lengths[position]:
+            self._clear(block, position, lsn & _ROW_MASK)
+            self._shrink(partition, blocks, lsn >> BLOCK_BITS, block)
 
     # Bulk operations
 
@@ -342,9 +342,9 @@ class Index:
                     continue
                 base = key << BLOCK_BITS
                 start = bisect_left(block.rows, max(low - base, 0))
-                end = bisect_right(block.rows, min(high - base, _LOW))
+                end = bisect_right(block.rows, min(high - base, _ROW_MASK))
                 self._clear_range(block, start, end)
-                self._tidy(partition, blocks, key, block)
+                self._shrink(partition, blocks, key, block)
 
     def lsns(self, partition: int) -> Iterator[int]:
         """Yield the indexed LSNs of a partition in order."""
@@ -363,16 +363,16 @@ class Index:
         """Return the partitions that have indexed puts."""
         return list(self._partitions)
 
-    def adopt(self, partition: int, key: int, block: Block, names: Mapping[int, str]) -> None:
+    def load_block(self, partition: int, key: int, block: Block, names: Mapping[int, str]) -> None:
         """Add a block from a snapshot, translating its queue numbers through `names`.
 
         Raise KeyError if a number is missing from `names`.
         """
         renamed = {0: 0}
-        for kind, times in _counted(block.kinds):
+        for kind, times in _count_values(block.kinds):
             if kind:
-                number = self.names.take(names[kind >> PRIORITY_BITS], times)
-                renamed[kind] = number << PRIORITY_BITS | kind & _PRIORITY
+                number = self.names.acquire(names[kind >> PRIORITY_BITS], times)
+                renamed[kind] = number << PRIORITY_BITS | kind & _PRIORITY_MASK
         if any(old != new for old, new in renamed.items()):
             block.kinds = array("I", [renamed[kind] for kind in block.kinds])
         self._partitions.setdefault(partition, {})[key] = block
@@ -380,12 +380,12 @@ class Index:
         self.extra_bytes += sum(map(len, block.extras.values())) if block.extras else 0
         segments = {frame >> 32 for frame in set(block.frames)}
         if len(segments) == 1:
-            live = self.live.setdefault(segments.pop(), Live())
+            live = self.live.setdefault(segments.pop(), SegmentUsage())
             live.puts += block.live
             live.bytes += sum(block.sizes) + block.live * FRAME_BYTES
             return
         for frame, size in zip(block.frames, block.sizes, strict=True):
-            live = self.live.setdefault(frame >> 32, Live())
+            live = self.live.setdefault(frame >> 32, SegmentUsage())
             live.puts += 1
             live.bytes += size + FRAME_BYTES
 
@@ -406,34 +406,38 @@ class Index:
         block = blocks.get(lsn >> BLOCK_BITS) if blocks else None
         if block is None:
             return None
-        at = block.find(lsn & _LOW)
-        return (block, at) if at >= 0 and block.lengths[at] else None
+        position = block.find(lsn & _ROW_MASK)
+        return (block, position) if position >= 0 and block.lengths[position] else None
 
-    def _place(self, block: Block, at: int) -> Location:
-        locator = block.frames[at] << 32 | block.lengths[at]
-        kind = block.kinds[at]
+    def _location(self, block: Block, position: int) -> Location:
+        locator = block.frames[position] << 32 | block.lengths[position]
+        kind = block.kinds[position]
         if not kind:
-            return Location(locator, block.sizes[at], None, (block.extras or {})[block.rows[at]])
-        plain = PlainMeta(self.names[kind >> PRIORITY_BITS], kind & _PRIORITY, block.times[at])
-        return Location(locator, block.sizes[at], plain, b"")
+            return Location(
+                locator, block.sizes[position], None, (block.extras or {})[block.rows[position]]
+            )
+        plain = PlainMeta(
+            self.names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK, block.times[position]
+        )
+        return Location(locator, block.sizes[position], plain, b"")
 
-    def _clear(self, block: Block, at: int, row: int) -> None:
+    def _clear(self, block: Block, position: int, row: int) -> None:
         """Mark a row as dead, unless it already is."""
-        if not block.lengths[at]:
+        if not block.lengths[position]:
             return
-        block.lengths[at] = 0
+        block.lengths[position] = 0
         block.live -= 1
         self._count -= 1
-        kind = block.kinds[at]
+        kind = block.kinds[position]
         if kind:
-            self.names.give_back(kind >> PRIORITY_BITS)
+            self.names.release(kind >> PRIORITY_BITS)
         elif block.extras is not None:
             self.extra_bytes -= len(block.extras.pop(row))
-        segment = block.frames[at] >> 32
+        segment = block.frames[position] >> 32
         live = self.live[segment]
         live.puts -= 1
-        live.bytes -= block.sizes[at] + FRAME_BYTES
-        block.sizes[at] = 0
+        live.bytes -= block.sizes[position] + FRAME_BYTES
+        block.sizes[position] = 0
         if not live.puts:
             del self.live[segment]
 
@@ -445,8 +449,8 @@ class Index:
         kinds, lengths = block.kinds[start:end], block.lengths[start:end]
         segments = {frame >> 32 for frame in set(block.frames[start:end])}
         if len(segments) > 1 or not all(lengths):
-            for at in range(start, end):
-                self._clear(block, at, block.rows[at])
+            for position in range(start, end):
+                self._clear(block, position, block.rows[position])
             return
         segment = segments.pop()
         live = self.live[segment]
@@ -454,9 +458,9 @@ class Index:
         live.bytes -= sum(block.sizes[start:end]) + count * FRAME_BYTES
         if not live.puts:
             del self.live[segment]
-        for kind, times in _counted(kinds):
+        for kind, times in _count_values(kinds):
             if kind:
-                self.names.give_back(kind >> PRIORITY_BITS, times)
+                self.names.release(kind >> PRIORITY_BITS, times)
             elif block.extras is not None:
                 extras = map(block.extras.pop, block.rows[start:end], repeat(b""))
                 self.extra_bytes -= sum(map(len, extras))
@@ -464,17 +468,17 @@ class Index:
         block.live -= count
         self._count -= count
 
-    def _tidy(self, partition: int, blocks: dict[int, Block], key: int, block: Block) -> None:
+    def _shrink(self, partition: int, blocks: dict[int, Block], key: int, block: Block) -> None:
         """Delete or trim a block after rows have died, in amortized O(1) per row."""
         if not block.live:
             del blocks[key]
             if not blocks:
                 del self._partitions[partition]
-        elif len(block.rows) > 2 * block.live + _TRIM_ABOVE:
+        elif len(block.rows) > 2 * block.live + _TRIM_SLACK:
             block.trim()
 
 
-def _counted(column: array[int]) -> Iterable[tuple[int, int]]:
+def _count_values(column: array[int]) -> Iterable[tuple[int, int]]:
     """Count each value in a column, with a fast path for columns that hold a single value."""
     first = column[0]
     if column[1:] == column[:-1]:
@@ -494,12 +498,14 @@ class PartitionIndexView:
         found = self._index.row(self._partition, lsn)
         if found is None:
             return None
-        block, at = found
-        kind = block.kinds[at]
+        block, position = found
+        kind = block.kinds[position]
         if not kind:
             return None
         queue = self._index.names[kind >> PRIORITY_BITS]
-        return IndexEntry(queue, kind & _PRIORITY, block.sizes[at], block.times[at])
+        return IndexEntry(
+            queue, kind & _PRIORITY_MASK, block.sizes[position], block.times[position]
+        )
 
     def sizes(self, first: int, count: int) -> array[int]:
         """Return the body sizes of consecutive messages in one chunk, with 0 for unknown ones."""
@@ -507,14 +513,17 @@ class PartitionIndexView:
         if block is None:
             return array("I", bytes(4 * count))
         row = first & (1 << BLOCK_BITS) - 1
-        at = block.find(row)
-        if at >= 0 and block.rows[at : at + count] == _ROWS[row : row + count]:
-            return block.sizes[at : at + count]
-        there = slice(bisect_left(block.rows, row), bisect_left(block.rows, row + count))
-        known = dict(zip(block.rows[there], block.sizes[there], strict=True))
-        return array("I", map(known.get, range(row, row + count), repeat(0)))
+        position = block.find(row)
+        if (
+            position >= 0
+            and block.rows[position : position + count] == _ALL_ROWS[row : row + count]
+        ):
+            return block.sizes[position : position + count]
+        positions = slice(bisect_left(block.rows, row), bisect_left(block.rows, row + count))
+        size_by_row = dict(zip(block.rows[positions], block.sizes[positions], strict=True))
+        return array("I", map(size_by_row.get, range(row, row + count), repeat(0)))
 
-    def part(self, epoch: int, number: int, bits: int) -> IndexChunk:
+    def describe_chunk(self, epoch: int, number: int, bits: int) -> IndexChunk:
         """Describe the held puts of one chunk, which `bits` selects.
 
         This takes less than a millisecond, and a few microseconds if all are plain messages of one
@@ -527,11 +536,11 @@ class PartitionIndexView:
         kind = block.kinds[0]
         whole = block.live == len(block.rows) and block.bits() == bits
         if kind and whole and len(set(block.kinds)) == 1:
-            queue, priority = self._index.names[kind >> PRIORITY_BITS], kind & _PRIORITY
+            queue, priority = self._index.names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK
             return IndexChunk(base, ((queue, priority, bits, sum(block.sizes)),), (), 0)
-        return self._sorted_out(base, block, bits)
+        return self._describe_mixed_chunk(base, block, bits)
 
-    def _sorted_out(self, base: int, block: Block, bits: int) -> IndexChunk:
+    def _describe_mixed_chunk(self, base: int, block: Block, bits: int) -> IndexChunk:
         groups: dict[int, tuple[int, int]] = {}
         others: list[tuple[int, bytes, int]] = []
         seen = 0
@@ -549,7 +558,7 @@ class PartitionIndexView:
                 others.append((base + row, (block.extras or {})[row], size))
         names = self._index.names
         plain = tuple(
-            (names[kind >> PRIORITY_BITS], kind & _PRIORITY, group, total)
+            (names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK, group, total)
             for kind, (group, total) in groups.items()
         )
         return IndexChunk(base, plain, tuple(others), bits & ~seen)

@@ -48,9 +48,9 @@ from message_queue.storage import segments
 from message_queue.storage.segments import (
     HEADER,
     SegmentEnd,
-    frame,
+    encode_frame,
     frame_at,
-    locate,
+    pack_locator,
     segment_of,
     segment_path,
     span_of,
@@ -60,27 +60,27 @@ from message_queue.vendor.nodekit.system.files import unlink
 T = TypeVar("T")
 
 SYNC_INTERVAL_S = 0.1
-SPACE_CHECK_S = 0.5
-OWN_WRITE_BYTES = 256 * 1024
-PATIENCE_S = 0.0007
+SPACE_CHECK_INTERVAL_S = 0.5
+MAX_INLINE_WRITE_BYTES = 256 * 1024
+SLOW_SYNC_S = 0.0007
 """The event loop writes and syncs small batches itself, because handing them to a thread costs more
 (see DESIGN.md).
 
 It switches to the thread if most syncs take longer than this. Their mean is not used, because it
 would also rise when the CPUs are merely busy.
 """
-SLOW_SHARE = 0.75
-STALL_S = 0.02
+MAX_SLOW_SYNC_FRACTION = 0.75
+STALLED_SYNC_S = 0.02
 """A single sync that takes this long also causes the switch."""
-THREAD_DOES = 100
+THREADED_BATCHES = 100
 """The number of batches that the thread writes before the event loop tries again."""
-_WEIGHT = 1 / 8
+_SMOOTHING = 1 / 8
 MAX_BATCH_BYTES = 8 * 1024 * 1024
-_RETRY_FIRST_S = 0.02
-_RETRY_MOST_S = 1.0
+_INITIAL_RETRY_S = 0.02
+_MAX_RETRY_S = 1.0
 RESERVE_BYTES = 8 * 1024 * 1024
-START_BYTES = 256 * 1024
-_RESERVE = "reserve"
+STARTUP_BYTES = 256 * 1024
+_RESERVE_FILE = "reserve"
 
 
 class Fsync(StrEnum):
@@ -98,7 +98,7 @@ class Fsync(StrEnum):
 ALWAYS, INTERVAL, NEVER = Fsync
 
 
-class Durable(Struct, Generic[T], frozen=True):
+class WrittenRecord(Struct, Generic[T], frozen=True):
     """A record that has reached the disk: the caller's token and the record's location."""
 
     token: T
@@ -126,9 +126,9 @@ class SegmentLog(Generic[T]):
         *,
         segment_bytes: int,
         fsync: Fsync,
-        on_durable: Callable[[list[Durable[T]]], None],
+        on_durable: Callable[[list[WrittenRecord[T]]], None],
         on_halt: Callable[[str], None],
-        on_trouble: Callable[[Trouble | None], None],
+        on_blocked: Callable[[WriteBlockReason | None], None],
         reserve_bytes: int = RESERVE_BYTES,
     ) -> None:
         self.directory = directory
@@ -137,14 +137,14 @@ class SegmentLog(Generic[T]):
         """The size of every segment on disk. The last key is the segment being written."""
         self.crcs: dict[int, int] = {}
         """The running CRC-32 of every segment."""
-        self.trouble: Trouble | None = None
+        self.block_reason: WriteBlockReason | None = None
         self.queued_bytes = 0
         """The bytes that were appended but not yet reported, used for backpressure."""
         self.syncs = 0
         self._fsync = fsync
         self._on_durable = on_durable
         self._on_halt = on_halt
-        self._on_trouble = on_trouble
+        self._on_blocked = on_blocked
         self._waiting: list[tuple[bytes, T]] = []
         self._wake = asyncio.Event()
         self._file: AsyncFileIO | None = None
@@ -152,19 +152,19 @@ class SegmentLog(Generic[T]):
         self._segment = 0
         self._synced_size = 0
         self._loop = asyncio.get_running_loop()
-        self._turn_due = False
+        self._flush_scheduled = False
         """Whether a call to `_flush` is scheduled on the event loop."""
-        self._resting = False
+        self._writer_idle = False
         """Whether the writer task is waiting for `_wake`, so that `_flush` may write."""
-        self._out = False
+        self._thread_busy = False
         """Whether the writer thread is writing a batch for `_flush`."""
-        self._failure: OSError | _SyncFailed | None = None
+        self._failure: OSError | _SyncError | None = None
         """The error from writing the first waiting batch, which the writer task must handle."""
         self._writer: asyncio.Task[None] | None = None
         self._monitor: asyncio.Task[None] | None = None
-        self._slow_for = 0
+        self._threaded_batches_left = 0
         """The number of batches still to be written by the thread because the disk was slow."""
-        self._slow_share = 0.0
+        self._slow_sync_fraction = 0.0
         """The moving average of how many inline syncs were slow."""
         self._rotate = False
         self._closing = False
@@ -173,8 +173,8 @@ class SegmentLog(Generic[T]):
         self._write_thread = ThreadPoolExecutor(1, thread_name_prefix="log-writer")
         self._read_thread = ThreadPoolExecutor(1, thread_name_prefix="log-reader")
         self._write_and_sync = wrap(self._write_and_sync_blocking)
-        self._space = Space(
-            directory, reserve_bytes, self._write_thread, self._read_thread, self._in_trouble
+        self._reserve = DiskReserve(
+            directory, reserve_bytes, self._write_thread, self._read_thread, self._set_block_reason
         )
 
     async def start(self, sizes: dict[int, int], crcs: dict[int, int]) -> None:
@@ -182,10 +182,10 @@ class SegmentLog(Generic[T]):
         self.sizes = dict(sorted(sizes.items()))
         self.crcs = dict(crcs)
         self._segment = max(self.sizes, default=0)
-        await self._space.start()
+        await self._reserve.start()
         await self._next_segment()
         self._writer = asyncio.create_task(self._write_loop(), name="log-writer")
-        self._writer.add_done_callback(self._writer_ended)
+        self._writer.add_done_callback(self._on_writer_done)
         self._monitor = asyncio.create_task(self._monitor_loop(), name="log-monitor")
 
     def append(self, payload: bytes, token: T) -> None:
@@ -193,11 +193,11 @@ class SegmentLog(Generic[T]):
 
         Raise ValueError if the payload is empty or too long.
         """
-        framed = frame(payload)
+        framed = encode_frame(payload)
         self._waiting.append((framed, token))
         self.queued_bytes += len(framed)
-        if self._resting:
-            self._turn_soon()
+        if self._writer_idle:
+            self._schedule_flush()
 
     async def read(self, locators: list[int]) -> dict[int, bytes]:
         """Read payloads from disk and return them by locator.
@@ -209,23 +209,23 @@ class SegmentLog(Generic[T]):
         for locator in locators:
             by_segment.setdefault(segment_of(locator), []).append(locator)
         read_at = wrap(segments.read_at)
-        found: dict[int, bytes] = {}
-        for segment, its in by_segment.items():
+        payloads: dict[int, bytes] = {}
+        for segment, segment_locators in by_segment.items():
             path = segment_path(self.directory, segment)
-            spans = [span_of(locator) for locator in its]
+            spans = [span_of(locator) for locator in segment_locators]
             with suppress(FileNotFoundError):
                 parts = await read_at(path, spans, executor=self._read_thread)
-                for locator, part in zip(its, parts, strict=True):
-                    good = frame_at(part, 0)
-                    if good is not None and good.end == span_of(locator)[1]:
-                        found[locator] = bytes(good.payload)
-        return found
+                for locator, part in zip(segment_locators, parts, strict=True):
+                    found_frame = frame_at(part, 0)
+                    if found_frame is not None and found_frame.end == span_of(locator)[1]:
+                        payloads[locator] = bytes(found_frame.payload)
+        return payloads
 
-    def marks(self) -> list[SegmentEnd]:
+    def segment_ends(self) -> list[SegmentEnd]:
         """Return the size and CRC of the reported part of every segment."""
         return [SegmentEnd(n, size, self.crcs.get(n, 0)) for n, size in self.sizes.items()]
 
-    async def synced(self) -> None:
+    async def force_sync(self) -> None:
         """Sync the open segment to disk, regardless of the `fsync` setting."""
         if self._fsync is not ALWAYS:
             await self._sync_now()
@@ -239,9 +239,9 @@ class SegmentLog(Generic[T]):
         path = segment_path(self.directory, segment)
         await wrap(unlink)(path, missing_ok=True, executor=self._read_thread)
 
-    async def has_room(self, size: int) -> bool:
+    async def has_space(self, size: int) -> bool:
         """Return whether the disk can comfortably hold `size` more bytes."""
-        return await self._space.has_room(size)
+        return await self._reserve.has_space(size)
 
     @property
     def segment(self) -> int:
@@ -269,73 +269,78 @@ class SegmentLog(Generic[T]):
 
     # ── the writer ──────────────────────────────────────────────────────────────────────────────
 
-    def _turn_soon(self) -> None:
+    def _schedule_flush(self) -> None:
         """Schedule `_flush` instead of writing immediately.
 
         The frames queued for peers in this event loop iteration are then sent first, so the
         followers' disks work in parallel with this one.
         """
-        if not self._turn_due:
-            self._turn_due = True
-            self._loop.call_soon(self._turn)
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._loop.call_soon(self._flush)
 
-    def _turn(self) -> None:
+    def _flush(self) -> None:
         """Write the waiting records inline, or hand them to the thread or the writer task."""
-        self._turn_due = False
-        if not self._waiting or not self._resting or self._out or self._halted:
+        self._flush_scheduled = False
+        if not self._waiting or not self._writer_idle or self._thread_busy or self._halted:
             return
-        if self._is_a_task():
+        if self._needs_writer_task():
             self._wake.set()
             return
         batch, self._waiting = self._waiting, []
         data = batch[0][0] if len(batch) == 1 else b"".join([framed for framed, _ in batch])
-        descriptor, before = self._descriptor, self.crcs[self._segment]
-        if self._slow_for or len(data) > OWN_WRITE_BYTES:
-            self._slow_for = max(0, self._slow_for - 1)
-            self._out = True
-            writing = self._write_thread.submit(
-                self._write_and_sync_blocking, descriptor, data, before
+        descriptor, old_crc = self._descriptor, self.crcs[self._segment]
+        if self._threaded_batches_left or len(data) > MAX_INLINE_WRITE_BYTES:
+            self._threaded_batches_left = max(0, self._threaded_batches_left - 1)
+            self._thread_busy = True
+            future = self._write_thread.submit(
+                self._write_and_sync_blocking, descriptor, data, old_crc
             )
-            writing.add_done_callback(
-                lambda done: self._loop.call_soon_threadsafe(self._came_back, batch, done)
+            future.add_done_callback(
+                lambda done: self._loop.call_soon_threadsafe(self._on_thread_done, batch, done)
             )
             return
-        began_s = perf_counter()
+        started_s = perf_counter()
         try:
-            crc = self._write_and_sync_blocking(descriptor, data, before)
-        except Exception as failure:  # noqa: BLE001 - _on_write_failed re-raises unexpected errors.
-            self._failed(batch, failure)
+            crc = self._write_and_sync_blocking(descriptor, data, old_crc)
+        except Exception as error:  # noqa: BLE001 - _on_write_failed re-raises unexpected errors.
+            self._on_write_failed(batch, error)
             return
-        took_s = perf_counter() - began_s
-        self._slow_share += ((took_s > PATIENCE_S) - self._slow_share) * _WEIGHT
-        self._slow_share += took_s > STALL_S
-        if self._slow_share > SLOW_SHARE:
-            self._slow_for, self._slow_share = THREAD_DOES, SLOW_SHARE
+        duration_s = perf_counter() - started_s
+        self._slow_sync_fraction += (
+            (duration_s > SLOW_SYNC_S) - self._slow_sync_fraction
+        ) * _SMOOTHING
+        self._slow_sync_fraction += duration_s > STALLED_SYNC_S
+        if self._slow_sync_fraction > MAX_SLOW_SYNC_FRACTION:
+            self._threaded_batches_left, self._slow_sync_fraction = (
+                THREADED_BATCHES,
+                MAX_SLOW_SYNC_FRACTION,
+            )
         self._report(batch, crc)
 
-    def _came_back(self, batch: list[tuple[bytes, T]], writing: Future[int]) -> None:
+    def _on_thread_done(self, batch: list[tuple[bytes, T]], future: Future[int]) -> None:
         """Handle the result of a write on the writer thread."""
-        self._out = False
-        failure = writing.exception()
-        if failure is None:
-            self._report(batch, writing.result())
+        self._thread_busy = False
+        error = future.exception()
+        if error is None:
+            self._report(batch, future.result())
         else:
-            self._failed(batch, failure)
+            self._on_write_failed(batch, error)
         if self._closing:
             self._wake.set()
         elif self._waiting:
-            self._turn()
+            self._flush()
 
-    def _failed(self, batch: list[tuple[bytes, T]], failure: BaseException) -> None:
+    def _on_write_failed(self, batch: list[tuple[bytes, T]], error: BaseException) -> None:
         """Pass a disk error to the writer task for a retry. Halt on any other error."""
-        if not isinstance(failure, OSError | _SyncFailed):
-            self._halt(f"a write failed: {failure!r}")
-            raise failure
+        if not isinstance(error, OSError | _SyncError):
+            self._halt(f"a write failed: {error!r}")
+            raise error
         self._waiting = batch + self._waiting
-        self._failure = failure
+        self._failure = error
         self._wake.set()
 
-    def _is_a_task(self) -> bool:
+    def _needs_writer_task(self) -> bool:
         """Return whether writing the waiting records takes more than a single write and sync."""
         return (
             self._file is None
@@ -347,27 +352,27 @@ class SegmentLog(Generic[T]):
 
     async def _write_loop(self) -> None:
         while not self._halted:
-            if self._out or not self._waiting or not self._is_a_task():
-                if self._closing and not self._out:
+            if self._thread_busy or not self._waiting or not self._needs_writer_task():
+                if self._closing and not self._thread_busy:
                     break
-                self._resting = True
+                self._writer_idle = True
                 if self._waiting:
-                    self._turn_soon()
+                    self._schedule_flush()
                 self._wake.clear()
                 await self._wake.wait()
-                self._resting = False
+                self._writer_idle = False
                 continue
-            batch = self._take()
+            batch = self._take_batch()
             if not await self._commit(batch):
                 return
         if self._fsync is not NEVER and not self._halted:
             await self._sync_now()
 
-    def _writer_ended(self, writer: asyncio.Task[None]) -> None:
-        if not writer.cancelled() and (failure := writer.exception()) is not None:
-            self._halt(f"the log's writer failed: {failure!r}")
+    def _on_writer_done(self, writer: asyncio.Task[None]) -> None:
+        if not writer.cancelled() and (error := writer.exception()) is not None:
+            self._halt(f"the log's writer failed: {error!r}")
 
-    def _take(self) -> list[tuple[bytes, T]]:
+    def _take_batch(self) -> list[tuple[bytes, T]]:
         """Remove and return as many waiting records as fit into one write."""
         total = 0
         for count, (framed, _) in enumerate(self._waiting):
@@ -381,59 +386,59 @@ class SegmentLog(Generic[T]):
     async def _commit(self, batch: list[tuple[bytes, T]]) -> bool:
         """Write a batch, retrying until it is durable. Return False if the node must halt."""
         data = b"".join([framed for framed, _ in batch])
-        retry_s = _RETRY_FIRST_S
+        retry_s = _INITIAL_RETRY_S
         failed_syncs = 0
         while True:
             try:
                 if self._failure is not None:
-                    failure, self._failure = self._failure, None
-                    raise failure
+                    error, self._failure = self._failure, None
+                    raise error
                 if self._file is None or self._would_overflow(len(data)):
                     await self._next_segment()
-                descriptor, before = self._descriptor, self.crcs[self._segment]
+                descriptor, old_crc = self._descriptor, self.crcs[self._segment]
                 crc: int = await self._write_and_sync(
-                    descriptor, data, before, executor=self._write_thread
+                    descriptor, data, old_crc, executor=self._write_thread
                 )
                 break
-            except _SyncFailed as failure:
+            except _SyncError as error:
                 failed_syncs += 1
                 if failed_syncs > 1 or self._fsync is not ALWAYS:
-                    self._halt(f"fdatasync failed ({failure}); unsynced records cannot be trusted")
+                    self._halt(f"fdatasync failed ({error}); unsynced records cannot be trusted")
                     return False
-                await self._abandon()
-            except OSError as failure:
-                await self._abandon()
-                await self._space.write_failed(failure)
+                await self._abandon_segment()
+            except OSError as error:
+                await self._abandon_segment()
+                await self._reserve.write_failed(error)
                 if self._closing:
-                    self._halt(f"stopped with unwritten records: {failure}")
+                    self._halt(f"stopped with unwritten records: {error}")
                     return False
                 await asyncio.sleep(retry_s)
-                retry_s = min(retry_s * 2, _RETRY_MOST_S)
+                retry_s = min(retry_s * 2, _MAX_RETRY_S)
         self._report(batch, crc)
         return True
 
     def _report(self, batch: list[tuple[bytes, T]], crc: int) -> None:
         """Update the segment's size and CRC, and report a stored batch to `on_durable`."""
         segment = self._segment
-        offset = before = self.sizes[segment]
+        offset = start = self.sizes[segment]
         written = []
         for framed, token in batch:
-            written.append(Durable(token, locate(segment, offset, len(framed))))
+            written.append(WrittenRecord(token, pack_locator(segment, offset, len(framed))))
             offset += len(framed)
         self.sizes[segment] = offset
         self.crcs[segment] = crc
         if self._fsync is not INTERVAL:
             self._synced_size = offset
-        self.queued_bytes -= offset - before
+        self.queued_bytes -= offset - start
         try:
             self._on_durable(written)
-        except Exception as failure:
-            self._halt(f"the on_durable callback failed: {failure!r}")
+        except Exception as error:
+            self._halt(f"the on_durable callback failed: {error!r}")
             raise
 
-    def _would_overflow(self, more: int) -> bool:
+    def _would_overflow(self, extra_bytes: int) -> bool:
         size = self.sizes[self._segment]
-        too_long = size + more > self.segment_bytes or self._rotate
+        too_long = size + extra_bytes > self.segment_bytes or self._rotate
         return size > len(HEADER) and too_long
 
     def _write_and_sync_blocking(self, descriptor: int, data: bytes, crc: int) -> int:
@@ -442,8 +447,8 @@ class SegmentLog(Generic[T]):
         if self._fsync is ALWAYS:
             try:
                 segments.sync_data(descriptor)
-            except OSError as failure:
-                raise _SyncFailed(str(failure)) from failure
+            except OSError as error:
+                raise _SyncError(str(error)) from error
             self.syncs += 1
         return crc32(data, crc)
 
@@ -461,29 +466,29 @@ class SegmentLog(Generic[T]):
             crc = await self._write_and_sync(file.fileno(), HEADER, 0, executor=self._write_thread)
             sync_directory = wrap(segments.sync_directory)
             await sync_directory(self.directory, executor=self._write_thread)
-        except (OSError, _SyncFailed) as failure:
+        except (OSError, _SyncError) as error:
             await file.close()
             await wrap(unlink)(path, missing_ok=True, executor=self._write_thread)
-            raise OSError(getattr(failure, "errno", None) or errno.EIO, str(failure)) from failure
+            raise OSError(getattr(error, "errno", None) or errno.EIO, str(error)) from error
         self._file, self._descriptor, self._segment = file, file.fileno(), number
         self._rotate = False
         self.sizes[number] = self._synced_size = len(HEADER)
         self.crcs[number] = crc
 
-    async def _abandon(self) -> None:
+    async def _abandon_segment(self) -> None:
         """Truncate the open segment to its last reported byte and close it."""
         if self._file is None:
             return
         file, self._file = self._file, None
-        good = self.sizes[self._segment]
+        good_size = self.sizes[self._segment]
         # Truncation is not needed for safety, because the batch is written again and a duplicate
         # record is harmless. It only avoids a false report of damage at the next startup.
         truncate = wrap(os.ftruncate)
         with suppress(OSError):
-            await truncate(file.fileno(), good, executor=self._write_thread)
+            await truncate(file.fileno(), good_size, executor=self._write_thread)
         with suppress(OSError):
             await file.close()
-        if good == len(HEADER):
+        if good_size == len(HEADER):
             with suppress(OSError):
                 await self.delete(self._segment)
 
@@ -494,8 +499,8 @@ class SegmentLog(Generic[T]):
         sync_data = wrap(segments.sync_data)
         try:
             await sync_data(self._file.fileno(), executor=self._write_thread)
-        except OSError as failure:
-            self._halt(f"fdatasync failed ({failure}); records already confirmed may be lost")
+        except OSError as error:
+            self._halt(f"fdatasync failed ({error}); records already confirmed may be lost")
             return
         self.syncs += 1
         if segment == self._segment:
@@ -506,59 +511,59 @@ class SegmentLog(Generic[T]):
             self._halted = True
             self._on_halt(reason)
 
-    def _in_trouble(self, trouble: Trouble | None) -> None:
+    def _set_block_reason(self, reason: WriteBlockReason | None) -> None:
         # On a full disk, start a new segment, so that the current one can be deleted once its
         # messages are acked.
-        self._rotate = trouble is not None
-        self.trouble = trouble
-        self._on_trouble(trouble)
+        self._rotate = reason is not None
+        self.block_reason = reason
+        self._on_blocked(reason)
 
     # Periodic work
 
     async def _monitor_loop(self) -> None:
         """Sync on the interval, check the free space, and restore the reserve when possible."""
-        looked_s, written = 0.0, -1
+        checked_s, syncs_at_check = 0.0, -1
         while True:
             if self._fsync is INTERVAL:
                 await asyncio.sleep(SYNC_INTERVAL_S)
                 await self._sync_now()
             else:
-                await asyncio.sleep(SPACE_CHECK_S)
+                await asyncio.sleep(SPACE_CHECK_INTERVAL_S)
             # Other programs can fill the disk too, but an idle log need not notice quickly.
-            now_s, busy = asyncio.get_running_loop().time(), written != self.syncs
-            troubled = self._space.trouble is not None
-            pause_s = SPACE_CHECK_S if busy or troubled else 10 * SPACE_CHECK_S
-            if now_s - looked_s >= pause_s:
-                looked_s, written = now_s, self.syncs
-                await self._space.check(more=bool(self._waiting))
+            now_s, busy = asyncio.get_running_loop().time(), syncs_at_check != self.syncs
+            blocked = self._reserve.block_reason is not None
+            pause_s = SPACE_CHECK_INTERVAL_S if busy or blocked else 10 * SPACE_CHECK_INTERVAL_S
+            if now_s - checked_s >= pause_s:
+                checked_s, syncs_at_check = now_s, self.syncs
+                await self._reserve.check(writes_pending=bool(self._waiting))
 
 
-class _SyncFailed(Exception):
+class _SyncError(Exception):
     pass
 
 
 # Disk space
 
 
-class Trouble(StrEnum):
+class WriteBlockReason(StrEnum):
     """The reason why the node rejects new messages. The values are sent to clients."""
 
     FULL = "Disk full"
     FAILING = "Disk failing"
 
 
-def make_room_to_start(directory: Path) -> None:
+def free_space_for_startup(directory: Path) -> None:
     """On a full disk, shrink the reserve by as much as startup needs to write.
 
     The node must be able to start, because only acks can free space.
     """
     with suppress(OSError):  # The reserve may not exist.
-        if segments.free_bytes(directory) < START_BYTES:
-            reserve = directory / _RESERVE
-            os.truncate(reserve, max(0, reserve.stat().st_size - START_BYTES))
+        if segments.free_bytes(directory) < STARTUP_BYTES:
+            reserve = directory / _RESERVE_FILE
+            os.truncate(reserve, max(0, reserve.stat().st_size - STARTUP_BYTES))
 
 
-class Space:
+class DiskReserve:
     """A file that reserves disk space, so that acks can still be written when the disk is full.
 
     `on_blocked` is called whenever `block_reason` changes.
@@ -570,15 +575,15 @@ class Space:
         reserve_bytes: int,
         write_thread: Executor,
         read_thread: Executor,
-        on_trouble: Callable[[Trouble | None], None],
+        on_blocked: Callable[[WriteBlockReason | None], None],
     ) -> None:
-        self.trouble: Trouble | None = None
+        self.block_reason: WriteBlockReason | None = None
         self._directory = directory
-        self._reserve = directory / _RESERVE
+        self._path = directory / _RESERVE_FILE
         self._reserve_bytes = reserve_bytes
         self._write_thread = write_thread
         self._read_thread = read_thread
-        self._on_trouble = on_trouble
+        self._on_blocked = on_blocked
 
     async def start(self) -> None:
         """Create the reserve file, limited to a sixteenth of the free space."""
@@ -586,41 +591,41 @@ class Space:
         self._reserve_bytes = max(64 * 1024, min(self._reserve_bytes, free // 16))
         await self._make_reserve()
 
-    async def has_room(self, size: int) -> bool:
+    async def has_space(self, size: int) -> bool:
         """Return whether the disk can comfortably hold `size` more bytes."""
         free = await wrap(segments.free_bytes)(self._directory, executor=self._read_thread)
         return free > 2 * size + self._reserve_bytes
 
-    async def check(self, *, more: bool) -> None:
+    async def check(self, *, writes_pending: bool) -> None:
         """Check the free space, and restore the reserve unless writes are pending."""
         free_bytes = wrap(segments.free_bytes)
         free = await free_bytes(self._directory, executor=self._read_thread)
-        if self.trouble is None:
+        if self.block_reason is None:
             if free < self._reserve_bytes:
-                self._set(Trouble.FULL)
-        elif not more and free >= 2 * self._reserve_bytes and await self._make_reserve():
-            self._set(None)
+                self._set_block_reason(WriteBlockReason.FULL)
+        elif not writes_pending and free >= 2 * self._reserve_bytes and await self._make_reserve():
+            self._set_block_reason(None)
 
-    async def write_failed(self, failure: OSError) -> None:
+    async def write_failed(self, error: OSError) -> None:
         """Block new messages after a failed write, and release the reserve if the disk is full."""
-        full = failure.errno in (errno.ENOSPC, errno.EDQUOT)
+        full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         # EFBIG is a limit on a single file (RLIMIT_FSIZE, FAT), which a new segment avoids.
-        if failure.errno != errno.EFBIG:
-            self._set(Trouble.FULL if full else Trouble.FAILING)
+        if error.errno != errno.EFBIG:
+            self._set_block_reason(WriteBlockReason.FULL if full else WriteBlockReason.FAILING)
         if full:
-            await wrap(unlink)(self._reserve, missing_ok=True, executor=self._write_thread)
+            await wrap(unlink)(self._path, missing_ok=True, executor=self._write_thread)
 
     async def _make_reserve(self) -> bool:
         """Create the reserve file. Return False if there is no space for it."""
         reserve = wrap(segments.reserve)
         try:
-            await reserve(self._reserve, self._reserve_bytes, executor=self._read_thread)
+            await reserve(self._path, self._reserve_bytes, executor=self._read_thread)
         except OSError:
-            self._set(Trouble.FULL)
+            self._set_block_reason(WriteBlockReason.FULL)
             return False
         return True
 
-    def _set(self, trouble: Trouble | None) -> None:
-        if trouble is not self.trouble:
-            self.trouble = trouble
-            self._on_trouble(trouble)
+    def _set_block_reason(self, reason: WriteBlockReason | None) -> None:
+        if reason is not self.block_reason:
+            self.block_reason = reason
+            self._on_blocked(reason)

@@ -40,7 +40,7 @@ from message_queue.core.messages import (
 
 _CORE: Final = b"\x00"
 _MOVED: Final = b"\x01"
-RUN_PUTS: Final = 32
+RUN_PUTS_PER_ENTRY: Final = 32
 """Replaying this many puts of a run takes about as long as replaying one entry."""
 _encoder = msgspec.msgpack.Encoder()
 _first = attrgetter("first")
@@ -57,7 +57,7 @@ class Moved(Struct, frozen=True, array_like=True):
 _moved_decoder: Final = msgspec.msgpack.Decoder(Moved)
 
 
-class UnreadableRecord(Exception):
+class UnreadableRecordError(Exception):
     """A frame has a valid CRC, but this release cannot decode its payload."""
 
 
@@ -74,7 +74,7 @@ class StoredRun(Struct, frozen=True, gc=False):
     """The bodies, concatenated."""
 
 
-def runs_in(record: LogRecord | Moved) -> Iterator[StoredRun]:
+def stored_runs(record: LogRecord | Moved) -> Iterator[StoredRun]:
     """Yield all puts that a record stores, as runs."""
     match record:
         case AppendRecord():
@@ -108,7 +108,7 @@ def replay_cost(record: LogRecord | Moved) -> int:
         puts = 0
         for entry in record.entries:
             puts += seq_count(entry)
-        return len(record.entries) + puts // RUN_PUTS
+        return len(record.entries) + puts // RUN_PUTS_PER_ENTRY
     return len(record.copies) if isinstance(record, (CopyRecord, Moved)) else 1
 
 
@@ -126,44 +126,44 @@ def decode(payload: bytes | memoryview) -> LogRecord | Moved:
             if type(record) is AppendRecord:
                 for entry in record.entries:
                     if type(entry) is Puts and not well_formed_run(entry):
-                        raise UnreadableRecord("the body sizes of a run do not add up")
+                        raise UnreadableRecordError("the body sizes of a run do not add up")
             return record
         if kind == _MOVED:
             return _moved_decoder.decode(rest)
     except msgspec.MsgspecError as e:
-        raise UnreadableRecord(str(e)) from e
-    raise UnreadableRecord(f"unknown record kind {kind!r}")
+        raise UnreadableRecordError(str(e)) from e
+    raise UnreadableRecordError(f"unknown record kind {kind!r}")
 
 
-class Bodies:
+class RecordPuts:
     """The puts of one record, which can be looked up by LSN in O(log runs)."""
 
     __slots__ = ("_ends", "_firsts", "_runs")
 
     def __init__(self, record: LogRecord | Moved) -> None:
-        self._runs = sorted(runs_in(record), key=_first)
+        self._runs = sorted(stored_runs(record), key=_first)
         self._firsts = [run.first for run in self._runs]
         self._ends: list[list[int] | None] = [None] * len(self._runs)
         """For each run, the end offset of every body, computed on first use."""
 
     def find(self, lsn: int) -> tuple[bytes, bytes]:
         """Return the (meta, body) of a put. Raise KeyError if the record does not contain it."""
-        at = bisect_right(self._firsts, lsn) - 1
-        if at < 0:
+        index = bisect_right(self._firsts, lsn) - 1
+        if index < 0:
             raise KeyError(lsn)
-        run = self._runs[at]
+        run = self._runs[index]
         offset = lsn - run.first
         if offset >= len(run.sizes):
             raise KeyError(lsn)
         if len(run.sizes) == 1:
             return run.meta, run.bodies
-        ends = self._ends[at]
+        ends = self._ends[index]
         if ends is None:
-            ends = self._ends[at] = list(accumulate(run.sizes))
+            ends = self._ends[index] = list(accumulate(run.sizes))
         end = ends[offset]
         return run.meta, run.bodies[end - run.sizes[offset] : end]
 
     @property
-    def several(self) -> bool:
+    def has_several(self) -> bool:
         """Whether the record contains more than one put."""
         return len(self._runs) > 1 or any(len(run.sizes) > 1 for run in self._runs)

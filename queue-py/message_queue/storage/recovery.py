@@ -37,24 +37,24 @@ from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
 from message_queue.storage import segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
-from message_queue.storage.records import Moved, UnreadableRecord, decode, replay_cost
-from message_queue.storage.records import runs_in as runs_stored
+from message_queue.storage.records import Moved, UnreadableRecordError, decode, replay_cost
+from message_queue.storage.records import stored_runs as runs_stored
 from message_queue.storage.segments import (
     HEADER,
     Damage,
     LogFrame,
     SegmentEnd,
-    locate,
+    list_segments,
+    pack_locator,
     scan,
     segment_path,
-    segments_in,
 )
-from message_queue.storage.snapshot import Snapshot, SnapshotUnreadable
+from message_queue.storage.snapshot import Snapshot, SnapshotUnreadableError
 from message_queue.vendor.nodekit.system.files import unlink
 
 
 @dataclass
-class Recovered:
+class RecoveryResult:
     """The state that recovery read from disk, and the problems that it found."""
 
     states: dict[int, PartitionState] = field(default_factory=dict)
@@ -71,9 +71,9 @@ class Recovered:
     """The total `records.replay_cost` of those records."""
     from_snapshot: int = 0
     """The number of puts loaded from the snapshot."""
-    marked: frozenset[int] = frozenset()
+    snapshot_segments: frozenset[int] = frozenset()
     """The segments that the loaded snapshot depends on."""
-    useless_snapshot: bool = False
+    has_unusable_snapshot: bool = False
     """Whether an unusable snapshot must be deleted once `withdrawn` is durable."""
     warnings: list[str] = field(default_factory=list)
     cut_bytes: int = 0
@@ -83,69 +83,75 @@ class Recovered:
     """Records that were applied to `states` and must be written before any others."""
 
 
-def recover(directory: Path) -> Recovered:
+def recover(directory: Path) -> RecoveryResult:
     """Recover the log in `directory`. This blocks, and raises OSError if the disk fails."""
-    found = Recovered()
-    numbers = segments_in(directory)
-    newest: Snapshot | None = None
+    recovered = RecoveryResult()
+    numbers = list_segments(directory)
+    stored_snapshot: Snapshot | None = None
     try:
-        newest = snapshot.read(snapshot.path_in(directory))
-    except SnapshotUnreadable as e:
-        found.useless_snapshot = True
-        found.warnings.append(f"the index snapshot is damaged, the whole log is replayed: {e}")
+        stored_snapshot = snapshot.read(snapshot.snapshot_path(directory))
+    except SnapshotUnreadableError as e:
+        recovered.has_unusable_snapshot = True
+        recovered.warnings.append(f"the index snapshot is damaged, the whole log is replayed: {e}")
     ahead: dict[int, PartitionState] = {}
     marks: dict[int, SegmentEnd] = {}
     start = (0, 0)
-    if newest is not None:
-        wrong = _unlike(directory, newest)
-        if wrong:
-            found.warnings.append(
-                f"the index snapshot is ahead of segments {wrong}: the whole log is replayed"
+    if stored_snapshot is not None:
+        mismatched = _mismatched_segments(directory, stored_snapshot)
+        if mismatched:
+            recovered.warnings.append(
+                f"the index snapshot is ahead of segments {mismatched}: the whole log is replayed"
             )
-            ahead = newest.states
-            found.useless_snapshot = True
+            ahead = stored_snapshot.states
+            recovered.has_unusable_snapshot = True
         else:
-            found.states, found.index = newest.states, newest.index
-            found.clock = newest.end.clock or ClockRecord(newest.end.clock_ms)
-            found.from_snapshot = found.index.count()
-            marks = {mark.segment: mark for mark in newest.end.marks}
-            found.marked = frozenset(marks)
-            found.sizes = {mark.segment: mark.size for mark in newest.end.marks}
-            found.crcs = {mark.segment: mark.crc for mark in newest.end.marks}
-            start = newest.end.replay_from
-    checked: set[int] = set()
+            recovered.states, recovered.index = stored_snapshot.states, stored_snapshot.index
+            recovered.clock = stored_snapshot.end.clock or ClockRecord(stored_snapshot.end.clock_ms)
+            recovered.from_snapshot = recovered.index.count()
+            marks = {mark.segment: mark for mark in stored_snapshot.end.marks}
+            recovered.snapshot_segments = frozenset(marks)
+            recovered.sizes = {mark.segment: mark.size for mark in stored_snapshot.end.marks}
+            recovered.crcs = {mark.segment: mark.crc for mark in stored_snapshot.end.marks}
+            start = stored_snapshot.end.replay_from
+    checkpointed: set[int] = set()
     for number in numbers:
-        if number < start[0] and number not in found.marked:
+        if number < start[0] and number not in recovered.snapshot_segments:
             # Compaction had finished with this segment but was interrupted before deleting it.
             unlink(segment_path(directory, number))
-    for number, data, crc in _loaded(directory, [n for n in numbers if n >= start[0]], marks):
+    for number, data, crc in _load_segments(
+        directory, [n for n in numbers if n >= start[0]], marks
+    ):
         offset = start[1] if number == start[0] else 0
-        found.crcs[number] = crc
-        _read_segment(found, directory, number, data, offset, number == numbers[-1], checked)
-    _prune(found)
-    _withdraw(found, checked)
-    _withdraw_ahead(found, ahead)
-    return found
+        recovered.crcs[number] = crc
+        _read_segment(
+            recovered, directory, number, data, offset, number == numbers[-1], checkpointed
+        )
+    _prune(recovered)
+    _withdraw(recovered, checkpointed)
+    _withdraw_ahead(recovered, ahead)
+    return recovered
 
 
-def _unlike(directory: Path, newest: Snapshot) -> list[int]:
+def _mismatched_segments(directory: Path, stored_snapshot: Snapshot) -> list[int]:
     """Return the segments whose contents differ from what the snapshot recorded."""
 
     def differs(mark: SegmentEnd) -> bool:
         try:
-            seen = segments.checksum(segment_path(directory, mark.segment), mark.size)
+            actual = segments.checksum(segment_path(directory, mark.segment), mark.size)
         except FileNotFoundError:
             return True
-        return seen != (mark.size, mark.crc)
+        return actual != (mark.size, mark.crc)
 
-    marks = newest.end.marks
+    marks = stored_snapshot.end.marks
     with ThreadPoolExecutor(min(4, os.cpu_count() or 1)) as pool:
         return [
-            m.segment for m, wrong in zip(marks, pool.map(differs, marks), strict=True) if wrong
+            m.segment
+            for m, is_different in zip(marks, pool.map(differs, marks), strict=True)
+            if is_different
         ]
 
 
-def _loaded(
+def _load_segments(
     directory: Path, numbers: list[int], marks: dict[int, SegmentEnd]
 ) -> Iterator[tuple[int, bytes, int]]:
     """Yield (segment, data, CRC-32), reading the next segment while the caller replays one.
@@ -161,91 +167,93 @@ def _loaded(
         return data, crc32(memoryview(data)[mark.size :], mark.crc)
 
     with ThreadPoolExecutor(1, thread_name_prefix="log-loader") as loader:
-        ahead = [loader.submit(load, number) for number in numbers[:1]]
-        for at, number in enumerate(numbers):
-            loaded = ahead.pop()
-            ahead += [loader.submit(load, later) for later in numbers[at + 1 : at + 2]]
-            yield number, *loaded.result()
+        pending = [loader.submit(load, number) for number in numbers[:1]]
+        for index, number in enumerate(numbers):
+            future = pending.pop()
+            pending += [loader.submit(load, later) for later in numbers[index + 1 : index + 2]]
+            yield number, *future.result()
 
 
 def _read_segment(
-    found: Recovered,
+    recovered: RecoveryResult,
     directory: Path,
     number: int,
     data: bytes,
     offset: int,
-    last: bool,
-    checked: set[int],
+    is_last: bool,
+    checkpointed: set[int],
 ) -> None:
     """Replay one segment, starting at `offset`."""
     path = segment_path(directory, number)
-    if last and len(data) < len(HEADER):
+    if is_last and len(data) < len(HEADER):
         # The node crashed after creating the file but before writing its header.
-        found.cut_bytes += len(data)
-        del found.crcs[number]
+        recovered.cut_bytes += len(data)
+        del recovered.crcs[number]
         unlink(path)
         segments.sync_directory(directory)
         return
     for item in scan(data, offset):
         match item:
             case LogFrame():
-                _replay(found, number, item, checked)
-            case Damage(start, end, torn=True) if last:
-                found.cut_bytes += end - start
+                _replay(recovered, number, item, checkpointed)
+            case Damage(start, end, torn=True) if is_last:
+                recovered.cut_bytes += end - start
                 if start < len(HEADER):
                     path.write_bytes(HEADER)
-                segments.cut(path, max(start, len(HEADER)))
+                segments.truncate_file(path, max(start, len(HEADER)))
                 data = data[:start] if start >= len(HEADER) else HEADER
-                found.crcs[number] = crc32(data)
+                recovered.crcs[number] = crc32(data)
             case Damage(start, end):
-                found.damaged.setdefault(number, []).append((start, end))
-                checked.clear()
-    found.sizes[number] = len(data)
+                recovered.damaged.setdefault(number, []).append((start, end))
+                checkpointed.clear()
+    recovered.sizes[number] = len(data)
 
 
-def _replay(found: Recovered, segment: int, frame: LogFrame, checked: set[int]) -> None:
+def _replay(
+    recovered: RecoveryResult, segment: int, frame: LogFrame, checkpointed: set[int]
+) -> None:
     try:
         record = decode(frame.payload)
-    except UnreadableRecord:
-        found.damaged.setdefault(segment, []).append((frame.start, frame.end))
-        checked.clear()
+    except UnreadableRecordError:
+        recovered.damaged.setdefault(segment, []).append((frame.start, frame.end))
+        checkpointed.clear()
         return
-    found.frames += 1
-    found.cost += replay_cost(record)
+    recovered.frames += 1
+    recovered.cost += replay_cost(record)
     if isinstance(record, ClockRecord):
-        if record.cluster_ms > found.clock.cluster_ms:
-            found.clock = record
+        if record.cluster_ms > recovered.clock.cluster_ms:
+            recovered.clock = record
         return
-    locator = locate(segment, frame.start, frame.end - frame.start)
+    locator = pack_locator(segment, frame.start, frame.end - frame.start)
     for run in runs_stored(record):
         # Index every put now and prune at the end. If older segments were deleted, the state is
         # incomplete until the next checkpoint and could mistake a held put for a dead one.
-        found.index.put_run(run.partition, run.first, locator, run.meta, run.sizes)
+        recovered.index.put_run(run.partition, run.first, locator, run.meta, run.sizes)
     if isinstance(record, Moved):
         return
-    state = found.states.get(record.partition)
+    state = recovered.states.get(record.partition)
     if state is None:
-        state = found.states[record.partition] = PartitionState(record.partition)
+        state = recovered.states[record.partition] = PartitionState(record.partition)
     state.apply(record)
     if isinstance(record, CheckpointRecord | SealRecord):
         # Like a checkpoint, a seal contains the partition's complete state.
-        checked.add(record.partition)
+        checkpointed.add(record.partition)
 
 
-def _prune(found: Recovered) -> None:
+def _prune(recovered: RecoveryResult) -> None:
     """Remove the puts that no state needs from the index, one block at a time."""
-    for partition in found.index.partitions():
-        state = found.states.get(partition)
+    for partition in recovered.index.partitions():
+        state = recovered.states.get(partition)
         needed = state.bodies() if state is not None else SequenceSet()
-        blocks = found.index.blocks(partition)
+        blocks = recovered.index.blocks(partition)
         for key, block in list(blocks.items()):
             base = key << BLOCK_BITS
             for _, first, last in runs_in(0, base, block.bits() & ~needed.chunk(base)):
                 epoch, seq = unpack_lsn(first)
-                found.index.drop_spans(partition, ((epoch, seq, seq + last - first),))
+                recovered.index.drop_spans(partition, ((epoch, seq, seq + last - first),))
 
 
-def _withdraw(found: Recovered, checked: set[int]) -> None:
+def _withdraw(recovered: RecoveryResult, checkpointed: set[int]) -> None:
     """Withdraw the partitions that damage may have affected, or that lack bodies.
 
     `checkpointed` holds the partitions with a checkpoint or seal after the last damage. Their
@@ -255,40 +263,44 @@ def _withdraw(found: Recovered, checked: set[int]) -> None:
     That is unnecessary if any partition was checkpointed later, because a round of checkpoints
     covers every partition.
     """
-    everything = found.damaged and not checked
-    for partition in range(PARTITIONS) if everything else sorted(found.states):
-        state = found.states.setdefault(partition, PartitionState(partition))
-        lost = missing_bodies(state, found.index)
-        if lost or (found.damaged and partition not in checked):
+    withdraw_all = recovered.damaged and not checkpointed
+    for partition in range(PARTITIONS) if withdraw_all else sorted(recovered.states):
+        state = recovered.states.setdefault(partition, PartitionState(partition))
+        lost = missing_bodies(state, recovered.index)
+        if lost or (recovered.damaged and partition not in checkpointed):
             record = WithdrawRecord(partition, lost)
             state.apply(record)
-            found.withdrawn.append(record)
+            recovered.withdrawn.append(record)
 
 
-def _withdraw_ahead(found: Recovered, ahead: dict[int, PartitionState]) -> None:
+def _withdraw_ahead(recovered: RecoveryResult, ahead: dict[int, PartitionState]) -> None:
     """Withdraw the partitions for which the snapshot knew more than the segments contain.
 
     Everything in a snapshot was durable, so a missing vote, ack or put means lost data and not a
     torn write. A vote can be restored from the snapshot. The rest must be copied from peers.
     """
-    for partition, known in sorted(ahead.items()):
-        state = found.states.setdefault(partition, PartitionState(partition))
-        behind = state.sealed < known.sealed or (
-            state.sealed == known.sealed
+    for partition, snapshot_state in sorted(ahead.items()):
+        state = recovered.states.setdefault(partition, PartitionState(partition))
+        behind = state.sealed < snapshot_state.sealed or (
+            state.sealed == snapshot_state.sealed
             and any(
                 state.records.context.within(span) != (span,)
-                for span in known.records.context.spans()
+                for span in snapshot_state.records.context.spans()
             )
         )
         records: list[LogRecord] = []
-        if state.current_epoch < known.current_epoch:
-            records.append(EpochRecord(partition, known.current_epoch, known.ring, elected=True))
+        if state.current_epoch < snapshot_state.current_epoch:
+            records.append(
+                EpochRecord(
+                    partition, snapshot_state.current_epoch, snapshot_state.ring, elected=True
+                )
+            )
             behind = True
         if behind:
             records.append(WithdrawRecord(partition, ()))
         for record in records:
             state.apply(record)
-        found.withdrawn += records
+        recovered.withdrawn += records
 
 
 def missing_bodies(state: PartitionState, index: Index) -> Spans:

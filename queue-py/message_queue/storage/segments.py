@@ -33,10 +33,10 @@ from message_queue.vendor.nodekit.system.files import (
 
 HEADER = b"MQLOG\x00\x00\x01"
 MARK = b"\xd6Q"
-_HEAD = struct.Struct("<II")
+_FRAME_HEADER = struct.Struct("<II")
 _LENGTH = struct.Struct("<I")
 
-MAX_PAYLOAD = 64 * 1024 * 1024
+MAX_PAYLOAD_BYTES = 64 * 1024 * 1024
 """A larger length field indicates damage, because no request body reaches this size."""
 sync_data = sync
 
@@ -60,21 +60,25 @@ class Damage:
     torn: bool
 
 
-def frame(payload: bytes) -> bytes:
+def encode_frame(payload: bytes) -> bytes:
     """Wrap a payload in a frame. Raise ValueError if it is empty or too long."""
-    if not 0 < len(payload) <= MAX_PAYLOAD:
-        raise ValueError(f"a payload must have 1 to {MAX_PAYLOAD} bytes, not {len(payload)}")
+    if not 0 < len(payload) <= MAX_PAYLOAD_BYTES:
+        raise ValueError(f"a payload must have 1 to {MAX_PAYLOAD_BYTES} bytes, not {len(payload)}")
     length = len(payload) + len(MARK)
-    return _HEAD.pack(length, crc32(payload, crc32(_LENGTH.pack(length) + MARK))) + MARK + payload
+    return (
+        _FRAME_HEADER.pack(length, crc32(payload, crc32(_LENGTH.pack(length) + MARK)))
+        + MARK
+        + payload
+    )
 
 
 def frame_at(data: bytes | memoryview, start: int) -> LogFrame | None:
     """Return the valid frame that starts at `start`, or None if there is none."""
-    body = start + _HEAD.size
+    body = start + _FRAME_HEADER.size
     if body + len(MARK) > len(data):
         return None
-    length, crc = _HEAD.unpack_from(data, start)
-    if not len(MARK) < length <= MAX_PAYLOAD + len(MARK) or body + length > len(data):
+    length, crc = _FRAME_HEADER.unpack_from(data, start)
+    if not len(MARK) < length <= MAX_PAYLOAD_BYTES + len(MARK) or body + length > len(data):
         return None
     if bytes(data[body : body + len(MARK)]) != MARK:
         return None
@@ -93,7 +97,7 @@ def scan(data: bytes, position: int = 0) -> Iterator[LogFrame | Damage]:
     if not position and data[: len(HEADER)] == HEADER:
         position = len(HEADER)
     if not position:
-        found = _next_good(data, 0)
+        found = _next_valid_frame(data, 0)
         if found is None:
             yield Damage(0, len(data), torn=True)
             return
@@ -101,33 +105,33 @@ def scan(data: bytes, position: int = 0) -> Iterator[LogFrame | Damage]:
         position = found.start
     view = memoryview(data)
     while position < len(data):
-        good = frame_at(view, position)
-        if good is None:
-            good = _next_good(data, position + 1)
-            if good is None:
+        valid_frame = frame_at(view, position)
+        if valid_frame is None:
+            valid_frame = _next_valid_frame(data, position + 1)
+            if valid_frame is None:
                 yield Damage(position, len(data), torn=True)
                 return
-            yield Damage(position, good.start, torn=False)
-        yield good
-        position = good.end
+            yield Damage(position, valid_frame.start, torn=False)
+        yield valid_frame
+        position = valid_frame.end
 
 
-def _next_good(data: bytes, start: int) -> LogFrame | None:
+def _next_valid_frame(data: bytes, start: int) -> LogFrame | None:
     """Return the first valid frame at or after `start`, or None."""
     view = memoryview(data)
-    at = data.find(MARK, start + _HEAD.size)
-    while at >= 0:
-        good = frame_at(view, at - _HEAD.size)
-        if good is not None:
-            return good
-        at = data.find(MARK, at + 1)
+    position = data.find(MARK, start + _FRAME_HEADER.size)
+    while position >= 0:
+        valid_frame = frame_at(view, position - _FRAME_HEADER.size)
+        if valid_frame is not None:
+            return valid_frame
+        position = data.find(MARK, position + 1)
     return None
 
 
 # Locators and file names
 
 
-def locate(segment: int, offset: int, length: int) -> int:
+def pack_locator(segment: int, offset: int, length: int) -> int:
     """Pack a frame's segment, offset and length into a locator, a third the size of a tuple."""
     return segment << 64 | offset << 32 | length
 
@@ -147,7 +151,7 @@ def segment_path(directory: Path, segment: int) -> Path:
     return directory / f"segment-{segment:08d}.log"
 
 
-def segments_in(directory: Path) -> list[int]:
+def list_segments(directory: Path) -> list[int]:
     """Return the numbers of the segments in a directory, oldest first."""
     names = (path.stem.removeprefix("segment-") for path in directory.glob("segment-*.log"))
     return sorted(int(name) for name in names if name.isdecimal())
@@ -172,7 +176,7 @@ def write_all(descriptor: int, data: bytes) -> None:
         written += os.write(descriptor, memoryview(data)[written:])
 
 
-def cut(path: Path, size: int) -> None:
+def truncate_file(path: Path, size: int) -> None:
     """Truncate a file to `size` bytes and sync it."""
     with path.open("r+b") as file:
         file.truncate(size)
@@ -180,7 +184,7 @@ def cut(path: Path, size: int) -> None:
 
 
 READ_BYTES = 1 << 20
-_GAP_BYTES = 16 << 10
+_MAX_GAP_BYTES = 16 << 10
 
 
 def read_at(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
@@ -188,25 +192,25 @@ def read_at(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
 
     Spans that are close together are read with one call.
     """
-    found: dict[tuple[int, int], bytes] = {}
+    data_by_span: dict[tuple[int, int], bytes] = {}
     with path.open("rb", buffering=0) as file:
         ordered = sorted(set(spans))
-        at = 0
-        while at < len(ordered):
-            first, end = ordered[at][0], sum(ordered[at])
-            until = at + 1
-            while until < len(ordered):
-                offset, length = ordered[until]
-                if offset > end + _GAP_BYTES or offset + length > first + READ_BYTES:
+        group_start = 0
+        while group_start < len(ordered):
+            first, end = ordered[group_start][0], sum(ordered[group_start])
+            group_end = group_start + 1
+            while group_end < len(ordered):
+                offset, length = ordered[group_end]
+                if offset > end + _MAX_GAP_BYTES or offset + length > first + READ_BYTES:
                     break
                 end = max(end, offset + length)
-                until += 1
+                group_end += 1
             file.seek(first)
             data = read_fully(file, end - first)
-            for offset, length in ordered[at:until]:
-                found[offset, length] = data[offset - first : offset - first + length]
-            at = until
-    return [found[span] for span in spans]
+            for offset, length in ordered[group_start:group_end]:
+                data_by_span[offset, length] = data[offset - first : offset - first + length]
+            group_start = group_end
+    return [data_by_span[span] for span in spans]
 
 
 def read_fully(file: FileIO, length: int) -> bytes:
@@ -222,15 +226,15 @@ def checksum(path: Path, size: int) -> tuple[int, int]:
 
     The reads and CRC computations are large, so they release the GIL.
     """
-    crc = done = 0
+    crc = total = 0
     with path.open("rb", buffering=0) as file:
-        while done < size:
-            data = file.read(min(4 * READ_BYTES, size - done))
+        while total < size:
+            data = file.read(min(4 * READ_BYTES, size - total))
             if not data:
                 break
             crc = crc32(data, crc)
-            done += len(data)
-    return done, crc
+            total += len(data)
+    return total, crc
 
 
 def reserve(path: Path, size: int) -> None:

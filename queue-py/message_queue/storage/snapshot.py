@@ -34,13 +34,13 @@ from message_queue.core.messages import CheckpointRecord, ClockRecord, Partition
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Count, well_formed, well_formed_chunks
 from message_queue.storage import segments
-from message_queue.storage.index import BLOCK, BLOCK_BITS, Block, Index
-from message_queue.storage.segments import SegmentEnd, frame, frame_at
+from message_queue.storage.index import BLOCK_BITS, BLOCK_SIZE, Block, Index
+from message_queue.storage.segments import SegmentEnd, encode_frame, frame_at
 
 MAGIC: Final = b"MQIDX\x00\x00\x01"
-NAME: Final = "index.snapshot"
+FILE_NAME: Final = "index.snapshot"
 PAGE_BLOCKS: Final = 16
-_TYPES: Final = "HQIIIQ"
+_COLUMN_TYPECODES: Final = "HQIIIQ"
 
 
 class SnapshotState(Struct, frozen=True, array_like=True, tag=1):
@@ -49,7 +49,7 @@ class SnapshotState(Struct, frozen=True, array_like=True, tag=1):
     checkpoint: CheckpointRecord
 
 
-class Row(Struct, frozen=True, array_like=True):
+class SnapshotBlock(Struct, frozen=True, array_like=True):
     """One block of the index, with its columns in their in-memory byte layout."""
 
     partition: PartitionId
@@ -60,14 +60,14 @@ class Row(Struct, frozen=True, array_like=True):
     extras: dict[int, bytes]
 
 
-class Page(Struct, frozen=True, array_like=True, tag=2):
+class SnapshotPage(Struct, frozen=True, array_like=True, tag=2):
     """A group of blocks and the queue names that they refer to."""
 
-    rows: tuple[Row, ...]
+    rows: tuple[SnapshotBlock, ...]
     names: dict[int, str]
 
 
-class End(Struct, frozen=True, array_like=True, tag=3):
+class SnapshotEnd(Struct, frozen=True, array_like=True, tag=3):
     """The last frame of a snapshot. `frames` is the number of frames before it."""
 
     frames: int
@@ -81,12 +81,12 @@ class End(Struct, frozen=True, array_like=True, tag=3):
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_decoder: Final[msgspec.msgpack.Decoder[SnapshotState | Page | End]] = msgspec.msgpack.Decoder(
-    SnapshotState | Page | End
+_decoder: Final[msgspec.msgpack.Decoder[SnapshotState | SnapshotPage | SnapshotEnd]] = (
+    msgspec.msgpack.Decoder(SnapshotState | SnapshotPage | SnapshotEnd)
 )
 
 
-class SnapshotUnreadable(Exception):
+class SnapshotUnreadableError(Exception):
     """A snapshot is damaged, or was written by an incompatible release or machine."""
 
 
@@ -95,25 +95,25 @@ class Snapshot(Struct):
 
     states: dict[int, PartitionState]
     index: Index
-    end: End
+    end: SnapshotEnd
 
 
-def path_in(directory: Path) -> Path:
+def snapshot_path(directory: Path) -> Path:
     """Return the path of the snapshot file in a log directory."""
-    return directory / NAME
+    return directory / FILE_NAME
 
 
-def encode(part: SnapshotState | Page | End) -> bytes:
+def encode(part: SnapshotState | SnapshotPage | SnapshotEnd) -> bytes:
     """Encode one part of a snapshot as a frame."""
-    return frame(_encoder.encode(part))
+    return encode_frame(_encoder.encode(part))
 
 
-def pages(index: Index) -> Iterator[Page]:
+def pages(index: Index) -> Iterator[SnapshotPage]:
     """Yield all blocks of the index in pages. Each page reflects the index when it is yielded."""
     for partition in index.partitions():
         keys = list(index.blocks(partition))
         for start in range(0, len(keys), PAGE_BLOCKS):
-            rows: list[Row] = []
+            rows: list[SnapshotBlock] = []
             names: dict[int, str] = {}
             for key in keys[start : start + PAGE_BLOCKS]:
                 block = index.blocks(partition).get(key)
@@ -126,9 +126,9 @@ def pages(index: Index) -> Iterator[Page]:
                 epoch, first = unpack_lsn(key << BLOCK_BITS)
                 number = first >> BLOCK_BITS
                 # There are always six columns.
-                rows.append(Row(partition, epoch, number, tuple(columns), extras))  # type: ignore[arg-type]
+                rows.append(SnapshotBlock(partition, epoch, number, tuple(columns), extras))  # type: ignore[arg-type]
                 names |= index.names_in(block)
-            yield Page(tuple(rows), names)
+            yield SnapshotPage(tuple(rows), names)
 
 
 def read(path: Path) -> Snapshot | None:
@@ -148,69 +148,71 @@ def read(path: Path) -> Snapshot | None:
 def parse(data: bytes) -> Snapshot:
     """Decode a snapshot. Raise `SnapshotUnreadableError` if it is damaged or incompatible."""
     if data[: len(MAGIC)] != MAGIC:
-        raise SnapshotUnreadable("the file does not start with the snapshot header")
-    found = Snapshot({}, Index(), End(0, "", (0, 0), (), 0))
+        raise SnapshotUnreadableError("the file does not start with the snapshot header")
+    snapshot = Snapshot({}, Index(), SnapshotEnd(0, "", (0, 0), (), 0))
     view = memoryview(data)
-    at, frames = len(MAGIC), 0
-    while at < len(data):
-        good = frame_at(view, at)
-        if good is None:
-            raise SnapshotUnreadable(f"damaged at byte {at}")
-        at = good.end
+    offset, frames = len(MAGIC), 0
+    while offset < len(data):
+        valid_frame = frame_at(view, offset)
+        if valid_frame is None:
+            raise SnapshotUnreadableError(f"damaged at byte {offset}")
+        offset = valid_frame.end
         try:
-            part = _decoder.decode(good.payload)
+            part = _decoder.decode(valid_frame.payload)
             match part:
                 case SnapshotState(checkpoint):
-                    found.states[checkpoint.partition] = _state(checkpoint)
-                case Page(rows, names):
+                    snapshot.states[checkpoint.partition] = _load_state(checkpoint)
+                case SnapshotPage(rows, names):
                     for row in rows:
                         key = pack_lsn(row.epoch, row.number << BLOCK_BITS) >> BLOCK_BITS
-                        found.index.adopt(row.partition, key, _block(row), names)
-                case End():
-                    if part.frames != frames or at != len(data):
-                        raise SnapshotUnreadable(f"unexpected end frame after {frames} frames")
+                        snapshot.index.load_block(row.partition, key, _load_block(row), names)
+                case SnapshotEnd():
+                    if part.frames != frames or offset != len(data):
+                        raise SnapshotUnreadableError(f"unexpected end frame after {frames} frames")
                     if part.byteorder != sys.byteorder:
-                        raise SnapshotUnreadable("written on a machine with a different byte order")
-                    found.end = part
-                    return found
+                        raise SnapshotUnreadableError(
+                            "written on a machine with a different byte order"
+                        )
+                    snapshot.end = part
+                    return snapshot
         except (msgspec.MsgspecError, ValueError, KeyError) as e:
-            raise SnapshotUnreadable(f"at byte {at}: {e}") from e
+            raise SnapshotUnreadableError(f"at byte {offset}: {e}") from e
         frames += 1
-    raise SnapshotUnreadable("the end frame is missing")
+    raise SnapshotUnreadableError("the end frame is missing")
 
 
-def _state(checkpoint: CheckpointRecord) -> PartitionState:
-    view = checkpoint.summary
-    if not (well_formed(view.context) and well_formed_chunks(view.held)):
+def _load_state(checkpoint: CheckpointRecord) -> PartitionState:
+    summary = checkpoint.summary
+    if not (well_formed(summary.context) and well_formed_chunks(summary.held)):
         raise ValueError("malformed partition state")
     state = PartitionState(checkpoint.partition)
     state.apply(checkpoint)
     return state
 
 
-def _block(row: Row) -> Block:
+def _load_block(row: SnapshotBlock) -> Block:
     """Decode an index block. Raise ValueError if its columns are inconsistent."""
     block = Block()
     columns = []
-    for kind, raw in zip(_TYPES, row.columns, strict=True):
+    for kind, raw in zip(_COLUMN_TYPECODES, row.columns, strict=True):
         column: array[int] = array(kind)
         column.frombytes(raw)
         columns.append(column)
     (block.rows, block.frames, block.lengths, block.sizes, block.kinds, block.times) = columns
     count = len(block.rows)
-    if any(len(column) != count for column in columns) or not 0 < count <= BLOCK:
+    if any(len(column) != count for column in columns) or not 0 < count <= BLOCK_SIZE:
         raise ValueError("columns of different lengths")
     rows = block.rows
     end = rows[0] + count
-    whole = end <= BLOCK and rows == array("H", range(rows[0], end))
-    if rows[-1] >= BLOCK or not (whole or list(rows) == sorted(set(rows))):
+    contiguous = end <= BLOCK_SIZE and rows == array("H", range(rows[0], end))
+    if rows[-1] >= BLOCK_SIZE or not (contiguous or list(rows) == sorted(set(rows))):
         raise ValueError("rows out of order")
-    bare = (
+    rows_with_extras = (
         {number for number, kind in zip(rows, block.kinds, strict=True) if not kind}
         if (0 in block.kinds)
         else set()
     )
-    if 0 in block.lengths or row.extras.keys() != bare:
+    if 0 in block.lengths or row.extras.keys() != rows_with_extras:
         raise ValueError("a row has no location, or its extra is inconsistent")
     block.extras = row.extras or None
     block.live = count

@@ -32,26 +32,26 @@ from message_queue.core.messages import (
 from message_queue.core.sequence_sets import Spans
 from message_queue.storage.compaction import Compactor
 from message_queue.storage.index import Location, PartitionIndexView
-from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
+from message_queue.storage.log import Fsync, SegmentLog, WriteBlockReason, WrittenRecord
 from message_queue.storage.records import (
-    Bodies,
     Moved,
-    UnreadableRecord,
+    RecordPuts,
+    UnreadableRecordError,
     decode,
     encode,
     replay_cost,
-    runs_in,
+    stored_runs,
 )
-from message_queue.storage.recovery import Recovered, recover
+from message_queue.storage.recovery import RecoveryResult, recover
 from message_queue.storage.segments import span_of
 
 log = logging.getLogger(__name__)
 
-_CACHED_BYTES = 8 << 20
-_WORTH_A_SNAPSHOT = 1_000
-_LAST_SNAPSHOT_S = 1.5
+_FRAME_CACHE_BYTES = 8 << 20
+_MIN_SHUTDOWN_SNAPSHOT_COST = 1_000
+_SHUTDOWN_SNAPSHOT_TIMEOUT_S = 1.5
 
-Body = tuple[int, int, bytes, bytes]
+StoredPut = tuple[int, int, bytes, bytes]
 """The (epoch, seq, meta, body) of a put."""
 
 
@@ -61,26 +61,26 @@ class _FrameCache:
     One frame can hold a thousand messages that consumers request one at a time.
     """
 
-    def __init__(self, most_bytes: int) -> None:
-        self._most_bytes = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._bytes = 0
-        self._frames: OrderedDict[int, Bodies] = OrderedDict()
+        self._frames: OrderedDict[int, RecordPuts] = OrderedDict()
 
-    def get(self, locator: int) -> Bodies | None:
+    def get(self, locator: int) -> RecordPuts | None:
         """Return a cached frame, or None."""
         return self._frames.get(locator)
 
-    def add(self, locator: int, puts: Bodies) -> None:
+    def add(self, locator: int, puts: RecordPuts) -> None:
         """Cache a frame and evict the oldest ones as needed. The newest frame is always kept."""
         if locator not in self._frames:
             self._frames[locator] = puts
             self._bytes += span_of(locator)[1]
-        while self._bytes > self._most_bytes and len(self._frames) > 1:
+        while self._bytes > self._max_bytes and len(self._frames) > 1:
             oldest, _ = self._frames.popitem(last=False)
             self._bytes -= span_of(oldest)[1]
 
 
-class _Ticket(Struct, frozen=True):
+class _AppendToken(Struct, frozen=True):
     """The token that accompanies a record through the log."""
 
     batch: int
@@ -98,13 +98,13 @@ class Store:
     def __init__(
         self,
         directory: Path,
-        recovered: Recovered,
+        recovered: RecoveryResult,
         *,
         segment_bytes: int,
         fsync: Fsync,
         on_durable: Callable[[int], None],
         on_halt: Callable[[str], None],
-        on_trouble: Callable[[Trouble | None], None],
+        on_blocked: Callable[[WriteBlockReason | None], None],
     ) -> None:
         self.directory = directory
         self.recovered = recovered
@@ -116,18 +116,18 @@ class Store:
         self._index = recovered.index
         self._clock = recovered.clock
         self._on_durable = on_durable
-        self.log: SegmentLog[_Ticket] = SegmentLog(
+        self.log: SegmentLog[_AppendToken] = SegmentLog(
             directory,
             segment_bytes=segment_bytes,
             fsync=fsync,
-            on_durable=self._written,
+            on_durable=self._on_written,
             on_halt=on_halt,
-            on_trouble=on_trouble,
+            on_blocked=on_blocked,
         )
-        self._frames = _FrameCache(_CACHED_BYTES)
-        self._replay = 0
+        self._frames = _FrameCache(_FRAME_CACHE_BYTES)
+        self._appended_cost = 0
         """The replay cost of all records appended since startup."""
-        self._compacting: asyncio.Task[None] | None = None
+        self._compactor_task: asyncio.Task[None] | None = None
         self.position: int | None = None
         """This node's position.
 
@@ -139,14 +139,14 @@ class Store:
             self.log,
             self._index,
             self.states,
-            append=lambda record: self.log.append(encode(record), _Ticket(0, record)),
-            barrier=self.flushed,
-            replay=lambda: self._replay,
+            append=lambda record: self.log.append(encode(record), _AppendToken(0, record)),
+            barrier=self.flush,
+            appended_cost=lambda: self._appended_cost,
             clock=lambda: self._clock,
             on_damage=lambda partition, lost: self.on_damage(partition, lost),
             quarantine=set(recovered.damaged),
-            marked=recovered.marked,
-            behind=recovered.cost,
+            snapshot_segments=recovered.snapshot_segments,
+            initial_replay_cost=recovered.cost,
         )
 
     @classmethod
@@ -158,7 +158,7 @@ class Store:
         fsync: Fsync,
         on_durable: Callable[[int], None],
         on_halt: Callable[[str], None],
-        on_trouble: Callable[[Trouble | None], None],
+        on_blocked: Callable[[WriteBlockReason | None], None],
     ) -> Store:
         """Recover the store in `directory`, creating the directory if necessary.
 
@@ -173,33 +173,33 @@ class Store:
             fsync=fsync,
             on_durable=on_durable,
             on_halt=on_halt,
-            on_trouble=on_trouble,
+            on_blocked=on_blocked,
         )
         await store.log.start(recovered.sizes, recovered.crcs)
         for record in recovered.withdrawn:
-            store.log.append(encode(record), _Ticket(0, record))
-        if recovered.useless_snapshot:
+            store.log.append(encode(record), _AppendToken(0, record))
+        if recovered.has_unusable_snapshot:
             # The records derived from the snapshot must be durable before it is deleted.
-            await store.flushed()
+            await store.flush()
             await store.compactor.drop_snapshot()
         return store
 
     def start(self) -> None:
         """Start compaction. Call this after the replication core has taken over `states`."""
-        self._compacting = asyncio.create_task(self.compactor.run(), name="compactor")
+        self._compactor_task = asyncio.create_task(self.compactor.run(), name="compactor")
 
     async def close(self) -> None:
         """Flush and close the log. Write a snapshot first if the next startup would be slow."""
-        if self._compacting is not None:
-            self._compacting.cancel()
+        if self._compactor_task is not None:
+            self._compactor_task.cancel()
             with suppress(asyncio.CancelledError):
-                await self._compacting
-            if self.compactor.tail > _WORTH_A_SNAPSHOT:
+                await self._compactor_task
+            if self.compactor.pending_replay_cost > _MIN_SHUTDOWN_SNAPSHOT_COST:
                 try:
-                    async with asyncio.timeout(_LAST_SNAPSHOT_S):
+                    async with asyncio.timeout(_SHUTDOWN_SNAPSHOT_TIMEOUT_S):
                         await self.compactor.snapshot()
-                except (OSError, TimeoutError) as failure:
-                    log.warning("could not write an index snapshot at shutdown: %s", failure)
+                except (OSError, TimeoutError) as error:
+                    log.warning("could not write an index snapshot at shutdown: %s", error)
         await self.log.close()
 
     async def compact(self) -> None:
@@ -210,17 +210,17 @@ class Store:
 
     def persist(self, batch: int, records: Sequence[LogRecord]) -> None:
         """Append records to the log. `on_durable(batch)` is called once they are durable."""
-        left = len(records)
+        remaining = len(records)
         for record in records:
-            left -= 1
+            remaining -= 1
             if type(record) is ClockRecord:
                 record = replace(record, monotonic_ms=monotonic_ms(), wall_ms=wall_ms())
-            self._replay += replay_cost(record)
-            self.log.append(encode(record), _Ticket(0 if left else batch, record))
+            self._appended_cost += replay_cost(record)
+            self.log.append(encode(record), _AppendToken(0 if remaining else batch, record))
 
-    def _written(self, written: list[Durable[_Ticket]]) -> None:
+    def _on_written(self, written: list[WrittenRecord[_AppendToken]]) -> None:
         newest = 0
-        later: list[tuple[int, AppendRecord]] = []
+        index_later: list[tuple[int, AppendRecord]] = []
         for item in written:
             batch, record, waiting = item.token.batch, item.token.record, item.token.waiting
             if batch:
@@ -229,9 +229,9 @@ class Store:
                 None,
                 leader_of(record.epoch),
             ):
-                later.append((item.locator, record))
+                index_later.append((item.locator, record))
             elif isinstance(record, (AppendRecord, CopyRecord, Moved)):
-                self._place(item.locator, record)
+                self._index_record(item.locator, record)
             elif type(record) is ClockRecord:
                 self._clock = record
             if waiting is not None and not waiting.done():
@@ -240,10 +240,10 @@ class Store:
             self._on_durable(newest)
         # These are indexed last because the leader is waiting for the acknowledgment. Nothing on a
         # follower reads the index before this method returns.
-        for locator, record in later:
-            self._place(locator, record)
+        for locator, record in index_later:
+            self._index_record(locator, record)
 
-    def _place(self, locator: int, record: AppendRecord | CopyRecord | Moved) -> None:
+    def _index_record(self, locator: int, record: AppendRecord | CopyRecord | Moved) -> None:
         state = self.states.get(record.partition)
         if state is None:
             return
@@ -255,7 +255,7 @@ class Store:
                 lsn = pack_lsn(epoch, entry.seq)
                 self._index.put(record.partition, lsn, locator, entry.meta, len(entry.body))
                 return
-        for run in runs_in(record):
+        for run in stored_runs(record):
             epoch, first = unpack_lsn(run.first)
             if len(run.sizes) > 1 and state.held.covers(epoch, first, first + len(run.sizes) - 1):
                 self._index.put_run(run.partition, run.first, locator, run.meta, run.sizes)
@@ -275,67 +275,69 @@ class Store:
 
     # ── bodies ──────────────────────────────────────────────────────────────────────────────────
 
-    def place(self, partition: int, epoch: int, seq: int) -> Location | None:
+    def location(self, partition: int, epoch: int, seq: int) -> Location | None:
         """Return the location of a put, or None if it is not held or not yet on disk."""
         return self._index.get(partition, pack_lsn(epoch, seq))
 
     async def read(
         self, partition: int, lsns: Sequence[tuple[int, int]]
-    ) -> tuple[list[Body], list[tuple[int, int]]]:
+    ) -> tuple[list[StoredPut], list[tuple[int, int]]]:
         """Read puts from disk, and return them together with the LSNs that are damaged.
 
         LSNs that are not indexed appear in neither list. Raise OSError if the disk cannot be read.
         """
-        wanted: dict[int, list[tuple[int, int]]] = {}
+        lsns_by_locator: dict[int, list[tuple[int, int]]] = {}
         locators = self._index.locators(partition, [pack_lsn(*lsn) for lsn in lsns])
         for lsn, locator in zip(lsns, locators, strict=True):
             if locator:
-                wanted.setdefault(locator, []).append(lsn)
-        frames = {locator: self._frames.get(locator) for locator in wanted}
-        frames |= await self._fetch([locator for locator, puts in frames.items() if puts is None])
-        found: list[Body] = []
+                lsns_by_locator.setdefault(locator, []).append(lsn)
+        frames = {locator: self._frames.get(locator) for locator in lsns_by_locator}
+        frames |= await self._read_frames(
+            [locator for locator, puts in frames.items() if puts is None]
+        )
+        found: list[StoredPut] = []
         damaged: list[tuple[int, int]] = []
         moved: list[tuple[int, int]] = []
-        for locator, its_lsns in wanted.items():
+        for locator, frame_lsns in lsns_by_locator.items():
             bodies = frames[locator]
             if bodies is not None:
-                for epoch, seq in its_lsns:
+                for epoch, seq in frame_lsns:
                     meta, body = bodies.find(pack_lsn(epoch, seq))
                     found.append((epoch, seq, meta, body))
                 continue
-            for lsn in its_lsns:
-                now_at = self._index.locator(partition, pack_lsn(*lsn))
-                if now_at is not None:
+            for lsn in frame_lsns:
+                current_locator = self._index.locator(partition, pack_lsn(*lsn))
+                if current_locator is not None:
                     # Compaction may have moved the put between the lookup and the read.
-                    (damaged if now_at == locator else moved).append(lsn)
+                    (damaged if current_locator == locator else moved).append(lsn)
         if moved:
-            more, worse = await self.read(partition, moved)
-            return found + more, damaged + worse
+            moved_found, moved_damaged = await self.read(partition, moved)
+            return found + moved_found, damaged + moved_damaged
         return found, damaged
 
-    async def _fetch(self, locators: list[int]) -> dict[int, Bodies | None]:
+    async def _read_frames(self, locators: list[int]) -> dict[int, RecordPuts | None]:
         """Read and cache frames. A frame is None if it is unreadable or its segment was deleted."""
         if not locators:
             return {}
         payloads = await self.log.read(locators)
-        frames: dict[int, Bodies | None] = {}
+        frames: dict[int, RecordPuts | None] = {}
         for locator in locators:
             # A concurrent read may have cached the frame in the meantime.
             frames[locator] = self._frames.get(locator)
             payload = payloads.get(locator)
             if payload is None or frames[locator] is not None:
                 continue
-            with suppress(UnreadableRecord):
-                puts = Bodies(decode(payload))
+            with suppress(UnreadableRecordError):
+                puts = RecordPuts(decode(payload))
                 frames[locator] = puts
-                if puts.several:
+                if puts.has_several:
                     self._frames.add(locator, puts)
         return frames
 
-    async def flushed(self) -> None:
+    async def flush(self) -> None:
         """Wait until all records appended so far are durable and indexed."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.log.append(encode(self._clock), _Ticket(0, waiting=done))
+        self.log.append(encode(self._clock), _AppendToken(0, waiting=done))
         await done
 
     # Statistics
@@ -345,7 +347,7 @@ class Store:
         """The approximate memory used by the index."""
         return 40 * self._index.count() + 2 * self._index.extra_bytes
 
-    def figures(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         """Return the storage statistics for /status and /metrics."""
         return {
             "segments": len(self.log.sizes),

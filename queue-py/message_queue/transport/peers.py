@@ -32,7 +32,7 @@ Consecutive releases share at least one. Appending a field to a message needs no
 because older nodes ignore it. A new message type does, so check the link's `version` before sending
 one.
 """
-MAX_PLACES = 4
+MAX_PEER_URLS = 4
 """The number of candidate URLs at which a peer is tried in turn."""
 
 M = TypeVar("M")
@@ -51,7 +51,7 @@ class Hello(msgspec.Struct, frozen=True):
     incarnation: int  # Increases with every start of the sender.
 
 
-class Links(Generic[M]):
+class PeerTransport(Generic[M]):
     """All peer links of one node. Methods and callbacks run on the node's event loop.
 
     Args:
@@ -87,13 +87,13 @@ class Links(Generic[M]):
         on_left: Callable[[int], None] = lambda position: None,
         has_left: Callable[[int], bool] = lambda position: False,
         may_be_new: Callable[[int], bool] = lambda position: False,
-        on_dialled: Callable[[Hello], None] = lambda hello: None,
-        turn: StepScheduler | None = None,
+        on_incoming: Callable[[Hello], None] = lambda hello: None,
+        scheduler: StepScheduler | None = None,
         slow_motion: bool = False,
     ) -> None:
-        self._turn = turn if turn is not None else StepScheduler()
+        self._scheduler = scheduler if scheduler is not None else StepScheduler()
         self._me = me
-        self._places: dict[int, tuple[str, ...]] = {n: (url,) for n, url in urls.items()}
+        self._urls: dict[int, tuple[str, ...]] = {n: (url,) for n, url in urls.items()}
         self._on_batch = on_batch
         self._on_up = on_up
         self._on_down = on_down
@@ -101,21 +101,21 @@ class Links(Generic[M]):
         self._on_left = on_left
         self._has_left = has_left
         self._may_be_new = may_be_new
-        self._on_dialled = on_dialled
+        self._on_incoming = on_incoming
         self._known_ids: dict[int, str] = {me.position: me.node_id}
-        self._together = False
-        self._dials = False
+        self._batching = False
+        self._started = False
         self._links: connections.PeerLinks[int, Hello, M] = connections.PeerLinks(
             "message_queue",
             me,
             path=LINK_PATH,
             message_type=message_type,
             key_of=lambda hello: hello.position,
-            admit=lambda hello, _: self._refusal(hello),
-            on_batch=self._take,
-            on_up=self._up,
-            on_down=self._down,
-            on_rejected=self._refused,
+            admit=lambda hello, _: self._rejection_reason(hello),
+            on_batch=self._handle_frame,
+            on_up=self._handle_link_up,
+            on_down=self._handle_link_down,
+            on_rejected=self._handle_rejection,
             secret=secret,
             client_ssl=client_ssl,
             versions=VERSIONS,
@@ -137,31 +137,31 @@ class Links(Generic[M]):
 
         Messages to a `spare` peer may be delayed briefly.
         """
-        before, self._together = self._together, True
+        was_batching, self._batching = self._batching, True
         try:
             for position, message in messages:
                 self._links.send(position, message, position in spare)
         finally:
-            self._together = before
-        if not before:
+            self._batching = was_batching
+        if not was_batching:
             self._links.flush()
 
     @contextmanager
-    def together(self) -> Iterator[None]:
+    def batching(self) -> Iterator[None]:
         """Hold back all messages until the block ends, then send one frame to each peer."""
-        if self._together:
+        if self._batching:
             yield
             return
-        self._together = True
+        self._batching = True
         try:
             yield
         finally:
-            self._together = False
+            self._batching = False
             self._links.flush()
 
     def _write_later(self, flush: Callable[[], None]) -> None:
-        if not self._together:
-            self._turn.at_end(flush)
+        if not self._batching:
+            self._scheduler.at_end(flush)
 
     @property
     def connected(self) -> frozenset[int]:
@@ -173,7 +173,7 @@ class Links(Generic[M]):
         """The links that peers have opened to this node."""
         return list(self._links.incoming.values())
 
-    def measure(self, metrics: Metrics) -> None:
+    def update_metrics(self, metrics: Metrics) -> None:
         """Copy the links' counters into `metrics`."""
         metrics.peer_frames_sent = self._links.frames_sent
         metrics.peer_messages_sent = self._links.messages_sent
@@ -183,37 +183,37 @@ class Links(Generic[M]):
 
     def start(self) -> None:
         """Start connecting to every peer."""
-        self._dials = True
-        self._links.connect(self._places)
+        self._started = True
+        self._links.connect(self._urls)
 
     def add(self, position: int, url: str) -> None:
         """Connect to a new member of the ring, and accept its connections."""
-        if position not in self._places and position != self._me.position:
-            self._look_for(position, (url,))
+        if position not in self._urls and position != self._me.position:
+            self._set_urls(position, (url,))
 
-    def move(self, position: int, *urls: str) -> None:
+    def add_urls(self, position: int, *urls: str) -> None:
         """Try new URLs for a peer, followed by the ones that were already known."""
-        if position in self._places:
-            known = dict.fromkeys((*urls, *self._places[position]))
-            self._look_for(position, tuple(known)[:MAX_PLACES])
+        if position in self._urls:
+            known = dict.fromkeys((*urls, *self._urls[position]))
+            self._set_urls(position, tuple(known)[:MAX_PEER_URLS])
 
-    def _look_for(self, position: int, places: tuple[str, ...]) -> None:
-        self._places[position] = places
-        if self._dials:
-            self._links.connect(self._places)
+    def _set_urls(self, position: int, urls: tuple[str, ...]) -> None:
+        self._urls[position] = urls
+        if self._started:
+            self._links.connect(self._urls)
 
     def remove(self, position: int) -> None:
         """Close the links to and from a node that has left the ring."""
-        if self._places.pop(position, None) is None:
+        if self._urls.pop(position, None) is None:
             return
-        self._links.connect(self._places)
+        self._links.connect(self._urls)
         incoming = self._links.incoming.get(position)
         if incoming is not None:
             incoming.close()
 
     async def stop(self) -> None:
         """Flush the open links for at most 0.2 seconds, then close all links."""
-        self._dials = False
+        self._started = False
         await self._links.stop()
 
     # --- receiving -----------------------------------------------------------------------------
@@ -224,35 +224,35 @@ class Links(Generic[M]):
             raise ApiError(403, "Cluster secret required")  # Reveal nothing else to a non-peer.
         return await self._links.accept(request)
 
-    def _take(self, link: connections.Link[int, Hello, M], messages: Sequence[M]) -> None:
+    def _handle_frame(self, link: connections.Link[int, Hello, M], messages: Sequence[M]) -> None:
         self._on_batch(link.key, link.hello.incarnation, messages)
 
-    def _up(self, link: connections.Link[int, Hello, M]) -> None:
-        (self._on_up if link.is_outgoing else self._on_dialled)(link.hello)
+    def _handle_link_up(self, link: connections.Link[int, Hello, M]) -> None:
+        (self._on_up if link.is_outgoing else self._on_incoming)(link.hello)
 
-    def _down(self, link: connections.Link[int, Hello, M]) -> None:
+    def _handle_link_down(self, link: connections.Link[int, Hello, M]) -> None:
         if link.is_outgoing:
             self._on_down(link.key)
 
-    def _refusal(self, hello: Hello) -> str | None:
+    def _rejection_reason(self, hello: Hello) -> str | None:
         """Return the reason for rejecting a node as a peer, or None to admit it."""
         if hello.cluster != self._me.cluster:
             return f"it belongs to cluster {hello.cluster}, this node to {self._me.cluster}"
         if self._has_left(hello.position):
-            return _has_left(hello.position)
-        if hello.position not in self._places and not self._may_be_new(hello.position):
+            return _left_reason(hello.position)
+        if hello.position not in self._urls and not self._may_be_new(hello.position):
             return f"it claims the unknown position {hello.position}"
         bound = self._known_ids.setdefault(hello.position, hello.node_id)
         if bound != hello.node_id:
             return f"position {hello.position} is {bound!r}, not {hello.node_id!r}"
         return None
 
-    def _refused(self, position: int, reason: str) -> None:
-        if reason == _has_left(self._me.position):
+    def _handle_rejection(self, position: int, reason: str) -> None:
+        if reason == _left_reason(self._me.position):
             self._on_left(position)
 
 
-def _has_left(position: int) -> str:
+def _left_reason(position: int) -> str:
     """Return the rejection reason for a node that has left.
 
     This text is part of the peer protocol. The rejected node compares it to learn that it has left.

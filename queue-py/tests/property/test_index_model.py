@@ -21,8 +21,8 @@ from message_queue.core.delivery.message import (
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet
 from message_queue.storage.index import FRAME_BYTES, Index, PartitionIndexView
-from message_queue.storage.segments import locate, segment_of
-from message_queue.storage.snapshot import MAGIC, End, encode, pages, parse
+from message_queue.storage.segments import pack_locator, segment_of
+from message_queue.storage.snapshot import MAGIC, SnapshotEnd, encode, pages, parse
 
 LSNS = st.builds(
     pack_lsn,
@@ -55,7 +55,7 @@ class IndexMachine(RuleBasedStateMachine):
     )
     def put(self, lsns: list[int], segment: int, meta: bytes, size: int) -> None:
         for lsn in lsns:
-            locator = locate(segment, lsn % 1000, size + 50)
+            locator = pack_locator(segment, lsn % 1000, size + 50)
             self.sut.put(7, lsn, locator, meta, size)
             self.model[lsn] = locator, meta, size
 
@@ -66,7 +66,7 @@ class IndexMachine(RuleBasedStateMachine):
         sizes=st.lists(st.integers(0, 5000), min_size=1, max_size=40),
     )
     def put_run(self, lsn: int, segment: int, meta: bytes, sizes: list[int]) -> None:
-        locator = locate(segment, lsn % 1000, sum(sizes) + 50)
+        locator = pack_locator(segment, lsn % 1000, sum(sizes) + 50)
         self.sut.put_run(7, lsn, locator, meta, array("I", sizes))
         for offset, size in enumerate(sizes):
             self.model[lsn + offset] = locator, meta, size
@@ -86,7 +86,7 @@ class IndexMachine(RuleBasedStateMachine):
     def restart(self) -> None:
         """Through a snapshot and back."""
         frames = [encode(page) for page in pages(self.sut)]
-        end = End(len(frames), sys.byteorder, (1, 8), (), 0)
+        end = SnapshotEnd(len(frames), sys.byteorder, (1, 8), (), 0)
         self.sut = parse(MAGIC + b"".join(frames) + encode(end)).index
 
     @invariant()
@@ -118,7 +118,7 @@ class IndexMachine(RuleBasedStateMachine):
         seen: dict[int, int] = {}
         missing = []
         for chunk in held.iter_chunks():
-            part = index_view.part(*chunk)
+            part = index_view.describe_chunk(*chunk)
             for _, _, bits, total in part.plain:
                 lsns = [part.base + n for n in range(1024) if bits >> n & 1]
                 assert total == sum(self.model[lsn][2] for lsn in lsns)

@@ -20,7 +20,7 @@ from message_queue.core.messages import (
     well_formed_run,
 )
 from message_queue.core.replication.state import RecordSet
-from message_queue.storage.records import Bodies, UnreadableRecord, decode, encode
+from message_queue.storage.records import RecordPuts, UnreadableRecordError, decode, encode
 
 EPOCH = 65
 
@@ -64,7 +64,7 @@ def test_a_run_means_what_its_puts_mean_in_any_order_and_twice(data: st.DataObje
 @given(histories())
 def test_every_body_of_a_record_is_found_by_its_lsn(history: list[LogEntry]) -> None:
     record = decode(encode(AppendRecord(3, EPOCH, tuple(history))))
-    bodies = Bodies(record)
+    bodies = RecordPuts(record)
     wanted = {
         EPOCH << 40 | e.seq: (e.meta, e.body) for e in expand_runs(history) if isinstance(e, Put)
     }
@@ -92,6 +92,6 @@ def test_sizes_that_do_not_add_up_are_refused_from_peers_and_files() -> None:
         assert not is_valid_message(owner, Append(1, EPOCH, (bad,)))
         try:
             decode(encode(AppendRecord(1, EPOCH, (bad,))))
-        except UnreadableRecord:
+        except UnreadableRecordError:
             continue
         raise AssertionError("a file's run was not looked at")

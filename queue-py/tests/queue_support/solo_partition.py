@@ -88,7 +88,7 @@ class SoloNode:
             fsync=Fsync.NEVER,
             on_durable=self.durable,
             on_halt=pytest.fail,
-            on_trouble=lambda _: None,
+            on_blocked=lambda _: None,
         )
 
     async def leader(self, queue: str) -> PartitionLeader:
@@ -103,7 +103,7 @@ class SoloNode:
         for record in (EpochRecord(partition, epoch, 1), seal):
             state.apply(record)
             self.store.persist(0, [record])
-        await self.store.flushed()
+        await self.store.flush()
         index_view = self.store.index_view(partition)
         context = state.records.context
         machine = PartitionMachine(
@@ -113,7 +113,7 @@ class SoloNode:
         queues = {k: v for k, v in settings.items() if k.startswith(SETTINGS_PREFIX)}
         assert not machine.restore_settings(queues, self.now_ms)
         for chunk in state.held.iter_chunks():
-            part = index_view.part(*chunk)
+            part = index_view.describe_chunk(*chunk)
             assert not part.missing
             assert not machine.restore_chunk(part, self.now_ms)
         machine.restore_leases(b"", self.now_ms)

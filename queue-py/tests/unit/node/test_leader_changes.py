@@ -161,7 +161,7 @@ async def test_a_term_that_ends_while_its_machine_is_built_gets_none(
 ) -> None:
     if chunks:
         node.store.persist(0, [fill(node, chunks)])
-        await node.store.flushed()
+        await node.store.flush()
     elif turns:
         return  # nothing to look at: it is built in one turn
     node.apply(terms(node).elect(FIRST))
@@ -178,7 +178,7 @@ async def test_who_is_elected_again_meanwhile_has_one_machine_and_it_is_the_new_
 ) -> None:
     if chunks:
         node.store.persist(0, [fill(node, chunks)])
-        await node.store.flushed()
+        await node.store.flush()
     node.apply(terms(node).elect(FIRST))
     if chunks:
         await asyncio.sleep(0)
@@ -196,18 +196,18 @@ async def test_a_machine_that_waited_for_the_disk_does_not_replace_its_successor
     late = fill(node, 2)
     disk = asyncio.Event()
     waiting = asyncio.Event()
-    flushed = node.store.flushed
+    flushed = node.store.flush
 
     async def slow() -> None:
         waiting.set()
         await disk.wait()
         await flushed()
 
-    monkeypatch.setattr(node.store, "flushed", slow)
+    monkeypatch.setattr(node.store, "flush", slow)
     node.apply(terms(node).elect(FIRST))
     async with asyncio.timeout(20):
         await waiting.wait()
-    monkeypatch.setattr(node.store, "flushed", flushed)
+    monkeypatch.setattr(node.store, "flush", flushed)
     node.store.persist(0, [late])
     await flushed()
     node.apply(terms(node).oust())

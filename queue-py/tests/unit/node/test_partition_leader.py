@@ -28,7 +28,7 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.memory_budget import MemoryBudget
-from message_queue.storage.log import Trouble
+from message_queue.storage.log import WriteBlockReason
 from queue_support.solo_partition import SoloNode, consume, exhaust, fill, length, perform, until
 
 
@@ -110,7 +110,7 @@ async def test_a_purge_ends_what_lies_only_on_disk_for_the_next_owner_too(node: 
     assert length(node, "q") == 0
     node.crash()
     assert (await node.leader("q")).machine.queues.length("q") == 0
-    assert node.store.figures()["stored_records"] == 0
+    assert node.store.stats()["stored_records"] == 0
 
 
 async def test_a_consumer_gets_what_lies_behind_a_purge_under_way(
@@ -299,15 +299,16 @@ async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloN
 
 
 @pytest.mark.parametrize(
-    ("trouble", "status"), [(Trouble.FULL, 507), (Trouble.FAILING, 503), (None, 429)]
+    ("trouble", "status"),
+    [(WriteBlockReason.FULL, 507), (WriteBlockReason.FAILING, 503), (None, 429)],
 )
 async def test_without_room_messages_are_refused_and_acks_are_taken(
-    node: SoloNode, trouble: Trouble | None, status: int
+    node: SoloNode, trouble: WriteBlockReason | None, status: int
 ) -> None:
     await fill(node, "q", 3)
     once = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
     assert (await node.execute(once)).status == 201
-    node.store.log.trouble = trouble
+    node.store.log.block_reason = trouble
     node.memory.full = trouble is None
     answer = await node.execute(Produce("q", (NewMessage(b"1"),)))
     assert answer.status == status

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from message_queue.storage.segments import HEADER, MAX_PAYLOAD, Damage, LogFrame, frame, scan
+from message_queue.storage.segments import (
+    HEADER,
+    MAX_PAYLOAD_BYTES,
+    Damage,
+    LogFrame,
+    encode_frame,
+    scan,
+)
 
 PAYLOADS = [b"first", b"x", bytes(range(256)), b"last one"]
-LOG = HEADER + b"".join(frame(p) for p in PAYLOADS)
-ENDS = [len(HEADER) + sum(len(frame(p)) for p in PAYLOADS[:n]) for n in range(len(PAYLOADS) + 1)]
+LOG = HEADER + b"".join(encode_frame(p) for p in PAYLOADS)
+ENDS = [
+    len(HEADER) + sum(len(encode_frame(p)) for p in PAYLOADS[:n]) for n in range(len(PAYLOADS) + 1)
+]
 
 
 def payloads(data: bytes) -> list[bytes]:
@@ -66,6 +75,6 @@ def test_a_large_stretch_of_garbage_is_stepped_over_quickly() -> None:
 
 def test_an_empty_and_an_oversized_payload_are_refused() -> None:
     with pytest.raises(ValueError, match="bytes"):
-        frame(b"")
+        encode_frame(b"")
     with pytest.raises(ValueError, match="bytes"):
-        frame(bytes(MAX_PAYLOAD + 1))
+        encode_frame(bytes(MAX_PAYLOAD_BYTES + 1))

@@ -7,7 +7,7 @@ from array import array
 from message_queue.core.delivery.message import MessageMeta, encode_meta
 from message_queue.core.ids import pack_lsn
 from message_queue.storage.index import Index
-from message_queue.storage.segments import locate
+from message_queue.storage.segments import pack_locator
 
 EPOCH = 1025
 META = encode_meta(MessageMeta("q", 5, 6))
@@ -15,7 +15,7 @@ META = encode_meta(MessageMeta("q", 5, 6))
 
 def test_spans_are_dropped_with_their_first_and_their_last() -> None:
     index = Index()
-    index.put_run(7, pack_lsn(EPOCH, 1), locate(1, 0, 900), META, array("I", [9] * 40))
+    index.put_run(7, pack_lsn(EPOCH, 1), pack_locator(1, 0, 900), META, array("I", [9] * 40))
     index.drop_spans(7, ((EPOCH, 5, 30), (EPOCH, 40, 40)))
     assert list(index.lsns(7)) == [pack_lsn(EPOCH, seq) for seq in (*range(1, 5), *range(31, 40))]
     assert index.count() == 13

@@ -14,14 +14,14 @@ from zlib import crc32
 import pytest
 
 from message_queue.storage import segments
-from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
+from message_queue.storage.log import Fsync, SegmentLog, WriteBlockReason, WrittenRecord
 from message_queue.storage.segments import (
     HEADER,
     LogFrame,
+    list_segments,
     scan,
     segment_of,
     segment_path,
-    segments_in,
 )
 
 
@@ -31,16 +31,16 @@ class Bench:
     def __init__(
         self, directory: Path, segment_bytes: int = 1 << 20, fsync: Fsync = Fsync.ALWAYS
     ) -> None:
-        self.durable: list[Durable[int]] = []
+        self.durable: list[WrittenRecord[int]] = []
         self.halts: list[str] = []
-        self.troubles: list[Trouble | None] = []
+        self.troubles: list[WriteBlockReason | None] = []
         self.log: SegmentLog[int] = SegmentLog(
             directory,
             segment_bytes=segment_bytes,
             fsync=fsync,
             on_durable=self.durable.extend,
             on_halt=self.halts.append,
-            on_trouble=self.troubles.append,
+            on_blocked=self.troubles.append,
             reserve_bytes=64 * 1024,
         )
 
@@ -52,8 +52,8 @@ class Bench:
     def slow(self, disk: bool) -> None:
         """As after syncs that took long: the thread writes (or else the loop, whatever the disk of
         this machine is like)."""
-        self.log._slow_for = 1 << 30 if disk else 0
-        self.log._slow_share = -1e9
+        self.log._threaded_batches_left = 1 << 30 if disk else 0
+        self.log._slow_sync_fraction = -1e9
 
     async def written(self, count: int) -> None:
         await self.until(lambda: len(self.durable) >= count)
@@ -65,7 +65,7 @@ SLOW = pytest.mark.parametrize("slow", [False, True], ids=["by the loop", "by th
 def on_disk(directory: Path) -> list[bytes]:
     return [
         item.payload
-        for number in segments_in(directory)
+        for number in list_segments(directory)
         for item in scan(segment_path(directory, number).read_bytes())
         if isinstance(item, LogFrame)
     ]
@@ -164,7 +164,7 @@ async def test_what_comes_while_the_thread_writes_follows_in_order(
     assert [d.token for d in bench.durable] == [0, 9, *range(1, 9)]
     assert on_disk(tmp_path) == [b"first", b"fits"] + [b"%d" % n * 100 for n in range(1, 9)]
     assert bench.log.crcs == {
-        n: crc32(segment_path(tmp_path, n).read_bytes()) for n in segments_in(tmp_path)
+        n: crc32(segment_path(tmp_path, n).read_bytes()) for n in list_segments(tmp_path)
     }
 
 
@@ -173,7 +173,7 @@ async def test_a_listener_that_fails_halts_the_node(tmp_path: Path) -> None:
     await bench.log.start({}, {})
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
 
-    def fails(written: list[Durable[int]]) -> None:
+    def fails(written: list[WrittenRecord[int]]) -> None:
         raise ValueError("a step of the core")
 
     bench.log._on_durable = fails
@@ -216,7 +216,7 @@ async def test_a_full_segment_is_followed_by_the_next_one(tmp_path: Path) -> Non
     await bench.log.delete(segment_of(bench.durable[0].locator))
     await bench.log.delete(bench.log.segment)
     assert bench.log.segment in bench.log.sizes
-    assert 1 not in segments_in(tmp_path)
+    assert 1 not in list_segments(tmp_path)
     await bench.log.close()
 
 
@@ -267,10 +267,10 @@ async def test_a_full_disk_refuses_new_messages_keeps_acks_and_recovers(
     monkeypatch.setattr(segments, "write_all", write_all)
     bench.log.append(b"an ack", 1)
     await bench.written(2)
-    assert bench.troubles == [Trouble.FULL]
+    assert bench.troubles == [WriteBlockReason.FULL]
     assert not reserve.exists()
     full = False
-    await bench.until(lambda: bench.log.trouble is None)
+    await bench.until(lambda: bench.log.block_reason is None)
     assert reserve.exists()
     bench.log.append(b"after", 2)
     await bench.written(3)

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
 
 from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage import compaction
-from message_queue.storage.recovery import Recovered, recover
-from message_queue.storage.segments import LogFrame, scan, segment_path, segments_in
-from message_queue.storage.snapshot import SnapshotUnreadable, parse, path_in, read
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from queue_store import EPOCH, StoreBench, ack, plain_puts, puts, seal
+from message_queue.storage.recovery import RecoveryResult, recover
+from message_queue.storage.segments import LogFrame, list_segments, scan, segment_path
+from message_queue.storage.snapshot import SnapshotUnreadableError, parse, read, snapshot_path
+from queue_support.queue_store import EPOCH, StoreBench, ack, plain_puts, puts, seal
 
 
 async def write_with_snapshot(directory: Path) -> StoreBench:
@@ -33,7 +30,7 @@ async def write_with_snapshot(directory: Path) -> StoreBench:
     return bench
 
 
-def seen(found: Recovered) -> tuple[object, ...]:
+def seen(found: RecoveryResult) -> tuple[object, ...]:
     """What a start makes of a directory."""
     return tuple(
         (p, found.states[p].summary(), found.states[p].status, list(found.index.lsns(p)))
@@ -48,7 +45,7 @@ async def test_a_start_from_a_snapshot_sees_what_a_replay_of_the_whole_log_sees(
     with_it = recover(tmp_path)
     assert with_it.from_snapshot == 3
     assert not with_it.warnings
-    path_in(tmp_path).unlink()
+    snapshot_path(tmp_path).unlink()
     without = recover(tmp_path)
     assert without.from_snapshot == 0
     assert without.frames > with_it.frames
@@ -62,16 +59,16 @@ async def test_a_start_from_a_snapshot_sees_what_a_replay_of_the_whole_log_sees(
 
 async def test_a_snapshot_with_any_byte_cut_or_flipped_is_ignored(tmp_path: Path) -> None:
     await write_with_snapshot(tmp_path)
-    path = path_in(tmp_path)
+    path = snapshot_path(tmp_path)
     data = path.read_bytes()
     expected = seen(recover(tmp_path))
     for at in range(len(data)):
         for broken in (data[:at], data[:at] + bytes([data[at] ^ 0x41]) + data[at + 1 :]):
-            with pytest.raises(SnapshotUnreadable):
+            with pytest.raises(SnapshotUnreadableError):
                 parse(broken)
     path.write_bytes(data[:-1])
     found = recover(tmp_path)
-    assert found.useless_snapshot
+    assert found.has_unusable_snapshot
     assert "damaged" in found.warnings[0]
     assert seen(found) == expected
     # A store that starts says so once and does without it.
@@ -84,11 +81,11 @@ async def test_segments_cut_behind_a_snapshot_withdraw_what_only_it_knew(tmp_pat
     """The promise, the seal, every put and every ack that it vouches for was durable: a log that
     ends earlier is no torn tail."""
     await write_with_snapshot(tmp_path)
-    snapshot = read(path_in(tmp_path))
+    snapshot = read(snapshot_path(tmp_path))
     assert snapshot is not None
     mark = max(snapshot.end.marks)
     whole = segment_path(tmp_path, mark.segment).read_bytes()
-    later = [n for n in segments_in(tmp_path) if n > mark.segment]
+    later = [n for n in list_segments(tmp_path) if n > mark.segment]
     for number in later:
         segment_path(tmp_path, number).unlink()
     *_, clock = (item for item in scan(whole[: mark.size]) if isinstance(item, LogFrame))
@@ -110,13 +107,13 @@ async def test_a_flip_in_a_segment_under_a_snapshot_is_found_at_the_next_start(
     await write_with_snapshot(tmp_path)
     path = segment_path(tmp_path, 1)
     data = path.read_bytes()
-    snapshot = read(path_in(tmp_path))
+    snapshot = read(snapshot_path(tmp_path))
     assert snapshot is not None
     assert snapshot.end.marks[0].segment == 1
     for at in range(snapshot.end.marks[0].size):
         path.write_bytes(data[:at] + bytes([data[at] ^ 0x08]) + data[at + 1 :])
         found = recover(tmp_path)
-        assert found.useless_snapshot
+        assert found.has_unusable_snapshot
         assert found.damaged or found.cut_bytes
     path.unlink()
     assert recover(tmp_path).states[1].status is ReplicaStatus.RECOVERING
@@ -130,7 +127,7 @@ async def test_what_was_withdrawn_for_a_snapshot_stays_withdrawn_when_it_is_gone
     path.write_bytes(path.read_bytes()[:200])
     bench = await StoreBench(tmp_path).open()
     assert bench.store.states[1].status is ReplicaStatus.RECOVERING
-    assert not path_in(tmp_path).exists()
+    assert not snapshot_path(tmp_path).exists()
     await bench.store.close()
     again = await StoreBench(tmp_path).open()
     assert not again.store.recovered.warnings
@@ -148,12 +145,12 @@ async def test_a_segment_goes_only_when_no_snapshot_rests_on_it(tmp_path: Path) 
         bench.persist(ack(1, first + 4, *range(first, first + (4 if first < 120 else 3))))
         await bench.settled()
     assert await bench.store.compactor.snapshot()
-    under = set(segments_in(tmp_path))
+    under = set(list_segments(tmp_path))
     await bench.store.compact()
-    assert under - set(segments_in(tmp_path)), "nothing was deleted under the snapshot"
-    snapshot = read(path_in(tmp_path))
+    assert under - set(list_segments(tmp_path)), "nothing was deleted under the snapshot"
+    snapshot = read(snapshot_path(tmp_path))
     assert snapshot is not None
-    assert {mark.segment for mark in snapshot.end.marks} <= set(segments_in(tmp_path))
+    assert {mark.segment for mark in snapshot.end.marks} <= set(list_segments(tmp_path))
     held = await bench.bodies(1)
     await bench.store.close()
     found = recover(tmp_path)
@@ -173,9 +170,9 @@ async def test_a_full_disk_takes_no_snapshot_and_keeps_none(tmp_path: Path) -> N
     async def no_room(size: int) -> bool:
         return size < 0
 
-    bench.store.log.has_room = no_room  # type: ignore[method-assign]
+    bench.store.log.has_space = no_room  # type: ignore[method-assign]
     assert not await bench.store.compactor.snapshot()
-    assert not path_in(tmp_path).exists()
+    assert not snapshot_path(tmp_path).exists()
     await bench.store.close()
     assert len(recover(tmp_path).states[1].held) == 3
 
@@ -184,7 +181,7 @@ async def test_a_snapshot_is_worth_it_by_what_a_start_would_replay_and_by_what_w
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Batches cost a start little; a snapshot, which costs by the message, waits for many."""
-    monkeypatch.setattr(compaction, "TAIL_COST", 100)
+    monkeypatch.setattr(compaction, "MIN_SNAPSHOT_REPLAY_COST", 100)
     bench = await StoreBench(tmp_path, segment_bytes=1 << 20).open()
     compactor = bench.store.compactor
     bench.persist(seal(1))
@@ -193,20 +190,20 @@ async def test_a_snapshot_is_worth_it_by_what_a_start_would_replay_and_by_what_w
         bench.persist(plain_puts(1, at, 320))
         at += 320
     await bench.settled()
-    assert 100 < compactor.tail < 130, "ten for the puts of a run, one for the run"
-    assert not compactor.due, "less was written than four snapshots take"
+    assert 100 < compactor.pending_replay_cost < 130, "ten for the puts of a run, one for the run"
+    assert not compactor.is_snapshot_due, "less was written than four snapshots take"
     for _ in range(10):
         bench.persist(plain_puts(1, at, 320, size=2_000))
         at += 320
     await bench.settled()
-    assert compactor.due
+    assert compactor.is_snapshot_due
     assert await compactor.snapshot()
-    assert compactor.tail < 10
+    assert compactor.pending_replay_cost < 10
     for _ in range(9):
         bench.persist(plain_puts(1, at, 320, size=2_000))
         at += 320
     await bench.settled()
-    assert not compactor.due, "a start would replay nine runs"
+    assert not compactor.is_snapshot_due, "a start would replay nine runs"
     await bench.store.close()
 
 
@@ -215,8 +212,10 @@ async def test_a_start_counts_what_it_replayed(tmp_path: Path) -> None:
     bench.persist(seal(1))
     bench.persist(plain_puts(1, 1, 640))
     await bench.settled()
-    tail = bench.store.compactor.tail
+    tail = bench.store.compactor.pending_replay_cost
     await bench.store.close()
     await bench.open()
-    assert tail <= bench.store.compactor.tail <= tail + 3, "or it would never write one"
+    assert tail <= bench.store.compactor.pending_replay_cost <= tail + 3, (
+        "or it would never write one"
+    )
     await bench.store.close()

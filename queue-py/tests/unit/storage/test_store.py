@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage.recovery import recover
-from message_queue.storage.segments import HEADER, LogFrame, scan, segment_path, segments_in
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from queue_store import EPOCH, StoreBench, ack, plain_puts, puts, seal
+from message_queue.storage.segments import HEADER, LogFrame, list_segments, scan, segment_path
+from queue_support.queue_store import EPOCH, StoreBench, ack, plain_puts, puts, seal
 
 
 async def test_everything_persisted_is_there_after_a_restart(tmp_path: Path) -> None:
@@ -29,7 +26,7 @@ async def test_everything_persisted_is_there_after_a_restart(tmp_path: Path) -> 
     assert again.store.states[3].status is ReplicaStatus.VOTER
     assert await again.bodies(3) == before
     assert sorted(before) == [1, 3, 4, 6, 7, 8, 9, 10]
-    place = again.store.place(3, EPOCH, 4)
+    place = again.store.location(3, EPOCH, 4)
     assert place is not None
     assert place.meta == b"meta 4"
     await again.store.close()
@@ -41,8 +38,8 @@ async def test_a_put_acked_before_it_was_written_is_not_indexed(tmp_path: Path) 
     bench.persist(puts(1, 1, 1))
     bench.persist(ack(1, 2, 1))
     await bench.settled()
-    assert bench.store.place(1, EPOCH, 1) is None
-    assert bench.store.figures()["stored_records"] == 0
+    assert bench.store.location(1, EPOCH, 1) is None
+    assert bench.store.stats()["stored_records"] == 0
     await bench.store.close()
 
 
@@ -56,7 +53,7 @@ async def test_of_a_run_what_was_acked_before_it_was_written_is_not_indexed(
     await bench.settled()
     left = {seq: b'"%d"' % seq for seq in (1020, 1022, 1023, 1025, 1026, 1027, 1028)}
     assert await bench.bodies(1) == left
-    assert bench.store.figures()["stored_records"] == len(left)
+    assert bench.store.stats()["stored_records"] == len(left)
     await bench.store.close()
     again = await StoreBench(tmp_path).open()
     assert await again.bodies(1) == left
@@ -73,9 +70,9 @@ async def test_compaction_moves_what_is_left_of_runs(tmp_path: Path) -> None:
         bench.persist(ack(1, first + 20, *acked))
         left |= {seq: b'"%d"' % seq for seq in range(first, first + 20) if not seq % 7}
         await bench.settled()
-    size = bench.store.figures()["log_bytes"]
+    size = bench.store.stats()["log_bytes"]
     await bench.store.compact()
-    assert bench.store.figures()["log_bytes"] < size / 2
+    assert bench.store.stats()["log_bytes"] < size / 2
     assert await bench.bodies(1) == left
     await bench.store.close()
     again = await StoreBench(tmp_path, segment_bytes=600).open()
@@ -97,12 +94,12 @@ async def test_compaction_gives_space_back_and_changes_nothing(tmp_path: Path) -
             bench.persist(ack(partition, first + 5, *gone))
             seq[partition] = first + 6
         await bench.settled()
-    size = bench.store.figures()["log_bytes"]
+    size = bench.store.stats()["log_bytes"]
     views = {p: bench.store.states[p].summary() for p in (1, 2)}
     bodies = await bench.bodies(1)
     assert len(bodies) == 10
     await bench.store.compact()
-    assert bench.store.figures()["log_bytes"] < size / 4
+    assert bench.store.stats()["log_bytes"] < size / 4
     assert await bench.bodies(1) == bodies
     await bench.store.close()
     again = await StoreBench(tmp_path).open()
@@ -166,7 +163,7 @@ async def test_a_cut_at_every_byte_recovers_a_prefix(tmp_path: Path) -> None:
         assert again.cut_bytes == 0
         assert again.frames == found.frames
         seen.add(held)
-        for number in segments_in(directory):
+        for number in list_segments(directory):
             segment_path(directory, number).unlink()
     assert seen == {(), (1, 2, 3), (1, 3), (1, 3, 5, 6)}
 
@@ -209,7 +206,7 @@ async def test_a_damaged_segment_goes_to_quarantine_and_its_good_part_stays(
     assert list(bench.store.recovered.damaged) == [1]
     assert bench.store.states[1].status is ReplicaStatus.RECOVERING
     await bench.store.compact()
-    assert segments_in(tmp_path / "quarantine") == [1]
+    assert list_segments(tmp_path / "quarantine") == [1]
     assert list(await bench.bodies(1)) == [5, 6]
     await bench.store.close()
     # The next start finds no damage, and still knows that the partition is not whole.
@@ -291,10 +288,10 @@ async def test_the_disk_does_not_grow_while_all_but_one_message_a_segment_is_ack
         kept += {seq: 3000, seq + 1: 10}.get(stays or 0, 0)
         seq += 11
         await bench.settled()
-        if bench.store.compactor._worth_it():
+        if bench.store.compactor._is_compaction_due():
             await bench.store.compact()
-        most = max(most, bench.store.figures()["log_bytes"])
-    assert bench.store.figures()["compactions"] > 3
+        most = max(most, bench.store.stats()["log_bytes"])
+    assert bench.store.stats()["compactions"] > 3
     assert kept > 9000
     assert most < 2 * kept + 8 * 4096, f"{most} bytes of log for {kept}"
     assert len(await bench.bodies(1)) == 22

@@ -12,7 +12,7 @@ import pytest
 
 from message_queue.core.messages import ConsumerLeases, PeerMessage, PreVote
 from message_queue.metrics import Metrics
-from message_queue.transport.peers import LINK_PATH, SECRET_HEADER, Hello, Links
+from message_queue.transport.peers import LINK_PATH, SECRET_HEADER, Hello, PeerTransport
 from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
@@ -40,7 +40,7 @@ class Side:
             "cluster": "c",
             "incarnation": 10 + position,
         }
-        self.links: Links[PeerMessage] = Links(
+        self.links: PeerTransport[PeerMessage] = PeerTransport(
             Hello(**{**hello, **changes}),
             {n: f"http://127.0.0.1:{port}" for n, port in enumerate(ports) if n != position},
             message_type=PeerMessage,
@@ -137,7 +137,7 @@ async def test_what_is_sent_to_a_peer_that_is_away_is_dropped() -> None:
     await alone.start()
     try:
         assert not alone.links.send(1, PreVote(0, 1))
-        alone.links.measure(alone.metrics)
+        alone.links.update_metrics(alone.metrics)
         assert alone.metrics.peer_messages_dropped == 1
     finally:
         await alone.stop()
