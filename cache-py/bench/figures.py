@@ -13,7 +13,7 @@ Operation = Callable[[int], Awaitable[object]]
 
 
 @dataclass(frozen=True)
-class Figure:
+class Sample:
     """The throughput, in operations per second, and the latency of one measurement."""
 
     rate: float
@@ -21,76 +21,76 @@ class Figure:
     p99_ms: float
 
 
-async def closed_loop(operation: Operation, clients: int, seconds: float) -> Figure:
+async def closed_loop(operation: Operation, clients: int, seconds: float) -> Sample:
     """Run `clients` concurrent clients that each repeat the operation for `seconds`."""
     latencies: list[float] = []
-    stop = time.perf_counter() + seconds
+    deadline = time.perf_counter() + seconds
 
-    async def caller(number: int) -> None:
-        while (began := time.perf_counter()) < stop:
+    async def client(number: int) -> None:
+        while (start := time.perf_counter()) < deadline:
             await operation(number)
-            latencies.append((time.perf_counter() - began) * 1000)
+            latencies.append((time.perf_counter() - start) * 1000)
 
-    began = time.perf_counter()
-    await asyncio.gather(*(caller(n) for n in range(clients)))
-    return of(latencies, time.perf_counter() - began)
+    start = time.perf_counter()
+    await asyncio.gather(*(client(n) for n in range(clients)))
+    return summarize(latencies, time.perf_counter() - start)
 
 
-def of(latencies_ms: list[float], seconds: float | None = None) -> Figure:
+def summarize(latencies_ms: list[float], seconds: float | None = None) -> Sample:
     """Summarize latencies. Without `seconds`, the operations are assumed to be sequential."""
     latencies_ms.sort()
     count = len(latencies_ms)
     rate = count / (seconds if seconds is not None else sum(latencies_ms) / 1000)
-    return Figure(rate, latencies_ms[count // 2], latencies_ms[count * 99 // 100])
+    return Sample(rate, latencies_ms[count // 2], latencies_ms[count * 99 // 100])
 
 
-class Table:
+class Comparison:
     """A set of workloads that run once per round, so that they see similar background load."""
 
     def __init__(self, seconds: float, rounds: int) -> None:
         self.seconds = seconds
         self.rounds = rounds
-        self._lines: dict[str, tuple[Operation, int, list[Figure]]] = {}
+        self._workloads: dict[str, tuple[Operation, int, list[Sample]]] = {}
 
     def add(self, name: str, operation: Operation, clients: int) -> None:
         """Add a workload."""
-        self._lines[name] = (operation, clients, [])
+        self._workloads[name] = (operation, clients, [])
 
-    async def measure(self) -> dict[str, Figure]:
+    async def measure(self) -> dict[str, Sample]:
         """Run all rounds and return the medians for each workload."""
         gc.collect()
         for _ in range(self.rounds):
-            for operation, clients, figures in self._lines.values():
-                figures.append(await closed_loop(operation, clients, self.seconds))
-        return {name: median(figures) for name, (_, _, figures) in self._lines.items()}
+            for operation, clients, samples in self._workloads.values():
+                samples.append(await closed_loop(operation, clients, self.seconds))
+        return {name: median(samples) for name, (_, _, samples) in self._workloads.items()}
 
 
-def median(figures: list[Figure]) -> Figure:
+def median(samples: list[Sample]) -> Sample:
     """Return the median of each statistic."""
-    middle = statistics.median
-    return Figure(
-        middle(f.rate for f in figures),
-        middle(f.p50_ms for f in figures),
-        middle(f.p99_ms for f in figures),
+    median_of = statistics.median
+    return Sample(
+        median_of(f.rate for f in samples),
+        median_of(f.p50_ms for f in samples),
+        median_of(f.p99_ms for f in samples),
     )
 
 
-def show(name: str, figure: Figure, against: dict[str, Figure] | None = None) -> None:
+def show(name: str, sample: Sample, baselines: dict[str, Sample] | None = None) -> None:
     """Print a sample, with the ratio of its throughput to that of each baseline."""
-    others = (against or {}).items()
-    ratios = "  ".join(f"{figure.rate / f.rate:5.2f}x {other}" for other, f in others)
+    others = (baselines or {}).items()
+    ratios = "  ".join(f"{sample.rate / f.rate:5.2f}x {other}" for other, f in others)
     print(
-        f"{name:<52} {figure.rate:>9,.0f}/s   p50 {figure.p50_ms:7.3f} ms   "
-        f"p99 {figure.p99_ms:7.3f} ms   {ratios}".rstrip(),
+        f"{name:<52} {sample.rate:>9,.0f}/s   p50 {sample.p50_ms:7.3f} ms   "
+        f"p99 {sample.p99_ms:7.3f} ms   {ratios}".rstrip(),
         flush=True,
     )
 
 
-def show_latency(name: str, figure: Figure, note: str = "", *, unit: str = "ms") -> None:
+def show_latency(name: str, sample: Sample, note: str = "", *, unit: str = "ms") -> None:
     """Print only the latencies of a sample, in `unit` ("ms" or "µs")."""
-    times = 1000 if unit == "µs" else 1
+    scale = 1000 if unit == "µs" else 1
     print(
-        f"{name:<52} {'':>9}     p50 {figure.p50_ms * times:7.3f} {unit}   "
-        f"p99 {figure.p99_ms * times:7.3f} {unit}   {note}".rstrip(),
+        f"{name:<52} {'':>9}     p50 {sample.p50_ms * scale:7.3f} {unit}   "
+        f"p99 {sample.p99_ms * scale:7.3f} {unit}   {note}".rstrip(),
         flush=True,
     )

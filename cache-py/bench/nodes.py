@@ -18,7 +18,7 @@ from mesi_cache.core.placement import Placement
 from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(__file__).resolve().parents[1] / "main.py"
-FLOOR = """
+FLOOR_SERVER_SCRIPT = """
 import sys
 from aiohttp import web
 try:
@@ -44,7 +44,7 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-class Children:
+class ProcessGroup:
     """Base class for context managers that terminate their child processes on exit."""
 
     def __init__(self) -> None:
@@ -61,21 +61,21 @@ class Children:
             child.wait()
 
 
-class Floor(Children):
+class Floor(ProcessGroup):
     """An aiohttp server with a constant response, which shows the cost of aiohttp alone."""
 
     def __init__(self) -> None:
         super().__init__()
         (port,) = free_ports(1)
         self.address = f"127.0.0.1:{port}"
-        self.start([sys.executable, "-c", FLOOR, str(port)])
+        self.start([sys.executable, "-c", FLOOR_SERVER_SCRIPT, str(port)])
 
     def __enter__(self) -> Floor:
-        wait(lambda: _get(self.address, "/read") is not None, "the floor")
+        wait_until(lambda: _get(self.address, "/read") is not None, "the floor")
         return self
 
 
-class Nodes(Children):
+class CacheCluster(ProcessGroup):
     """A local cache cluster with the durable default settings."""
 
     def __init__(self, root: Path, count: int = 3, flags: Sequence[str] = ()) -> None:
@@ -98,34 +98,34 @@ class Nodes(Children):
                 ]
             )
 
-    def __enter__(self) -> Nodes:
+    def __enter__(self) -> CacheCluster:
         for address in self.addresses:
-            wait(lambda a=address: self._linked(a), f"the node at {address}")
+            wait_until(lambda a=address: self._is_connected(a), f"the node at {address}")
         return self
 
-    def _linked(self, address: str) -> bool:
+    def _is_connected(self, address: str) -> bool:
         status = _get(address, "/status")
         return status is not None and len(status["peers_connected"]) == len(self.addresses) - 1
 
     def keys_at(self, node: int, count: int, prefix: str) -> list[str]:
         """Return `count` keys whose home is the node with index `node`."""
-        placement, found = Placement(self.members), list[str]()
+        placement, keys = Placement(self.members), list[str]()
         number = 0
-        while len(found) < count:
+        while len(keys) < count:
             key = f"{prefix}{number}"
             if placement.home(key) == self.members[node]:
-                found.append(key)
+                keys.append(key)
             number += 1
-        return found
+        return keys
 
 
 def _get(address: str, path: str) -> dict[str, list[str]] | None:
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=5) as reply:
-        answer: dict[str, list[str]] = json.load(reply)
-        return answer
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=5) as response:
+        body: dict[str, list[str]] = json.load(response)
+        return body
 
 
-def wait(condition: Callable[[], bool], what: str) -> None:
+def wait_until(condition: Callable[[], bool], description: str) -> None:
     """Poll until the condition holds, or exit after 30 seconds."""
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
@@ -133,7 +133,7 @@ def wait(condition: Callable[[], bool], what: str) -> None:
             if condition():
                 return
         time.sleep(0.05)
-    raise SystemExit(f"{what} did not start within 30 s")
+    raise SystemExit(f"{description} did not start within 30 s")
 
 
 async def connect(address: str, count: int) -> list[LeanClient]:
@@ -144,13 +144,13 @@ async def connect(address: str, count: int) -> list[LeanClient]:
 async def write(client: LeanClient, key: str, value: str = "x" * 64) -> None:
     """Write a key, and exit if that fails."""
     body = b'{"key":"%b","value":"%b"}' % (key.encode(), value.encode())
-    status, answer = await client.post(b"/write", body)
+    status, response_body = await client.post(b"/write", body)
     if status != 200:
-        raise SystemExit(f"write: {status} {answer!r}")
+        raise SystemExit(f"write: {status} {response_body!r}")
 
 
 async def read(client: LeanClient, key: str) -> None:
     """Read a key, and exit if that fails."""
-    status, answer = await client.get(b"/read?key=" + key.encode())
+    status, response_body = await client.get(b"/read?key=" + key.encode())
     if status != 200:
-        raise SystemExit(f"read: {status} {answer!r}")
+        raise SystemExit(f"read: {status} {response_body!r}")

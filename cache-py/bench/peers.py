@@ -13,15 +13,15 @@ from collections import deque
 from pathlib import Path
 from typing import cast
 
-from nodes import Children, free_ports, wait
+from nodes import ProcessGroup, free_ports, wait_until
 
 
-def _answers(port: int) -> bool:
+def _is_listening(port: int) -> bool:
     with socket.create_connection(("127.0.0.1", port), timeout=1):
         return True
 
 
-class Redis(Children):
+class Redis(ProcessGroup):
     """A temporary Redis server without persistence. Check `available()` first."""
 
     def __init__(self, root: Path) -> None:
@@ -53,11 +53,11 @@ class Redis(Children):
         return shutil.which("redis-server") is not None
 
     def __enter__(self) -> Redis:
-        wait(lambda: _answers(self.port), "redis-server")
+        wait_until(lambda: _is_listening(self.port), "redis-server")
         return self
 
 
-class Memcached(Children):
+class Memcached(ProcessGroup):
     """A temporary memcached server. Check `available()` first."""
 
     def __init__(self) -> None:
@@ -71,43 +71,43 @@ class Memcached(Children):
         return shutil.which("memcached") is not None
 
     def __enter__(self) -> Memcached:
-        wait(lambda: _answers(self.port), "memcached")
+        wait_until(lambda: _is_listening(self.port), "memcached")
         return self
 
 
-class _Raw(asyncio.Protocol):
+class _RawClient(asyncio.Protocol):
     """Base class for clients of protocols that respond in request order."""
 
     def __init__(self) -> None:
-        self._waiting: deque[asyncio.Future[bytes]] = deque()
+        self._pending: deque[asyncio.Future[bytes]] = deque()
         self._buffer = b""
         self._transport: asyncio.Transport | None = None
 
     @classmethod
-    async def connect(cls, port: int, count: int) -> list[_Raw]:
+    async def connect(cls, port: int, count: int) -> list[_RawClient]:
         loop = asyncio.get_running_loop()
-        made = [await loop.create_connection(cls, "127.0.0.1", port) for _ in range(count)]
-        return [protocol for _, protocol in made]
+        connections = [await loop.create_connection(cls, "127.0.0.1", port) for _ in range(count)]
+        return [protocol for _, protocol in connections]
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
 
-    def _ask(self, request: bytes) -> asyncio.Future[bytes]:
+    def _send(self, request: bytes) -> asyncio.Future[bytes]:
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         if self._transport is None:
             raise ConnectionError("not connected")
-        self._waiting.append(future)
+        self._pending.append(future)
         self._transport.write(request)
         return future
 
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer + data
-        while buffer and (end := self._end(buffer)):
-            self._waiting.popleft().set_result(buffer[:end])
+        while buffer and (end := self._response_end(buffer)):
+            self._pending.popleft().set_result(buffer[:end])
             buffer = buffer[end:]
         self._buffer = buffer
 
-    def _end(self, buffer: bytes) -> int:
+    def _response_end(self, buffer: bytes) -> int:
         """Return the offset at which the first response ends, or 0 if it is incomplete."""
         raise NotImplementedError
 
@@ -118,10 +118,10 @@ class _Raw(asyncio.Protocol):
         raise NotImplementedError
 
 
-class RawRedis(_Raw):
+class RawRedis(_RawClient):
     """A RESP2 client that supports only GET and SET."""
 
-    def _end(self, buffer: bytes) -> int:
+    def _response_end(self, buffer: bytes) -> int:
         line = buffer.find(b"\r\n") + 2
         if line < 2 or buffer[:1] != b"$" or buffer[1:2] == b"-":
             return max(0, line) if line >= 2 else 0
@@ -130,20 +130,20 @@ class RawRedis(_Raw):
 
     async def get(self, key: str) -> bytes:
         """Send GET and return the raw response."""
-        return await self._ask(b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(key), key.encode()))
+        return await self._send(b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(key), key.encode()))
 
     async def set(self, key: str, value: bytes) -> bytes:
         """Send SET and return the raw response."""
-        return await self._ask(
+        return await self._send(
             b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
             % (len(key), key.encode(), len(value), value)
         )
 
 
-class RawMemcached(_Raw):
+class RawMemcached(_RawClient):
     """A client for memcached's text protocol that supports only get and set."""
 
-    def _end(self, buffer: bytes) -> int:
+    def _response_end(self, buffer: bytes) -> int:
         line = buffer.find(b"\r\n") + 2
         if line < 2 or not buffer.startswith(b"VALUE"):
             return max(0, line) if line >= 2 else 0
@@ -152,8 +152,8 @@ class RawMemcached(_Raw):
 
     async def get(self, key: str) -> bytes:
         """Send get and return the raw response."""
-        return await self._ask(b"get %b\r\n" % key.encode())
+        return await self._send(b"get %b\r\n" % key.encode())
 
     async def set(self, key: str, value: bytes) -> bytes:
         """Send set and return the raw response."""
-        return await self._ask(b"set %b 0 0 %d\r\n%b\r\n" % (key.encode(), len(value), value))
+        return await self._send(b"set %b 0 0 %d\r\n%b\r\n" % (key.encode(), len(value), value))

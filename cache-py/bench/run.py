@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any
 
 import import_paths  # noqa: F401
-from figures import Figure, Table, closed_loop, median, of, show, show_latency
-from nodes import Floor, Nodes, connect, free_ports, read, write
+from figures import Comparison, Sample, closed_loop, median, show, show_latency, summarize
+from nodes import CacheCluster, Floor, connect, free_ports, read, write
 from peers import Memcached, RawMemcached, RawRedis, Redis
 
 from mesi_cache import CacheNode
@@ -38,7 +38,7 @@ from testkit.bench.lean_client import LeanClient
 VALUE = b"x" * 64
 
 
-class Bench:
+class Settings:
     """The options that apply to all parts of the benchmark."""
 
     def __init__(self, seconds: float, rounds: int, flags: list[str]) -> None:
@@ -46,12 +46,12 @@ class Bench:
         self.rounds = rounds
         self.flags = flags
 
-    def table(self) -> Table:
+    def new_comparison(self) -> Comparison:
         """Return an empty comparison with the configured duration and number of rounds."""
-        return Table(self.seconds, self.rounds)
+        return Comparison(self.seconds, self.rounds)
 
 
-def root_of(stack: ExitStack) -> Path:
+def temporary_directory(stack: ExitStack) -> Path:
     """Create a directory that is deleted when `stack` closes."""
     return Path(stack.enter_context(tempfile.TemporaryDirectory()))
 
@@ -68,24 +68,24 @@ def redis_py() -> Any:
 # --- Hits and writes, compared with other systems ---
 
 
-async def beside(
-    bench: Bench,
+async def compare_operation(
+    bench: Settings,
     stack: ExitStack,
     operation: Callable[[LeanClient, str], Awaitable[None]],
     verb: str,
-    what: str,
+    label: str,
 ) -> None:
     """Measure one operation with 64 clients and with one client, on every system."""
-    nodes = stack.enter_context(Nodes(root_of(stack), 3, bench.flags))
+    nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 3, bench.flags))
     keys = nodes.keys_at(1, 64, "away")  # The clients use node 0, but the keys' home is node 1.
     clients = await connect(nodes.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
-    base = stack.enter_context(Floor())
-    floors = await connect(base.address, 64)
+    floor = stack.enter_context(Floor())
+    floors = await connect(floor.address, 64)
     peers: dict[str, list[Any]] = {}
     if Redis.available():
-        server = stack.enter_context(Redis(root_of(stack)))
+        server = stack.enter_context(Redis(temporary_directory(stack)))
         peers["Redis, raw RESP"] = list(await RawRedis.connect(server.port, 64))
         package = redis_py()
         if package is not None:
@@ -94,53 +94,55 @@ async def beside(
                 for _ in range(64)
             ]
     if Memcached.available():
-        server_m = stack.enter_context(Memcached())
-        peers["memcached, raw"] = list(await RawMemcached.connect(server_m.port, 64))
-    for of_peer in peers.values():
-        for number, client in enumerate(of_peer):
+        memcached = stack.enter_context(Memcached())
+        peers["memcached, raw"] = list(await RawMemcached.connect(memcached.port, 64))
+    for peer_clients in peers.values():
+        for number, client in enumerate(peer_clients):
             await client.set(f"k{number}", VALUE)
-    for many in (64, 1):
-        table = bench.table()
-        table.add("aiohttp floor", lambda n: operation(floors[n], "k"), many)
-        table.add(what, lambda n: operation(clients[n], keys[n]), many)
-        for name, of_peer in peers.items():
-            table.add(f"{name} {verb}", _peer(of_peer, verb), many)
-        figures = await table.measure()
-        base_figure, mine = figures["aiohttp floor"], figures[what]
-        print(f"-- {many} client{'s' if many > 1 else ''}")
-        for name, figure in figures.items():
-            show(name, figure, {"floor": base_figure} if figure is mine else {"ours": mine})
+    for client_count in (64, 1):
+        comparison = bench.new_comparison()
+        comparison.add("aiohttp floor", lambda n: operation(floors[n], "k"), client_count)
+        comparison.add(label, lambda n: operation(clients[n], keys[n]), client_count)
+        for name, peer_clients in peers.items():
+            comparison.add(f"{name} {verb}", _peer_operation(peer_clients, verb), client_count)
+        samples = await comparison.measure()
+        floor_sample, ours = samples["aiohttp floor"], samples[label]
+        print(f"-- {client_count} client{'s' if client_count > 1 else ''}")
+        for name, sample in samples.items():
+            show(name, sample, {"floor": floor_sample} if sample is ours else {"ours": ours})
     for client in peers.get("Redis, redis-py + hiredis", ()):
         await client.aclose()
 
 
-def _peer(clients: list[Any], verb: str) -> Callable[[int], Awaitable[object]]:
+def _peer_operation(clients: list[Any], verb: str) -> Callable[[int], Awaitable[object]]:
     if verb == "GET":
         return lambda n: clients[n].get(f"k{n}")
     return lambda n: clients[n].set(f"k{n}", VALUE)
 
 
-async def hits(bench: Bench, stack: ExitStack) -> None:
+async def hits(bench: Settings, stack: ExitStack) -> None:
     """Measure reads that hit."""
-    await beside(bench, stack, read, "GET", "read hit")
+    await compare_operation(bench, stack, read, "GET", "read hit")
 
 
-async def writes(bench: Bench, stack: ExitStack) -> None:
+async def writes(bench: Settings, stack: ExitStack) -> None:
     """Measure writes to lines that the node already owns."""
-    await beside(bench, stack, write, "SET", "write to an owned line (M), remote home")
+    await compare_operation(bench, stack, write, "SET", "write to an owned line (M), remote home")
 
 
 # --- Coherence operations ---
 
 
-async def one_by_one(operation: Callable[[str], Awaitable[None]], keys: list[str]) -> Figure:
+async def measure_once_per_key(
+    operation: Callable[[str], Awaitable[None]], keys: list[str]
+) -> Sample:
     """Run an operation once for each key, for workloads that cannot reuse a key."""
     latencies = []
     for key in keys:
-        began = time.perf_counter()
+        start_s = time.perf_counter()
         await operation(key)
-        latencies.append((time.perf_counter() - began) * 1000)
-    return of(latencies)
+        latencies.append((time.perf_counter() - start_s) * 1000)
+    return summarize(latencies)
 
 
 async def fill(client: LeanClient, keys: list[str]) -> None:
@@ -151,12 +153,12 @@ async def fill(client: LeanClient, keys: list[str]) -> None:
         assert status == 200
 
 
-class Beside:
+class FloorComparison:
     """A printer that measures the floor again before each result, to reflect the current load."""
 
     def __init__(
         self,
-        bench: Bench,
+        bench: Settings,
         stack: ExitStack,
         operation: Callable[[LeanClient, str], Awaitable[None]],
     ) -> None:
@@ -165,186 +167,194 @@ class Beside:
         self._operation = operation
         self._client: LeanClient | None = None
 
-    async def floor(self) -> Figure:
+    async def floor(self) -> Sample:
         """Measure the floor with one client."""
         client = self._client = self._client or (await connect(self._address, 1))[0]
         return await closed_loop(lambda _: self._operation(client, "k"), 1, self._seconds)
 
-    async def show(self, name: str, figure: Awaitable[Figure]) -> None:
+    async def show(self, name: str, measurement: Awaitable[Sample]) -> None:
         """Measure the floor, await the measurement, and print both latencies."""
-        base, mine = await self.floor(), await figure
-        times = mine.p50_ms / base.p50_ms
-        show_latency(name, mine, f"{times:4.1f}x floor ({base.p50_ms:.3f} ms)")
+        floor, ours = await self.floor(), await measurement
+        ratio = ours.p50_ms / floor.p50_ms
+        show_latency(name, ours, f"{ratio:4.1f}x floor ({floor.p50_ms:.3f} ms)")
 
 
-async def misses(bench: Bench, stack: ExitStack) -> None:
+async def misses(bench: Settings, stack: ExitStack) -> None:
     """Measure read misses for each state that the line can be in."""
     count = int(600 * bench.seconds) + 100
-    root = root_of(stack)
-    nodes = stack.enter_context(Nodes(root, 3, ["--capacity=100", *bench.flags]))
+    root = temporary_directory(stack)
+    nodes = stack.enter_context(CacheCluster(root, 3, ["--capacity=100", *bench.flags]))
     a, b, c = [(await connect(address, 1))[0] for address in nodes.addresses]
     clean = nodes.keys_at(1, count, "clean")
     await fill(b, clean)
     await fill(b, nodes.keys_at(1, 200, "other"))  # Evict the clean keys, which writes them back.
     await asyncio.sleep(1.5)  # Wait until they are stored.
-    beside = Beside(bench, stack, read)
-    await beside.show("miss, remote home, clean", one_by_one(_by(read, a), clean))
-    await beside.show("miss, remote home, another sharer", one_by_one(_by(read, c), clean[-60:]))
+    comparison = FloorComparison(bench, stack, read)
+    await comparison.show("miss, remote home, clean", measure_once_per_key(_bind(read, a), clean))
+    await comparison.show(
+        "miss, remote home, another sharer", measure_once_per_key(_bind(read, c), clean[-60:])
+    )
     owned = nodes.keys_at(1, count, "owned")
 
-    async def taken_over() -> Figure:
-        parts: list[Figure] = []
+    async def read_owned_lines() -> Sample:
+        parts: list[Sample] = []
         for start in range(0, count, 50):
             part = owned[start : start + 50]
             await fill(c, part)
-            parts.append(await one_by_one(_by(read, a), part))
+            parts.append(await measure_once_per_key(_bind(read, a), part))
         return median(parts)
 
-    await beside.show("miss, remote home, owned by a third node (M)", taken_over())
+    await comparison.show("miss, remote home, owned by a third node (M)", read_owned_lines())
     absent = nodes.keys_at(1, count, "absent")
-    await beside.show(
-        "miss, absent key (reads the store's file)", one_by_one(_by(_read_none, a), absent)
+    await comparison.show(
+        "miss, absent key (reads the store's file)",
+        measure_once_per_key(_bind(_read_absent, a), absent),
     )
 
 
-async def _read_none(client: LeanClient, key: str) -> None:
+async def _read_absent(client: LeanClient, key: str) -> None:
     status, _ = await client.get(b"/read?key=" + key.encode())
     assert status == 404
 
 
-def _by(
+def _bind(
     operation: Callable[[LeanClient, str], Awaitable[None]], client: LeanClient
 ) -> Callable[[str], Awaitable[None]]:
     return lambda key: operation(client, key)
 
 
-async def invalidation(bench: Bench, stack: ExitStack) -> None:
+async def invalidation(bench: Settings, stack: ExitStack) -> None:
     """Measure how long a write takes to invalidate the copies in other caches.
 
     This cache invalidates them before the write returns. redis-py's client-side cache does not.
     """
-    times = int(400 * bench.seconds) + 50
-    nodes = stack.enter_context(Nodes(root_of(stack), 5, bench.flags))
+    repetitions = int(400 * bench.seconds) + 50
+    nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 5, bench.flags))
     clients = [(await connect(address, 1))[0] for address in nodes.addresses]
     (key,) = nodes.keys_at(4, 1, "shared")
     writer = clients[0]
     await write(writer, key)
-    beside = Beside(bench, stack, write)
+    comparison = FloorComparison(bench, stack, write)
 
-    async def gone_from(sharers: int) -> Figure:
+    async def write_with_sharers(sharers: int) -> Sample:
         latencies = []
-        for _ in range(times):
+        for _ in range(repetitions):
             for sharer in clients[1 : 1 + sharers]:
                 await read(sharer, key)
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             await write(writer, key)
-            latencies.append((time.perf_counter() - began) * 1000)
-        return of(latencies)
+            latencies.append((time.perf_counter() - start_s) * 1000)
+        return summarize(latencies)
 
     for sharers in (0, 1, 2, 4):
-        await beside.show(f"write that invalidates {sharers} sharers", gone_from(sharers))
+        await comparison.show(
+            f"write that invalidates {sharers} sharers", write_with_sharers(sharers)
+        )
     package = redis_py()
     if Redis.available() and package is not None:
-        server = stack.enter_context(Redis(root_of(stack)))
+        server = stack.enter_context(Redis(temporary_directory(stack)))
         show(
             "Redis SET → seen by redis-py's client-side cache",
-            _client_side_invalidation(package, server.port, times),
+            _client_side_invalidation(package, server.port, repetitions),
         )
 
 
-def _client_side(package: Any, port: int, most: int) -> Any:
+def _client_side(package: Any, port: int, max_size: int) -> Any:
     # redis-py requires Redis 7.4 for caching, but 7.0 already has RESP3's CLIENT TRACKING.
     connection = import_module("redis.connection")
     connection.CacheProxyConnection.MIN_ALLOWED_VERSION = "6.0.0"
-    config = import_module("redis.cache").CacheConfig(max_size=most)
+    config = import_module("redis.cache").CacheConfig(max_size=max_size)
     return package.Redis(port=port, protocol=3, cache_config=config)
 
 
-def _client_side_invalidation(package: Any, port: int, times: int) -> Figure:
+def _client_side_invalidation(package: Any, port: int, repetitions: int) -> Sample:
     caching, plain = _client_side(package, port, 10_000), package.Redis(port=port)
     plain.set("h", b"0")
     latencies = []
-    for number in range(times):
+    for number in range(repetitions):
         caching.get("h")
         value = b"v%d" % number
-        began = time.perf_counter()
+        start_s = time.perf_counter()
         plain.set("h", value)
         while caching.get("h") != value:
             pass
-        latencies.append((time.perf_counter() - began) * 1000)
-    return of(latencies)
+        latencies.append((time.perf_counter() - start_s) * 1000)
+    return summarize(latencies)
 
 
 # --- Embedded nodes ---
 
 
-async def inside(bench: Bench, stack: ExitStack) -> None:
+async def inside(bench: Settings, stack: ExitStack) -> None:
     """Compare hits on an embedded node with redis-py, with and without client-side caching."""
-    times = int(20_000 * bench.seconds)
+    repetitions = int(20_000 * bench.seconds)
     (port,) = free_ports(1)
-    lines: dict[str, Figure] = {}
-    async with CacheNode(f"127.0.0.1:{port}", data_dir=root_of(stack) / "in") as cache:
+    samples: dict[str, Sample] = {}
+    async with CacheNode(f"127.0.0.1:{port}", data_dir=temporary_directory(stack) / "in") as cache:
         await cache.set("h", "x" * 64)
         get = cache.get
         latencies = []
-        for _ in range(times):
-            began = time.perf_counter()
+        for _ in range(repetitions):
+            start_s = time.perf_counter()
             await get("h")
-            latencies.append((time.perf_counter() - began) * 1000)
-        lines["await cache.get(k), a hit"] = of(latencies)
+            latencies.append((time.perf_counter() - start_s) * 1000)
+        samples["await cache.get(k), a hit"] = summarize(latencies)
     package = redis_py()
     if Redis.available() and package is not None:
-        server = stack.enter_context(Redis(root_of(stack)))
+        server = stack.enter_context(Redis(temporary_directory(stack)))
         caching = _client_side(package, server.port, 10_000)
         caching.set("h", VALUE)
         latencies = []
-        for _ in range(times):
-            began = time.perf_counter()
+        for _ in range(repetitions):
+            start_s = time.perf_counter()
             caching.get("h")
-            latencies.append((time.perf_counter() - began) * 1000)
-        lines["redis-py client-side cache, a hit"] = of(latencies)
+            latencies.append((time.perf_counter() - start_s) * 1000)
+        samples["redis-py client-side cache, a hit"] = summarize(latencies)
         plain = package.asyncio.Redis(port=server.port, single_connection_client=True)
         latencies = []
-        for _ in range(times // 10):
-            began = time.perf_counter()
+        for _ in range(repetitions // 10):
+            start_s = time.perf_counter()
             await plain.get("h")
-            latencies.append((time.perf_counter() - began) * 1000)
+            latencies.append((time.perf_counter() - start_s) * 1000)
         await plain.aclose()
-        lines["redis-py asyncio GET"] = of(latencies)
-    mine = next(iter(lines.values()))
-    for name, figure in lines.items():
-        show_latency(name, figure, f"{figure.p50_ms / mine.p50_ms:.1f}x ours", unit="µs")
+        samples["redis-py asyncio GET"] = summarize(latencies)
+    ours = next(iter(samples.values()))
+    for name, sample in samples.items():
+        show_latency(name, sample, f"{sample.p50_ms / ours.p50_ms:.1f}x ours", unit="µs")
 
 
-async def zipf(bench: Bench, stack: ExitStack) -> None:
+async def zipf(bench: Settings, stack: ExitStack) -> None:
     """Measure hit ratios on a Zipf trace (s = 0.9) with 10,000 keys and 1,000 lines."""
     keys, slots = 10_000, 1_000
     rng = random.Random(5)
     weights = list(accumulate(1 / rank**0.9 for rank in range(1, keys + 1)))
     trace = rng.choices(range(keys), cum_weights=weights, k=int(30_000 * bench.seconds))
     exact: OrderedDict[int, None] = OrderedDict()
-    found = 0
+    hit_count = 0
     for key in trace:
         if key in exact:
-            found += 1
+            hit_count += 1
             exact.move_to_end(key)
         else:
             exact[key] = None
             if len(exact) > slots:
                 exact.popitem(last=False)
-    print(f"{'exact LRU (simulated)':<52} {100 * found / len(trace):6.1f} % hits")
+    print(f"{'exact LRU (simulated)':<52} {100 * hit_count / len(trace):6.1f} % hits")
     for policy in ("lru", "s3fifo"):
         (port,) = free_ports(1)
         async with CacheNode(
-            f"127.0.0.1:{port}", data_dir=root_of(stack) / policy, capacity=slots, policy=policy
+            f"127.0.0.1:{port}",
+            data_dir=temporary_directory(stack) / policy,
+            capacity=slots,
+            policy=policy,
         ) as cache:
             for start in range(0, keys, 500):
                 await cache.set_many({f"z{key}": key for key in range(start, start + 500)})
             before = _hits_of(cache)
             for key in trace:
                 await cache.get(f"z{key}")
-            got = _hits_of(cache) - before
-            print(f"{f'ours, --policy={policy}':<52} {100 * got / len(trace):6.1f} % hits")
+            policy_hits = _hits_of(cache) - before
+            print(f"{f'ours, --policy={policy}':<52} {100 * policy_hits / len(trace):6.1f} % hits")
 
 
 def _hits_of(cache: CacheNode) -> int:
@@ -353,31 +363,31 @@ def _hits_of(cache: CacheNode) -> int:
     return hits
 
 
-async def growth(bench: Bench, stack: ExitStack) -> None:
+async def growth(bench: Settings, stack: ExitStack) -> None:
     """Run the same workloads on 1, 3 and 5 nodes, which all share this machine's cores."""
     for size in (1, 3, 5):
         with ExitStack() as inner:
-            nodes = inner.enter_context(Nodes(root_of(inner), size, bench.flags))
-            figures = await _grown(bench, nodes, 1 % size)
-        for name, figure in figures.items():
-            show(f"{size} node{'s' if size > 1 else ''}: {name}", figure)
+            nodes = inner.enter_context(CacheCluster(temporary_directory(inner), size, bench.flags))
+            samples = await _measure_cluster(bench, nodes, 1 % size)
+        for name, sample in samples.items():
+            show(f"{size} node{'s' if size > 1 else ''}: {name}", sample)
 
 
-async def _grown(bench: Bench, nodes: Nodes, home: int) -> dict[str, Figure]:
+async def _measure_cluster(bench: Settings, nodes: CacheCluster, home: int) -> dict[str, Sample]:
     keys = nodes.keys_at(home, 64, "grow")
     clients = await connect(nodes.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
     numbers = count()
-    table = bench.table()
-    table.add("read hit, 64 clients", lambda n: read(clients[n], keys[n]), 64)
-    table.add("write M, 64 clients", lambda n: write(clients[n], keys[n]), 64)
-    table.add("write M, 1 client", lambda n: write(clients[n], keys[n]), 1)
-    table.add("first write, 64 clients", lambda n: write(clients[n], f"n{next(numbers)}"), 64)
-    return await table.measure()
+    comparison = bench.new_comparison()
+    comparison.add("read hit, 64 clients", lambda n: read(clients[n], keys[n]), 64)
+    comparison.add("write M, 64 clients", lambda n: write(clients[n], keys[n]), 64)
+    comparison.add("write M, 1 client", lambda n: write(clients[n], keys[n]), 1)
+    comparison.add("first write, 64 clients", lambda n: write(clients[n], f"n{next(numbers)}"), 64)
+    return await comparison.measure()
 
 
-PARTS: dict[str, Callable[[Bench, ExitStack], Awaitable[None]]] = {
+PARTS: dict[str, Callable[[Settings, ExitStack], Awaitable[None]]] = {
     "hits": hits,
     "writes": writes,
     "misses": misses,
@@ -388,7 +398,7 @@ PARTS: dict[str, Callable[[Bench, ExitStack], Awaitable[None]]] = {
 }
 
 
-async def main_async(parts: list[str], bench: Bench) -> None:
+async def main_async(parts: list[str], bench: Settings) -> None:
     """Run the selected parts in order."""
     for part in parts:
         print(f"\n{part}", flush=True)
@@ -420,7 +430,7 @@ def main() -> int:
     if unknown := set(parts) - PARTS.keys():
         parser.error(f"unknown part: {', '.join(sorted(unknown))}")
     seconds, rounds = (0.3, 1) if arguments.quick else (arguments.seconds, arguments.rounds)
-    run_with_uvloop(main_async(parts, Bench(seconds, rounds, arguments.flags)))
+    run_with_uvloop(main_async(parts, Settings(seconds, rounds, arguments.flags)))
     return 0
 
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 import import_paths  # noqa: F401
-from load import Sample, closed_loop, sample
+from load import Sample, closed_loop, summarize
 
 from processes import Server
 from testkit.bench.event_loop import run_with_uvloop
@@ -20,9 +20,9 @@ class Contender(ABC):
     name = ""
     note = ""  # A caveat that is printed with the results.
 
-    def __init__(self, scratch: Path, size: int = 3) -> None:
-        self.scratch = scratch / self.name
-        self.scratch.mkdir(parents=True)
+    def __init__(self, work_dir: Path, size: int = 3) -> None:
+        self.work_dir = work_dir / self.name
+        self.work_dir.mkdir(parents=True)
         self.size = size
         self.nodes: list[Server | None] = [None] * size
 
@@ -39,20 +39,20 @@ class Contender(ABC):
         """Restart a killed node and wait until it has rejoined."""
 
     @abstractmethod
-    def pairs(self, clients: int, seconds: float) -> Sample:
+    def measure_pairs(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs, with a separate lock for each client."""
 
     @abstractmethod
-    def hand_overs(self, clients: int, seconds: float) -> Sample:
+    def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs, with all clients contending for one lock."""
 
-    def reads(self, clients: int, seconds: float) -> Sample | None:
+    def measure_reads(self, clients: int, seconds: float) -> Sample | None:
         """Measure linearizable reads, or return None if the service has none."""
         del clients, seconds
         return None
 
     @abstractmethod
-    def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+    def run_with_leader_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
         """Kill the leader while clients acquire and release locks.
 
         Returns:
@@ -78,7 +78,7 @@ class HttpContender(Contender):
         addresses: Sequence[str],
         clients: int,
         seconds: float,
-        work_of: Callable[[LeanClient, int], Awaitable[Callable[[], Awaitable[None]]]],
+        make_operation: Callable[[LeanClient, int], Awaitable[Callable[[], Awaitable[None]]]],
     ) -> Sample:
         """Measure a closed-loop load on `clients` connections, spread over `addresses`.
 
@@ -89,23 +89,23 @@ class HttpContender(Contender):
             connections = [
                 await LeanClient.connect(addresses[i % len(addresses)]) for i in range(clients)
             ]
-            works = [await work_of(c, i) for i, c in enumerate(connections)]
+            operations = [await make_operation(c, i) for i, c in enumerate(connections)]
             cpu_before = self.cpu_s()
-            took, elapsed = await closed_loop(works, seconds)
+            latencies_s, elapsed = await closed_loop(operations, seconds)
             cpu = self.cpu_s() - cpu_before
             for connection in connections:
                 connection.close()
-            return sample(took, elapsed, cpu)
+            return summarize(latencies_s, elapsed, cpu)
 
         return run_with_uvloop(drive())
 
 
-def expect_ok(answer: tuple[int, bytes], what: str) -> bytes:
+def expect_ok(response: tuple[int, bytes], label: str) -> bytes:
     """Return the body of a 200 response.
 
     Raise for any other status, so that errors are never timed.
     """
-    status, body = answer
+    status, body = response
     if status != 200:
-        raise RuntimeError(f"{what}: {status} {body.decode(errors='replace')[:300]}")
+        raise RuntimeError(f"{label}: {status} {body.decode(errors='replace')[:300]}")
     return body

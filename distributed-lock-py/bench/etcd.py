@@ -35,8 +35,8 @@ class Etcd(HttpContender):
     name = "etcd"
     note = "durable defaults, HTTP gateway"
 
-    def __init__(self, scratch: Path) -> None:
-        super().__init__(scratch)
+    def __init__(self, work_dir: Path) -> None:
+        super().__init__(work_dir)
         ports = free_ports(2 * self.size)
         self._clients = [f"127.0.0.1:{port}" for port in ports[: self.size]]
         self._peers = [f"http://127.0.0.1:{port}" for port in ports[self.size :]]
@@ -73,7 +73,7 @@ class Etcd(HttpContender):
                 "--name",
                 f"n{node}",
                 "--data-dir",
-                f"{self.scratch}/n{node}",
+                f"{self.work_dir}/n{node}",
                 "--listen-client-urls",
                 client,
                 "--advertise-client-urls",
@@ -91,31 +91,31 @@ class Etcd(HttpContender):
                 "--log-outputs",
                 "stderr",
             ],
-            self.scratch / f"n{node}.log",
+            self.work_dir / f"n{node}.log",
         )
 
     def _status(self, node: int) -> dict[str, Any]:
         request = urllib.request.Request(
             f"http://{self._clients[node]}/v3/maintenance/status", b"{}"
         )
-        with urllib.request.urlopen(request, timeout=2) as answer:  # noqa: S310 - always http
-            status: dict[str, Any] = json.load(answer)
+        with urllib.request.urlopen(request, timeout=2) as response:  # noqa: S310 - always http
+            status: dict[str, Any] = json.load(response)
         return status
 
     # --- Measurements ---
 
-    def pairs(self, clients: int, seconds: float) -> Sample:
+    def measure_pairs(self, clients: int, seconds: float) -> Sample:
         """Measure pairs on separate locks."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, f"own{i}"))
 
-    def hand_overs(self, clients: int, seconds: float) -> Sample:
+    def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure pairs on one contended lock."""
         return self._on_leader(clients, seconds, lambda c, _: _pair(c, "hot"))
 
-    def reads(self, clients: int, seconds: float) -> Sample:
+    def measure_reads(self, clients: int, seconds: float) -> Sample:
         """Measure linearizable range requests."""
 
-        async def prepared(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
+        async def make_read(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
             body = json.dumps({"key": _b64(f"own{number}")}).encode()
 
             async def read() -> None:
@@ -123,40 +123,43 @@ class Etcd(HttpContender):
 
             return read
 
-        return self._on_leader(clients, seconds, prepared)
+        return self._on_leader(clients, seconds, make_read)
 
     def _on_leader(
         self,
         clients: int,
         seconds: float,
-        work_of: Callable[[LeanClient, int], Awaitable[Callable[[], Awaitable[None]]]],
+        make_operation: Callable[[LeanClient, int], Awaitable[Callable[[], Awaitable[None]]]],
     ) -> Sample:
         wait_until("etcd's leader", lambda: self.leader() is not None)
         leader = self.leader()
         addresses = self._clients if leader is None else [self._clients[leader]]
-        return self.run_on(addresses, clients, seconds, work_of)
+        return self.run_on(addresses, clients, seconds, make_operation)
 
-    def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+    def run_with_leader_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
         """Kill the leader while eight clients use the other nodes."""
         wait_until("etcd's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
         survivors = [a for i, a in enumerate(self._clients) if i != leader]
-        done: list[float] = []
+        completed_at: list[float] = []
 
         async def drive() -> float:
-            until = time.perf_counter() + before_s + after_s
-            tasks = [asyncio.create_task(_persist(survivors, i, until, done)) for i in range(8)]
+            deadline = time.perf_counter() + before_s + after_s
+            tasks = [
+                asyncio.create_task(_run_client_with_retries(survivors, i, deadline, completed_at))
+                for i in range(8)
+            ]
             await asyncio.sleep(before_s)
-            at = time.perf_counter()
+            killed_at = time.perf_counter()
             server = self.nodes[leader]
             if server is not None:
                 server.kill()
             self.nodes[leader] = None
             await asyncio.gather(*tasks)
-            return at
+            return killed_at
 
-        at = run_with_uvloop(drive())
-        return at, sorted(done)
+        killed_at = run_with_uvloop(drive())
+        return killed_at, sorted(completed_at)
 
 
 def _b64(text: str) -> str:
@@ -165,8 +168,8 @@ def _b64(text: str) -> str:
 
 async def _bodies(client: LeanClient, lock: str) -> tuple[bytes, bytes]:
     """Obtain a lease, and return the request bodies that lock and unlock `lock` with it."""
-    answer = expect_ok(await client.post(b"/v3/lease/grant", b'{"TTL":60}'), "lease")
-    lease = int(json.loads(answer)["ID"])
+    response = expect_ok(await client.post(b"/v3/lease/grant", b'{"TTL":60}'), "lease")
+    lease = int(json.loads(response)["ID"])
     return (
         json.dumps({"name": _b64(lock), "lease": str(lease)}).encode(),
         json.dumps({"key": _b64(f"{lock}/{lease:x}")}).encode(),
@@ -183,19 +186,21 @@ async def _pair(client: LeanClient, lock: str) -> Callable[[], Awaitable[None]]:
     return pair
 
 
-async def _persist(addresses: list[str], number: int, until: float, done: list[float]) -> None:
+async def _run_client_with_retries(
+    addresses: list[str], number: int, deadline: float, completed_at: list[float]
+) -> None:
     client = await LeanClient.connect(addresses[number % len(addresses)])
     acquire, release = await _bodies(client, f"f{number}")
-    while time.perf_counter() < until:
+    while time.perf_counter() < deadline:
         try:
             async with asyncio.timeout(0.3):
                 locked, _ = await client.post(b"/v3/lock/lock", acquire)
-                freed, _ = await client.post(b"/v3/lock/unlock", release)
+                unlocked, _ = await client.post(b"/v3/lock/unlock", release)
         except (OSError, TimeoutError):
             client.close()
             client = await LeanClient.connect(addresses[number % len(addresses)])
             continue
-        if locked == freed == 200:
-            done.append(time.perf_counter())
+        if locked == unlocked == 200:
+            completed_at.append(time.perf_counter())
         else:
             await asyncio.sleep(0.02)

@@ -16,20 +16,20 @@ RECORD = b"x" * 300
 REPEAT = 300
 
 
-def sync_us(scratch: Path) -> float:
+def sync_us(work_dir: Path) -> float:
     """Return the median time to write and sync 300 bytes in a preallocated file, in microseconds."""
     sync = getattr(os, "fdatasync", os.fsync)
-    took: list[float] = []
-    with (scratch / "floor.dat").open("w+b", buffering=0) as file:
+    latencies_s: list[float] = []
+    with (work_dir / "floor.dat").open("w+b", buffering=0) as file:
         file.write(bytes(len(RECORD) * REPEAT))
         os.fsync(file.fileno())
         file.seek(0)
         for _ in range(REPEAT):
-            began = time.perf_counter()
+            start = time.perf_counter()
             file.write(RECORD)
             sync(file.fileno())
-            took.append(time.perf_counter() - began)
-    return statistics.median(took) * 1e6
+            latencies_s.append(time.perf_counter() - start)
+    return statistics.median(latencies_s) * 1e6
 
 
 class _Echo(asyncio.Protocol):
@@ -44,15 +44,15 @@ async def _round_trips() -> list[float]:
     loop = asyncio.get_running_loop()
     server = await loop.create_server(_Echo, "127.0.0.1", 0)
     reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
-    took: list[float] = []
+    latencies_s: list[float] = []
     for _ in range(REPEAT * 3):
-        began = time.perf_counter()
+        start = time.perf_counter()
         writer.write(RECORD)
         await reader.readexactly(len(RECORD))
-        took.append(time.perf_counter() - began)
+        latencies_s.append(time.perf_counter() - start)
     writer.close()
     server.close()
-    return took
+    return latencies_s
 
 
 def loopback_us() -> float:

@@ -18,11 +18,11 @@ class Sample:
     server_cpu_us: float = 0.0
 
 
-def sample(took_s: Sequence[float], seconds: float, server_cpu_s: float = 0.0) -> Sample:
+def summarize(latencies_s: Sequence[float], seconds: float, server_cpu_s: float = 0.0) -> Sample:
     """Compute throughput and percentiles for the operations that completed in `seconds`."""
-    if not took_s:
+    if not latencies_s:
         raise RuntimeError("no operation completed during the measurement")
-    ordered = sorted(took_s)
+    ordered = sorted(latencies_s)
     count = len(ordered)
     return Sample(
         count / seconds,
@@ -33,17 +33,17 @@ def sample(took_s: Sequence[float], seconds: float, server_cpu_s: float = 0.0) -
 
 
 async def closed_loop(
-    works: Sequence[Callable[[], Awaitable[None]]], seconds: float
+    operations: Sequence[Callable[[], Awaitable[None]]], seconds: float
 ) -> tuple[list[float], float]:
     """Repeat all operations concurrently, and return the latencies and the elapsed time."""
-    took: list[float] = []
-    began_all = time.perf_counter()
-    until = began_all + seconds
+    latencies_s: list[float] = []
+    run_start = time.perf_counter()
+    deadline = run_start + seconds
 
-    async def repeat(work: Callable[[], Awaitable[None]]) -> None:
-        while (began := time.perf_counter()) < until:
-            await work()
-            took.append(time.perf_counter() - began)
+    async def repeat(operation: Callable[[], Awaitable[None]]) -> None:
+        while (start := time.perf_counter()) < deadline:
+            await operation()
+            latencies_s.append(time.perf_counter() - start)
 
-    await asyncio.gather(*(repeat(work) for work in works))
-    return took, time.perf_counter() - began_all
+    await asyncio.gather(*(repeat(operation) for operation in operations))
+    return latencies_s, time.perf_counter() - run_start

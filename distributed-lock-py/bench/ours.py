@@ -20,18 +20,18 @@ from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(__file__).resolve().parents[1] / "src" / "main.py"
-RETRY_S = 0.005  # Wait this long after a failed attempt.
-PATIENCE_S = 0.1  # After this time, the client tries another node.
+RETRY_DELAY_S = 0.005  # Wait this long after a failed attempt.
+REQUEST_TIMEOUT_S = 0.1  # After this time, the client tries another node.
 
 
-class Ours(HttpContender):
+class LockManager(HttpContender):
     """A local cluster of the lock manager. The result tables label it "ours"."""
 
     name = "ours"
     note = "durable on a majority before each response"
 
-    def __init__(self, scratch: Path, size: int = 3, flags: tuple[str, ...] = ()) -> None:
-        super().__init__(scratch, size)
+    def __init__(self, work_dir: Path, size: int = 3, flags: tuple[str, ...] = ()) -> None:
+        super().__init__(work_dir, size)
         ports = free_ports(2 * size)
         self.raft = [f"127.0.0.1:{port}" for port in ports[:size]]
         self.http = [f"127.0.0.1:{port}" for port in ports[size:]]
@@ -60,16 +60,16 @@ class Ours(HttpContender):
                     return node
         return None
 
-    def lead(self) -> int:
+    def wait_for_leader(self) -> int:
         """Wait until there is a leader, and return its index."""
         wait_until("a leader", lambda: self.leader() is not None)
         node = self.leader()
-        return self.lead() if node is None else node
+        return self.wait_for_leader() if node is None else node
 
     def status(self, node: int) -> dict[str, Any]:
         """Return a node's response to `GET /status`."""
-        with urllib.request.urlopen(f"http://{self.http[node]}/status", timeout=1) as answer:
-            status: dict[str, Any] = json.load(answer)
+        with urllib.request.urlopen(f"http://{self.http[node]}/status", timeout=1) as response:
+            status: dict[str, Any] = json.load(response)
         return status
 
     def server(self, node: int) -> Server:
@@ -89,10 +89,10 @@ class Ours(HttpContender):
                 f"--http_addr={self.http[node]}",
                 f"--peers={','.join(self.raft)}",
                 f"--peer_http_addrs={','.join(self.http)}",
-                f"--data_dir={self.scratch}/node{node}",
+                f"--data_dir={self.work_dir}/node{node}",
                 *self._flags,
             ],
-            self.scratch / f"node{node}.log",
+            self.work_dir / f"node{node}.log",
         )
 
     def _caught_up(self, node: int) -> bool:
@@ -105,15 +105,15 @@ class Ours(HttpContender):
 
     # --- Measurements ---
 
-    def pairs(self, clients: int, seconds: float, prefix: str = "own") -> Sample:
+    def measure_pairs(self, clients: int, seconds: float, prefix: str = "own") -> Sample:
         """Measure pairs on separate locks."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, f"{prefix}-{i}", i))
 
-    def hand_overs(self, clients: int, seconds: float) -> Sample:
+    def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure pairs on one contended lock."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, "hot", i))
 
-    def reads(self, clients: int, seconds: float) -> Sample:
+    def measure_reads(self, clients: int, seconds: float) -> Sample:
         """Measure linearizable reads of a lock's state."""
         return self._on_leader(clients, seconds, _read)
 
@@ -121,26 +121,26 @@ class Ours(HttpContender):
         self,
         clients: int,
         seconds: float,
-        work_of: Callable[[LeanClient, int], Callable[[], Awaitable[None]]],
+        make_operation: Callable[[LeanClient, int], Callable[[], Awaitable[None]]],
     ) -> Sample:
-        async def prepared(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
-            return work_of(client, number)
+        async def prepare(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
+            return make_operation(client, number)
 
-        return self.run_on([self.http[self.lead()]], clients, seconds, prepared)
+        return self.run_on([self.http[self.wait_for_leader()]], clients, seconds, prepare)
 
     # --- Faults ---
 
-    def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+    def run_with_leader_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
         """Kill the leader while eight clients are using it."""
-        leader = self.lead()
+        leader = self.wait_for_leader()
 
         def kill() -> None:
             self.server(leader).kill()
             self.nodes[leader] = None
 
-        return self.successes_around(kill, before_s, after_s, [leader])
+        return self.run_with_fault(kill, before_s, after_s, [leader])
 
-    def successes_around(
+    def run_with_fault(
         self, fault: Callable[[], None], before_s: float, after_s: float, start_at: list[int]
     ) -> tuple[float, list[float]]:
         """Inject a fault while eight clients acquire and release locks.
@@ -148,22 +148,24 @@ class Ours(HttpContender):
         The clients start at the first node in `start_at` and search for the new leader after the
         fault. The result is the same as for `run_with_leader_kill`.
         """
-        done: list[float] = []
+        completed_at: list[float] = []
 
         async def drive() -> float:
-            until = time.perf_counter() + before_s + after_s
+            deadline = time.perf_counter() + before_s + after_s
             clients = [
-                asyncio.create_task(_persist(self.http, start_at[0], i, until, done))
+                asyncio.create_task(
+                    _run_client_with_retries(self.http, start_at[0], i, deadline, completed_at)
+                )
                 for i in range(8)
             ]
             await asyncio.sleep(before_s)
-            at = time.perf_counter()
+            fault_at = time.perf_counter()
             fault()
             await asyncio.gather(*clients)
-            return at
+            return fault_at
 
-        at = run_with_uvloop(drive())
-        return at, sorted(done)
+        fault_at = run_with_uvloop(drive())
+        return fault_at, sorted(completed_at)
 
 
 def _pair(client: LeanClient, lock: str, number: int) -> Callable[[], Awaitable[None]]:
@@ -185,36 +187,36 @@ def _read(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
     return read
 
 
-async def _persist(
-    addresses: list[str], node: int, number: int, until: float, done: list[float]
+async def _run_client_with_retries(
+    addresses: list[str], node: int, number: int, deadline: float, completed_at: list[float]
 ) -> None:
     """Acquire and release a lock until the deadline, failing over to other nodes as needed."""
     body = b'{"lock_name":"f%d","client_id":"c%d"}' % (number, number)
     client: LeanClient | None = None
-    while time.perf_counter() < until:
+    while time.perf_counter() < deadline:
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 client = client or await LeanClient.connect(addresses[node])
-                answers = [
+                responses = [
                     await client.post(b"/acquire", body),
                     await client.post(b"/release", body),
                 ]
         except (OSError, TimeoutError):
-            node, client = _leave(client, (node + 1) % len(addresses))
-            await asyncio.sleep(RETRY_S)
+            node, client = _switch_node(client, (node + 1) % len(addresses))
+            await asyncio.sleep(RETRY_DELAY_S)
             continue
-        statuses = {status for status, _ in answers}
+        statuses = {status for status, _ in responses}
         if statuses == {200}:
-            done.append(time.perf_counter())
+            completed_at.append(time.perf_counter())
         elif 307 in statuses:
-            leader = json.loads(answers[-1][1]).get("leader", "").removeprefix("http://")
+            leader = json.loads(responses[-1][1]).get("leader", "").removeprefix("http://")
             if leader in addresses and addresses.index(leader) != node:
-                node, client = _leave(client, addresses.index(leader))
+                node, client = _switch_node(client, addresses.index(leader))
         else:
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
 
-def _leave(client: LeanClient | None, node: int) -> tuple[int, None]:
+def _switch_node(client: LeanClient | None, node: int) -> tuple[int, None]:
     if client is not None:
         client.close()
     return node, None

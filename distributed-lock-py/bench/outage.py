@@ -5,34 +5,34 @@ from __future__ import annotations
 from itertools import pairwise
 
 from contender import Contender
-from ours import Ours
+from ours import LockManager
 
 BEFORE_S = 0.7
 AFTER_S = 2.0
 
 
-def gap_s(at: float, done: list[float]) -> float:
+def gap_s(fault_at: float, completed_at: list[float]) -> float:
     """Return the longest gap between completed operations, from just before the fault onward."""
-    around = [moment for moment in done if moment > at - 0.1]
-    if len(around) < 2 or around[-1] < at:
+    relevant = [timestamp for timestamp in completed_at if timestamp > fault_at - 0.1]
+    if len(relevant) < 2 or relevant[-1] < fault_at:
         return float("inf")
-    return max(later - earlier for earlier, later in pairwise(around))
+    return max(later - earlier for earlier, later in pairwise(relevant))
 
 
 def after_kill(contender: Contender, after_s: float = AFTER_S) -> float:
     """Kill the leader under load, restart it afterwards, and return the outage in seconds."""
     alive = {i for i, node in enumerate(contender.nodes) if node is not None}
-    found = gap_s(*contender.successes_around_kill(BEFORE_S, after_s))
-    for gone in alive - {i for i, node in enumerate(contender.nodes) if node is not None}:
-        contender.restart(gone)
-    return found
+    gap = gap_s(*contender.run_with_leader_kill(BEFORE_S, after_s))
+    for killed in alive - {i for i, node in enumerate(contender.nodes) if node is not None}:
+        contender.restart(killed)
+    return gap
 
 
-def after_hang(ours: Ours) -> float:
+def after_hang(cluster: LockManager) -> float:
     """Suspend the leader under load, resume it afterwards, and return the outage in seconds."""
-    leader = ours.lead()
-    server = ours.server(leader)
+    leader = cluster.wait_for_leader()
+    server = cluster.server(leader)
     try:
-        return gap_s(*ours.successes_around(server.pause, BEFORE_S, AFTER_S, [leader]))
+        return gap_s(*cluster.run_with_fault(server.pause, BEFORE_S, AFTER_S, [leader]))
     finally:
         server.resume()

@@ -15,12 +15,12 @@ from pathlib import Path
 class Server:
     """A child process whose output goes to a log file."""
 
-    def __init__(self, arguments: Sequence[str], log: Path, *, spoken_to: bool = False) -> None:
+    def __init__(self, arguments: Sequence[str], log: Path, *, use_pipes: bool = False) -> None:
         """Start the process.
 
         With `use_pipes`, stdin and stdout are pipes and only stderr is logged.
         """
-        pipe = subprocess.PIPE if spoken_to else None
+        pipe = subprocess.PIPE if use_pipes else None
         with log.open("ab") as out:
             self._process = subprocess.Popen(
                 arguments, stdin=pipe or subprocess.DEVNULL, stdout=pipe or out, stderr=out
@@ -65,21 +65,21 @@ class Server:
 _next_port = count(20_000 + os.getpid() % 5_000)
 
 
-def free_ports(how_many: int) -> list[int]:
+def free_ports(port_count: int) -> list[int]:
     """Return unused ports below the ephemeral range. No port is returned twice."""
-    found: list[int] = []
-    while len(found) < how_many:
+    ports: list[int] = []
+    while len(ports) < port_count:
         port = next(_next_port)
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))
             except OSError:
                 continue
-        found.append(port)
-    return found
+        ports.append(port)
+    return ports
 
 
-def wait_until(what: str, condition: Callable[[], bool], seconds: float = 60.0) -> None:
+def wait_until(description: str, condition: Callable[[], bool], seconds: float = 60.0) -> None:
     """Poll until `condition()` is true, or raise `TimeoutError`.
 
     An `OSError` or `ValueError` from the condition counts as false.
@@ -92,10 +92,10 @@ def wait_until(what: str, condition: Callable[[], bool], seconds: float = 60.0) 
         except (OSError, ValueError):
             pass
         time.sleep(0.02)
-    raise TimeoutError(f"timed out after {seconds:.0f} s waiting for {what}")
+    raise TimeoutError(f"timed out after {seconds:.0f} s waiting for {description}")
 
 
-def listens(port: int) -> bool:
+def is_listening(port: int) -> bool:
     """Return True if the port accepts a connection, or raise `OSError`."""
     with socket.create_connection(("127.0.0.1", port), 0.3):
         return True

@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Sequence
 
 
-def figure(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a measurement with about three significant digits."""
     if value != value or value == float("inf"):
         return "none"
@@ -17,22 +17,22 @@ def figure(value: float) -> str:
 
 def median_of(values: Sequence[float]) -> str:
     """Format the median, followed by the range."""
-    low, high = figure(min(values)), figure(max(values))
-    middle = figure(statistics.median(values))
-    return middle if low == high else f"{middle} ({low}–{high})"
+    low, high = format_number(min(values)), format_number(max(values))
+    median = format_number(statistics.median(values))
+    return median if low == high else f"{median} ({low}–{high})"
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
     """Format the ratio of the medians, followed by the range of the per-round ratios."""
-    rounds = [mine / other for mine, other in zip(ours, theirs, strict=True)]
-    middle = statistics.median(ours) / statistics.median(theirs)
-    return f"{middle:.2f}× ({min(rounds):.2f}–{max(rounds):.2f})"
+    rounds = [own / other for own, other in zip(ours, theirs, strict=True)]
+    median = statistics.median(ours) / statistics.median(theirs)
+    return f"{median:.2f}× ({min(rounds):.2f}–{max(rounds):.2f})"
 
 
-def table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format a Markdown table with aligned columns."""
-    widths = [max(len(row[i]) for row in (heads, *rows)) for i in range(len(heads))]
-    lines = [heads, ["-" * width for width in widths], *rows]
+    widths = [max(len(row[i]) for row in (headers, *rows)) for i in range(len(headers))]
+    lines = [headers, ["-" * width for width in widths], *rows]
     return "\n".join(
         "| "
         + " | ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True))

@@ -23,9 +23,9 @@ import side_by_side
 import syncobj
 import zookeeper
 from contender import Contender
-from ours import Ours
+from ours import LockManager
 from outage import after_hang
-from report import figure, median_of, table
+from report import format_number, median_of, table
 
 PEERS: dict[str, tuple[Callable[[], bool], type[Contender]]] = {
     "etcd": (etcd.installed, etcd.Etcd),
@@ -35,7 +35,7 @@ PEERS: dict[str, tuple[Callable[[], bool], type[Contender]]] = {
 PARTS = ("speed", "outage", "nodes", "locks")
 
 
-def arguments() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument(
@@ -79,25 +79,25 @@ def arguments() -> argparse.Namespace:
 
 def chosen_peers(names: str) -> list[type[Contender]]:
     """Return the classes of the requested peer systems that are installed."""
-    found: list[type[Contender]] = []
+    peers: list[type[Contender]] = []
     for name in () if names == "none" else names.split(","):
         if name not in PEERS:
             raise SystemExit(f"--peers: expected some of {','.join(PEERS)}, or none; got {name!r}")
         installed, contender = PEERS[name]
         if installed():
-            found.append(contender)
+            peers.append(contender)
         else:
             print(f"skipping {name}: not installed", file=sys.stderr)
-    return found
+    return peers
 
 
-def compare(options: argparse.Namespace, parts: set[str], scratch: Path) -> None:
+def compare(options: argparse.Namespace, parts: set[str], work_dir: Path) -> None:
     """Compare with one peer system at a time, because even an idle cluster uses CPU time."""
     peers: list[type[Contender] | None] = [*chosen_peers(options.peers)]
-    for number, make in enumerate(peers or [None]):
-        directory = scratch / (make.name if make else "alone")
+    for number, peer_class in enumerate(peers or [None]):
+        directory = work_dir / (peer_class.name if peer_class else "alone")
         directory.mkdir()
-        contenders = [Ours(directory), *([make(directory)] if make else [])]
+        contenders = [LockManager(directory), *([peer_class(directory)] if peer_class else [])]
         with contextlib.ExitStack() as stack:
             for contender in contenders:
                 stack.callback(contender.stop)
@@ -105,7 +105,7 @@ def compare(options: argparse.Namespace, parts: set[str], scratch: Path) -> None
             for contender in contenders[1:] or contenders:
                 print(f"{contender.name}: {contender.note}")
             if "speed" in parts:
-                results = side_by_side.measure(contenders, scratch, options.seconds, options.runs)
+                results = side_by_side.measure(contenders, work_dir, options.seconds, options.runs)
                 print("\n" + side_by_side.as_table(contenders, results) + "\n", flush=True)
             if "outage" in parts:
                 show_outages(options, contenders, is_first=number == 0)
@@ -121,43 +121,52 @@ def show_outages(
     ours = contenders[0]
     measured = contenders if is_first else contenders[1:]
     rows = side_by_side.outages(
-        measured, lambda one: options.kills if one is ours else options.peer_kills
+        measured, lambda contender: options.kills if contender is ours else options.peer_kills
     )
-    named = [(f"{name}, kill -9 of the leader", found) for name, found in rows]
-    if is_first and isinstance(ours, Ours) and sys.platform != "win32":
+    labeled = [(f"{name}, kill -9 of the leader", gaps) for name, gaps in rows]
+    if is_first and isinstance(ours, LockManager) and sys.platform != "win32":
         hangs = [after_hang(ours) for _ in range(min(5, options.kills))]
-        named.append(("ours, leader hung (SIGSTOP)", hangs))
-    shown = [[name, str(len(found)), median_of(found), figure(max(found))] for name, found in named]
-    print(table(["seconds without service", "times", "median (spread)", "worst"], shown) + "\n")
+        labeled.append(("ours, leader hung (SIGSTOP)", hangs))
+    table_rows = [
+        [name, str(len(gaps)), median_of(gaps), format_number(max(gaps))] for name, gaps in labeled
+    ]
+    print(
+        table(["seconds without service", "times", "median (spread)", "worst"], table_rows) + "\n"
+    )
 
 
-def show_nodes(options: argparse.Namespace, scratch: Path) -> None:
+def show_nodes(options: argparse.Namespace, work_dir: Path) -> None:
     """Print how latency, throughput and CPU time depend on the cluster size."""
     sizes = tuple(int(size) for size in options.nodes.split(","))
     rows = [
-        [str(size), figure(alone.p50_ms), figure(many.per_second), figure(many.server_cpu_us)]
-        for size, alone, many in growth.by_nodes(scratch, sizes, options.seconds)
+        [
+            str(size),
+            format_number(single_client.p50_ms),
+            format_number(many_clients.per_second),
+            format_number(many_clients.server_cpu_us),
+        ]
+        for size, single_client, many_clients in growth.by_nodes(work_dir, sizes, options.seconds)
     ]
-    heads = ["nodes", "pair p50, 1 client, ms", "pairs/s, 32 clients", "total CPU per pair, us"]
-    print(table(heads, rows) + "\n", flush=True)
+    headers = ["nodes", "pair p50, 1 client, ms", "pairs/s, 32 clients", "total CPU per pair, us"]
+    print(table(headers, rows) + "\n", flush=True)
 
 
-def show_locks(options: argparse.Namespace, scratch: Path) -> None:
+def show_locks(options: argparse.Namespace, work_dir: Path) -> None:
     """Print how memory, speed and snapshot pauses depend on the number of held locks."""
     steps = tuple(int(step) for step in options.held.split(","))
     rows = [
         [
             f"{row.locks:,}",
-            figure(row.bytes_a_lock),
-            figure(row.pair_p50_ms),
-            figure(row.pairs_per_second),
-            figure(row.snapshots_ms),
-            figure(row.longest_ms),
-            figure(row.calm_longest_ms),
+            format_number(row.bytes_per_lock),
+            format_number(row.pair_p50_ms),
+            format_number(row.pairs_per_second),
+            format_number(row.snapshots_ms),
+            format_number(row.longest_ms),
+            format_number(row.baseline_longest_ms),
         ]
-        for row in growth.by_locks(scratch, steps, options.seconds)
+        for row in growth.by_locks(work_dir, steps, options.seconds)
     ]
-    heads = [
+    headers = [
         "locks held",
         "bytes per lock",
         "pair p50, 1 client, ms",
@@ -166,25 +175,25 @@ def show_locks(options: argparse.Namespace, scratch: Path) -> None:
         "slowest request during snapshots, ms",
         "slowest request afterwards, ms",
     ]
-    print(table(heads, rows) + "\n", flush=True)
+    print(table(headers, rows) + "\n", flush=True)
 
 
 def main() -> None:
     """Run the selected parts of the benchmark."""
-    options = arguments()
+    options = parse_arguments()
     parts = set(PARTS if options.parts == "all" else options.parts.split(","))
     if unknown := parts - set(PARTS):
         raise SystemExit(f"--parts: expected some of {','.join(PARTS)}; got {','.join(unknown)}")
     load = os.getloadavg() if hasattr(os, "getloadavg") else (0.0, 0.0, 0.0)
     print(f"{time.strftime('%Y-%m-%d %H:%M')}, {os.cpu_count()} cores, load before {load[0]:.1f}")
     with tempfile.TemporaryDirectory(prefix="lock-bench-", dir=Path.cwd()) as directory:
-        scratch = Path(directory)
+        work_dir = Path(directory)
         if parts & {"speed", "outage"}:
-            compare(options, parts, scratch)
+            compare(options, parts, work_dir)
         if "nodes" in parts:
-            show_nodes(options, scratch)
+            show_nodes(options, work_dir)
         if "locks" in parts:
-            show_locks(options, scratch)
+            show_locks(options, work_dir)
 
 
 if __name__ == "__main__":

@@ -13,8 +13,8 @@ from contender import Contender
 from load import Sample
 from report import median_of, ratio, table
 
-Measure = Callable[[Contender, float], Sample | None]
-Figure = Callable[[Sample], float]
+Workload = Callable[[Contender, float], Sample | None]
+Statistic = Callable[[Sample], float]
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,15 +22,15 @@ class Row:
     """A row of the result table, which shows one statistic of one workload."""
 
     title: str
-    measure: str
-    value: Figure
+    workload: str
+    value: Statistic
 
 
-MEASURES: dict[str, Measure] = {
-    "pairs-32": lambda c, s: c.pairs(32, s),
-    "pairs-1": lambda c, s: c.pairs(1, s),
-    "hot-8": lambda c, s: c.hand_overs(8, s),
-    "reads-32": lambda c, s: c.reads(32, s),
+WORKLOADS: dict[str, Workload] = {
+    "pairs-32": lambda c, s: c.measure_pairs(32, s),
+    "pairs-1": lambda c, s: c.measure_pairs(1, s),
+    "hot-8": lambda c, s: c.measure_handovers(8, s),
+    "reads-32": lambda c, s: c.measure_reads(32, s),
 }
 ROWS = (
     Row("acquire+release pairs/s, 32 clients, own locks", "pairs-32", lambda s: s.per_second),
@@ -56,17 +56,19 @@ class Results:
     loopback_us: list[float] = field(default_factory=list)
 
 
-def measure(contenders: Sequence[Contender], scratch: Path, seconds: float, rounds: int) -> Results:
+def measure(
+    contenders: Sequence[Contender], work_dir: Path, seconds: float, rounds: int
+) -> Results:
     """Run each workload on all contenders back to back, so that they see similar background load."""
     results = Results()
     for number in range(rounds):
-        results.sync_us.append(floor.sync_us(scratch))
+        results.sync_us.append(floor.sync_us(work_dir))
         results.loopback_us.append(floor.loopback_us())
-        for name, work in MEASURES.items():
+        for name, workload in WORKLOADS.items():
             for contender in contenders:
-                found = work(contender, seconds)
-                if found is not None:
-                    results.samples.setdefault((contender.name, name), []).append(found)
+                sample = workload(contender, seconds)
+                if sample is not None:
+                    results.samples.setdefault((contender.name, name), []).append(sample)
         print(f"round {number + 1} of {rounds} done", file=sys.stderr)
     return results
 
@@ -78,7 +80,7 @@ def as_table(contenders: Sequence[Contender], results: Results) -> str:
     rows: list[list[str]] = []
     for row in ROWS:
         values: dict[str, list[float]] = {
-            name: [row.value(s) for s in results.samples.get((name, row.measure), [])]
+            name: [row.value(s) for s in results.samples.get((name, row.workload), [])]
             for name in names
         }
         cells = [median_of(values[name]) if values[name] else "–" for name in names]
@@ -102,11 +104,11 @@ def outages(
     """Kill each contender's leader `repeat(contender)` times, and return the outages in seconds."""
     return [
         (
-            one.name,
+            contender.name,
             [
-                outage.after_kill(one, 2.0 if one.name == "ours" else 5.0)
-                for _ in range(repeat(one))
+                outage.after_kill(contender, 2.0 if contender.name == "ours" else 5.0)
+                for _ in range(repeat(contender))
             ],
         )
-        for one in contenders
+        for contender in contenders
     ]

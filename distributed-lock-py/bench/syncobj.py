@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from contender import Contender
-from load import Sample, sample
+from load import Sample, summarize
 
 from processes import Server, free_ports, wait_until
 
@@ -25,25 +25,25 @@ def installed() -> bool:
     return find_spec("pysyncobj") is not None
 
 
-class SpokenTo(Server):
+class PipedServer(Server):
     """A node that receives JSON commands on stdin and writes results to stdout."""
 
-    def tell(self, **command: object) -> None:
+    def send(self, **command: object) -> None:
         """Send a command without waiting for its result."""
         pipe = self._process.stdin
         if pipe is not None:
             pipe.write(json.dumps(command).encode() + b"\n")
             pipe.flush()
 
-    def hear(self) -> Any:
+    def receive(self) -> Any:
         """Read the next result."""
         pipe = self._process.stdout
         return json.loads(pipe.readline()) if pipe is not None else None
 
-    def ask(self, **command: object) -> Any:
+    def request(self, **command: object) -> Any:
         """Send a command and return its result."""
-        self.tell(**command)
-        return self.hear()
+        self.send(**command)
+        return self.receive()
 
 
 class SyncObj(Contender):
@@ -52,10 +52,10 @@ class SyncObj(Contender):
     name = "pysyncobj"
     note = "not durable (never syncs); clients are threads in the leader, no HTTP"
 
-    def __init__(self, scratch: Path) -> None:
-        super().__init__(scratch)
+    def __init__(self, work_dir: Path) -> None:
+        super().__init__(work_dir)
         self._addresses = [f"127.0.0.1:{port}" for port in free_ports(self.size)]
-        self._spoken: list[SpokenTo | None] = [None] * self.size
+        self._processes: list[PipedServer | None] = [None] * self.size
 
     def start(self) -> None:
         """Start all nodes and wait for a leader."""
@@ -66,60 +66,64 @@ class SyncObj(Contender):
     def restart(self, node: int) -> None:
         """Restart a killed node and wait until it is ready."""
         self._launch(node)
-        wait_until("the restarted PySyncObj", lambda: self._node(node).ask(do="status")["ready"])
+        wait_until(
+            "the restarted PySyncObj", lambda: self._node(node).request(do="status")["ready"]
+        )
         time.sleep(1)
 
     def leader(self) -> int | None:
         """Return the leader's index if there is exactly one leader and all nodes are ready."""
         rows = [
-            (i, node.ask(do="status")) for i, node in enumerate(self._spoken) if node is not None
+            (i, node.request(do="status"))
+            for i, node in enumerate(self._processes)
+            if node is not None
         ]
-        leading = [i for i, row in rows if row["leads"]]
-        return leading[0] if len(leading) == 1 and all(row["ready"] for _, row in rows) else None
+        leaders = [i for i, row in rows if row["leads"]]
+        return leaders[0] if len(leaders) == 1 and all(row["ready"] for _, row in rows) else None
 
-    def _node(self, node: int) -> SpokenTo:
-        spoken = self._spoken[node]
-        if spoken is None:
+    def _node(self, node: int) -> PipedServer:
+        process = self._processes[node]
+        if process is None:
             raise RuntimeError(f"node {node} is not running")
-        return spoken
+        return process
 
     def _launch(self, node: int) -> None:
-        directory = self.scratch / f"n{node}"
+        directory = self.work_dir / f"n{node}"
         directory.mkdir(exist_ok=True)
         others = ",".join(a for i, a in enumerate(self._addresses) if i != node)
-        self.nodes[node] = self._spoken[node] = SpokenTo(
+        self.nodes[node] = self._processes[node] = PipedServer(
             [sys.executable, str(NODE), self._addresses[node], others, str(directory)],
-            self.scratch / f"n{node}.log",
+            self.work_dir / f"n{node}.log",
             spoken_to=True,
         )
 
     # --- Measurements ---
 
-    def pairs(self, clients: int, seconds: float) -> Sample:
+    def measure_pairs(self, clients: int, seconds: float) -> Sample:
         """Measure pairs on separate locks."""
         return self._load(clients, seconds, "")
 
-    def hand_overs(self, clients: int, seconds: float) -> Sample:
+    def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure pairs on one contended lock."""
         return self._load(clients, seconds, "hot")
 
     def _load(self, clients: int, seconds: float, lock: str) -> Sample:
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
         before = self.cpu_s()
-        took, elapsed = self._node(self.leader() or 0).ask(
+        latencies_s, elapsed = self._node(self.leader() or 0).request(
             do="load", clients=clients, seconds=seconds, lock=lock
         )
-        return sample(took, elapsed, self.cpu_s() - before)
+        return summarize(latencies_s, elapsed, self.cpu_s() - before)
 
-    def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+    def run_with_leader_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
         """Kill the leader while clients in the other nodes acquire and release locks."""
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
-        survivors = [n for i, n in enumerate(self._spoken) if n is not None and i != leader]
+        survivors = [n for i, n in enumerate(self._processes) if n is not None and i != leader]
         for node in survivors:
-            node.tell(do="stream", seconds=before_s + after_s)
+            node.send(do="stream", seconds=before_s + after_s)
         time.sleep(before_s)
-        at = time.perf_counter()  # This clock is shared by all processes on the machine.
+        killed_at = time.perf_counter()  # This clock is shared by all processes on the machine.
         self._node(leader).kill()
-        self.nodes[leader] = self._spoken[leader] = None
-        return at, sorted(moment for node in survivors for moment in node.hear())
+        self.nodes[leader] = self._processes[leader] = None
+        return killed_at, sorted(timestamp for node in survivors for timestamp in node.receive())

@@ -17,15 +17,15 @@ from typing import Any
 
 import threaded
 
-STEP_S = 5.0
+TIMEOUT_S = 5.0
 
 
 def main() -> None:
     """Start the node and execute commands until stdin is closed."""
-    own, others, directory = sys.argv[1], sys.argv[2].split(","), sys.argv[3]
+    address, others, directory = sys.argv[1], sys.argv[2].split(","), sys.argv[3]
     library: Any = import_module("pysyncobj")
     batteries: Any = import_module("pysyncobj.batteries")
-    manager = batteries.ReplLockManager(autoUnlockTime=60, selfID=own)
+    manager = batteries.ReplLockManager(autoUnlockTime=60, selfID=address)
     settings = library.SyncObjConf(
         journalFile=f"{directory}/journal",
         fullDumpFile=f"{directory}/dump",
@@ -35,59 +35,61 @@ def main() -> None:
         autoTickPeriod=0.001,
         appendEntriesPeriod=0.002,
     )
-    node = library.SyncObj(own, others, consumers=[manager], conf=settings)
+    node = library.SyncObj(address, others, consumers=[manager], conf=settings)
     for line in sys.stdin:
         command = json.loads(line)
         match command["do"]:
             case "status":
-                leads = str(node._getLeader()) == own
-                answer: Any = {"ready": bool(node.isReady()), "leads": leads}
+                is_leader = str(node._getLeader()) == address
+                result: Any = {"ready": bool(node.isReady()), "leads": is_leader}
             case "load":
-                works = _works(manager, own, command["clients"], command["lock"])
-                answer = threaded.closed_loop(works, command["seconds"])
+                operations = _make_operations(manager, address, command["clients"], command["lock"])
+                result = threaded.closed_loop(operations, command["seconds"])
             case _:
-                answer = _stream(manager, own, command["seconds"])
-        print(json.dumps(answer), flush=True)
+                result = _stream(manager, address, command["seconds"])
+        print(json.dumps(result), flush=True)
 
 
-def _works(manager: Any, own: str, clients: int, lock: str) -> list[Callable[[], None]]:
-    shared = manager._consumer()  # Bypass tryAcquire, which uses the node's ID as the client ID.
+def _make_operations(
+    manager: Any, address: str, clients: int, lock: str
+) -> list[Callable[[], None]]:
+    consumer = manager._consumer()  # Bypass tryAcquire, which uses the node's ID as the client ID.
 
-    def work_of(number: int) -> Callable[[], None]:
-        name, client = lock or f"own-{own}-{number}", f"{own}-{number}"
+    def make_operation(number: int) -> Callable[[], None]:
+        name, client = lock or f"own-{address}-{number}", f"{address}-{number}"
 
         def pair() -> None:
-            deadline = time.monotonic() + STEP_S
+            deadline = time.monotonic() + TIMEOUT_S
             # PySyncObj has no wait queue, so clients poll for a held lock.
-            while not shared.acquire(name, client, time.time(), sync=True, timeout=STEP_S):
+            while not consumer.acquire(name, client, time.time(), sync=True, timeout=TIMEOUT_S):
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"{name} was not acquired")
-            shared.release(name, client, sync=True, timeout=STEP_S)
+            consumer.release(name, client, sync=True, timeout=TIMEOUT_S)
 
         return pair
 
-    return [work_of(number) for number in range(clients)]
+    return [make_operation(number) for number in range(clients)]
 
 
-def _stream(manager: Any, own: str, seconds: float) -> list[float]:
+def _stream(manager: Any, address: str, seconds: float) -> list[float]:
     """Run four clients that retry on errors, and return the completion time of each pair."""
-    done: list[float] = []
-    until = time.perf_counter() + seconds
+    completed_at: list[float] = []
+    deadline = time.perf_counter() + seconds
 
-    def work_of(number: int) -> Callable[[], None]:
+    def make_operation(number: int) -> Callable[[], None]:
         def pair() -> None:
-            name = f"f-{own}-{number}"
+            name = f"f-{address}-{number}"
             try:
                 if manager.tryAcquire(name, sync=True, timeout=0.5):
                     manager.release(name, sync=True, timeout=0.5)
-                    done.append(time.perf_counter())
+                    completed_at.append(time.perf_counter())
             except import_module("pysyncobj").SyncObjException:
-                time.sleep(min(0.01, max(0.0, until - time.perf_counter())))
+                time.sleep(min(0.01, max(0.0, deadline - time.perf_counter())))
 
         return pair
 
-    threaded.closed_loop([work_of(number) for number in range(4)], seconds)
-    return done
+    threaded.closed_loop([make_operation(number) for number in range(4)], seconds)
+    return completed_at
 
 
 if __name__ == "__main__":

@@ -7,26 +7,33 @@ import time
 from collections.abc import Callable, Sequence
 
 
-def closed_loop(works: Sequence[Callable[[], object]], seconds: float) -> tuple[list[float], float]:
+def closed_loop(
+    operations: Sequence[Callable[[], object]], seconds: float
+) -> tuple[list[float], float]:
     """Run like `load.closed_loop`, but with threads. The first error ends the run and is raised."""
-    took: list[list[float]] = [[] for _ in works]
+    latencies_s: list[list[float]] = [[] for _ in operations]
     errors: list[Exception] = []
-    began_all = time.perf_counter()
-    until = began_all + seconds
+    run_start = time.perf_counter()
+    deadline = run_start + seconds
 
-    def repeat(work: Callable[[], object], mine: list[float]) -> None:
+    def repeat(operation: Callable[[], object], thread_latencies: list[float]) -> None:
         try:
-            while (began := time.perf_counter()) < until and not errors:
-                work()
-                mine.append(time.perf_counter() - began)
+            while (start := time.perf_counter()) < deadline and not errors:
+                operation()
+                thread_latencies.append(time.perf_counter() - start)
         except Exception as error:  # noqa: BLE001 - raised again in the calling thread
             errors.append(error)
 
-    threads = [threading.Thread(target=repeat, args=pair) for pair in zip(works, took, strict=True)]
+    threads = [
+        threading.Thread(target=repeat, args=pair)
+        for pair in zip(operations, latencies_s, strict=True)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     if errors:
         raise errors[0]
-    return [one for mine in took for one in mine], time.perf_counter() - began_all
+    return [
+        latency for thread_latencies in latencies_s for latency in thread_latencies
+    ], time.perf_counter() - run_start

@@ -14,9 +14,9 @@ from typing import Any
 
 import threaded
 from contender import Contender
-from load import Sample, sample
+from load import Sample, summarize
 
-from processes import Server, free_ports, listens, wait_until
+from processes import Server, free_ports, is_listening, wait_until
 
 JAR = Path("/usr/share/java/zookeeper.jar")
 
@@ -32,8 +32,8 @@ class ZooKeeper(Contender):
     name = "zookeeper"
     note = "durable defaults, kazoo"
 
-    def __init__(self, scratch: Path) -> None:
-        super().__init__(scratch)
+    def __init__(self, work_dir: Path) -> None:
+        super().__init__(work_dir)
         ports = free_ports(3 * self.size)
         self._clients = ports[: self.size]
         self._cluster = "".join(
@@ -42,12 +42,12 @@ class ZooKeeper(Contender):
 
     def start(self) -> None:
         """Configure and start all nodes, wait for a leader, and warm up."""
-        (self.scratch / "log4j.properties").write_text("log4j.rootLogger=OFF\n")
+        (self.work_dir / "log4j.properties").write_text("log4j.rootLogger=OFF\n")
         for node in range(self.size):
-            data = self.scratch / f"n{node}" / "data"
+            data = self.work_dir / f"n{node}" / "data"
             data.mkdir(parents=True)
             (data / "myid").write_text(str(node + 1))
-            (self.scratch / f"n{node}" / "zoo.cfg").write_text(
+            (self.work_dir / f"n{node}" / "zoo.cfg").write_text(
                 "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\n"
                 f"dataDir={data}\nclientPort={self._clients[node]}\n"
                 f"clientPortAddress=127.0.0.1\n{self._cluster}"
@@ -55,14 +55,14 @@ class ZooKeeper(Contender):
             self._launch(node)
         for port in self._clients:
             # mypy cannot infer lambdas with defaults.
-            wait_until("ZooKeeper", lambda port=port: listens(port))  # type: ignore[misc]
+            wait_until("ZooKeeper", lambda port=port: is_listening(port))  # type: ignore[misc]
         wait_until("ZooKeeper's leader", lambda: self.leader() is not None)
-        self.pairs(8, 3.0)  # Warm up the JIT compiler.
+        self.measure_pairs(8, 3.0)  # Warm up the JIT compiler.
 
     def restart(self, node: int) -> None:
         """Restart a killed node."""
         self._launch(node)
-        wait_until("the restarted ZooKeeper", lambda: listens(self._clients[node]))
+        wait_until("the restarted ZooKeeper", lambda: is_listening(self._clients[node]))
         time.sleep(3)  # Let the node rejoin before the next measurement.
 
     def leader(self) -> int | None:
@@ -70,7 +70,7 @@ class ZooKeeper(Contender):
         for node, server in enumerate(self.nodes):
             if server is not None and server.alive:
                 try:
-                    if b"Mode: leader" in _ask(self._clients[node], b"srvr"):
+                    if b"Mode: leader" in _send_command(self._clients[node], b"srvr"):
                         return node
                 except OSError:
                     continue
@@ -82,21 +82,21 @@ class ZooKeeper(Contender):
                 "java",
                 "-Xmx768m",
                 "-cp",
-                f"{self.scratch}:{JAR}",
+                f"{self.work_dir}:{JAR}",
                 "-Dzookeeper.admin.enableServer=false",
                 "org.apache.zookeeper.server.quorum.QuorumPeerMain",
-                f"{self.scratch}/n{node}/zoo.cfg",
+                f"{self.work_dir}/n{node}/zoo.cfg",
             ],
-            self.scratch / f"n{node}.log",
+            self.work_dir / f"n{node}.log",
         )
 
     # --- Measurements ---
 
-    def pairs(self, clients: int, seconds: float) -> Sample:
+    def measure_pairs(self, clients: int, seconds: float) -> Sample:
         """Measure pairs on separate locks."""
         return self._locks([f"/own{i}" for i in range(clients)], seconds)
 
-    def hand_overs(self, clients: int, seconds: float) -> Sample:
+    def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure pairs on one contended lock."""
         return self._locks(["/hot"] * clients, seconds)
 
@@ -108,7 +108,7 @@ class ZooKeeper(Contender):
             s.Lock(path, str(i)) for i, (s, path) in enumerate(zip(sessions, paths, strict=True))
         ]
 
-        def pair_of(lock: Any) -> Any:
+        def make_pair(lock: Any) -> Any:
             def pair() -> None:
                 lock.acquire()
                 lock.release()
@@ -120,55 +120,62 @@ class ZooKeeper(Contender):
                 lock.acquire()
                 lock.release()
             before = self.cpu_s()
-            took, elapsed = threaded.closed_loop([pair_of(lock) for lock in locks], seconds)
-            return sample(took, elapsed, self.cpu_s() - before)
+            latencies_s, elapsed = threaded.closed_loop(
+                [make_pair(lock) for lock in locks], seconds
+            )
+            return summarize(latencies_s, elapsed, self.cpu_s() - before)
         finally:
-            _end(sessions)
+            _close_sessions(sessions)
 
-    def successes_around_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
+    def run_with_leader_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
         """Kill the leader while eight clients use the other nodes."""
         wait_until("ZooKeeper's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
         sessions = _sessions(8, [p for i, p in enumerate(self._clients) if i != leader])
-        done: list[float] = []
-        until = time.perf_counter() + before_s + after_s
-        known = import_module("kazoo.exceptions").KazooException
-        late = import_module("kazoo.handlers.threading").KazooTimeoutError
+        completed_at: list[float] = []
+        deadline = time.perf_counter() + before_s + after_s
+        kazoo_error = import_module("kazoo.exceptions").KazooException
+        timeout_error = import_module("kazoo.handlers.threading").KazooTimeoutError
 
-        def persist(number: int) -> None:
+        def run_client(number: int) -> None:
             attempt = 0
-            while time.perf_counter() < until:
+            while time.perf_counter() < deadline:
                 try:
                     lock = sessions[number].Lock(f"/f{number}_{attempt % 2}", "x")
                     lock.acquire(timeout=3)
                     lock.release()
-                    done.append(time.perf_counter())
-                except (known, late):
+                    completed_at.append(time.perf_counter())
+                except (kazoo_error, timeout_error):
                     attempt += 1
                     time.sleep(0.02)
 
-        threads = [threading.Thread(target=persist, args=(i,), daemon=True) for i in range(8)]
+        threads = [threading.Thread(target=run_client, args=(i,), daemon=True) for i in range(8)]
         for thread in threads:
             thread.start()
         time.sleep(before_s)
-        at = time.perf_counter()
+        killed_at = time.perf_counter()
         server = self.nodes[leader]
         if server is not None:
             server.kill()
         self.nodes[leader] = None
         for thread in threads:
             thread.join(after_s + 10)
-        _end(sessions)
-        return at, sorted(done)
+        _close_sessions(sessions)
+        return killed_at, sorted(completed_at)
 
 
 def _sessions(count: int, ports: list[int]) -> list[Any]:
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # kazoo logs every lost connection.
-    patient = {"max_tries": -1, "delay": 0.05, "max_delay": 0.2}
+    retry_policy = {"max_tries": -1, "delay": 0.05, "max_delay": 0.2}
     hosts = [f"127.0.0.1:{port}" for port in ports]
     client = import_module("kazoo.client").KazooClient
     sessions = [
-        client(hosts=",".join(hosts), timeout=10, connection_retry=patient, command_retry=patient)
+        client(
+            hosts=",".join(hosts),
+            timeout=10,
+            connection_retry=retry_policy,
+            command_retry=retry_policy,
+        )
         for _ in range(count)
     ]
     for session in sessions:
@@ -176,17 +183,17 @@ def _sessions(count: int, ports: list[int]) -> list[Any]:
     return sessions
 
 
-def _end(sessions: list[Any]) -> None:
+def _close_sessions(sessions: list[Any]) -> None:
     for session in sessions:
         session.stop()
         session.close()
 
 
-def _ask(port: int, word: bytes) -> bytes:
+def _send_command(port: int, command: bytes) -> bytes:
     """Send one of ZooKeeper's four-letter commands and return the response."""
     with socket.create_connection(("127.0.0.1", port), 1) as connection:
-        connection.sendall(word)
-        answer = b""
-        while more := connection.recv(4096):
-            answer += more
-        return answer
+        connection.sendall(command)
+        response = b""
+        while chunk := connection.recv(4096):
+            response += chunk
+        return response

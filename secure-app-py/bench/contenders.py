@@ -34,11 +34,11 @@ def free_port() -> int:
         return port
 
 
-def certificate(folder: Path) -> None:
+def create_certificate(directory: Path) -> None:
     """Create the P-256 certificate that all contenders use, with the store's `cert` command."""
     subprocess.run(
         [sys.executable, str(MAIN), "cert", "--host", "localhost", "--host", "127.0.0.1"],
-        cwd=folder,
+        cwd=directory,
         check=True,
         capture_output=True,
     )
@@ -49,8 +49,8 @@ class Contender:
 
     name = ""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.port = free_port()
         self.processes: list[subprocess.Popen[bytes]] = []
 
@@ -63,22 +63,24 @@ class Contender:
         """Start the system and wait until it serves requests."""
         raise NotImplementedError
 
-    def get(self, number: int) -> bytes:
+    def get_request(self, number: int) -> bytes:
         """Return the raw HTTP request that reads key `number`."""
         raise NotImplementedError
 
-    def set(self, number: int) -> bytes | None:
+    def set_request(self, number: int) -> bytes | None:
         """Return the raw HTTP request that writes key `number`, or None if there are no writes."""
         raise NotImplementedError
 
-    def hello(self) -> bytes:
+    def health_request(self) -> bytes:
         """Return the cheapest possible request, for measuring new connections."""
         return b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 
-    def launch(self, *words: str) -> None:
+    def launch(self, *command: str) -> None:
         """Start a process that belongs to this system."""
-        with (self.folder / f"{self.name.split()[0]}.log").open("ab") as log:
-            self.processes.append(subprocess.Popen(words, cwd=self.folder, stdout=log, stderr=log))
+        with (self.directory / f"{self.name.split()[0]}.log").open("ab") as log:
+            self.processes.append(
+                subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
+            )
 
     def stop(self) -> None:
         """Terminate all processes."""
@@ -94,18 +96,18 @@ def wait_for(port: int, path: str = "/healthz", seconds: float = 30.0) -> None:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname = False
     tls.verify_mode = ssl.CERT_NONE
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while True:
         try:
             with urllib.request.urlopen(f"https://127.0.0.1:{port}{path}", timeout=2, context=tls):
                 return
         except OSError:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise
             time.sleep(0.05)
 
 
-class Ours(Contender):
+class SecureStore(Contender):
     """A primary and a replica with the default settings. The result tables label them "ours".
 
     `without` names a component that `parts_node.py` disables. With "replication", only the primary
@@ -114,8 +116,8 @@ class Ours(Contender):
 
     name = "ours"
 
-    def __init__(self, folder: Path, without: str = "") -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path, without: str = "") -> None:
+        super().__init__(directory)
         self.without = without
 
     def start(self) -> None:
@@ -128,20 +130,20 @@ class Ours(Contender):
         self.launch(sys.executable, *main, *primary)
         wait_for(self.port)
         if self.without != "replication":
-            words = [f"--id=B{self.port}", f"--addr=127.0.0.1:{replica}"]
-            self.launch(sys.executable, *main, *words)
+            command = [f"--id=B{self.port}", f"--addr=127.0.0.1:{replica}"]
+            self.launch(sys.executable, *main, *command)
             wait_for(replica)
         wait_for(self.port, "/readyz")
         time.sleep(1.2)  # Let the replication link open, or the wait for it expire.
 
-    def get(self, number: int) -> bytes:
+    def get_request(self, number: int) -> bytes:
         """Return a request for `/get`."""
         return (
             f"GET /get?key=bench-{number} HTTP/1.1\r\nHost: x\r\n"
             "Authorization: Bearer token-admin-123\r\n\r\n"
         ).encode()
 
-    def set(self, number: int) -> bytes:
+    def set_request(self, number: int) -> bytes:
         """Return a request for `/set`."""
         body = json.dumps({"key": f"bench-{number}", "value": VALUE}).encode()
         return (
@@ -160,14 +162,14 @@ class Floor(Contender):
         self.launch(sys.executable, str(HERE / "floor_tls.py"), str(self.port), VALUE)
         wait_for(self.port)
 
-    def get(self, number: int) -> bytes:
+    def get_request(self, number: int) -> bytes:
         """Return the same request as for the secure store."""
         return (
             f"GET /get?key=bench-{number} HTTP/1.1\r\nHost: x\r\n"
             "Authorization: Bearer token-admin-123\r\n\r\n"
         ).encode()
 
-    def set(self, number: int) -> None:
+    def set_request(self, number: int) -> None:
         """Return None, because the floor stores nothing."""
         return None
 
@@ -187,7 +189,7 @@ class Etcd(Contender):
         self._clients = [self.port, free_port()]
         peers = [free_port(), free_port()]
         cluster = ",".join(f"n{i}=https://127.0.0.1:{port}" for i, port in enumerate(peers))
-        files = [str(self.folder / "server.crt"), str(self.folder / "server.key")]
+        files = [str(self.directory / "server.crt"), str(self.directory / "server.key")]
         for i in (0, 1):
             client, peer = f"https://127.0.0.1:{self._clients[i]}", f"https://127.0.0.1:{peers[i]}"
             self.launch(
@@ -195,7 +197,7 @@ class Etcd(Contender):
                 "--name",
                 f"n{i}",
                 "--data-dir",
-                str(self.folder / f"etcd{i}"),
+                str(self.directory / f"etcd{i}"),
                 "--listen-client-urls",
                 client,
                 "--advertise-client-urls",
@@ -223,9 +225,9 @@ class Etcd(Contender):
             )
         for port in self._clients:
             wait_for(port, "/health")
-        self._turn_auth_on()
+        self._enable_auth()
 
-    def _turn_auth_on(self) -> None:
+    def _enable_auth(self) -> None:
         leader = self._leader()
         for path, body in (
             ("user/add", {"name": "root", "password": "pw"}),
@@ -243,13 +245,13 @@ class Etcd(Contender):
             ("enable", {}),
         ):
             self._call(leader, f"auth/{path}", body)
-        answer = self._call(leader, "auth/authenticate", {"name": "u", "password": "pw"})
-        self._token = answer["token"]
+        response = self._call(leader, "auth/authenticate", {"name": "u", "password": "pw"})
+        self._token = response["token"]
         self.port = leader
 
     def _leader(self) -> int:
-        until = time.monotonic() + 20
-        while time.monotonic() < until:
+        deadline = time.monotonic() + 20
+        while time.monotonic() < deadline:
             for port in self._clients:
                 status = self._call(port, "maintenance/status", {})
                 if status.get("leader") == status["header"]["member_id"]:
@@ -264,8 +266,8 @@ class Etcd(Contender):
         request = urllib.request.Request(
             f"https://127.0.0.1:{port}/v3/{path}", json.dumps(body).encode()
         )
-        with urllib.request.urlopen(request, timeout=10, context=tls) as answer:  # noqa: S310 - always https
-            return json.load(answer)
+        with urllib.request.urlopen(request, timeout=10, context=tls) as response:  # noqa: S310 - always https
+            return json.load(response)
 
     def _post(self, path: str, body: dict[str, str]) -> bytes:
         raw = json.dumps(body).encode()
@@ -274,15 +276,15 @@ class Etcd(Contender):
             f"Content-Type: application/json\r\nContent-Length: {len(raw)}\r\n\r\n"
         ).encode() + raw
 
-    def get(self, number: int) -> bytes:
+    def get_request(self, number: int) -> bytes:
         """Return a range request."""
         return self._post("range", {"key": _b64(f"k{number}")})
 
-    def set(self, number: int) -> bytes:
+    def set_request(self, number: int) -> bytes:
         """Return a put request."""
         return self._post("put", {"key": _b64(f"k{number}"), "value": _b64(VALUE)})
 
-    def hello(self) -> bytes:
+    def health_request(self) -> bytes:
         """Return a request for etcd's health endpoint."""
         return b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 

@@ -27,7 +27,7 @@ class Sample:
     cpu_us: float
 
 
-class Failed(Exception):
+class RequestFailedError(Exception):
     """The server responded with a status other than 200."""
 
 
@@ -36,7 +36,7 @@ class Client(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._buffer = b""
-        self._waiting: asyncio.Future[bytes] | None = None
+        self._pending: asyncio.Future[bytes] | None = None
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -50,43 +50,43 @@ class Client(asyncio.Protocol):
         if end < 0:
             return
         head = self._buffer[:end].lower()
-        at = head.find(b"content-length:")
-        stop = head.find(b"\r\n", at)
-        length = int(head[at + 15 : stop if stop > 0 else None])
+        offset = head.find(b"content-length:")
+        stop = head.find(b"\r\n", offset)
+        length = int(head[offset + 15 : stop if stop > 0 else None])
         size = end + 4 + length
-        if len(self._buffer) >= size and self._waiting is not None:
-            answer, self._buffer = self._buffer[:size], self._buffer[size:]
-            waiting, self._waiting = self._waiting, None
-            if not waiting.done():
-                waiting.set_result(answer)
+        if len(self._buffer) >= size and self._pending is not None:
+            response, self._buffer = self._buffer[:size], self._buffer[size:]
+            pending, self._pending = self._pending, None
+            if not pending.done():
+                pending.set_result(response)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail the pending request."""
-        if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_exception(exc or ConnectionResetError("closed"))
+        if self._pending is not None and not self._pending.done():
+            self._pending.set_exception(exc or ConnectionResetError("closed"))
 
-    async def ask(self, request: bytes) -> bytes:
+    async def send(self, request: bytes) -> bytes:
         """Send a request and return the raw response.
 
         Raise `RequestFailedError` unless it is 200.
         """
         if self.transport is None:
             raise ConnectionError("not connected")
-        self._waiting = asyncio.get_running_loop().create_future()
+        self._pending = asyncio.get_running_loop().create_future()
         self.transport.write(request)
-        answer = await self._waiting
-        if not answer.startswith(b"HTTP/1.1 200"):
-            raise Failed(answer[:300].decode(errors="replace"))
-        return answer
+        response = await self._pending
+        if not response.startswith(b"HTTP/1.1 200"):
+            raise RequestFailedError(response[:300].decode(errors="replace"))
+        return response
 
 
-def context() -> ssl.SSLContext:
+def client_context() -> ssl.SSLContext:
     """Return the TLS 1.3 context for all contenders. It does not verify certificates."""
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    made.check_hostname = False
-    made.verify_mode = ssl.CERT_NONE
-    made.minimum_version = ssl.TLSVersion.TLSv1_3
-    return made
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname = False
+    tls.verify_mode = ssl.CERT_NONE
+    tls.minimum_version = ssl.TLSVersion.TLSv1_3
+    return tls
 
 
 async def connect(port: int, tls: ssl.SSLContext) -> Client:
@@ -107,40 +107,44 @@ async def drive(
     `prepare(number)` returns the operation that one client repeats.
     """
     operations = [await prepare(number) for number in range(clients)]
-    took: list[float] = []
+    latencies_s: list[float] = []
     clock = time.perf_counter
-    until = clock() + seconds
+    deadline = clock() + seconds
 
-    async def one(operation: Callable[[], Awaitable[object]]) -> None:
-        while (began := clock()) < until:
+    async def repeat(operation: Callable[[], Awaitable[object]]) -> None:
+        while (start := clock()) < deadline:
             await operation()
-            took.append(clock() - began)
+            latencies_s.append(clock() - start)
 
-    before, began = sum(map(cpu_s, pids)), clock()
-    await asyncio.gather(*(one(operation) for operation in operations))
-    spent, lasted = sum(map(cpu_s, pids)) - before, clock() - began
-    took.sort()
+    cpu_before_s, start = sum(map(cpu_s, pids)), clock()
+    await asyncio.gather(*(repeat(operation) for operation in operations))
+    cpu_used_s, elapsed_s = sum(map(cpu_s, pids)) - cpu_before_s, clock() - start
+    latencies_s.sort()
     return Sample(
-        len(took) / lasted,
-        took[len(took) // 2] * 1e3,
-        took[int(len(took) * 0.99)] * 1e3,
-        spent / len(took) * 1e6,
+        len(latencies_s) / elapsed_s,
+        latencies_s[len(latencies_s) // 2] * 1e3,
+        latencies_s[int(len(latencies_s) * 0.99)] * 1e3,
+        cpu_used_s / len(latencies_s) * 1e6,
     )
 
 
-async def requests(
-    port: int, pids: Sequence[int], clients: int, seconds: float, make: Callable[[int], bytes]
+async def measure_requests(
+    port: int,
+    pids: Sequence[int],
+    clients: int,
+    seconds: float,
+    make_request: Callable[[int], bytes],
 ) -> Sample:
     """Measure sequential requests on each of `clients` persistent connections."""
-    tls = context()
+    tls = client_context()
     opened: list[Client] = []
 
     async def prepare(number: int) -> Callable[[], Awaitable[object]]:
         client = await connect(port, tls)
         opened.append(client)
-        request = make(number)
-        await client.ask(request)  # Warm up, to exclude one-time costs.
-        return lambda: client.ask(request)
+        request = make_request(number)
+        await client.send(request)  # Warm up, to exclude one-time costs.
+        return lambda: client.send(request)
 
     try:
         return await drive(clients, seconds, pids, prepare)
@@ -150,17 +154,17 @@ async def requests(
                 client.transport.abort()
 
 
-async def connections(
+async def measure_connections(
     port: int, pids: Sequence[int], clients: int, seconds: float, request: bytes
 ) -> Sample:
     """Measure full TLS handshakes, without session resumption, each followed by one request."""
 
     async def prepare(_: int) -> Callable[[], Awaitable[object]]:
-        tls = context()
+        tls = client_context()
 
         async def once() -> None:
             client = await connect(port, tls)
-            await client.ask(request)
+            await client.send(request)
             if client.transport is not None:
                 client.transport.abort()
 

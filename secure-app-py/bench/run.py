@@ -20,41 +20,41 @@ from pathlib import Path
 from typing import Any
 
 import import_paths  # noqa: F401
-from contenders import Contender, Etcd, Floor, Ours, certificate
-from lean_tls import Sample, connections, requests
+from contenders import Contender, Etcd, Floor, SecureStore, create_certificate
+from lean_tls import Sample, measure_connections, measure_requests
 
 from testkit.bench.event_loop import run_with_uvloop
 
-Work = Callable[[Contender, float], Coroutine[Any, Any, Sample] | None]
+Workload = Callable[[Contender, float], Coroutine[Any, Any, Sample] | None]
 
 
-def gets(clients: int) -> Work:
+def get_workload(clients: int) -> Workload:
     """Return a workload of reads."""
-    return lambda c, seconds: requests(c.port, c.pids, clients, seconds, c.get)
+    return lambda c, seconds: measure_requests(c.port, c.pids, clients, seconds, c.get)
 
 
-def sets(clients: int) -> Work:
+def set_workload(clients: int) -> Workload:
     """Return a workload of writes, which skips contenders that store nothing."""
 
-    def work(c: Contender, seconds: float) -> Coroutine[Any, Any, Sample] | None:
-        if c.set(0) is None:
+    def workload(c: Contender, seconds: float) -> Coroutine[Any, Any, Sample] | None:
+        if c.set_request(0) is None:
             return None
-        return requests(c.port, c.pids, clients, seconds, lambda n: c.set(n) or b"")
+        return measure_requests(c.port, c.pids, clients, seconds, lambda n: c.set_request(n) or b"")
 
-    return work
+    return workload
 
 
-def handshakes(clients: int) -> Work:
+def handshake_workload(clients: int) -> Workload:
     """Return a workload of new TLS connections."""
-    return lambda c, seconds: connections(c.port, c.pids, clients, seconds, c.hello())
+    return lambda c, seconds: measure_connections(c.port, c.pids, clients, seconds, c.hello())
 
 
-WORK: dict[str, Work] = {
-    "set, 32 clients": sets(32),
-    "set, 1 client": sets(1),
-    "get, 32 clients": gets(32),
-    "get, 1 client": gets(1),
-    "new TLS connection, 8 clients": handshakes(8),
+WORKLOADS: dict[str, Workload] = {
+    "set, 32 clients": set_workload(32),
+    "set, 1 client": set_workload(1),
+    "get, 32 clients": get_workload(32),
+    "get, 1 client": get_workload(1),
+    "new TLS connection, 8 clients": handshake_workload(8),
 }
 PARTS = (
     "",
@@ -70,9 +70,9 @@ PARTS = (
 )
 
 
-def measure(work: Work, contender: Contender, seconds: float) -> Sample | None:
+def measure(workload: Workload, contender: Contender, seconds: float) -> Sample | None:
     """Run a workload, or return None if the contender does not support it."""
-    coroutine = work(contender, seconds)
+    coroutine = workload(contender, seconds)
     if coroutine is None:
         return None
     return run_with_uvloop(coroutine)
@@ -81,26 +81,27 @@ def measure(work: Work, contender: Contender, seconds: float) -> Sample | None:
 def median(samples: list[Sample]) -> Sample:
     """Return the median of each statistic."""
 
-    def of(field: str) -> float:
+    def median_of(field: str) -> float:
         return statistics.median(getattr(sample, field) for sample in samples)
 
-    return Sample(of("per_s"), of("p50_ms"), of("p99_ms"), of("cpu_us"))
+    return Sample(median_of("per_s"), median_of("p50_ms"), median_of("p99_ms"), median_of("cpu_us"))
 
 
-def rounds(
+def run_rounds(
     contenders: list[Contender], names: list[str], count: int, seconds: float
 ) -> dict[str, dict[str, Sample]]:
     """Run `count` rounds, and return the medians by workload and contender."""
-    found: dict[str, dict[str, list[Sample]]] = {name: {} for name in names}
+    samples_by_workload: dict[str, dict[str, list[Sample]]] = {name: {} for name in names}
     for number in range(count):
         for name in names:
             for contender in contenders:
-                sample = measure(WORK[name], contender, seconds)
+                sample = measure(WORKLOADS[name], contender, seconds)
                 if sample is not None:
-                    found[name].setdefault(contender.name, []).append(sample)
+                    samples_by_workload[name].setdefault(contender.name, []).append(sample)
         print(f"round {number + 1} of {count} done", file=sys.stderr)
     return {
-        name: {who: median(samples) for who, samples in row.items()} for name, row in found.items()
+        name: {label: median(samples) for label, samples in row.items()}
+        for name, row in samples_by_workload.items()
     }
 
 
@@ -108,10 +109,10 @@ def show(name: str, row: dict[str, Sample], baseline: str) -> None:
     """Print one workload's results, with each throughput relative to the baseline."""
     print(f"\n{name}")
     base = row.get(baseline)
-    for who, s in row.items():
-        ratio = f"{s.per_s / base.per_s:6.2f}x {baseline}" if base and who != baseline else ""
+    for label, s in row.items():
+        ratio = f"{s.per_s / base.per_s:6.2f}x {baseline}" if base and label != baseline else ""
         print(
-            f"  {who:24} {s.per_s:9,.0f}/s  p50 {s.p50_ms:7.3f} ms  p99 {s.p99_ms:7.2f} ms  "
+            f"  {label:24} {s.per_s:9,.0f}/s  p50 {s.p50_ms:7.3f} ms  p99 {s.p99_ms:7.2f} ms  "
             f"cpu {s.cpu_us:6.0f} us  {ratio}"
         )
 
@@ -126,56 +127,56 @@ TARGETS = (
 )  # fmt: skip
 
 
-def judge(table: dict[str, dict[str, Sample]]) -> None:
+def check_targets(table: dict[str, dict[str, Sample]]) -> None:
     """Print whether each performance target is met. Differences under 25% may be noise."""
     print("\ntargets")
-    for name, field, other, wanted, text, sense in TARGETS:
+    for name, field, other, target, text, operator in TARGETS:
         row = table.get(name, {})
         if other not in row or "ours" not in row:
             continue
         ratio = getattr(row["ours"], field) / getattr(row[other], field)
-        good = ratio >= wanted if sense == ">=" else ratio <= wanted
-        verdict = "met" if good else "missed"
-        print(f"  {text:36} {ratio:5.2f}x  (target {sense} {wanted}x)  {verdict}")
+        is_met = ratio >= target if operator == ">=" else ratio <= target
+        verdict = "met" if is_met else "missed"
+        print(f"  {text:36} {ratio:5.2f}x  (target {operator} {target}x)  {verdict}")
 
 
-def compare(args: argparse.Namespace, folder: Path) -> None:
+def compare(args: argparse.Namespace, directory: Path) -> None:
     """Compare the secure store with the floor and, if it is installed, with etcd."""
-    contenders: list[Contender] = [Ours(folder), Floor(folder)]
+    contenders: list[Contender] = [SecureStore(directory), Floor(directory)]
     if Etcd.installed():
-        contenders.append(Etcd(folder))
+        contenders.append(Etcd(directory))
     else:
         print("skipping etcd: not installed", file=sys.stderr)
     try:
         for contender in contenders:
             contender.start()
-        table = rounds(contenders, list(WORK), args.rounds, args.seconds)
+        table = run_rounds(contenders, list(WORKLOADS), args.rounds, args.seconds)
     finally:
         for contender in contenders:
             contender.stop()
     for name, row in table.items():
         show(name, row, "etcd" if "etcd" in row else "floor")
-    judge(table)
+    check_targets(table)
 
 
-def parts(args: argparse.Namespace, folder: Path) -> None:
+def compare_parts(args: argparse.Namespace, directory: Path) -> None:
     """Measure the complete store, and then the store without each component, one at a time."""
     names = ["set, 32 clients", "set, 1 client", "get, 32 clients"]
-    found: dict[str, dict[str, list[Sample]]] = {name: {} for name in names}
+    samples_by_workload: dict[str, dict[str, list[Sample]]] = {name: {} for name in names}
     for _ in range(args.rounds):
         for part in PARTS:
-            contender = Ours(folder, part)
+            contender = SecureStore(directory, part)
             try:
                 contender.start()
                 for name in names:
-                    sample = measure(WORK[name], contender, args.seconds)
+                    sample = measure(WORKLOADS[name], contender, args.seconds)
                     if sample is not None:
                         label = f"without {part}" if part else "whole"
-                        found[name].setdefault(label, []).append(sample)
+                        samples_by_workload[name].setdefault(label, []).append(sample)
             finally:
                 contender.stop()
-    for name, row in found.items():
-        show(name, {who: median(samples) for who, samples in row.items()}, "whole")
+    for name, row in samples_by_workload.items():
+        show(name, {label: median(samples) for label, samples in row.items()}, "whole")
 
 
 def main() -> None:
@@ -193,9 +194,9 @@ def main() -> None:
     args.rounds = args.rounds or (1 if args.quick or args.parts else 3)
     args.seconds = args.seconds or (1.0 if args.quick else 2.5 if not args.parts else 2.0)
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        certificate(folder)
-        (parts if args.parts else compare)(args, folder)
+        directory = Path(name)
+        create_certificate(directory)
+        (compare_parts if args.parts else compare)(args, directory)
 
 
 if __name__ == "__main__":
