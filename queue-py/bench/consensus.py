@@ -1,9 +1,11 @@
-"""What a record costs in the queue's replication, and what it would cost in Raft.
+"""Compare the CPU time per message of the queue's replication protocol with that of Raft.
 
-Three nodes in one process, one partition, no network and no disk: what is measured is the CPU of
-all three for appending, encoding, decoding, judging, applying and acknowledging. The Raft is the
-lock manager's, its machine the queue's record set. Both get the same records; in Raft a batch is
-one entry. From the repository's top:
+Three nodes run in one process with one partition, without network or disk I/O. The benchmark
+measures their total CPU time for appending, encoding, decoding, validating, applying and
+acknowledging. The Raft variant uses the lock manager's Raft core, with the queue's record set as
+its state machine. Both variants get the same records, and Raft stores each batch as one entry.
+
+Run it from the root of the repository:
 
     PYTHONPATH=queue-py:distributed-lock-py/src .venv/bin/python queue-py/bench/consensus.py
 """
@@ -30,7 +32,7 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 class Today:
-    """Three nodes of the queue's replication."""
+    """Three nodes that use the queue's replication protocol."""
 
     def __init__(self) -> None:
         self.now_ms = 1_000
@@ -55,6 +57,7 @@ class Today:
         self.epoch = self.nodes[0].epoch(0)
 
     def take(self, n: int, fx: replication.Effects) -> None:
+        """Queue node `n`'s messages, record its commits and confirm its writes immediately."""
         frames: dict[int, list[m.PeerMessage]] = {}
         for to, message in fx.send:
             frames.setdefault(to, []).append(message)
@@ -68,6 +71,7 @@ class Today:
             self.take(n, self.nodes[n].durable(fx.batch, self.now_ms))
 
     def run(self) -> None:
+        """Deliver messages until none are left."""
         while self.inbox:
             to, raw = self.inbox.popleft()
             frame = m.frame_decoder.decode(raw)
@@ -78,6 +82,7 @@ class Today:
             )
 
     def propose(self, drafts: tuple[replication.Draft, ...]) -> int:
+        """Replicate records until they commit, and return the first sequence number."""
         accepted = self.nodes[0].propose(0, drafts, self.now_ms)
         assert isinstance(accepted, replication.Accepted)
         self.take(0, accepted.effects)
@@ -86,15 +91,17 @@ class Today:
         return accepted.first
 
     def produce(self, count: int) -> int:
+        """Store `count` messages and return the first sequence number."""
         return self.propose((replication.RunDraft(META, (BODY,) * count),))
 
     def ack(self, seqs: range) -> None:
+        """Acknowledge messages."""
         targets = tuple((self.epoch, seq, seq) for seq in seqs)
         self.propose((replication.AckDraft(targets),))
 
 
 class Raft:
-    """Three `RaftCore`s, each with the queue's record set for its machine."""
+    """Three Raft cores, each with the queue's record set as its state machine."""
 
     def __init__(self) -> None:
         self.now_ms = 1_000
@@ -120,6 +127,7 @@ class Raft:
         self.epoch = self.nodes[1].term
 
     def flush(self, n: int) -> None:
+        """Carry out all pending effects of node `n`."""
         node, machine = self.nodes[n], self.machines[n]
         while node.has_effects:
             effects = node.drain()
@@ -139,6 +147,7 @@ class Raft:
             node.snapshot_taken(node.handed_out, b"", 100)
 
     def run(self) -> None:
+        """Deliver messages until none are left."""
         while self.inbox:
             to, raw = self.inbox.popleft()
             for message in self.decoder.decode(raw):
@@ -146,6 +155,7 @@ class Raft:
             self.flush(to)
 
     def propose(self, payload: bytes) -> None:
+        """Replicate one log entry until the leader has applied it."""
         accepted = self.nodes[1].propose([payload])
         assert isinstance(accepted, raft.Accepted)
         self.flush(1)
@@ -153,30 +163,31 @@ class Raft:
         assert self.nodes[1].handed_out >= accepted.last_index
 
     def produce(self, count: int) -> int:
+        """Store `count` messages and return the first sequence number."""
         first = self.seq + 1
         self.seq += count
         self.propose(encode((put_entry(first, META, [BODY] * count),)))
         return first
 
     def ack(self, seqs: range) -> None:
+        """Acknowledge messages."""
         self.seq += 1
         self.propose(encode((m.Ack(self.seq, tuple((self.epoch, s, s) for s in seqs)),)))
 
 
 def cost(cluster: Today | Raft, group: int, messages: int) -> tuple[float, float]:
-    """µs of CPU a produce, and an ack."""
+    """Return the CPU time per produced message and per acknowledgment, in microseconds."""
     rounds = max(1, messages // group)
     cluster.produce(group)
     began = time.process_time()
     firsts = [cluster.produce(group) for _ in range(rounds)]
     between = time.process_time()
-    for (
-        first
-    ) in firsts:  # every other one, then the rest: acks of many clients do not follow each other
+    for first in firsts:
         if group == 1:
             cluster.ack(range(first, first + 1))
         else:
-            # Acks of many clients do not follow each other: every other one, then the rest.
+            # Acknowledgments from many clients are not contiguous, so send the even and the odd
+            # positions separately.
             cluster.ack(range(first, first + group, 2))
             cluster.ack(range(first + 1, first + group, 2))
     done = time.process_time()
@@ -185,15 +196,23 @@ def cost(cluster: Today | Raft, group: int, messages: int) -> tuple[float, float
 
 
 def main() -> None:
+    """Run the benchmark and print the medians."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=20_000, help="a measurement")
-    parser.add_argument("--rounds", type=int, default=5, help="of each, in turn; medians are shown")
+    parser.add_argument(
+        "--messages", type=int, default=20_000, help="Messages per measurement. Default: 20000."
+    )
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        default=5,
+        help="Number of rounds. The output shows medians. Default: 5.",
+    )
     args = parser.parse_args()
     kinds: dict[str, Callable[[], Today | Raft]] = {
-        "today": Today,
+        "queue": Today,
         "raft": Raft,
     }
-    print("µs of CPU of three nodes a message: produce / ack")
+    print("CPU time of three nodes per message, in µs: produce / ack")
     for group in (1, 32, 100):
         found: dict[str, list[tuple[float, float]]] = {kind: [] for kind in kinds}
         for _ in range(args.rounds):
@@ -201,7 +220,7 @@ def main() -> None:
                 found[kind].append(cost(make(), group, args.messages // (10 if group == 1 else 1)))
         for kind, pairs in found.items():
             produce, ack = (statistics.median(p[i] for p in pairs) for i in (0, 1))
-            print(f"groups of {group:3}  {kind:6} {produce:7.1f} / {ack:7.1f}")
+            print(f"batches of {group:3}  {kind:6} {produce:7.1f} / {ack:7.1f}")
 
 
 if __name__ == "__main__":

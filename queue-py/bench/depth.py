@@ -1,9 +1,11 @@
-"""What depth costs: `python bench/depth.py --messages 1000000`.
+"""Measure memory use, recovery time and throughput of a deep queue.
 
-Fills one queue (one partition, one owner: the hardest case) with messages of 1 KiB, prints the
-memory of every node, kills all of them with SIGKILL, and measures how long it takes from the start
-of the processes until a message can be consumed; then kills the owner alone, and measures how
-fast the queue is consumed at that depth.
+    python bench/depth.py --messages 1000000
+
+The benchmark fills one queue with 1 KiB messages. This is the worst case, because one node owns
+them all. It prints each node's memory use, kills all nodes with SIGKILL, and measures the time from
+their restart until a message can be consumed. It then measures the consumption rate, and finally
+the failover time after killing only the owner.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ BATCH = 100
 
 
 class Nodes:
-    """Three nodes as users start them."""
+    """Three queue nodes, each in its own process."""
 
     def __init__(self, root: Path, flags: list[str]) -> None:
         self.root = root
@@ -43,6 +45,7 @@ class Nodes:
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
     def start(self, number: int) -> None:
+        """Start one node."""
         log = (self.root / f"node{number}.log").open("ab")
         self.processes[number] = subprocess.Popen(
             [
@@ -59,16 +62,18 @@ class Nodes:
         )
 
     def kill(self, number: int) -> None:
+        """Kill one node with SIGKILL."""
         process = self.processes.pop(number)
         process.kill()
         process.wait()
 
     def stop(self) -> None:
+        """Kill all nodes."""
         for number in list(self.processes):
             self.kill(number)
 
     def memory(self) -> str:
-        """Resident memory of every node."""
+        """Describe the resident memory and index size of each node."""
         found = []
         for number, process in sorted(self.processes.items()):
             text = Path(f"/proc/{process.pid}/status").read_text()
@@ -79,12 +84,13 @@ class Nodes:
         return ", ".join(found)
 
     def status(self, number: int) -> dict[str, dict[str, int]]:
+        """Return a node's response to `GET /status`."""
         with urllib.request.urlopen(f"http://{self.addresses[number]}/status") as reply:
             found: dict[str, dict[str, int]] = json.load(reply)
         return found
 
     def owner(self, queue: str) -> int:
-        """The queue's owner, as any node knows it."""
+        """Wait until a running node owns the queue, and return that node's index."""
         while True:
             for number in self.processes:
                 with contextlib.suppress(OSError):
@@ -97,12 +103,14 @@ class Nodes:
 
 
 def free_port() -> int:
+    """Return a port that is currently unused."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
 
 
 async def fill(address: str, count: int, body_bytes: int) -> float:
+    """Produce `count` messages in batches, and return the rate per second."""
     clients = [await LeanClient.connect(address) for _ in range(8)]
     one = b'{"body":"%b"}' % (b"x" * body_bytes)
     body = b'{"queue":"depth","messages":[%b]}' % b",".join([one] * BATCH)
@@ -126,7 +134,7 @@ async def fill(address: str, count: int, body_bytes: int) -> float:
 
 
 async def first_message(address: str) -> None:
-    """Return when a message was consumed (and given back)."""
+    """Wait until a message can be consumed, and return that message to the queue."""
     while True:
         with contextlib.suppress(OSError):
             client = await LeanClient.connect(address)
@@ -145,7 +153,10 @@ async def first_message(address: str) -> None:
 
 
 async def drain(address: str, clients_count: int, batch: int, seconds: float, most: int) -> float:
-    """Messages consumed and acked a second, of so many at most: some are left for what follows."""
+    """Consume and acknowledge messages, and return the rate per second.
+
+    This stops after about `limit` messages, to leave some for the later measurements.
+    """
     clients = [await LeanClient.connect(address) for _ in range(clients_count)]
     done = 0
     began_s = time.perf_counter()
@@ -168,10 +179,11 @@ async def drain(address: str, clients_count: int, batch: int, seconds: float, mo
 
 
 async def run(nodes: Nodes, count: int, body_bytes: int) -> None:
+    """Run all measurements and print the results."""
     for number in range(3):
         nodes.start(number)
     nodes.owner("depth")
-    await asyncio.sleep(5)  # partitions go to their best owners
+    await asyncio.sleep(5)  # Let partitions move to their preferred owners.
     owner = nodes.owner("depth")
     print(f"empty:      {nodes.memory()}")
     rate = await fill(nodes.addresses[owner], count, body_bytes)
@@ -185,7 +197,10 @@ async def run(nodes: Nodes, count: int, body_bytes: int) -> None:
     for number in range(3):
         nodes.start(number)
     await asyncio.wait_for(first_message(nodes.addresses[0]), 60)
-    print(f"back after kill -9 of all: {time.perf_counter() - began_s:.2f} s until consumed")
+    print(
+        "restart after kill -9 of all nodes: first message after "
+        f"{time.perf_counter() - began_s:.2f} s"
+    )
     owner = nodes.owner("depth")
     address = nodes.addresses[owner]
     print(f"consume:    {await drain(address, 8, BATCH, 3, count // 2):,.0f}/s, 8 x {BATCH}")
@@ -196,11 +211,12 @@ async def run(nodes: Nodes, count: int, body_bytes: int) -> None:
     began_s = time.perf_counter()
     nodes.kill(owner)
     await asyncio.wait_for(first_message(nodes.addresses[(owner + 1) % 3]), 60)
-    print(f"owner killed: {time.perf_counter() - began_s:.2f} s until consumed from the next")
-    print(f"figures:    {nodes.status((owner + 1) % 3)['storage']}")
+    print(f"owner killed: first message after {time.perf_counter() - began_s:.2f} s")
+    print(f"storage:    {nodes.status((owner + 1) % 3)['storage']}")
 
 
 def main() -> None:
+    """Run the benchmark. Unknown flags are passed to the nodes."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--messages", type=int, default=100_000)
     parser.add_argument("--body_bytes", type=int, default=1024)

@@ -1,6 +1,11 @@
-"""How the cost of ours grows with nodes, queues and messages stored (all on the same two cores: it
-shows the cost, not the gain, of more nodes). `bench/run.py --parts growth --dir /dev/shm`: the CPU
-of a message is what grows or does not; the rate also depends on the disk."""
+"""Measure how the cost of producing depends on the numbers of nodes, queues and stored messages.
+
+    python bench/run.py --parts growth --dir /dev/shm
+
+All nodes share this machine's cores, so the results show the overhead of additional nodes but not
+their benefit. CPU time per message is the meaningful result, because throughput also depends on the
+disk.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +22,9 @@ FILLED = (0, 10_000, 100_000, 1_000_000)
 
 
 async def growth(root: Path, seconds: float) -> None:
-    """Produce 256 B at 32 clients: one queue on 1, 3, 5 nodes; 1, 16, 256 queues on 3; then 1 queue
-    on 3 nodes behind so many messages."""
+    """Produce 256-byte messages from 32 clients in each configuration, and print a table."""
     heading = f"growth: produce, 256 B, {CLIENTS} clients"
-    print(f"{heading:<46}{'a second':>10}{'CPU us, all nodes':>20}{'a node':>10}")
+    print(f"{heading:<46}{'msgs/s':>10}{'CPU us, all nodes':>20}{'per node':>10}")
     for nodes, queues in ((1, 1), (3, 1), (5, 1), (3, 16), (3, 256)):
         path = root / f"growth{nodes}-{queues}"
         path.mkdir()
@@ -49,7 +53,7 @@ async def _row(ours: Ours, what: str, queues: int, seconds: float) -> None:
 
 
 async def _produce(ours: Ours, queues: int, seconds: float) -> float:
-    # Each client at some node, as users are: two of three forward.
+    # Clients are spread over all nodes, as in practice, so most requests are forwarded.
     addresses = ours.addresses
     streams = [await LeanStream.connect(addresses[n % len(addresses)]) for n in range(CLIENTS)]
     done = 0

@@ -1,7 +1,7 @@
-"""A lean client of `/stream` for load: just enough WebSocket to send and take frames of JSON.
+"""A minimal WebSocket client for the queue's `/stream` endpoint, for generating load.
 
-What a client sends is masked with zeros, which the protocol allows and which costs nothing here.
-See `lean_client.py` for why the load must not be made by a full client library.
+Outgoing frames use an all-zero mask, which the server accepts and which costs no CPU time. See
+`testkit/bench/lean_client.py` for why the benchmarks avoid general-purpose clients.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 
 
 class Item(msgspec.Struct, frozen=True):
-    """From the node."""
+    """A response or a delivery from the node."""
 
     cid: int | None = None
     status: int = 0
@@ -26,7 +26,7 @@ class Item(msgspec.Struct, frozen=True):
 
 
 class Delivery(msgspec.Struct, frozen=True):
-    """What the load looks at."""
+    """The fields of a delivered message that the benchmarks use."""
 
     id: str
     receipt: str
@@ -37,9 +37,13 @@ _items = msgspec.json.Decoder(list[Item])
 
 
 class LeanStream(asyncio.Protocol):
-    """`ask` for an answer, `say` for none; deliveries gather in `deliveries`, each with the receipt
-    for all of it if it has one, and `arrived` (a future, when somebody waits) is done when some
-    come."""
+    """One `/stream` connection.
+
+    Attributes:
+        deliveries: The received batches. Each has the receipt for the whole batch, if there is one.
+        arrived: A future that is resolved by the next delivery, while a consumer is waiting.
+        rejected: The number of error responses.
+    """
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -48,14 +52,14 @@ class LeanStream(asyncio.Protocol):
         self._open: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._asked: dict[int, asyncio.Future[int]] = {}
         self.asked = 0
-        """The number (`cid`) of the last question."""
+        """The correlation ID of the most recent request."""
         self.deliveries: deque[tuple[str | None, list[Delivery]]] = deque()
         self.arrived: asyncio.Future[None] | None = None
         self.refused = 0
 
     @classmethod
     async def connect(cls, address: str) -> LeanStream:
-        """Shake hands."""
+        """Connect to `host:port` and complete the WebSocket handshake."""
         host, _, port = address.rpartition(":")
         loop = asyncio.get_running_loop()
         _, stream = await loop.create_connection(lambda: cls(address), host, int(port))
@@ -63,6 +67,7 @@ class LeanStream(asyncio.Protocol):
         return stream
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send the upgrade request."""
         self._transport = cast("asyncio.Transport", transport)
         key = base64.b64encode(os.urandom(16)).decode()
         self._transport.write(
@@ -72,8 +77,11 @@ class LeanStream(asyncio.Protocol):
         )
 
     def ask(self, item: bytes, beside: bytes = b"") -> asyncio.Future[int]:
-        """Send `{"op":…` (without its closing brace), in one frame with an item that needs no
-        answer; the status of the answer."""
+        """Send a request and return a future for the status of its response.
+
+        `item` is a JSON object without its closing brace. `extra_item` is a complete object that
+        needs no response and is sent in the same frame.
+        """
         self.asked += 1
         answered: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._asked[self.asked] = answered
@@ -82,7 +90,7 @@ class LeanStream(asyncio.Protocol):
         return answered
 
     def say(self, text: bytes, kind: int = 1) -> None:
-        """Send a frame."""
+        """Send one WebSocket frame."""
         size = len(text)
         if size < 126:
             head = bytes((0x80 | kind, 0x80 | size))
@@ -93,6 +101,7 @@ class LeanStream(asyncio.Protocol):
         self._transport.write(head + b"\0\0\0\0" + text)
 
     def data_received(self, data: bytes) -> None:
+        """Parse the handshake response, and then text and ping frames."""
         buffer = self._buffer + data if self._buffer else data
         if not self._open.done():
             end = buffer.find(b"\r\n\r\n")
@@ -133,7 +142,7 @@ class LeanStream(asyncio.Protocol):
                 self.refused += 1
 
     async def some(self, within_s: float) -> bool:
-        """Wait for deliveries; False: none came in time."""
+        """Wait until a delivery is available. Return False on timeout."""
         if self.deliveries:
             return True
         self.arrived = asyncio.get_running_loop().create_future()
@@ -145,10 +154,13 @@ class LeanStream(asyncio.Protocol):
         return True
 
     def connection_lost(self, error: Exception | None) -> None:
+        """Fail all pending requests."""
         for answered in self._asked.values():
             if not answered.done():
                 answered.set_exception(ConnectionError("closed"))
-                answered.exception()  # whoever waited for it may be gone
+                # Avoid asyncio's warning about an exception that was never retrieved.
+                answered.exception()
 
     def close(self) -> None:
+        """Close the connection."""
         self._transport.close()

@@ -1,5 +1,9 @@
-"""What clients notice of planned moves: a fourth node joins and leaves again, then each node in
-turn is told to stop. `python queue-py/bench/moving.py` (inside the repository: it uses testkit).
+"""Measure how planned membership changes and shutdowns affect clients.
+
+    python queue-py/bench/moving.py
+
+A fourth node joins and leaves while clients produce messages. Each of the original nodes is then
+stopped with SIGTERM in turn.
 """
 
 from __future__ import annotations
@@ -23,6 +27,10 @@ CLIENTS = 6
 
 
 def argv(view: NodeView) -> list[str]:
+    """Return a node's command line.
+
+    The first three nodes bootstrap the cluster, and others join.
+    """
     founders = [view.bind() if view.index == i else view.real(i) for i in range(3)]
     place = f"--peers={','.join(founders)}" if view.index < 3 else f"--join={founders[0]}"
     return [
@@ -36,7 +44,7 @@ def argv(view: NodeView) -> list[str]:
 
 
 class Load:
-    """Clients that produce all the time; how long each answer took, and what was refused."""
+    """Clients that produce continuously and record latencies and failures."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -45,6 +53,7 @@ class Load:
         self.stop = asyncio.Event()
 
     async def client(self, number: int) -> None:
+        """Produce messages until `stop` is set."""
         async with self.cluster.client(number % 3) as client:
             for count in itertools.count():
                 if self.stop.is_set():
@@ -56,6 +65,7 @@ class Load:
                 self.refused += not isinstance(reply, Reply) or reply.status != 201
 
     def told(self, what: str, from_s: float, to_s: float) -> None:
+        """Print the latencies of the requests that started in the given interval."""
         took = sorted(d * 1000 for at, d in self.took if from_s <= at <= to_s)
         median, high = took[len(took) // 2], took[int(len(took) * 0.99)]
         print(
@@ -65,7 +75,7 @@ class Load:
 
 
 async def in_force(cluster: Cluster, version: int, *, over: bool) -> None:
-    """Until that version of the ring is known (and nothing moves any more)."""
+    """Wait until the ring has reached `version` and, if `finished`, no change is in progress."""
     async with cluster.client(1) as client:
         while True:
             reply = await client.get("/ring")
@@ -76,7 +86,7 @@ async def in_force(cluster: Cluster, version: int, *, over: bool) -> None:
 
 
 async def handed_over_ms(cluster: Cluster, victim: int) -> float:
-    """From SIGTERM until every partition has another owner."""
+    """Stop a node with SIGTERM, and return the time until all its partitions have new owners."""
     address = cluster.views[victim].bind()
     began_s = time.monotonic()
     stopping = asyncio.create_task(cluster.nodes[victim].terminate())
@@ -94,6 +104,7 @@ async def handed_over_ms(cluster: Cluster, victim: int) -> float:
 
 
 async def measure(messages: int, root: Path) -> None:
+    """Run the scenario and print the results."""
     cluster = Cluster(argv, 4, root=root, cwd=root, env={"CLUSTER_SECRET": ""})
     cluster.prepare()
     try:
@@ -122,19 +133,25 @@ async def measure(messages: int, root: Path) -> None:
         load.told("leave", began_s, time.monotonic())
         load.stop.set()
         await asyncio.gather(*work)
-        print(f"refused  {load.refused}")
+        print(f"failed   {load.refused}")
         for victim in range(3):
             print(f"SIGTERM  {await handed_over_ms(cluster, victim):.0f} ms to hand over")
             cluster.start(victim)
             await cluster.ready(victim)
-            await asyncio.sleep(2.5)  # until it has its partitions back
+            await asyncio.sleep(2.5)  # Let the node take its partitions back.
     finally:
         cluster.close()
 
 
 def main(arguments: Sequence[str]) -> None:
+    """Parse the command line and run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=20_000, help="stored before (20000)")
+    parser.add_argument(
+        "--messages",
+        type=int,
+        default=20_000,
+        help="Messages to store before the changes. Default: 20000.",
+    )
     asked = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory() as root:
         asyncio.run(measure(asked.messages, Path(root)))

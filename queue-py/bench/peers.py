@@ -1,9 +1,13 @@
-"""The peers, each with the settings that make it as durable as it can be.
+"""Other queueing systems for comparison, each configured to be as durable as it can be.
 
-RabbitMQ 3.10 quorum queue on three nodes (synced on a majority); NATS JetStream, three replicas,
-file storage (2.9 never syncs: a power cut takes what it confirmed); one Redis with a stream and
-appendfsync always, one beanstalkd with -f 0 (both synced, neither replicated: one disk is all
-there is).
+* RabbitMQ 3.10: a quorum queue on three nodes, synced on a majority.
+
+* NATS JetStream 2.9: three replicas with file storage. It never syncs, so a power failure can lose
+  confirmed messages.
+
+* Redis: one server with a stream and `appendfsync always`. It syncs, but is not replicated.
+
+* beanstalkd: one server with `-f 0`. It syncs, but is not replicated.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ RABBIT = "/usr/lib/rabbitmq/bin"
 
 
 class RabbitMQ(System):
-    """Pushed deliveries with a prefetch, publisher confirms."""
+    """A RabbitMQ quorum queue with publisher confirms and push delivery with prefetch."""
 
     name = "RabbitMQ"
     needs = ("rabbitmq-server", "rabbitmqctl", "epmd")
@@ -55,11 +59,12 @@ class RabbitMQ(System):
         }
 
     async def start(self) -> None:
+        """Start three nodes, form a cluster and declare the queue."""
         cookie = self.root / ".erlang.cookie"
         if not cookie.exists():
             cookie.write_text("QUEUEBENCH")
             cookie.chmod(0o400)
-        # Ours to start and to end; else Erlang leaves one behind.
+        # Start epmd explicitly. Otherwise Erlang starts it as a daemon that outlives the benchmark.
         self.run(["epmd", "-port", str(self.epmd_port), "-address", "127.0.0.1"], "epmd.log")
         await listening(self.epmd_port, self.processes[0])
         for n in range(3):
@@ -105,15 +110,17 @@ class RabbitMQ(System):
 
     def _signal(self, number: int) -> None:
         super()._signal(number)
-        # Erlang may have started one as a daemon, on this port of ours.
+        # Erlang may still have started a daemon on the benchmark's epmd port.
         subprocess.run(
             ["epmd", "-port", str(self.epmd_port), "-kill"], capture_output=True, check=False
         )
 
     def pids(self) -> list[int]:
+        """Return the IDs of all processes, including those that the start scripts launched."""
         return [pid for process in self.processes for pid in family(process.pid)]
 
     async def fresh(self) -> None:
+        """Delete and recreate the queue."""
         wire = await Amqp.connect(self.ports[0])
         await wire.delete(QUEUE)
         await wire.declare(QUEUE)
@@ -121,12 +128,14 @@ class RabbitMQ(System):
         await asyncio.sleep(0.3)
 
     async def stored(self) -> int:
+        """Return the number of ready messages."""
         wire = await Amqp.connect(self.ports[0])
         count = await wire.declare(QUEUE)
         wire.close()
         return count
 
     async def connect(self) -> Session:
+        """Open an AMQP session."""
         return _AmqpSession(await Amqp.connect(self.ports[0]))
 
 
@@ -153,7 +162,7 @@ class _AmqpSession(Session):
                 return []
         self.arrived_s = time.perf_counter()
         taken = [wire.delivered.popleft() for _ in range(min(most, len(wire.delivered)))]
-        # Its acks are not confirmed: the protocol has no answer to them.
+        # AMQP does not confirm acknowledgments.
         wire.ack(taken[-1][0], multiple=True)
         return [body for _, body in taken]
 
@@ -162,7 +171,7 @@ class _AmqpSession(Session):
 
 
 class JetStream(System):
-    """Work queue stream; pulled deliveries, acks confirmed."""
+    """A NATS JetStream work queue with pull delivery and confirmed acknowledgments."""
 
     name = "NATS R3"
     needs = ("nats-server",)
@@ -174,6 +183,7 @@ class JetStream(System):
         self._leader = self.ports[0]
 
     async def start(self) -> None:
+        """Start three servers and wait for a leader."""
         routes = ", ".join(f'"nats://127.0.0.1:{port + 100}"' for port in self.ports)
         for n, port in enumerate(self.ports):
             file = self.root / f"{n}.conf"
@@ -192,7 +202,7 @@ class JetStream(System):
             if await self._find_leader():
                 return
             await asyncio.sleep(0.03)
-        raise RuntimeError("NATS elects nobody")
+        raise RuntimeError("NATS did not elect a leader")
 
     async def _find_leader(self) -> bool:
         with suppress(TimeoutError, OSError, ValueError):
@@ -213,6 +223,7 @@ class JetStream(System):
             wire.close()
 
     async def fresh(self) -> None:
+        """Recreate the stream and its consumer."""
         stream = {
             "name": "Q", "subjects": ["q"], "storage": "file", "num_replicas": 3,
             "retention": "workqueue", "max_consumers": -1, "max_msgs": -1, "max_bytes": -1,
@@ -234,12 +245,14 @@ class JetStream(System):
                 if "error" not in await self._api(what, body):
                     return
             await asyncio.sleep(0.2)
-        raise RuntimeError(f"NATS does not {what}")
+        raise RuntimeError(f"the NATS request {what} keeps failing")
 
     async def stored(self) -> int:
+        """Return the number of messages in the stream."""
         return int((await self._api("STREAM.INFO.Q"))["state"]["messages"])
 
     async def connect(self) -> Session:
+        """Open a session with the stream's leader."""
         return _NatsSession(await Nats.connect(self._leader))
 
 
@@ -269,7 +282,8 @@ class _NatsSession(Session):
         self._full = self.wire.loop.create_future()
         no_wait = b',"no_wait":true' if most > 1 else b""
         pull = b'{"batch":%d,"expires":%d%b}' % (most, int(wait_s * 1e9), no_wait)
-        # Messages come to the inbox's subscription; its own answer is a status: no more for now.
+        # Messages arrive through the subscription. A reply to the pull request itself is a status
+        # that means that no more messages are available.
         status = self.wire.request(b"$JS.API.CONSUMER.MSG.NEXT.Q.c", pull)
         await asyncio.wait({status, self._full}, return_when=asyncio.FIRST_COMPLETED)
         got = self._got
@@ -287,13 +301,14 @@ class _NatsSession(Session):
 
 
 class RedisStream(System):
-    """XADD, XREADGROUP, XACK."""
+    """A Redis stream that is used through XADD, XREADGROUP and XACK."""
 
     name = "Redis stream"
     needs = ("redis-server",)
     port = 18520
 
     async def start(self) -> None:
+        """Start the server and wait until it has loaded its data."""
         self.run(
             [
                 "redis-server",
@@ -317,22 +332,25 @@ class RedisStream(System):
         for _ in range(6000):
             if not isinstance(await wire.command(b"XLEN", b"q"), bytes):
                 break
-            await asyncio.sleep(0.01)  # it loads what it has
+            await asyncio.sleep(0.01)
         wire.close()
 
     async def fresh(self) -> None:
+        """Recreate the stream and its consumer group."""
         wire = await Resp.connect(self.port)
         await wire.command(b"DEL", b"q")
         await wire.command(b"XGROUP", b"CREATE", b"q", b"g", b"0", b"MKSTREAM")
         wire.close()
 
     async def stored(self) -> int:
+        """Return the length of the stream."""
         wire = await Resp.connect(self.port)
         count = await wire.command(b"XLEN", b"q")
         wire.close()
         return int(count)
 
     async def connect(self) -> Session:
+        """Open a session."""
         return _RedisSession(await Resp.connect(self.port))
 
 
@@ -376,13 +394,14 @@ class _RedisSession(Session):
 
 
 class Beanstalkd(System):
-    """put, reserve, delete."""
+    """A beanstalkd server that is used through put, reserve and delete."""
 
     name = "beanstalkd"
     needs = ("beanstalkd",)
     port = 18530
 
     async def start(self) -> None:
+        """Start the server."""
         self.run(
             [
                 "beanstalkd",
@@ -402,18 +421,21 @@ class Beanstalkd(System):
         await listening(self.port, self.processes[0])
 
     async def fresh(self) -> None:
+        """Restart the server with an empty log."""
         self.stop()
         for file in self.root.glob("binlog*"):
             file.unlink()
         await self.start()
 
     async def stored(self) -> int:
+        """Return the number of ready jobs."""
         wire = await Beanstalk.connect(self.port)
         text = (await wire.ask(b"stats-tube default\r\n"))[-1]
         wire.close()
         return int(text.split(b"current-jobs-ready: ")[1].split(b"\n")[0])
 
     async def connect(self) -> Session:
+        """Open a session."""
         return _BeanstalkSession(await Beanstalk.connect(self.port))
 
 
@@ -455,7 +477,7 @@ PEERS: tuple[type[RabbitMQ | JetStream | RedisStream | Beanstalkd], ...] = (
 
 
 def family(pid: int) -> list[int]:
-    """A process and its descendants (Linux)."""
+    """Return the IDs of a process and all its descendants (Linux only)."""
     found = [pid]
     for parent in found:
         with suppress(OSError):

@@ -1,8 +1,9 @@
-"""What a request costs the queue's owner, over HTTP/1.1 and on `/stream`: CPU of its process, all
-load from this one, 32 clients.
+"""Measure the CPU time that a request costs a queue's owner, over HTTP/1.1 and over `/stream`.
 
-    python bench/requests_cost.py                             # this tree
-    python bench/requests_cost.py --mains a/main.py,main.py   # two trees in turn
+    python bench/requests_cost.py                             # Measure this checkout.
+    python bench/requests_cost.py --mains a/main.py,main.py   # Compare two checkouts.
+
+This process generates all load, with up to 32 clients.
 """
 
 from __future__ import annotations
@@ -37,8 +38,12 @@ async def _take(session: Session) -> int:
 async def measure(
     ours: Ours, work: Callable[[Session], Awaitable[int]], clients: int, seconds: float
 ) -> tuple[float, float, float]:
-    """(requests a second, CPU us of the owner each, of all nodes each) - or p50 in place of the
-    rate, when there is one client."""
+    """Run one workload.
+
+    Returns:
+        The requests per second (or the median latency if there is one client), and the CPU time per
+        request of the owner and of all nodes, in microseconds.
+    """
     await ours.fresh()
     if work is _take:
         await fill(ours, DEPTH)
@@ -57,7 +62,7 @@ async def measure(
 
 
 async def run(mains: list[Path], root: Path, seconds: float, rounds: int) -> None:
-    """All trees and ways in turn."""
+    """Measure every checkout with both protocols in each round, and print the medians."""
     found: dict[tuple[str, str], list[tuple[float, float, float]]] = {}
     clusters: list[tuple[str, Ours]] = []
     try:
@@ -87,14 +92,22 @@ async def run(mains: list[Path], root: Path, seconds: float, rounds: int) -> Non
 
 
 def main() -> None:
-    """Parse, run."""
+    """Parse the command line and run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--mains", default=str(systems.MAIN), help="main.py of each tree")
-    parser.add_argument("--seconds", type=float, default=0.8, help="of one measurement")
+    parser.add_argument(
+        "--mains",
+        default=str(systems.MAIN),
+        help="Comma-separated paths of the main.py of each checkout.",
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=0.8, help="Duration of each measurement. Default: 0.8."
+    )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--dir", help="where the data lies (default: the temporary directory)")
+    parser.add_argument(
+        "--dir", help="Parent directory for the data. Default: the temporary directory."
+    )
     args = parser.parse_args()
     root = Path(tempfile.mkdtemp(prefix="queue-bench-", dir=args.dir))
     try:

@@ -1,15 +1,17 @@
-"""Messages a second, latencies and recovery beside other queues, in one run: `run.py --help`.
+"""Benchmark the queue's throughput, latency and recovery against other queueing systems.
 
-Every system that is installed (apt: rabbitmq-server nats-server redis-server beanstalkd) runs at
-the same time in a scratch directory, idle but for the one whose turn it is. Each measurement goes
-round all of them, `--rounds` times; the medians are printed, and what ours is of theirs. Ours are
-three nodes with durable defaults, clients on `/stream` at the queue's owner (`ours, HTTP`: one
-request at a time and connection). All load comes from this one process, through lean clients of
-each protocol.
+All installed systems (Debian packages: rabbitmq-server, nats-server, redis-server, beanstalkd) run
+at the same time, but only one is under load at any moment. Each measurement visits all of them in
+each of `--rounds` rounds. The table shows the medians, with the ratio of this queue's result to
+each other result in parentheses.
 
-    python bench/run.py                           # produce, consume, end to end, floor
+"ours" is three nodes with the durable default settings, and clients that use `/stream` on the
+queue's owner. "ours, HTTP" uses one request at a time per connection. This process generates all
+load, with a minimal client for each protocol.
+
+    python bench/run.py                                 # Produce, consume and end to end.
     python bench/run.py --parts depth,recovery --quick
-    python bench/run.py --parts growth            # ours only: nodes 1, 3, 5; queues 1, 16, 256
+    python bench/run.py --parts growth                  # Scaling of this queue only.
 """
 
 from __future__ import annotations
@@ -38,25 +40,25 @@ from testkit.bench.event_loop import run_with_uvloop
 
 BATCH = 100
 FILL_S = 20.0
-"""Who takes no more than this many seconds' worth is left out of depth and recovery."""
+"""A system that cannot be filled in this time is skipped in the depth and recovery parts."""
 MORE_THAN_ENOUGH = 8
-"""Nobody consumes in a second what he stores in so many."""
+"""How many times longer to fill than to consume, so that no system runs out of messages."""
 PREFETCH = 4
-"""Deliveries that a consumer of single messages may hold."""
+"""The number of unacknowledged deliveries allowed for a consumer of single messages."""
 
 
 @dataclass
 class Table:
-    """Medians, by row and system."""
+    """The results of all rounds, by row and system."""
 
     rows: dict[str, dict[str, list[float]]] = field(default_factory=dict)
 
     def add(self, row: str, system: str, value: float) -> None:
-        """One round's figure."""
+        """Record the result of one round."""
         self.rows.setdefault(row, {}).setdefault(system, []).append(value)
 
     def print(self) -> None:
-        """With `ours ÷ theirs` in brackets."""
+        """Print the medians, with the ratio of ours to each other system in parentheses."""
         systems = list(dict.fromkeys(name for row in self.rows.values() for name in row))
         print(f"{'':<54}" + "".join(f"{name:>22}" for name in systems))
         for row, cells in self.rows.items():
@@ -77,7 +79,7 @@ class Table:
 async def closed_loop(
     work: Callable[[Session], Awaitable[int]], sessions: list[Session], seconds: float
 ) -> tuple[float, list[float]]:
-    """Each session does one thing after the other; messages a second, and milliseconds each."""
+    """Repeat `work` on all sessions, and return the messages per second and the latencies in ms."""
     latencies: list[float] = []
     done = 0
     began = last = time.perf_counter()
@@ -96,11 +98,12 @@ async def closed_loop(
 
 
 def median(values: list[float]) -> float:
+    """Return the median, or 0 if there are no values."""
     return statistics.median(values) if values else 0.0
 
 
 class Bench:
-    """The parts. Each measurement begins with an empty queue."""
+    """The parts of the benchmark. Each measurement starts with an empty queue."""
 
     def __init__(self, systems: list[System], args: argparse.Namespace, table: Table) -> None:
         self.systems = systems
@@ -108,16 +111,18 @@ class Bench:
         self.table = table
 
     async def sessions(self, system: System, count: int) -> list[Session]:
+        """Open `count` sessions."""
         return [await system.connect() for _ in range(count)]
 
     async def each(self, measure: Callable[[System], Awaitable[None]]) -> None:
-        """All systems in turn, `--rounds` times."""
+        """Run a measurement on each system in turn, for `--rounds` rounds."""
         for _ in range(self.args.rounds):
             for system in self.systems:
                 await system.fresh()
                 await measure(system)
 
     async def produce(self) -> None:
+        """Measure producing with several message sizes, client counts and batch sizes."""
         for size in (256, 4096):
             for clients, batch in ((1, 1), (32, 1), (8, BATCH)):
                 if size == 4096 and clients == 1:
@@ -146,11 +151,12 @@ class Bench:
             self.table.add(f"produce p50 ms, {size} B, 1 client", system.name, median(latencies))
         else:
             self.table.add(f"produce/s, {of}", system.name, rate)
-        self.table.add(f"  CPU us a message, {of}", system.name, used)
+        self.table.add(f"  CPU us per message, {of}", system.name, used)
         for session in sessions:
             session.close()
 
     async def consume(self) -> None:
+        """Measure consuming and acknowledging, singly and in batches."""
         await self.each(lambda system: self._consume(system, 32, 1, 40_000))
         await self.each(lambda system: self._consume(system, 4, BATCH, 300_000))
 
@@ -168,11 +174,12 @@ class Bench:
         used = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
         of = f"{clients} clients" + (f", batches of {batch}" if batch > 1 else "")
         self.table.add(f"consume+ack/s, {of}", system.name, rate)
-        self.table.add(f"  CPU us a message, consume, {of}", system.name, used)
+        self.table.add(f"  CPU us per message, consume, {of}", system.name, used)
         for session in sessions:
             session.close()
 
     async def end_to_end(self) -> None:
+        """Measure the latency from producer to consumer with one message in flight."""
         await self.each(self._end_to_end)
 
     async def _end_to_end(self, system: System) -> None:
@@ -194,6 +201,7 @@ class Bench:
         consumer.close()
 
     async def depth(self) -> None:
+        """Measure consuming from a deep queue."""
         depths = [100_000] + ([1_000_000] if self.args.deep else [])
         for depth in depths:
             for system in self.systems:
@@ -214,6 +222,7 @@ class Bench:
                 sessions[0].close()
 
     async def recovery(self) -> None:
+        """Measure the time from killing all nodes until a message can be consumed again."""
         for system in self.systems:
             await system.fresh()
             count = 100_000 if not self.args.quick else 10_000
@@ -232,18 +241,18 @@ class Bench:
                     if isinstance(system, Ours):
                         await system.find_owner(settled=False)
                 await asyncio.sleep(0.005)
-            row = f"kill -9 of all to a message, {count:,}, s"
+            row = f"recovery after kill -9 of all, {count:,} stored, s"
             self.table.add(row, system.name, time.perf_counter() - began)
 
 
 async def received(consumer: Session) -> None:
-    """Until the next message is here, and acked."""
+    """Wait until the next message has been received and acknowledged."""
     while not await consumer.take(1, 1.0):
         pass
 
 
 async def fill(system: System, count: int, within_s: float = FILL_S) -> int:
-    """Store that many messages of 256 B, in batches; how many it took in that time at most."""
+    """Store `count` messages of 256 bytes, and return how many were stored before the timeout."""
     give_up = time.perf_counter() + within_s
     sessions = [await system.connect() for _ in range(4)]
     left = count // BATCH
@@ -272,7 +281,7 @@ with socket.create_server(("127.0.0.1", 0)) as server:
 
 
 def round_trip_us() -> float:
-    """p50 of 300 bytes to another process and back, both waiting in plain system calls."""
+    """Return the median round trip of 300 bytes to another process, using blocking sockets."""
     echo = subprocess.Popen([sys.executable, "-c", _ECHO], stdout=subprocess.PIPE)
     assert echo.stdout is not None
     took = []
@@ -288,8 +297,10 @@ def round_trip_us() -> float:
 
 
 def floor(root: Path) -> None:
-    """What this disk takes for one synced append, and this machine for a round trip, alone. A
-    message that is stored on a majority costs two round trips and a sync at least."""
+    """Print the machine's lower bounds: the time for a synced append and for a round trip.
+
+    Storing a message on a majority takes at least two round trips and one sync.
+    """
     took = []
     with (root / "floor").open("wb", buffering=0) as file:
         for _ in range(200):
@@ -300,14 +311,14 @@ def floor(root: Path) -> None:
     took.sort()
     trip_us = round_trip_us()
     print(
-        f"floor: an append and fdatasync p50 {took[100]:.0f} us, p90 {took[180]:.0f} us; a round "
-        f"trip {trip_us:.0f} us; two and a sync {2 * trip_us + took[100]:.0f} us; load average "
-        f"{os.getloadavg()[0]:.1f}"
+        f"floor: append and fdatasync p50 {took[100]:.0f} us, p90 {took[180]:.0f} us; round trip "
+        f"{trip_us:.0f} us; two round trips and a sync {2 * trip_us + took[100]:.0f} us; load "
+        f"average {os.getloadavg()[0]:.1f}"
     )
 
 
 async def run(args: argparse.Namespace, root: Path) -> None:
-    """Start what is there, measure, stop."""
+    """Start the installed systems, run the selected parts, and stop the systems."""
     parts = args.parts.split(",")
     floor(root)
     if "growth" in parts:
@@ -345,7 +356,7 @@ async def run(args: argparse.Namespace, root: Path) -> None:
             }[part]()
     finally:
         table.print()
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # nothing is left behind
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Do not let a signal interrupt the cleanup.
         for system in systems:
             system.stop()
 
@@ -356,27 +367,42 @@ def _made(path: Path) -> Path:
 
 
 def main() -> None:
-    """Parse, run."""
+    """Parse the command line and run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
         "--parts",
         default="produce,consume,end_to_end",
-        help="of produce,consume,end_to_end,depth,recovery,growth",
+        help="Comma-separated parts from produce, consume, end_to_end, depth, recovery and growth.",
     )
-    parser.add_argument("--peers", help="of rabbitmq,nats,redis,beanstalkd; '' for none")
-    parser.add_argument("--seconds", type=float, default=2.0, help="of one measurement")
+    parser.add_argument(
+        "--peers",
+        help="Comma-separated systems from rabbitmq, nats, redis and beanstalkd, or '' for none.",
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=2.0, help="Duration of each measurement. Default: 2."
+    )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--dir", help="where the data lies (default: the temporary directory)")
-    parser.add_argument("--quick", action="store_true", help="one round of half a second")
-    parser.add_argument("--deep", action="store_true", help="depth: 10^6 too (ours)")
-    parser.add_argument("--http", action="store_true", help="ours over HTTP/1.1 too")
-    parser.add_argument("--tree", type=Path, help="queue-py of another checkout, as a column")
+    parser.add_argument(
+        "--dir", help="Parent directory for the data. Default: the temporary directory."
+    )
+    parser.add_argument("--quick", action="store_true", help="Run one round of 0.5 s.")
+    parser.add_argument(
+        "--deep",
+        action="store_true",
+        help="In the depth part, also measure this queue with one million messages.",
+    )
+    parser.add_argument(
+        "--http", action="store_true", help="Also measure this queue over HTTP/1.1."
+    )
+    parser.add_argument(
+        "--tree", type=Path, help="The queue-py directory of another checkout to compare with."
+    )
     args = parser.parse_args()
     if args.quick:
         args.seconds, args.rounds = 0.5, 1
-    # Ended by a time limit, too, it stops what it started and prints what it has.
+    # On SIGTERM, such as from a time limit, still stop the servers and print the partial results.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     root = Path(tempfile.mkdtemp(prefix="queue-bench-", dir=args.dir))
     try:

@@ -1,10 +1,13 @@
-"""What SQS's protocol costs the queue's leader beside `/produce`, all load from this process: the
-requests that boto3 sends, without boto3, which is slower than what it would measure.
+"""Compare the cost of the SQS protocol with that of the queue's native API.
 
-    python bench/sqs.py                    # and moto's server beside it, where moto is installed
+    python bench/sqs.py
 
-The ways take turns, each from an empty queue. "x" is the median of the rounds' ratios of CPU to
-that of the queue's own API (which acks and fetches in one request where SQS needs two).
+This process sends the same requests as boto3, but without boto3, which is slower than the server.
+If moto is installed, its server is measured too.
+
+The targets take turns, and each starts from an empty queue. The column "x" is the median ratio of a
+target's CPU time to that of the native API. The native API acknowledges and fetches in one request,
+whereas SQS needs two.
 """
 
 from __future__ import annotations
@@ -35,8 +38,8 @@ from testkit.bench.lean_client import LeanClient
 CLIENTS = 32
 BODY = "x" * 256
 STOCK = 2000
-MOTO_STOCK = 50  # it looks through the whole queue at every request
-# As boto3 1.45 sends it; `%x` changes from request to request, where it does.
+MOTO_STOCK = 50  # moto scans the whole queue on every request.
+# The head that boto3 1.45 sends. The `%x` fields differ per request, as they do in boto3.
 HEAD = """\
 POST / HTTP/1.1\r
 Host: {address}\r
@@ -67,7 +70,7 @@ class _Client(LeanClient):
 
 
 class SqsSession(Session):
-    """`closes`: the server ends the connection after each answer."""
+    """A minimal SQS client. Set `reconnects` if the server closes after every response."""
 
     numbers = count()
 
@@ -78,6 +81,7 @@ class SqsSession(Session):
         self._closes = closes
 
     async def ask(self, action: str, fields: dict[str, object]) -> dict[str, object]:
+        """Call an SQS action and return the decoded response."""
         async with asyncio.timeout(60):
             text = await self._ask(action, json.dumps(fields).encode())
         return json.loads(text) if text else {}
@@ -93,16 +97,19 @@ class SqsSession(Session):
         return text
 
     async def produce(self, body: bytes) -> None:
-        # As lean as the client of /produce: slower ones come in smaller batches, which cost a node
-        # more for each message, whatever the protocol.
+        """Send one message with SendMessage."""
+        # Keep this as cheap as the client for /produce. Requests from a slower client arrive in
+        # smaller batches, which raises the node's cost per message regardless of the protocol.
         fields = b'{"QueueUrl": "%b", "MessageBody": "%b"}' % (self._url.encode(), body)
         await self._ask("SendMessage", fields)
 
     async def produce_many(self, bodies: list[bytes]) -> None:
+        """Send several messages with SendMessageBatch."""
         entries = [{"Id": str(n), "MessageBody": body.decode()} for n, body in enumerate(bodies)]
         await self.ask("SendMessageBatch", {"QueueUrl": self._url, "Entries": entries})
 
     async def take(self, most: int, wait_s: float) -> list[bytes]:
+        """Receive up to `limit` messages and delete them."""
         found = await self.ask(
             "ReceiveMessage",
             {"QueueUrl": self._url, "MaxNumberOfMessages": most, "WaitTimeSeconds": int(wait_s)},
@@ -123,12 +130,13 @@ class SqsSession(Session):
         return [message["Body"].encode() for message in messages]
 
     def close(self) -> None:
+        """Close the connection."""
         if self._client is not None:
             self._client.close()
 
 
 class Moto(System):
-    """moto's server: one process, everything in memory."""
+    """moto's SQS server, which runs in one process and keeps everything in memory."""
 
     name = "moto"
     durable = False
@@ -138,19 +146,23 @@ class Moto(System):
         self._port = port
 
     async def start(self) -> None:
+        """Start the server and create the queue."""
         command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)]
         self.run(command, "moto.log", {"AWS_EC2_METADATA_DISABLED": "true"})
         await listening(self._port, self.processes[0])
         await self._ask("CreateQueue", QueueName="bench")
 
     async def fresh(self) -> None:
+        """Delete and recreate the queue."""
         await self._ask("DeleteQueue", QueueUrl="bench")
         await self._ask("CreateQueue", QueueName="bench")
 
     async def connect(self) -> SqsSession:
+        """Open a session."""
         return SqsSession(f"127.0.0.1:{self._port}", closes=True)
 
     async def stored(self) -> int:
+        """Return the approximate number of messages."""
         found: Any = await self._ask("GetQueueAttributes", QueueUrl="bench", AttributeNames=["All"])
         return int(found["Attributes"]["ApproximateNumberOfMessages"])
 
@@ -160,7 +172,11 @@ class Moto(System):
 
 
 class Way(NamedTuple):
-    """To a system. `pid`: whose CPU counts; `stock`: messages that receivers find."""
+    """A system together with the protocol that is used to reach it.
+
+    `pid` is the process whose CPU time is measured. `prefill` is the number of messages to store
+    before a receive workload.
+    """
 
     name: str
     system: System
@@ -170,6 +186,8 @@ class Way(NamedTuple):
 
 
 class Figures(NamedTuple):
+    """The result of one measurement."""
+
     rate: float
     p50_ms: float
     p99_ms: float
@@ -207,7 +225,7 @@ WORKS: list[tuple[str, Work, int]] = [
 
 
 async def measure(way: Way, work: Work, clients: int, seconds: float) -> Figures:
-    """Senders go on for `seconds`, receivers until the queue is empty."""
+    """Run a workload. Senders stop after `seconds`, and receivers when the queue is empty."""
     await way.system.fresh()
     sessions = [await way.connect() for _ in range(clients)]
     receives = work in (_take, _take_ten)
@@ -235,6 +253,7 @@ async def measure(way: Way, work: Work, clients: int, seconds: float) -> Figures
 
 
 async def run(root: Path, args: argparse.Namespace) -> None:
+    """Start the servers, and run and print the selected workloads."""
     ours, moto = Ours(root, http=True, port=args.port), Moto(root, args.port + 9)
 
     async def as_boto3() -> SqsSession:
@@ -245,7 +264,7 @@ async def run(root: Path, args: argparse.Namespace) -> None:
         with closing(await as_boto3()) as session:
             await session.ask("CreateQueue", {"QueueName": "bench"})
         ways = [
-            Way("own API", ours, ours.connect, ours.owner_pid(), STOCK),
+            Way("native", ours, ours.connect, ours.owner_pid(), STOCK),
             Way("SQS", ours, as_boto3, ours.owner_pid(), STOCK),
         ]
         if find_spec("moto") is not None:
@@ -265,6 +284,7 @@ async def run(root: Path, args: argparse.Namespace) -> None:
 
 
 def show(what: str, ways: list[Way], rounds: list[list[Figures]]) -> None:
+    """Print the medians of one workload for each target."""
     for n, way in enumerate(ways):
         rate, p50, p99, us = map(median, zip(*(each[n] for each in rounds), strict=True))
         ratio = median(each[n].cpu_us / (each[0].cpu_us or nan) for each in rounds)
@@ -272,15 +292,26 @@ def show(what: str, ways: list[Way], rounds: list[list[Figures]]) -> None:
 
 
 def main() -> None:
-    """Parse, run."""
+    """Parse the command line and run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seconds", type=float, default=0.8, help="of one measurement")
+    parser.add_argument(
+        "--seconds", type=float, default=0.8, help="Duration of each measurement. Default: 0.8."
+    )
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--only", default="", help="rows with this in their name")
-    parser.add_argument("--port", type=int, default=18500, help="the first of ten")
-    parser.add_argument("--dir", help="where the data lies (default: the temporary directory)")
+    parser.add_argument(
+        "--only", default="", help="Run only the workloads whose name contains this text."
+    )
+    parser.add_argument(
+        "--port",
+        type=int,
+        default=18500,
+        help="First of ten consecutive ports to use. Default: 18500.",
+    )
+    parser.add_argument(
+        "--dir", help="Parent directory for the data. Default: the temporary directory."
+    )
     args = parser.parse_args()
     root = Path(tempfile.mkdtemp(prefix="queue-bench-", dir=args.dir))
     try:

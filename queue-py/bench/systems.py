@@ -1,4 +1,4 @@
-"""Ours, behind the interface that the load drives, and what all systems share."""
+"""The interface for the queueing systems under test, and its implementation for this queue."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ MAIN = Path(os.environ.get("QUEUE_MAIN", Path(__file__).resolve().parents[1] / "
 QUEUE = b"bench"
 START_WITHIN_S = 90.0
 ON_THEIR_WAY = 8
-"""Acks of batches that a consumer does not wait for."""
+"""The number of batch acknowledgments that a consumer may have outstanding."""
 
 
 class Session(ABC):
-    """One client."""
+    """One client's connection to a queueing system."""
 
     arrived_s = 0.0
-    """When the last `take` had its messages (their acks follow)."""
+    """When the messages of the last `consume` call arrived, before they were acknowledged."""
 
     @abstractmethod
     async def produce(self, body: bytes) -> None:
@@ -43,27 +43,34 @@ class Session(ABC):
 
     @abstractmethod
     async def produce_many(self, bodies: list[bytes]) -> None:
-        """Store several, and wait for all confirmations."""
+        """Store several messages, and wait for all confirmations."""
 
-    async def subscribe(self, prefetch: int, batch: int = 1) -> None:  # noqa: B027 - a system may have no use for it
-        """Before `take`: hold up to `prefetch` messages, which come `batch` at a time."""
+    async def subscribe(self, prefetch: int, batch: int = 1) -> None:  # noqa: B027 - optional for subclasses
+        """Prepare to consume, with up to `prefetch` unacknowledged messages in batches of `batch`."""
 
     @abstractmethod
     async def take(self, most: int, wait_s: float) -> list[bytes]:
-        """Fetch up to `most` messages (more, if that is how they come) and ack them; as soon as
-        there is one. What is returned is
-        acked, and its ack confirmed where the system confirms acks at all: see `Acks`. [] after
-        the wait, or while only acks that are on their way keep this from returning any."""
+        """Fetch and acknowledge messages, and return the bodies of those whose acknowledgment is
+        done.
+
+        This fetches up to `limit` messages, or more if the system delivers larger batches. If the
+        system confirms acknowledgments, only confirmed messages are returned (see `PendingAcks`).
+        The result is empty after `wait_s` without messages, or while all acknowledgments are still
+        in flight.
+        """
 
     @abstractmethod
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
 
 
 class Acks:
-    """Acks of batches on their way. A consumer of batches need not stand still for the confirmation
-    of one while it has the next: it goes on as long as no more than `ON_THEIR_WAY` are. (One of
-    single messages waits for each.) The same for every system that confirms acks."""
+    """The acknowledgments that a consumer has sent and that are not confirmed yet.
+
+    A batch consumer continues while at most `MAX_ACKS_IN_FLIGHT` acknowledgments are outstanding. A
+    consumer of single messages waits for each confirmation. The same rule applies to every system
+    that confirms acknowledgments.
+    """
 
     def __init__(self, check: Callable[[Any], None] = lambda _: None) -> None:
         self._check = check
@@ -73,14 +80,16 @@ class Acks:
         return bool(self._under_way)
 
     async def add(self, confirmed: Awaitable[object], messages: list[bytes]) -> list[bytes]:
-        """One more; the messages of the oldest, confirmed, if it had to be waited for."""
+        """Add an acknowledgment. If the consumer must wait, return the oldest confirmed batch."""
         self._under_way.append((confirmed, messages))
         if len(messages) == 1 or len(self._under_way) > ON_THEIR_WAY:
             return await self.oldest()
         return []
 
     async def oldest(self) -> list[bytes]:
-        """Wait for the oldest: its messages. [] if there is none."""
+        """Wait for the oldest confirmation and return its messages, or an empty list if there is
+        none.
+        """
         if not self._under_way:
             return []
         confirmed, messages = self._under_way.popleft()
@@ -89,7 +98,7 @@ class Acks:
 
 
 class System(ABC):
-    """A queueing system that runs in a scratch directory."""
+    """A queueing system that runs in a temporary directory."""
 
     name: str
     durable = True
@@ -100,26 +109,26 @@ class System(ABC):
 
     @abstractmethod
     async def start(self) -> None:
-        """Start it, return when it takes messages and everything is in its place."""
+        """Start the system and wait until it has settled and accepts messages."""
 
     async def restart(self) -> None:
-        """Start it again, on what it has stored, return when it may take messages."""
+        """Start the system on its existing data, without waiting for it to settle."""
         await self.start()
 
     @abstractmethod
     async def fresh(self) -> None:
-        """Make the queue anew and empty."""
+        """Make the queue empty."""
 
     @abstractmethod
     async def connect(self) -> Session:
-        """A client."""
+        """Open a client session."""
 
     @abstractmethod
     async def stored(self) -> int:
-        """How many messages are ready."""
+        """Return the number of ready messages."""
 
     def run(self, command: list[str], log: str, env: dict[str, str] | None = None) -> None:
-        """Start a process of it."""
+        """Start a process that belongs to this system."""
         with (self.root / log).open("ab") as output:
             self.processes.append(
                 subprocess.Popen(
@@ -133,19 +142,19 @@ class System(ABC):
             )
 
     def pids(self) -> list[int]:
-        """Of all its processes, for their CPU time."""
+        """Return the IDs of the processes whose CPU time is measured."""
         return [process.pid for process in self.processes]
 
     def kill(self) -> None:
-        """kill -9, all at once."""
+        """Kill all processes with SIGKILL."""
         self._signal(signal.SIGKILL)
 
     def stop(self) -> None:
-        """End it."""
+        """Stop all processes with SIGTERM."""
         self._signal(signal.SIGTERM)
 
     def _signal(self, number: int) -> None:
-        # Each has a session of its own: what it started goes with it.
+        # Each process leads its own process group, so the signal also reaches its children.
         for process in self.processes:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, number)
@@ -159,7 +168,7 @@ class System(ABC):
 
 
 def cpu_s(pids: list[int]) -> float:
-    """CPU seconds used by processes (0 where that cannot be known)."""
+    """Return the total CPU time of the processes, or 0 on systems other than Linux."""
     if not sys.platform.startswith("linux"):
         return 0.0
     used = 0.0
@@ -173,19 +182,21 @@ def cpu_s(pids: list[int]) -> float:
 
 
 def compiled(root: Path) -> dict[str, str]:
-    """The environment of a node of ours: its modules are compiled once, as where it is installed,
-    even if this shell forbids that (PYTHONDONTWRITEBYTECODE costs 0.25 s at each start)."""
+    """Return environment variables that enable bytecode caching, as in an installed package.
+
+    If the shell sets PYTHONDONTWRITEBYTECODE, each node start would otherwise take 0.25 s longer.
+    """
     return {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(root / "pycache")}
 
 
 def installed(*commands: str) -> bool:
-    """Whether all of them are there."""
+    """Return whether all the commands are installed."""
     places = os.environ.get("PATH", "") + ":/usr/sbin:/usr/lib/rabbitmq/bin"
     return all(shutil.which(command, path=places) for command in commands)
 
 
 async def listening(port: int, process: subprocess.Popen[bytes]) -> None:
-    """Wait until somebody listens there."""
+    """Wait until the port accepts connections. Fail if the process exits or the wait times out."""
     give_up = time.monotonic() + START_WITHIN_S
     while True:
         with socket.socket() as probe:
@@ -193,13 +204,16 @@ async def listening(port: int, process: subprocess.Popen[bytes]) -> None:
             if probe.connect_ex(("127.0.0.1", port)) == 0:
                 return
         if process.poll() is not None or time.monotonic() > give_up:
-            raise RuntimeError(f"{process.args} does not listen on {port}")
+            raise RuntimeError(f"{process.args} is not listening on port {port}")
         await asyncio.sleep(0.01)
 
 
 class Ours(System):
-    """Three nodes with durable defaults; clients on `/stream` (or HTTP) at the queue's owner, or,
-    with `forwarded`, at another node."""
+    """A cluster of this project's queue with the durable defaults, labeled "ours" in the results.
+
+    Clients use `/stream`, or HTTP if `http` is set. They connect to the queue's owner, or to
+    another node if `forwarded` is set.
+    """
 
     def __init__(
         self,
@@ -221,9 +235,11 @@ class Ours(System):
         self.owner = self.addresses[0]
 
     async def start(self) -> None:
+        """Start the nodes and wait until the preferred node owns the queue."""
         await self._start(settled=True)
 
     async def restart(self) -> None:
+        """Start the nodes and wait until any node owns the queue."""
         await self._start(settled=False)
 
     async def _start(self, settled: bool) -> None:
@@ -245,7 +261,10 @@ class Ours(System):
         await self.find_owner(settled)
 
     async def find_owner(self, settled: bool = True) -> None:
-        """Wait for an owner; `settled`: the preferred one, who takes over soon after a start."""
+        """Wait until the queue has an owner.
+
+        If `settled`, wait for the preferred owner to take over.
+        """
         give_up = time.monotonic() + START_WITHIN_S
         while time.monotonic() < give_up:
             for address in self.addresses:
@@ -257,15 +276,17 @@ class Ours(System):
                     self.owner = at["owner"]
                     return
             await asyncio.sleep(0.005)
-        raise RuntimeError("no owner")
+        raise RuntimeError("timed out waiting for the queue to have an owner")
 
     async def fresh(self) -> None:
+        """Purge the queue."""
         client = await LeanClient.connect(self.owner)
         status, text = await client.request(b"DELETE", b"/queues/%b/messages" % self.queue)
         assert status == 200, (status, text)
         client.close()
 
     async def connect(self) -> Session:
+        """Open a session with the configured protocol and node."""
         others = [a for a in self.addresses if a != self.owner]
         address = others[0] if self.forwarded and others else self.owner
         if self.http:
@@ -273,11 +294,12 @@ class Ours(System):
         return _StreamSession(await LeanStream.connect(address), self.queue)
 
     async def stored(self) -> int:
+        """Return the number of ready messages, or -1 if the owner does not respond."""
         shown = _get(self.owner, f"/queues/{self.queue.decode()}")
         return int(shown["ready"]) if shown else -1
 
     def owner_pid(self) -> int:
-        """The process that owns the queue."""
+        """Return the process ID of the queue's owner."""
         return self.processes[self.addresses.index(self.owner)].pid
 
 
@@ -301,8 +323,8 @@ class _StreamSession(Session):
         assert status == 201, status
 
     async def subscribe(self, prefetch: int, batch: int = 1) -> None:
-        # The whole window at once, as `QueueClient` asks for it; batches one by one, to keep their
-        # size.
+        # For single messages, grant the whole window at once, as `QueueClient` does. For batches,
+        # grant one batch at a time, so that the deliveries have the batch size.
         first = prefetch if batch == 1 else batch
         status = await self.stream.ask(
             b'{"op":"subscribe","queue":"%b","credit":%d' % (self.queue, first)
@@ -373,7 +395,7 @@ class _HttpSession(Session):
         if not self._held:
             return []
         taken = self._held
-        # One request settles these and fetches what is ready behind them.
+        # One request acknowledges these messages and fetches the next ones.
         settle = {
             "message_ids": [m["id"] for m in taken],
             "next": {"queue": self.queue.decode(), "max": most},

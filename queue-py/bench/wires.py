@@ -1,7 +1,7 @@
-"""Lean clients of the peers' own protocols: RESP, NATS, beanstalkd's and AMQP 0-9-1.
+"""Minimal clients for RESP, NATS, the beanstalkd protocol and AMQP 0-9-1.
 
-Only what the load needs, with futures answered in order, so that a peer is not measured through a
-slow library. Each is one connection.
+They implement only what the benchmark needs, so that no system is measured through a slow client
+library. Each client is one connection.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ from typing import Any, Self, cast
 
 
 class Wire(asyncio.Protocol):
-    """A connection; subclasses take complete units out of `data_received`."""
+    """Base class for connections whose responses arrive in request order.
+
+    Subclasses parse the input in `data_received` and call `resolve_next` for each response.
+    """
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -24,49 +27,53 @@ class Wire(asyncio.Protocol):
 
     @classmethod
     async def connect(cls, port: int) -> Self:
-        """Connect and greet."""
+        """Connect to a local port and perform the protocol's handshake."""
         _, wire = await asyncio.get_running_loop().create_connection(cls, "127.0.0.1", port)
         await wire.greet()
         return wire
 
     async def greet(self) -> None:
-        """Whatever the protocol begins with."""
+        """Perform the handshake, if the protocol has one."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the transport."""
         self.transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, error: Exception | None) -> None:
+        """Fail all pending requests."""
         for asked in self.asked:
             if not asked.done():
                 asked.set_exception(ConnectionError("closed"))
-                asked.exception()  # whoever waited for it may be gone
+                # Avoid asyncio's warning about an exception that was never retrieved.
+                asked.exception()
 
     def ask(self, request: bytes) -> asyncio.Future[Any]:
-        """Send; the next answer in order."""
+        """Send a request and return a future for its response."""
         asked = self.loop.create_future()
         self.asked.append(asked)
         self.transport.write(request)
         return asked
 
     def answer(self, value: object) -> None:
-        """The oldest question's answer came."""
+        """Complete the oldest pending request."""
         asked = self.asked.popleft()
         if not asked.done():
             asked.set_result(value)
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self.transport.close()
 
 
 class Resp(Wire):
-    """Redis."""
+    """A Redis client."""
 
     def command(self, *parts: bytes) -> asyncio.Future[Any]:
+        """Send one command."""
         return self.ask(self.packed(*parts))
 
     def commands(self, commands: Sequence[tuple[bytes, ...]]) -> list[asyncio.Future[Any]]:
-        """Several in one write."""
+        """Send several commands in one write."""
         asked = [self.loop.create_future() for _ in commands]
         self.asked.extend(asked)
         self.transport.write(b"".join(self.packed(*parts) for parts in commands))
@@ -74,9 +81,11 @@ class Resp(Wire):
 
     @staticmethod
     def packed(*parts: bytes) -> bytes:
+        """Encode a command as an array of bulk strings."""
         return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(p), p) for p in parts)
 
     def data_received(self, data: bytes) -> None:
+        """Resolve a request for each complete reply."""
         self.buffer += data
         at = 0
         while (found := self._value(at)) is not None:
@@ -111,9 +120,13 @@ class Resp(Wire):
 
 
 class Beanstalk(Wire):
-    """Answers are lists of words, the last one a body where there is one."""
+    """A beanstalkd client.
+
+    Each response is a list of fields, ending with the body if it has one.
+    """
 
     def data_received(self, data: bytes) -> None:
+        """Resolve a request for each complete response."""
         buffer, at = self.buffer + data, 0
         while (end := buffer.find(b"\r\n", at)) >= 0:
             words = buffer[at:end].split()
@@ -130,11 +143,15 @@ class Beanstalk(Wire):
 
 
 class Nats(Wire):
-    """`request` answers on an inbox; other messages go to `on_message(reply_to, body)`."""
+    """A NATS client.
+
+    Messages other than replies to `request` go to `on_message(reply_to, body)`.
+    """
 
     made = 0
 
     async def greet(self) -> None:
+        """Send CONNECT and subscribe to this client's inbox."""
         Nats.made += 1
         self.inbox = b"_INBOX.%d." % Nats.made
         self.number = 0
@@ -144,6 +161,7 @@ class Nats(Wire):
         await self.ask(hello + b"SUB %b* 1\r\nPING\r\n" % self.inbox)
 
     def request(self, subject: bytes, body: bytes) -> asyncio.Future[bytes]:
+        """Publish a message and return a future for the reply."""
         self.number += 1
         waiting = self.waiting[b"%d" % self.number] = self.loop.create_future()
         inbox = b"%b%d" % (self.inbox, self.number)
@@ -151,6 +169,7 @@ class Nats(Wire):
         return waiting
 
     def data_received(self, data: bytes) -> None:
+        """Handle each complete MSG, HMSG, PING and PONG."""
         buffer, at = self.buffer + data, 0
         while (end := buffer.find(b"\r\n", at)) >= 0:
             words = buffer[at:end].split()
@@ -182,9 +201,10 @@ class Nats(Wire):
 
 
 class Amqp(Wire):
-    """RabbitMQ: one channel, publisher confirms, pushed deliveries in `delivered`."""
+    """An AMQP client with one channel and publisher confirms. Deliveries collect in `delivered`."""
 
     async def greet(self) -> None:
+        """Open the connection and a channel, and enable publisher confirms."""
         self.sequence = 0
         self.confirmed = 1
         self.unconfirmed: dict[int, asyncio.Future[None]] = {}
@@ -200,23 +220,26 @@ class Amqp(Wire):
         await self.call(85, 10, b"\0")
 
     def call(self, group: int, number: int, arguments: bytes, channel: int = 1) -> Any:
+        """Send a method frame and return a future for the arguments of the reply."""
         return self.ask(_method(group, number, arguments, channel))
 
     async def declare(self, queue: bytes) -> int:
-        """A durable quorum queue; how many messages are ready in it."""
+        """Declare a durable quorum queue and return its number of ready messages."""
         kind = b"\x0cx-queue-typeS" + _long(b"quorum")
         body = await self.call(50, 10, b"\0\0" + _short(queue) + b"\x02" + _long(kind))
         return int(struct.unpack_from(">I", body, 1 + body[0])[0])
 
     async def delete(self, queue: bytes) -> None:
+        """Delete a queue."""
         await self.call(50, 40, b"\0\0" + _short(queue) + b"\0")
 
     async def subscribe(self, queue: bytes, prefetch: int) -> None:
+        """Set the prefetch limit and start consuming."""
         await self.call(60, 10, struct.pack(">IHB", 0, prefetch, 0))
         await self.call(60, 20, b"\0\0" + _short(queue) + b"\x01c" + b"\0" + _long(b""))
 
     def publish(self, queue: bytes, bodies: Sequence[bytes]) -> list[asyncio.Future[None]]:
-        """Persistent messages in one write; a future a confirm."""
+        """Publish persistent messages in one write, and return a future for each confirmation."""
         parts, confirms = [], []
         method = _method(60, 40, b"\0\0\0" + _short(queue) + b"\0", 1)
         for body in bodies:
@@ -229,9 +252,11 @@ class Amqp(Wire):
         return confirms
 
     def ack(self, tag: int, multiple: bool) -> None:
+        """Acknowledge a delivery and, if `multiple`, all earlier ones."""
         self.transport.write(_method(60, 80, struct.pack(">QB", tag, multiple), 1))
 
     def data_received(self, data: bytes) -> None:
+        """Handle each complete method or body frame."""
         buffer, at = self.buffer + data, 0
         while len(buffer) - at >= 8:
             kind, _, size = struct.unpack_from(">BHI", buffer, at)
