@@ -31,7 +31,7 @@ BODY = b"b" * 256
 encode = msgspec.msgpack.Encoder().encode
 
 
-class Today:
+class QueueReplication:
     """Three nodes that use the queue's replication protocol."""
 
     def __init__(self) -> None:
@@ -52,23 +52,23 @@ class Today:
         while not self.nodes[0].may_serve(0, self.now_ms):
             self.now_ms += 50
             for n, node in enumerate(self.nodes):
-                self.take(n, node.tick(self.now_ms))
+                self.apply_effects(n, node.tick(self.now_ms))
             self.run()
         self.epoch = self.nodes[0].epoch(0)
 
-    def take(self, n: int, fx: replication.Effects) -> None:
+    def apply_effects(self, n: int, effects: replication.Effects) -> None:
         """Queue node `n`'s messages, record its commits and confirm its writes immediately."""
         frames: dict[int, list[m.PeerMessage]] = {}
-        for to, message in fx.send:
+        for to, message in effects.send:
             frames.setdefault(to, []).append(message)
         for to, batch in frames.items():
             self.inbox.append((to, encode(m.Frame(n, 1, tuple(batch)))))
-        for done in fx.committed:
-            self.committed = done.upto
-        if fx.batch:
-            for record in fx.persist:
+        for commit in effects.committed:
+            self.committed = commit.upto
+        if effects.batch:
+            for record in effects.persist:
                 encode(record)
-            self.take(n, self.nodes[n].durable(fx.batch, self.now_ms))
+            self.apply_effects(n, self.nodes[n].durable(effects.batch, self.now_ms))
 
     def run(self) -> None:
         """Deliver messages until none are left."""
@@ -76,7 +76,7 @@ class Today:
             to, raw = self.inbox.popleft()
             frame = m.frame_decoder.decode(raw)
             node = self.nodes[to]
-            self.take(
+            self.apply_effects(
                 to,
                 node.receive_all(frame.sender, frame.incarnation, frame.messages, self.now_ms),
             )
@@ -85,7 +85,7 @@ class Today:
         """Replicate records until they commit, and return the first sequence number."""
         accepted = self.nodes[0].propose(0, drafts, self.now_ms)
         assert isinstance(accepted, replication.Accepted)
-        self.take(0, accepted.effects)
+        self.apply_effects(0, accepted.effects)
         self.run()
         assert self.committed >= accepted.first
         return accepted.first
@@ -106,10 +106,10 @@ class Raft:
     def __init__(self) -> None:
         self.now_ms = 1_000
         self.inbox: deque[tuple[int, bytes]] = deque()
-        everybody = raft.Configuration(tuple(raft.Member(node_id=n) for n in (1, 2, 3)))
+        configuration = raft.Configuration(tuple(raft.Member(node_id=n) for n in (1, 2, 3)))
         self.nodes = {
             n: raft.RaftCore(
-                raft.RaftConfig(node_id=n, bootstrap=everybody),
+                raft.RaftConfig(node_id=n, bootstrap=configuration),
                 raft.RestoredState(),
                 lambda limit: limit // 2,
                 self.now_ms,
@@ -175,24 +175,24 @@ class Raft:
         self.propose(encode((m.Ack(self.seq, tuple((self.epoch, s, s) for s in seqs)),)))
 
 
-def cost(cluster: Today | Raft, group: int, messages: int) -> tuple[float, float]:
+def cost(cluster: QueueReplication | Raft, batch_size: int, messages: int) -> tuple[float, float]:
     """Return the CPU time per produced message and per acknowledgment, in microseconds."""
-    rounds = max(1, messages // group)
-    cluster.produce(group)
-    began = time.process_time()
-    firsts = [cluster.produce(group) for _ in range(rounds)]
-    between = time.process_time()
+    rounds = max(1, messages // batch_size)
+    cluster.produce(batch_size)
+    start_s = time.process_time()
+    firsts = [cluster.produce(batch_size) for _ in range(rounds)]
+    produced_s = time.process_time()
     for first in firsts:
-        if group == 1:
+        if batch_size == 1:
             cluster.ack(range(first, first + 1))
         else:
             # Acknowledgments from many clients are not contiguous, so send the even and the odd
             # positions separately.
-            cluster.ack(range(first, first + group, 2))
-            cluster.ack(range(first + 1, first + group, 2))
-    done = time.process_time()
-    count = rounds * group
-    return (between - began) / count * 1e6, (done - between) / count * 1e6
+            cluster.ack(range(first, first + batch_size, 2))
+            cluster.ack(range(first + 1, first + batch_size, 2))
+    acked_s = time.process_time()
+    count = rounds * batch_size
+    return (produced_s - start_s) / count * 1e6, (acked_s - produced_s) / count * 1e6
 
 
 def main() -> None:
@@ -208,19 +208,21 @@ def main() -> None:
         help="Number of rounds. The output shows medians. Default: 5.",
     )
     args = parser.parse_args()
-    kinds: dict[str, Callable[[], Today | Raft]] = {
-        "queue": Today,
+    kinds: dict[str, Callable[[], QueueReplication | Raft]] = {
+        "queue": QueueReplication,
         "raft": Raft,
     }
     print("CPU time of three nodes per message, in µs: produce / ack")
-    for group in (1, 32, 100):
-        found: dict[str, list[tuple[float, float]]] = {kind: [] for kind in kinds}
+    for batch_size in (1, 32, 100):
+        samples: dict[str, list[tuple[float, float]]] = {kind: [] for kind in kinds}
         for _ in range(args.rounds):
-            for kind, make in kinds.items():
-                found[kind].append(cost(make(), group, args.messages // (10 if group == 1 else 1)))
-        for kind, pairs in found.items():
+            for kind, factory in kinds.items():
+                samples[kind].append(
+                    cost(factory(), batch_size, args.messages // (10 if batch_size == 1 else 1))
+                )
+        for kind, pairs in samples.items():
             produce, ack = (statistics.median(p[i] for p in pairs) for i in (0, 1))
-            print(f"batches of {group:3}  {kind:6} {produce:7.1f} / {ack:7.1f}")
+            print(f"batches of {batch_size:3}  {kind:6} {produce:7.1f} / {ack:7.1f}")
 
 
 if __name__ == "__main__":

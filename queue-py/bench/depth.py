@@ -25,7 +25,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import import_paths  # noqa: F401
-from systems import compiled
+from systems import bytecode_cache_env
 
 from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
@@ -34,7 +34,7 @@ MAIN = Path(__file__).resolve().parents[1] / "main.py"
 BATCH = 100
 
 
-class Nodes:
+class LocalCluster:
     """Three queue nodes, each in its own process."""
 
     def __init__(self, root: Path, flags: list[str]) -> None:
@@ -58,7 +58,7 @@ class Nodes:
                 *self.flags,
             ],
             stderr=log,
-            env={**os.environ, **compiled(self.root)},
+            env={**os.environ, **bytecode_cache_env(self.root)},
         )
 
     def kill(self, number: int) -> None:
@@ -74,20 +74,20 @@ class Nodes:
 
     def memory(self) -> str:
         """Describe the resident memory and index size of each node."""
-        found = []
+        parts = []
         for number, process in sorted(self.processes.items()):
             text = Path(f"/proc/{process.pid}/status").read_text()
             rss = int(text.split("VmRSS:")[1].split()[0]) // 1024
             peak = int(text.split("VmHWM:")[1].split()[0]) // 1024
             index = self.status(number)["storage"]["index_bytes"] >> 20
-            found.append(f"node{number} {rss} MB (peak {peak}, index {index})")
-        return ", ".join(found)
+            parts.append(f"node{number} {rss} MB (peak {peak}, index {index})")
+        return ", ".join(parts)
 
     def status(self, number: int) -> dict[str, dict[str, int]]:
         """Return a node's response to `GET /status`."""
-        with urllib.request.urlopen(f"http://{self.addresses[number]}/status") as reply:
-            found: dict[str, dict[str, int]] = json.load(reply)
-        return found
+        with urllib.request.urlopen(f"http://{self.addresses[number]}/status") as response:
+            status: dict[str, dict[str, int]] = json.load(response)
+        return status
 
     def owner(self, queue: str) -> int:
         """Wait until a running node owns the queue, and return that node's index."""
@@ -95,8 +95,8 @@ class Nodes:
             for number in self.processes:
                 with contextlib.suppress(OSError):
                     url = f"http://{self.addresses[number]}/ring?queue={queue}"
-                    with urllib.request.urlopen(url) as reply:
-                        owner = json.load(reply)["partitions"][0]["owner"]
+                    with urllib.request.urlopen(url) as response:
+                        owner = json.load(response)["partitions"][0]["owner"]
                     if owner in self.addresses and self.addresses.index(owner) in self.processes:
                         return self.addresses.index(owner)
             time.sleep(0.02)
@@ -112,15 +112,15 @@ def free_port() -> int:
 async def fill(address: str, count: int, body_bytes: int) -> float:
     """Produce `count` messages in batches, and return the rate per second."""
     clients = [await LeanClient.connect(address) for _ in range(8)]
-    one = b'{"body":"%b"}' % (b"x" * body_bytes)
-    body = b'{"queue":"depth","messages":[%b]}' % b",".join([one] * BATCH)
-    left = count // BATCH
-    began_s = time.perf_counter()
+    message_json = b'{"body":"%b"}' % (b"x" * body_bytes)
+    body = b'{"queue":"depth","messages":[%b]}' % b",".join([message_json] * BATCH)
+    remaining = count // BATCH
+    start_s = time.perf_counter()
 
     async def producer(client: LeanClient) -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
+        nonlocal remaining
+        while remaining > 0:
+            remaining -= 1
             status, text = await client.post(b"/produce", body)
             while status == 429:
                 await asyncio.sleep(0.1)
@@ -130,7 +130,7 @@ async def fill(address: str, count: int, body_bytes: int) -> float:
     await asyncio.gather(*map(producer, clients))
     for client in clients:
         client.close()
-    return count / (time.perf_counter() - began_s)
+    return count / (time.perf_counter() - start_s)
 
 
 async def first_message(address: str) -> None:
@@ -152,33 +152,33 @@ async def first_message(address: str) -> None:
         await asyncio.sleep(0.01)
 
 
-async def drain(address: str, clients_count: int, batch: int, seconds: float, most: int) -> float:
+async def drain(address: str, client_count: int, batch: int, seconds: float, limit: int) -> float:
     """Consume and acknowledge messages, and return the rate per second.
 
     This stops after about `limit` messages, to leave some for the later measurements.
     """
-    clients = [await LeanClient.connect(address) for _ in range(clients_count)]
-    done = 0
-    began_s = time.perf_counter()
+    clients = [await LeanClient.connect(address) for _ in range(client_count)]
+    consumed = 0
+    start_s = time.perf_counter()
 
     async def consumer(client: LeanClient) -> None:
-        nonlocal done
-        while time.perf_counter() - began_s < seconds and done < most:
+        nonlocal consumed
+        while time.perf_counter() - start_s < seconds and consumed < limit:
             status, text = await client.get(b"/consume?queue=depth&max=%d" % batch)
             if status == 204:
                 return
             ids = [message["id"] for message in json.loads(text)["messages"]]
             status, text = await client.post(b"/ack", json.dumps({"message_ids": ids}).encode())
             assert status == 200, (status, text)
-            done += len(ids)
+            consumed += len(ids)
 
     await asyncio.gather(*map(consumer, clients))
     for client in clients:
         client.close()
-    return done / (time.perf_counter() - began_s)
+    return consumed / (time.perf_counter() - start_s)
 
 
-async def run(nodes: Nodes, count: int, body_bytes: int) -> None:
+async def run(nodes: LocalCluster, count: int, body_bytes: int) -> None:
     """Run all measurements and print the results."""
     for number in range(3):
         nodes.start(number)
@@ -192,14 +192,14 @@ async def run(nodes: Nodes, count: int, body_bytes: int) -> None:
     await asyncio.sleep(2.5)
     for number in range(3):
         nodes.kill(number)
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     print(f"            (started at {datetime.now(UTC):%H:%M:%S.%f})")
     for number in range(3):
         nodes.start(number)
     await asyncio.wait_for(first_message(nodes.addresses[0]), 60)
     print(
         "restart after kill -9 of all nodes: first message after "
-        f"{time.perf_counter() - began_s:.2f} s"
+        f"{time.perf_counter() - start_s:.2f} s"
     )
     owner = nodes.owner("depth")
     address = nodes.addresses[owner]
@@ -208,10 +208,10 @@ async def run(nodes: Nodes, count: int, body_bytes: int) -> None:
     print(f"restarted:  {nodes.memory()}")
     await asyncio.sleep(3)
     owner = nodes.owner("depth")
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     nodes.kill(owner)
     await asyncio.wait_for(first_message(nodes.addresses[(owner + 1) % 3]), 60)
-    print(f"owner killed: first message after {time.perf_counter() - began_s:.2f} s")
+    print(f"owner killed: first message after {time.perf_counter() - start_s:.2f} s")
     print(f"storage:    {nodes.status((owner + 1) % 3)['storage']}")
 
 
@@ -222,14 +222,17 @@ def main() -> None:
     parser.add_argument("--body_bytes", type=int, default=1024)
     args, flags = parser.parse_known_args()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root:
-        nodes = Nodes(Path(root), flags)
+        nodes = LocalCluster(Path(root), flags)
         try:
             run_with_uvloop(run(nodes, args.messages, args.body_bytes))
             for log in sorted(Path(root).glob("node*.log")):
                 lines = [
-                    x
-                    for x in log.read_text().splitlines()
-                    if "recovered" in x or "ERROR" in x or "WARN" in x or "listening" in x
+                    line
+                    for line in log.read_text().splitlines()
+                    if "recovered" in line
+                    or "ERROR" in line
+                    or "WARN" in line
+                    or "listening" in line
                 ]
                 print(log.stem, *lines[-6:], sep="\n  ")
         finally:

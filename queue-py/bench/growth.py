@@ -14,11 +14,11 @@ import time
 from pathlib import Path
 
 from lean_stream import LeanStream
-from systems import Ours, cpu_s
+from systems import QueueCluster, cpu_s
 
 CLIENTS = 32
 BATCH = 100
-FILLED = (0, 10_000, 100_000, 1_000_000)
+DEPTHS = (0, 10_000, 100_000, 1_000_000)
 
 
 async def growth(root: Path, seconds: float) -> None:
@@ -28,65 +28,68 @@ async def growth(root: Path, seconds: float) -> None:
     for nodes, queues in ((1, 1), (3, 1), (5, 1), (3, 16), (3, 256)):
         path = root / f"growth{nodes}-{queues}"
         path.mkdir()
-        ours = Ours(path, nodes=nodes, port=18460)
+        cluster = QueueCluster(path, nodes=nodes, port=18460)
         try:
-            await ours.start()
-            await _row(ours, f"{nodes} nodes, {queues} queues", queues, seconds)
+            await cluster.start()
+            await _print_row(cluster, f"{nodes} nodes, {queues} queues", queues, seconds)
             if (nodes, queues) == (3, 1):
                 stored = 0
-                for depth in FILLED[1:]:
-                    await _fill(ours, depth - stored)
+                for depth in DEPTHS[1:]:
+                    await _fill(cluster, depth - stored)
                     stored = depth
-                    await _row(ours, f"{nodes} nodes, 1 queue, {depth:,} stored", queues, seconds)
+                    await _print_row(
+                        cluster, f"{nodes} nodes, 1 queue, {depth:,} stored", queues, seconds
+                    )
         finally:
-            ours.stop()
+            cluster.stop()
 
 
-async def _row(ours: Ours, what: str, queues: int, seconds: float) -> None:
-    await _produce(ours, queues, 0.5)
-    before = cpu_s(ours.pids())
-    rate = await _produce(ours, queues, seconds)
-    used = (cpu_s(ours.pids()) - before) / (rate * seconds) * 1e6
+async def _print_row(cluster: QueueCluster, label: str, queues: int, seconds: float) -> None:
+    await _produce(cluster, queues, 0.5)
+    before = cpu_s(cluster.pids())
+    rate = await _produce(cluster, queues, seconds)
+    cpu_us = (cpu_s(cluster.pids()) - before) / (rate * seconds) * 1e6
     print(
-        f"  {what:<44}{rate:>10,.0f}{used:>20,.0f}{used / len(ours.addresses):>10,.0f}", flush=True
+        f"  {label:<44}{rate:>10,.0f}{cpu_us:>20,.0f}{cpu_us / len(cluster.addresses):>10,.0f}",
+        flush=True,
     )
 
 
-async def _produce(ours: Ours, queues: int, seconds: float) -> float:
+async def _produce(cluster: QueueCluster, queues: int, seconds: float) -> float:
     # Clients are spread over all nodes, as in practice, so most requests are forwarded.
-    addresses = ours.addresses
+    addresses = cluster.addresses
     streams = [await LeanStream.connect(addresses[n % len(addresses)]) for n in range(CLIENTS)]
-    done = 0
-    stop = time.perf_counter() + seconds
+    produced = 0
+    deadline = time.perf_counter() + seconds
 
-    async def caller(number: int) -> None:
-        nonlocal done
-        turn = number
-        while time.perf_counter() < stop:
-            turn += CLIENTS
-            item = b'{"op":"produce","queue":"q%d","body":"%b"' % (turn % queues, b"x" * 256)
-            status = await streams[number].ask(item)
+    async def producer(number: int) -> None:
+        nonlocal produced
+        counter = number
+        while time.perf_counter() < deadline:
+            counter += CLIENTS
+            item = b'{"op":"produce","queue":"q%d","body":"%b"' % (counter % queues, b"x" * 256)
+            status = await streams[number].request(item)
             assert status == 201, status
-            done += 1
+            produced += 1
 
-    await asyncio.gather(*(caller(n) for n in range(CLIENTS)))
+    await asyncio.gather(*(producer(n) for n in range(CLIENTS)))
     for stream in streams:
         stream.close()
-    return done / seconds
+    return produced / seconds
 
 
-async def _fill(ours: Ours, count: int) -> None:
-    streams = [await LeanStream.connect(address) for address in ours.addresses]
+async def _fill(cluster: QueueCluster, count: int) -> None:
+    streams = [await LeanStream.connect(address) for address in cluster.addresses]
     batch = b",".join([b'{"body":"%b"}' % (b"x" * 256)] * BATCH)
-    left = count // BATCH
+    remaining = count // BATCH
 
-    async def caller(stream: LeanStream) -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
-            status = await stream.ask(b'{"op":"produce","queue":"q0","messages":[%b]' % batch)
+    async def producer(stream: LeanStream) -> None:
+        nonlocal remaining
+        while remaining > 0:
+            remaining -= 1
+            status = await stream.request(b'{"op":"produce","queue":"q0","messages":[%b]' % batch)
             assert status == 201, status
 
-    await asyncio.gather(*map(caller, streams))
+    await asyncio.gather(*map(producer, streams))
     for stream in streams:
         stream.close()

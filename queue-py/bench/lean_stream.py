@@ -33,7 +33,7 @@ class Delivery(msgspec.Struct, frozen=True):
     body: str
 
 
-_items = msgspec.json.Decoder(list[Item])
+_items_decoder = msgspec.json.Decoder(list[Item])
 
 
 class LeanStream(asyncio.Protocol):
@@ -50,12 +50,12 @@ class LeanStream(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._buffer = b""
         self._open: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._asked: dict[int, asyncio.Future[int]] = {}
-        self.asked = 0
+        self._pending: dict[int, asyncio.Future[int]] = {}
+        self.last_cid = 0
         """The correlation ID of the most recent request."""
         self.deliveries: deque[tuple[str | None, list[Delivery]]] = deque()
         self.arrived: asyncio.Future[None] | None = None
-        self.refused = 0
+        self.rejected = 0
 
     @classmethod
     async def connect(cls, address: str) -> LeanStream:
@@ -76,28 +76,28 @@ class LeanStream(asyncio.Protocol):
             f"Sec-WebSocket-Version: 13\r\n\r\n".encode()
         )
 
-    def ask(self, item: bytes, beside: bytes = b"") -> asyncio.Future[int]:
+    def request(self, item: bytes, extra_item: bytes = b"") -> asyncio.Future[int]:
         """Send a request and return a future for the status of its response.
 
         `item` is a JSON object without its closing brace. `extra_item` is a complete object that
         needs no response and is sent in the same frame.
         """
-        self.asked += 1
-        answered: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._asked[self.asked] = answered
-        text = b'%b,"cid":%d}' % (item, self.asked)
-        self.say(b"[%b,%b]" % (text, beside) if beside else text)
-        return answered
+        self.last_cid += 1
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._pending[self.last_cid] = future
+        text = b'%b,"cid":%d}' % (item, self.last_cid)
+        self.send_frame(b"[%b,%b]" % (text, extra_item) if extra_item else text)
+        return future
 
-    def say(self, text: bytes, kind: int = 1) -> None:
+    def send_frame(self, text: bytes, opcode: int = 1) -> None:
         """Send one WebSocket frame."""
         size = len(text)
         if size < 126:
-            head = bytes((0x80 | kind, 0x80 | size))
+            head = bytes((0x80 | opcode, 0x80 | size))
         elif size < 65536:
-            head = bytes((0x80 | kind, 0xFE)) + size.to_bytes(2, "big")
+            head = bytes((0x80 | opcode, 0xFE)) + size.to_bytes(2, "big")
         else:
-            head = bytes((0x80 | kind, 0xFF)) + size.to_bytes(8, "big")
+            head = bytes((0x80 | opcode, 0xFF)) + size.to_bytes(8, "big")
         self._transport.write(head + b"\0\0\0\0" + text)
 
     def data_received(self, data: bytes) -> None:
@@ -111,55 +111,55 @@ class LeanStream(asyncio.Protocol):
             assert buffer.startswith(b"HTTP/1.1 101"), buffer[:200]
             self._open.set_result(None)
             buffer = buffer[end + 4 :]
-        at = 0
-        while len(buffer) - at >= 2:
-            size, start = buffer[at + 1] & 0x7F, at + 2
+        offset = 0
+        while len(buffer) - offset >= 2:
+            size, start = buffer[offset + 1] & 0x7F, offset + 2
             if size == 126:
-                size, start = int.from_bytes(buffer[at + 2 : at + 4], "big"), at + 4
+                size, start = int.from_bytes(buffer[offset + 2 : offset + 4], "big"), offset + 4
             elif size == 127:
-                size, start = int.from_bytes(buffer[at + 2 : at + 10], "big"), at + 10
+                size, start = int.from_bytes(buffer[offset + 2 : offset + 10], "big"), offset + 10
             if len(buffer) < start + size:
                 break
-            kind, text = buffer[at] & 0x0F, buffer[start : start + size]
-            at = start + size
-            if kind == 1:
-                self._take(_items.decode(text))
-            elif kind == 9:
-                self.say(text, 10)
-        self._buffer = buffer[at:]
+            opcode, text = buffer[offset] & 0x0F, buffer[start : start + size]
+            offset = start + size
+            if opcode == 1:
+                self._handle_items(_items_decoder.decode(text))
+            elif opcode == 9:
+                self.send_frame(text, 10)
+        self._buffer = buffer[offset:]
 
-    def _take(self, items: list[Item]) -> None:
+    def _handle_items(self, items: list[Item]) -> None:
         for item in items:
             if item.messages is not None:
                 self.deliveries.append((item.receipt, item.messages))
                 if self.arrived is not None and not self.arrived.done():
                     self.arrived.set_result(None)
             elif item.cid is not None:
-                answered = self._asked.pop(item.cid, None)
-                if answered is not None and not answered.done():
-                    answered.set_result(item.status)
+                future = self._pending.pop(item.cid, None)
+                if future is not None and not future.done():
+                    future.set_result(item.status)
             if item.status >= 400:
-                self.refused += 1
+                self.rejected += 1
 
-    async def some(self, within_s: float) -> bool:
+    async def wait_for_delivery(self, timeout_s: float) -> bool:
         """Wait until a delivery is available. Return False on timeout."""
         if self.deliveries:
             return True
         self.arrived = asyncio.get_running_loop().create_future()
-        waiting: asyncio.Future[Any] = self.arrived
+        arrival: asyncio.Future[Any] = self.arrived
         try:
-            await asyncio.wait_for(waiting, within_s)
+            await asyncio.wait_for(arrival, timeout_s)
         except TimeoutError:
             return False
         return True
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail all pending requests."""
-        for answered in self._asked.values():
-            if not answered.done():
-                answered.set_exception(ConnectionError("closed"))
+        for future in self._pending.values():
+            if not future.done():
+                future.set_exception(ConnectionError("closed"))
                 # Avoid asyncio's warning about an exception that was never retrieved.
-                answered.exception()
+                future.exception()
 
     def close(self) -> None:
         """Close the connection."""

@@ -31,14 +31,16 @@ def argv(view: NodeView) -> list[str]:
 
     The first three nodes bootstrap the cluster, and others join.
     """
-    founders = [view.bind() if view.index == i else view.real(i) for i in range(3)]
-    place = f"--peers={','.join(founders)}" if view.index < 3 else f"--join={founders[0]}"
+    initial_members = [view.bind() if view.index == i else view.real(i) for i in range(3)]
+    membership_flag = (
+        f"--peers={','.join(initial_members)}" if view.index < 3 else f"--join={initial_members[0]}"
+    )
     return [
         sys.executable,
         str(MAIN),
         f"--id=node{view.index}",
         f"--addr={view.bind()}",
-        place,
+        membership_flag,
         f"--dataDir={view.data_dir}",
     ]
 
@@ -48,8 +50,8 @@ class Load:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.took: list[tuple[float, float]] = []
-        self.refused = 0
+        self.latencies: list[tuple[float, float]] = []
+        self.failures = 0
         self.stop = asyncio.Event()
 
     async def client(self, number: int) -> None:
@@ -58,39 +60,46 @@ class Load:
             for count in itertools.count():
                 if self.stop.is_set():
                     return
-                began_s = time.monotonic()
+                start_s = time.monotonic()
                 body = {"queue": f"q{(count * 7 + number) % QUEUES}", "body": count}
                 reply = await client.post("/produce", body)
-                self.took.append((began_s, time.monotonic() - began_s))
-                self.refused += not isinstance(reply, Reply) or reply.status != 201
+                self.latencies.append((start_s, time.monotonic() - start_s))
+                self.failures += not isinstance(reply, Reply) or reply.status != 201
 
-    def told(self, what: str, from_s: float, to_s: float) -> None:
+    def report(self, label: str, from_s: float, to_s: float) -> None:
         """Print the latencies of the requests that started in the given interval."""
-        took = sorted(d * 1000 for at, d in self.took if from_s <= at <= to_s)
-        median, high = took[len(took) // 2], took[int(len(took) * 0.99)]
+        latencies_ms = sorted(
+            duration_s * 1000
+            for started_s, duration_s in self.latencies
+            if from_s <= started_s <= to_s
+        )
+        median, p99 = (
+            latencies_ms[len(latencies_ms) // 2],
+            latencies_ms[int(len(latencies_ms) * 0.99)],
+        )
         print(
-            f"{what:<8} {to_s - from_s:5.2f} s  produces {len(took):5}  "
-            f"p50 {median:6.1f}  p99 {high:6.1f}  max {took[-1]:6.1f} ms"
+            f"{label:<8} {to_s - from_s:5.2f} s  produces {len(latencies_ms):5}  "
+            f"p50 {median:6.1f}  p99 {p99:6.1f}  max {latencies_ms[-1]:6.1f} ms"
         )
 
 
-async def in_force(cluster: Cluster, version: int, *, over: bool) -> None:
+async def wait_for_ring_version(cluster: Cluster, version: int, *, finished: bool) -> None:
     """Wait until the ring has reached `version` and, if `finished`, no change is in progress."""
     async with cluster.client(1) as client:
         while True:
             reply = await client.get("/ring")
             known = isinstance(reply, Reply) and reply.json["version"] >= version
-            if known and (not over or reply.json["change"] is None):
+            if known and (not finished or reply.json["change"] is None):
                 return
             await asyncio.sleep(0.02)
 
 
-async def handed_over_ms(cluster: Cluster, victim: int) -> float:
+async def measure_handover_ms(cluster: Cluster, stopped_index: int) -> float:
     """Stop a node with SIGTERM, and return the time until all its partitions have new owners."""
-    address = cluster.views[victim].bind()
-    began_s = time.monotonic()
-    stopping = asyncio.create_task(cluster.nodes[victim].terminate())
-    async with cluster.client((victim + 1) % 3) as client:
+    address = cluster.views[stopped_index].bind()
+    start_s = time.monotonic()
+    stopping = asyncio.create_task(cluster.nodes[stopped_index].terminate())
+    async with cluster.client((stopped_index + 1) % 3) as client:
         while True:
             reply = await client.get("/ring")
             if isinstance(reply, Reply):
@@ -98,9 +107,9 @@ async def handed_over_ms(cluster: Cluster, victim: int) -> float:
                 if not owners & {None, address}:
                     break
             await asyncio.sleep(0.01)
-    took_ms = (time.monotonic() - began_s) * 1000
+    elapsed_ms = (time.monotonic() - start_s) * 1000
     await stopping
-    return took_ms
+    return elapsed_ms
 
 
 async def measure(messages: int, root: Path) -> None:
@@ -118,26 +127,28 @@ async def measure(messages: int, root: Path) -> None:
                 await client.post("/produce", {"queue": f"q{q}", "messages": batch})
         load = Load(cluster)
         work = [asyncio.create_task(load.client(n)) for n in range(CLIENTS)]
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         await asyncio.sleep(3)
-        load.told("before", began_s, time.monotonic())
+        load.report("before", start_s, time.monotonic())
         cluster.start(3)
-        await in_force(cluster, 2, over=False)
-        began_s = time.monotonic()
-        await in_force(cluster, 3, over=True)
-        load.told("join", began_s, time.monotonic())
-        began_s = time.monotonic()
+        await wait_for_ring_version(cluster, 2, finished=False)
+        start_s = time.monotonic()
+        await wait_for_ring_version(cluster, 3, finished=True)
+        load.report("join", start_s, time.monotonic())
+        start_s = time.monotonic()
         async with cluster.client(1) as client:
             await client.post("/admin/leave", {"addr": cluster.views[3].bind()})
-        await in_force(cluster, 5, over=True)
-        load.told("leave", began_s, time.monotonic())
+        await wait_for_ring_version(cluster, 5, finished=True)
+        load.report("leave", start_s, time.monotonic())
         load.stop.set()
         await asyncio.gather(*work)
-        print(f"failed   {load.refused}")
-        for victim in range(3):
-            print(f"SIGTERM  {await handed_over_ms(cluster, victim):.0f} ms to hand over")
-            cluster.start(victim)
-            await cluster.ready(victim)
+        print(f"failed   {load.failures}")
+        for stopped_index in range(3):
+            print(
+                f"SIGTERM  {await measure_handover_ms(cluster, stopped_index):.0f} ms to hand over"
+            )
+            cluster.start(stopped_index)
+            await cluster.ready(stopped_index)
             await asyncio.sleep(2.5)  # Let the node take its partitions back.
     finally:
         cluster.close()
@@ -152,9 +163,9 @@ def main(arguments: Sequence[str]) -> None:
         default=20_000,
         help="Messages to store before the changes. Default: 20000.",
     )
-    asked = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory() as root:
-        asyncio.run(measure(asked.messages, Path(root)))
+        asyncio.run(measure(args.messages, Path(root)))
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from systems import QUEUE, Acks, Session, System, listening
+from systems import QUEUE, PendingAcks, Session, System, wait_for_port
 from wires import Amqp, Beanstalk, Nats, Resp
 
 RABBIT = "/usr/lib/rabbitmq/bin"
@@ -65,23 +65,23 @@ class RabbitMQ(System):
             cookie.write_text("QUEUEBENCH")
             cookie.chmod(0o400)
         # Start epmd explicitly. Otherwise Erlang starts it as a daemon that outlives the benchmark.
-        self.run(["epmd", "-port", str(self.epmd_port), "-address", "127.0.0.1"], "epmd.log")
-        await listening(self.epmd_port, self.processes[0])
+        self.launch(["epmd", "-port", str(self.epmd_port), "-address", "127.0.0.1"], "epmd.log")
+        await wait_for_port(self.epmd_port, self.processes[0])
         for n in range(3):
             (self.root / str(n)).mkdir(exist_ok=True)
             (self.root / str(n) / "plugins").write_text("[].\n")
-            self.run([f"{RABBIT}/rabbitmq-server"], f"rabbit{n}.log", self._env(n))
+            self.launch([f"{RABBIT}/rabbitmq-server"], f"rabbit{n}.log", self._env(n))
         for port, process in zip(self.ports, self.processes[1:], strict=True):
-            await listening(port, process)
+            await wait_for_port(port, process)
         if not self._clustered:
             await self._control(0, "await_startup")
             await asyncio.gather(*(self._join(n) for n in (1, 2)))
             self._clustered = True
         while True:
             with suppress(ConnectionError, OSError, TimeoutError):
-                wire = await Amqp.connect(self.ports[0])
-                await asyncio.wait_for(wire.declare(QUEUE), 2)
-                wire.close()
+                connection = await Amqp.connect(self.ports[0])
+                await asyncio.wait_for(connection.declare(QUEUE), 2)
+                connection.close()
                 return
             await asyncio.sleep(0.05)
 
@@ -117,21 +117,21 @@ class RabbitMQ(System):
 
     def pids(self) -> list[int]:
         """Return the IDs of all processes, including those that the start scripts launched."""
-        return [pid for process in self.processes for pid in family(process.pid)]
+        return [pid for process in self.processes for pid in with_descendants(process.pid)]
 
-    async def fresh(self) -> None:
+    async def reset_queue(self) -> None:
         """Delete and recreate the queue."""
-        wire = await Amqp.connect(self.ports[0])
-        await wire.delete(QUEUE)
-        await wire.declare(QUEUE)
-        wire.close()
+        connection = await Amqp.connect(self.ports[0])
+        await connection.delete(QUEUE)
+        await connection.declare(QUEUE)
+        connection.close()
         await asyncio.sleep(0.3)
 
-    async def stored(self) -> int:
+    async def count_ready(self) -> int:
         """Return the number of ready messages."""
-        wire = await Amqp.connect(self.ports[0])
-        count = await wire.declare(QUEUE)
-        wire.close()
+        connection = await Amqp.connect(self.ports[0])
+        count = await connection.declare(QUEUE)
+        connection.close()
         return count
 
     async def connect(self) -> Session:
@@ -140,8 +140,8 @@ class RabbitMQ(System):
 
 
 class _AmqpSession(Session):
-    def __init__(self, wire: Amqp) -> None:
-        self.wire = wire
+    def __init__(self, connection: Amqp) -> None:
+        self.wire = connection
 
     async def produce(self, body: bytes) -> None:
         await self.wire.publish(QUEUE, [body])[0]
@@ -152,19 +152,21 @@ class _AmqpSession(Session):
     async def subscribe(self, prefetch: int, batch: int = 1) -> None:
         await self.wire.subscribe(QUEUE, prefetch)
 
-    async def take(self, most: int, wait_s: float) -> list[bytes]:
-        wire = self.wire
-        if not wire.delivered:
-            wire.arrived = wire.loop.create_future()
+    async def consume(self, limit: int, wait_s: float) -> list[bytes]:
+        connection = self.wire
+        if not connection.delivered:
+            connection.arrived = connection.loop.create_future()
             try:
-                await asyncio.wait_for(wire.arrived, wait_s)
+                await asyncio.wait_for(connection.arrived, wait_s)
             except TimeoutError:
                 return []
         self.arrived_s = time.perf_counter()
-        taken = [wire.delivered.popleft() for _ in range(min(most, len(wire.delivered)))]
+        deliveries = [
+            connection.delivered.popleft() for _ in range(min(limit, len(connection.delivered)))
+        ]
         # AMQP does not confirm acknowledgments.
-        wire.ack(taken[-1][0], multiple=True)
-        return [body for _, body in taken]
+        connection.ack(deliveries[-1][0], multiple=True)
+        return [body for _, body in deliveries]
 
     def close(self) -> None:
         self.wire.close()
@@ -192,12 +194,12 @@ class JetStream(System):
                 f'jetstream {{ store_dir: "{self.root}/{n}" }}\n'
                 f'cluster {{ name: c, listen: "127.0.0.1:{port + 100}", routes: [{routes}] }}\n'
             )
-            self.run(["nats-server", "-c", str(file)], f"nats{n}.log")
+            self.launch(["nats-server", "-c", str(file)], f"nats{n}.log")
         for port, process in zip(self.ports, self.processes, strict=True):
-            await listening(port, process)
-        await self._leader_known()
+            await wait_for_port(port, process)
+        await self._wait_for_leader()
 
-    async def _leader_known(self) -> None:
+    async def _wait_for_leader(self) -> None:
         for _ in range(1000):
             if await self._find_leader():
                 return
@@ -206,23 +208,23 @@ class JetStream(System):
 
     async def _find_leader(self) -> bool:
         with suppress(TimeoutError, OSError, ValueError):
-            found = await self._api("STREAM.INFO.Q", within_s=0.5)
-            if "state" in found and found.get("cluster", {}).get("leader"):
-                self._leader = self.ports[int(found["cluster"]["leader"][1:])]
+            info = await self._api("STREAM.INFO.Q", timeout_s=0.5)
+            if "state" in info and info.get("cluster", {}).get("leader"):
+                self._leader = self.ports[int(info["cluster"]["leader"][1:])]
                 return True
-            return bool(found.get("error", {}).get("code") == 404)
+            return bool(info.get("error", {}).get("code") == 404)
         return False
 
-    async def _api(self, what: str, body: object = None, within_s: float = 5) -> Any:
-        wire = await Nats.connect(self._leader)
+    async def _api(self, subject: str, body: object = None, timeout_s: float = 5) -> Any:
+        connection = await Nats.connect(self._leader)
         try:
             text = json.dumps(body or {}).encode()
-            asked = wire.request(b"$JS.API." + what.encode(), text)
-            return json.loads(await asyncio.wait_for(asked, within_s))
+            response = connection.request(b"$JS.API." + subject.encode(), text)
+            return json.loads(await asyncio.wait_for(response, timeout_s))
         finally:
-            wire.close()
+            connection.close()
 
-    async def fresh(self) -> None:
+    async def reset_queue(self) -> None:
         """Recreate the stream and its consumer."""
         stream = {
             "name": "Q", "subjects": ["q"], "storage": "file", "num_replicas": 3,
@@ -232,22 +234,22 @@ class JetStream(System):
             "durable_name": "c", "ack_policy": "explicit", "deliver_policy": "all",
             "ack_wait": 60_000_000_000, "max_ack_pending": 20_000, "max_waiting": 512,
             "replay_policy": "instant"}}  # fmt: skip
-        await self._until_done("STREAM.CREATE.Q", stream, first="STREAM.DELETE.Q")
-        await self._until_done("CONSUMER.DURABLE.CREATE.Q.c", consumer)
-        await self._leader_known()
+        await self._retry_api("STREAM.CREATE.Q", stream, first="STREAM.DELETE.Q")
+        await self._retry_api("CONSUMER.DURABLE.CREATE.Q.c", consumer)
+        await self._wait_for_leader()
         await asyncio.sleep(0.3)
 
-    async def _until_done(self, what: str, body: object, first: str = "") -> None:
+    async def _retry_api(self, subject: str, body: object, first: str = "") -> None:
         for _ in range(100):
             with suppress(TimeoutError):
                 if first:
                     await self._api(first)
-                if "error" not in await self._api(what, body):
+                if "error" not in await self._api(subject, body):
                     return
             await asyncio.sleep(0.2)
-        raise RuntimeError(f"the NATS request {what} keeps failing")
+        raise RuntimeError(f"the NATS request {subject} keeps failing")
 
-    async def stored(self) -> int:
+    async def count_ready(self) -> int:
         """Return the number of messages in the stream."""
         return int((await self._api("STREAM.INFO.Q"))["state"]["messages"])
 
@@ -257,44 +259,48 @@ class JetStream(System):
 
 
 class _NatsSession(Session):
-    def __init__(self, wire: Nats) -> None:
-        self.wire = wire
-        self._got: list[tuple[bytes, bytes]] = []
-        wire.on_message = self._on_message
-        self._acks = Acks()
-        self._wanted = 0
+    def __init__(self, connection: Nats) -> None:
+        self.wire = connection
+        self._received: list[tuple[bytes, bytes]] = []
+        connection.on_message = self._on_message
+        self._acks = PendingAcks()
+        self._requested = 0
         self._full: asyncio.Future[None] | None = None
 
     def _on_message(self, reply_to: bytes, body: bytes) -> None:
-        self._got.append((reply_to, body))
-        if len(self._got) >= self._wanted and self._full is not None and not self._full.done():
+        self._received.append((reply_to, body))
+        if (
+            len(self._received) >= self._requested
+            and self._full is not None
+            and not self._full.done()
+        ):
             self._full.set_result(None)
 
     async def produce(self, body: bytes) -> None:
-        answer = await self.wire.request(b"q", body)
-        assert b'"seq"' in answer, answer
+        response = await self.wire.request(b"q", body)
+        assert b'"seq"' in response, response
 
     async def produce_many(self, bodies: list[bytes]) -> None:
         await asyncio.gather(*[self.wire.request(b"q", body) for body in bodies])
 
-    async def take(self, most: int, wait_s: float) -> list[bytes]:
-        self._got, self._wanted = [], most
+    async def consume(self, limit: int, wait_s: float) -> list[bytes]:
+        self._received, self._requested = [], limit
         self._full = self.wire.loop.create_future()
-        no_wait = b',"no_wait":true' if most > 1 else b""
-        pull = b'{"batch":%d,"expires":%d%b}' % (most, int(wait_s * 1e9), no_wait)
+        no_wait = b',"no_wait":true' if limit > 1 else b""
+        pull = b'{"batch":%d,"expires":%d%b}' % (limit, int(wait_s * 1e9), no_wait)
         # Messages arrive through the subscription. A reply to the pull request itself is a status
         # that means that no more messages are available.
         status = self.wire.request(b"$JS.API.CONSUMER.MSG.NEXT.Q.c", pull)
         await asyncio.wait({status, self._full}, return_when=asyncio.FIRST_COMPLETED)
-        got = self._got
-        if not got:
+        messages = self._received
+        if not messages:
             await asyncio.sleep(0.002)
             return await self._acks.oldest()
         self.arrived_s = time.perf_counter()
-        for reply_to, _ in got[:-1]:
+        for reply_to, _ in messages[:-1]:
             self.wire.transport.write(b"PUB %b 4\r\n+ACK\r\n" % reply_to)
-        acked = self.wire.request(got[-1][0], b"+ACK")
-        return await self._acks.add(acked, [body for _, body in got])
+        acked = self.wire.request(messages[-1][0], b"+ACK")
+        return await self._acks.add(acked, [body for _, body in messages])
 
     def close(self) -> None:
         self.wire.close()
@@ -309,7 +315,7 @@ class RedisStream(System):
 
     async def start(self) -> None:
         """Start the server and wait until it has loaded its data."""
-        self.run(
+        self.launch(
             [
                 "redis-server",
                 "--port",
@@ -327,26 +333,26 @@ class RedisStream(System):
             ],
             "redis.log",
         )
-        await listening(self.port, self.processes[0])
-        wire = await Resp.connect(self.port)
+        await wait_for_port(self.port, self.processes[0])
+        connection = await Resp.connect(self.port)
         for _ in range(6000):
-            if not isinstance(await wire.command(b"XLEN", b"q"), bytes):
+            if not isinstance(await connection.command(b"XLEN", b"q"), bytes):
                 break
             await asyncio.sleep(0.01)
-        wire.close()
+        connection.close()
 
-    async def fresh(self) -> None:
+    async def reset_queue(self) -> None:
         """Recreate the stream and its consumer group."""
-        wire = await Resp.connect(self.port)
-        await wire.command(b"DEL", b"q")
-        await wire.command(b"XGROUP", b"CREATE", b"q", b"g", b"0", b"MKSTREAM")
-        wire.close()
+        connection = await Resp.connect(self.port)
+        await connection.command(b"DEL", b"q")
+        await connection.command(b"XGROUP", b"CREATE", b"q", b"g", b"0", b"MKSTREAM")
+        connection.close()
 
-    async def stored(self) -> int:
+    async def count_ready(self) -> int:
         """Return the length of the stream."""
-        wire = await Resp.connect(self.port)
-        count = await wire.command(b"XLEN", b"q")
-        wire.close()
+        connection = await Resp.connect(self.port)
+        count = await connection.command(b"XLEN", b"q")
+        connection.close()
         return int(count)
 
     async def connect(self) -> Session:
@@ -355,10 +361,10 @@ class RedisStream(System):
 
 
 class _RedisSession(Session):
-    def __init__(self, wire: Resp) -> None:
-        self.wire = wire
+    def __init__(self, connection: Resp) -> None:
+        self.wire = connection
         self.name = b"c%d" % id(self)
-        self._acks = Acks()
+        self._acks = PendingAcks()
 
     async def produce(self, body: bytes) -> None:
         await self.wire.command(b"XADD", b"q", b"*", b"b", body)
@@ -368,24 +374,24 @@ class _RedisSession(Session):
             *self.wire.commands([(b"XADD", b"q", b"*", b"b", body) for body in bodies])
         )
 
-    async def take(self, most: int, wait_s: float) -> list[bytes]:
-        found = await self.wire.command(
+    async def consume(self, limit: int, wait_s: float) -> list[bytes]:
+        response = await self.wire.command(
             b"XREADGROUP",
             b"GROUP",
             b"g",
             self.name,
             b"COUNT",
-            b"%d" % most,
+            b"%d" % limit,
             b"BLOCK",
             b"%d" % (1 if self._acks else int(wait_s * 1000)),
             b"STREAMS",
             b"q",
             b">",
         )
-        if not found:
+        if not response:
             return await self._acks.oldest()
         self.arrived_s = time.perf_counter()
-        entries = found[0][1]
+        entries = response[0][1]
         acked = self.wire.command(b"XACK", b"q", b"g", *[entry[0] for entry in entries])
         return await self._acks.add(acked, [entry[1][1] for entry in entries])
 
@@ -402,7 +408,7 @@ class Beanstalkd(System):
 
     async def start(self) -> None:
         """Start the server."""
-        self.run(
+        self.launch(
             [
                 "beanstalkd",
                 "-l",
@@ -418,20 +424,20 @@ class Beanstalkd(System):
             ],
             "beanstalkd.log",
         )
-        await listening(self.port, self.processes[0])
+        await wait_for_port(self.port, self.processes[0])
 
-    async def fresh(self) -> None:
+    async def reset_queue(self) -> None:
         """Restart the server with an empty log."""
         self.stop()
         for file in self.root.glob("binlog*"):
             file.unlink()
         await self.start()
 
-    async def stored(self) -> int:
+    async def count_ready(self) -> int:
         """Return the number of ready jobs."""
-        wire = await Beanstalk.connect(self.port)
-        text = (await wire.ask(b"stats-tube default\r\n"))[-1]
-        wire.close()
+        connection = await Beanstalk.connect(self.port)
+        text = (await connection.send(b"stats-tube default\r\n"))[-1]
+        connection.close()
         return int(text.split(b"current-jobs-ready: ")[1].split(b"\n")[0])
 
     async def connect(self) -> Session:
@@ -440,29 +446,31 @@ class Beanstalkd(System):
 
 
 class _BeanstalkSession(Session):
-    def __init__(self, wire: Beanstalk) -> None:
-        self.wire = wire
+    def __init__(self, connection: Beanstalk) -> None:
+        self.wire = connection
 
     async def produce(self, body: bytes) -> None:
-        answer = await self.wire.ask(b"put 0 0 120 %d\r\n%b\r\n" % (len(body), body))
-        assert answer[0] == b"INSERTED", answer
+        response = await self.wire.send(b"put 0 0 120 %d\r\n%b\r\n" % (len(body), body))
+        assert response[0] == b"INSERTED", response
 
     async def produce_many(self, bodies: list[bytes]) -> None:
         await asyncio.gather(*[self.produce(body) for body in bodies])
 
-    async def take(self, most: int, wait_s: float) -> list[bytes]:
-        if most == 1:
+    async def consume(self, limit: int, wait_s: float) -> list[bytes]:
+        if limit == 1:
             wait = b"reserve-with-timeout %d\r\n" % max(1, int(wait_s))
-            answers = [await self.wire.ask(wait)]
+            responses = [await self.wire.send(wait)]
         else:
             now = b"reserve-with-timeout 0\r\n"
-            answers = await asyncio.gather(*[self.wire.ask(now) for _ in range(most)])
+            responses = await asyncio.gather(*[self.wire.send(now) for _ in range(limit)])
         self.arrived_s = time.perf_counter()
-        taken = [answer for answer in answers if answer[0] == b"RESERVED"]
-        if not taken:
+        deliveries = [response for response in responses if response[0] == b"RESERVED"]
+        if not deliveries:
             await asyncio.sleep(0.002)
-        await asyncio.gather(*[self.wire.ask(b"delete %b\r\n" % words[1]) for words in taken])
-        return [words[-1] for words in taken]
+        await asyncio.gather(
+            *[self.wire.send(b"delete %b\r\n" % fields[1]) for fields in deliveries]
+        )
+        return [fields[-1] for fields in deliveries]
 
     def close(self) -> None:
         self.wire.close()
@@ -476,11 +484,11 @@ PEERS: tuple[type[RabbitMQ | JetStream | RedisStream | Beanstalkd], ...] = (
 )
 
 
-def family(pid: int) -> list[int]:
+def with_descendants(pid: int) -> list[int]:
     """Return the IDs of a process and all its descendants (Linux only)."""
-    found = [pid]
-    for parent in found:
+    pids = [pid]
+    for parent in pids:
         with suppress(OSError):
             for task in Path(f"/proc/{parent}/task").iterdir():
-                found += [int(child) for child in (task / "children").read_text().split()]
-    return found
+                pids += [int(child) for child in (task / "children").read_text().split()]
+    return pids

@@ -18,7 +18,7 @@ from pathlib import Path
 import import_paths  # noqa: F401
 import systems
 from run import closed_loop, cpu_s, fill, median
-from systems import Ours, Session
+from systems import QueueCluster, Session
 
 from testkit.bench.event_loop import run_with_uvloop
 
@@ -31,12 +31,15 @@ async def _produce(session: Session) -> int:
     return 1
 
 
-async def _take(session: Session) -> int:
-    return len(await session.take(1, 0.3))
+async def _consume(session: Session) -> int:
+    return len(await session.consume(1, 0.3))
 
 
 async def measure(
-    ours: Ours, work: Callable[[Session], Awaitable[int]], clients: int, seconds: float
+    cluster: QueueCluster,
+    operation: Callable[[Session], Awaitable[int]],
+    clients: int,
+    seconds: float,
 ) -> tuple[float, float, float]:
     """Run one workload.
 
@@ -44,51 +47,57 @@ async def measure(
         The requests per second (or the median latency if there is one client), and the CPU time per
         request of the owner and of all nodes, in microseconds.
     """
-    await ours.fresh()
-    if work is _take:
-        await fill(ours, DEPTH)
-    sessions = [await ours.connect() for _ in range(clients)]
-    if work is _take:
+    await cluster.reset_queue()
+    if operation is _consume:
+        await fill(cluster, DEPTH)
+    sessions = [await cluster.connect() for _ in range(clients)]
+    if operation is _consume:
         for session in sessions:
             await session.subscribe(4)
-    owner, everybody = [ours.owner_pid()], ours.pids()
-    before = cpu_s(owner), cpu_s(everybody)
-    rate, latencies = await closed_loop(work, sessions, seconds)
-    done = max(1, len(latencies)) / 1e6
+    owner, all_nodes = [cluster.owner_pid()], cluster.pids()
+    before = cpu_s(owner), cpu_s(all_nodes)
+    rate, latencies = await closed_loop(operation, sessions, seconds)
+    million_requests = max(1, len(latencies)) / 1e6
     for session in sessions:
         session.close()
-    shown = rate if clients > 1 else median(latencies)
-    return shown, (cpu_s(owner) - before[0]) / done, (cpu_s(everybody) - before[1]) / done
+    rate_or_latency = rate if clients > 1 else median(latencies)
+    return (
+        rate_or_latency,
+        (cpu_s(owner) - before[0]) / million_requests,
+        (cpu_s(all_nodes) - before[1]) / million_requests,
+    )
 
 
 async def run(mains: list[Path], root: Path, seconds: float, rounds: int) -> None:
     """Measure every checkout with both protocols in each round, and print the medians."""
-    found: dict[tuple[str, str], list[tuple[float, float, float]]] = {}
-    clusters: list[tuple[str, Ours]] = []
+    samples: dict[tuple[str, str], list[tuple[float, float, float]]] = {}
+    clusters: list[tuple[str, QueueCluster]] = []
     try:
         for number, main in enumerate(mains):
             for http in (False, True):
-                place = root / f"{number}{http}"
-                place.mkdir()
-                ours = Ours(place, http=http, port=18400 + 20 * number + 10 * http, main=main)
-                clusters.append((f"{number} {ours.name}", ours))
-                await ours.start()
+                directory = root / f"{number}{http}"
+                directory.mkdir()
+                cluster = QueueCluster(
+                    directory, http=http, port=18400 + 20 * number + 10 * http, main=main
+                )
+                clusters.append((f"{number} {cluster.name}", cluster))
+                await cluster.start()
         for _ in range(rounds):
-            for what, work, clients in (
+            for label, operation, clients in (
                 ("produce, 32 clients", _produce, CLIENTS),
-                ("consume+ack, 32 clients", _take, CLIENTS),
+                ("consume+ack, 32 clients", _consume, CLIENTS),
                 ("produce, 1 client (p50 ms)", _produce, 1),
             ):
-                for name, ours in clusters:
-                    figures = await measure(ours, work, clients, seconds)
-                    found.setdefault((what, name), []).append(figures)
+                for name, cluster in clusters:
+                    sample = await measure(cluster, operation, clients, seconds)
+                    samples.setdefault((label, name), []).append(sample)
     finally:
-        for _, ours in clusters:
-            ours.stop()
+        for _, cluster in clusters:
+            cluster.stop()
     print(f"{'':<28}{'':<14}{'/s or p50 ms':>14}{'owner us':>10}{'all us':>10}")
-    for (what, name), rows in sorted(found.items()):
-        rate, owner, everybody = (statistics.median(column) for column in zip(*rows, strict=True))
-        print(f"{what:<28}{name:<14}{rate:>14,.2f}{owner:>10.0f}{everybody:>10.0f}")
+    for (label, name), rows in sorted(samples.items()):
+        rate, owner, all_nodes = (statistics.median(column) for column in zip(*rows, strict=True))
+        print(f"{label:<28}{name:<14}{rate:>14,.2f}{owner:>10.0f}{all_nodes:>10.0f}")
 
 
 def main() -> None:
@@ -111,7 +120,7 @@ def main() -> None:
     args = parser.parse_args()
     root = Path(tempfile.mkdtemp(prefix="queue-bench-", dir=args.dir))
     try:
-        mains = [Path(each).resolve() for each in args.mains.split(",")]
+        mains = [Path(path).resolve() for path in args.mains.split(",")]
         run_with_uvloop(run(mains, root, args.seconds, args.rounds))
     finally:
         shutil.rmtree(root, ignore_errors=True)

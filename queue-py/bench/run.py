@@ -34,14 +34,14 @@ from pathlib import Path
 import import_paths  # noqa: F401
 from growth import growth
 from peers import PEERS
-from systems import Ours, Session, System, cpu_s, installed
+from systems import QueueCluster, Session, System, cpu_s, installed
 
 from testkit.bench.event_loop import run_with_uvloop
 
 BATCH = 100
-FILL_S = 20.0
+FILL_TIMEOUT_S = 20.0
 """A system that cannot be filled in this time is skipped in the depth and recovery parts."""
-MORE_THAN_ENOUGH = 8
+FILL_TIME_FACTOR = 8
 """How many times longer to fill than to consume, so that no system runs out of messages."""
 PREFETCH = 4
 """The number of unacknowledged deliveries allowed for a consumer of single messages."""
@@ -69,10 +69,10 @@ class Table:
                     line += f"{'–':>22}"
                     continue
                 value = medians[name]
-                shown = f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
+                cell = f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
                 if name != "ours" and "ours" in medians and value:
-                    shown += f" ({medians['ours'] / value:.2f})"
-                line += f"{shown:>22}"
+                    cell += f" ({medians['ours'] / value:.2f})"
+                line += f"{cell:>22}"
             print(line)
 
 
@@ -81,20 +81,20 @@ async def closed_loop(
 ) -> tuple[float, list[float]]:
     """Repeat `work` on all sessions, and return the messages per second and the latencies in ms."""
     latencies: list[float] = []
-    done = 0
-    began = last = time.perf_counter()
+    completed = 0
+    start_s = last = time.perf_counter()
 
-    async def caller(session: Session) -> None:
-        nonlocal done, last
-        while (at := time.perf_counter()) - began < seconds:
+    async def client(session: Session) -> None:
+        nonlocal completed, last
+        while (request_start_s := time.perf_counter()) - start_s < seconds:
             count = await work(session)
             if count:
                 last = time.perf_counter()
-                done += count
-                latencies.append((last - at) * 1000)
+                completed += count
+                latencies.append((last - request_start_s) * 1000)
 
-    await asyncio.gather(*(caller(session) for session in sessions))
-    return done / max(last - began, 1e-9), latencies
+    await asyncio.gather(*(client(session) for session in sessions))
+    return completed / max(last - start_s, 1e-9), latencies
 
 
 def median(values: list[float]) -> float:
@@ -114,11 +114,11 @@ class Bench:
         """Open `count` sessions."""
         return [await system.connect() for _ in range(count)]
 
-    async def each(self, measure: Callable[[System], Awaitable[None]]) -> None:
+    async def run_rounds(self, measure: Callable[[System], Awaitable[None]]) -> None:
         """Run a measurement on each system in turn, for `--rounds` rounds."""
         for _ in range(self.args.rounds):
             for system in self.systems:
-                await system.fresh()
+                await system.reset_queue()
                 await measure(system)
 
     async def produce(self) -> None:
@@ -127,7 +127,9 @@ class Bench:
             for clients, batch in ((1, 1), (32, 1), (8, BATCH)):
                 if size == 4096 and clients == 1:
                     continue
-                await self.each(lambda s, n=clients, b=batch, z=size: self._produce(s, n, b, z))  # type: ignore[misc]
+                await self.run_rounds(
+                    lambda s, n=clients, b=batch, z=size: self._produce(s, n, b, z)
+                )  # type: ignore[misc]
 
     async def _produce(self, system: System, clients: int, batch: int, size: int) -> None:
         body = b"x" * size
@@ -143,58 +145,58 @@ class Bench:
         sessions = await self.sessions(system, clients)
         before = cpu_s(system.pids())
         rate, latencies = await closed_loop(work, sessions, self.args.seconds)
-        used = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
-        of = f"{size} B, {clients} client{'s' * (clients > 1)}" + (
+        cpu_us = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
+        label = f"{size} B, {clients} client{'s' * (clients > 1)}" + (
             f", batches of {batch}" if batch > 1 else ""
         )
         if clients == 1:
             self.table.add(f"produce p50 ms, {size} B, 1 client", system.name, median(latencies))
         else:
-            self.table.add(f"produce/s, {of}", system.name, rate)
-        self.table.add(f"  CPU us per message, {of}", system.name, used)
+            self.table.add(f"produce/s, {label}", system.name, rate)
+        self.table.add(f"  CPU us per message, {label}", system.name, cpu_us)
         for session in sessions:
             session.close()
 
     async def consume(self) -> None:
         """Measure consuming and acknowledging, singly and in batches."""
-        await self.each(lambda system: self._consume(system, 32, 1, 40_000))
-        await self.each(lambda system: self._consume(system, 4, BATCH, 300_000))
+        await self.run_rounds(lambda system: self._consume(system, 32, 1, 40_000))
+        await self.run_rounds(lambda system: self._consume(system, 4, BATCH, 300_000))
 
     async def _consume(self, system: System, clients: int, batch: int, depth: int) -> None:
-        await fill(system, depth, MORE_THAN_ENOUGH * self.args.seconds)
+        await fill(system, depth, FILL_TIME_FACTOR * self.args.seconds)
         sessions = await self.sessions(system, clients)
         for session in sessions:
             await session.subscribe(PREFETCH if batch == 1 else 3 * BATCH, batch)
 
         async def work(session: Session) -> int:
-            return len(await session.take(batch, 0.3))
+            return len(await session.consume(batch, 0.3))
 
         before = cpu_s(system.pids())
         rate, latencies = await closed_loop(work, sessions, self.args.seconds)
-        used = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
-        of = f"{clients} clients" + (f", batches of {batch}" if batch > 1 else "")
-        self.table.add(f"consume+ack/s, {of}", system.name, rate)
-        self.table.add(f"  CPU us per message, consume, {of}", system.name, used)
+        cpu_us = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
+        label = f"{clients} clients" + (f", batches of {batch}" if batch > 1 else "")
+        self.table.add(f"consume+ack/s, {label}", system.name, rate)
+        self.table.add(f"  CPU us per message, consume, {label}", system.name, cpu_us)
         for session in sessions:
             session.close()
 
     async def end_to_end(self) -> None:
         """Measure the latency from producer to consumer with one message in flight."""
-        await self.each(self._end_to_end)
+        await self.run_rounds(self._end_to_end)
 
     async def _end_to_end(self, system: System) -> None:
         producer, consumer = await self.sessions(system, 2)
         await consumer.subscribe(8)
         body = b"x" * 256
         latencies = []
-        stop = time.perf_counter() + self.args.seconds
-        while time.perf_counter() < stop:
-            taking = asyncio.ensure_future(received(consumer))
+        deadline = time.perf_counter() + self.args.seconds
+        while time.perf_counter() < deadline:
+            receiving = asyncio.ensure_future(receive_one(consumer))
             await asyncio.sleep(0)
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             stored = asyncio.ensure_future(producer.produce(body))
-            await taking
-            latencies.append((consumer.arrived_s - began) * 1000)
+            await receiving
+            latencies.append((consumer.arrived_s - start_s) * 1000)
             await stored
         self.table.add("end to end p50 ms, 1 in flight", system.name, median(latencies))
         producer.close()
@@ -205,16 +207,16 @@ class Bench:
         depths = [100_000] + ([1_000_000] if self.args.deep else [])
         for depth in depths:
             for system in self.systems:
-                if depth > 100_000 and not isinstance(system, Ours):
+                if depth > 100_000 and not isinstance(system, QueueCluster):
                     continue
-                await system.fresh()
-                if await fill(system, depth, FILL_S * max(1, depth // 250_000)) < depth:
+                await system.reset_queue()
+                if await fill(system, depth, FILL_TIMEOUT_S * max(1, depth // 250_000)) < depth:
                     continue
                 sessions = await self.sessions(system, 1)
                 await sessions[0].subscribe(3 * BATCH, BATCH)
 
                 async def work(session: Session) -> int:
-                    return len(await session.take(BATCH, 1.0))
+                    return len(await session.consume(BATCH, 1.0))
 
                 rate, _ = await closed_loop(work, sessions, min(10.0, 4 * self.args.seconds))
                 row = f"consume+ack/s at depth {depth:,}, batches"
@@ -224,52 +226,52 @@ class Bench:
     async def recovery(self) -> None:
         """Measure the time from killing all nodes until a message can be consumed again."""
         for system in self.systems:
-            await system.fresh()
+            await system.reset_queue()
             count = 100_000 if not self.args.quick else 10_000
             if await fill(system, count) < count:
                 continue
             system.kill()
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             await system.restart()
             while True:
                 try:
                     session = await system.connect()
                     await asyncio.wait_for(session.subscribe(8), 1)
-                    if await asyncio.wait_for(session.take(1, 0.5), 1):
+                    if await asyncio.wait_for(session.consume(1, 0.5), 1):
                         break
                 except (TimeoutError, OSError, AssertionError):
-                    if isinstance(system, Ours):
+                    if isinstance(system, QueueCluster):
                         await system.find_owner(settled=False)
                 await asyncio.sleep(0.005)
             row = f"recovery after kill -9 of all, {count:,} stored, s"
-            self.table.add(row, system.name, time.perf_counter() - began)
+            self.table.add(row, system.name, time.perf_counter() - start_s)
 
 
-async def received(consumer: Session) -> None:
+async def receive_one(consumer: Session) -> None:
     """Wait until the next message has been received and acknowledged."""
-    while not await consumer.take(1, 1.0):
+    while not await consumer.consume(1, 1.0):
         pass
 
 
-async def fill(system: System, count: int, within_s: float = FILL_S) -> int:
+async def fill(system: System, count: int, timeout_s: float = FILL_TIMEOUT_S) -> int:
     """Store `count` messages of 256 bytes, and return how many were stored before the timeout."""
-    give_up = time.perf_counter() + within_s
+    deadline = time.perf_counter() + timeout_s
     sessions = [await system.connect() for _ in range(4)]
-    left = count // BATCH
+    remaining = count // BATCH
 
     async def work(session: Session) -> None:
-        nonlocal left
-        while left > 0 and time.perf_counter() < give_up:
-            left -= 1
+        nonlocal remaining
+        while remaining > 0 and time.perf_counter() < deadline:
+            remaining -= 1
             await session.produce_many([b"x" * 256] * BATCH)
 
     await asyncio.gather(*(work(session) for session in sessions))
     for session in sessions:
         session.close()
-    return count - left * BATCH
+    return count - remaining * BATCH
 
 
-_ECHO = """
+_ECHO_SERVER_SCRIPT = """
 import socket
 with socket.create_server(("127.0.0.1", 0)) as server:
     print(server.getsockname()[1], flush=True)
@@ -282,37 +284,37 @@ with socket.create_server(("127.0.0.1", 0)) as server:
 
 def round_trip_us() -> float:
     """Return the median round trip of 300 bytes to another process, using blocking sockets."""
-    echo = subprocess.Popen([sys.executable, "-c", _ECHO], stdout=subprocess.PIPE)
+    echo = subprocess.Popen([sys.executable, "-c", _ECHO_SERVER_SCRIPT], stdout=subprocess.PIPE)
     assert echo.stdout is not None
-    took = []
-    with socket.create_connection(("127.0.0.1", int(echo.stdout.readline()))) as there:
-        there.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    latencies_us = []
+    with socket.create_connection(("127.0.0.1", int(echo.stdout.readline()))) as connection:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for _ in range(300):
-            began = time.perf_counter()
-            there.sendall(b"x" * 300)
-            there.recv(4096)
-            took.append((time.perf_counter() - began) * 1e6)
+            start_s = time.perf_counter()
+            connection.sendall(b"x" * 300)
+            connection.recv(4096)
+            latencies_us.append((time.perf_counter() - start_s) * 1e6)
     echo.wait(5)
-    return statistics.median(took)
+    return statistics.median(latencies_us)
 
 
-def floor(root: Path) -> None:
+def print_floor(root: Path) -> None:
     """Print the machine's lower bounds: the time for a synced append and for a round trip.
 
     Storing a message on a majority takes at least two round trips and one sync.
     """
-    took = []
+    latencies_us = []
     with (root / "floor").open("wb", buffering=0) as file:
         for _ in range(200):
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             file.write(b"x" * 300)
             (os.fdatasync if hasattr(os, "fdatasync") else os.fsync)(file.fileno())
-            took.append((time.perf_counter() - began) * 1e6)
-    took.sort()
+            latencies_us.append((time.perf_counter() - start_s) * 1e6)
+    latencies_us.sort()
     trip_us = round_trip_us()
     print(
-        f"floor: append and fdatasync p50 {took[100]:.0f} us, p90 {took[180]:.0f} us; round trip "
-        f"{trip_us:.0f} us; two round trips and a sync {2 * trip_us + took[100]:.0f} us; load "
+        f"floor: append and fdatasync p50 {latencies_us[100]:.0f} us, p90 {latencies_us[180]:.0f} us; round trip "
+        f"{trip_us:.0f} us; two round trips and a sync {2 * trip_us + latencies_us[100]:.0f} us; load "
         f"average {os.getloadavg()[0]:.1f}"
     )
 
@@ -320,26 +322,28 @@ def floor(root: Path) -> None:
 async def run(args: argparse.Namespace, root: Path) -> None:
     """Start the installed systems, run the selected parts, and stop the systems."""
     parts = args.parts.split(",")
-    floor(root)
+    print_floor(root)
     if "growth" in parts:
         await growth(root, args.seconds)
         parts.remove("growth")
         if not parts:
             return
-    systems: list[System] = [Ours(_made(root / "ours"))]
+    systems: list[System] = [QueueCluster(_create_directory(root / "ours"))]
     if args.http:
-        systems.append(Ours(_made(root / "http"), http=True, port=18440))
+        systems.append(QueueCluster(_create_directory(root / "http"), http=True, port=18440))
     if args.tree:
         systems.append(
-            Ours(_made(root / "other"), port=18460, main=args.tree.resolve() / "main.py")
+            QueueCluster(
+                _create_directory(root / "other"), port=18460, main=args.tree.resolve() / "main.py"
+            )
         )
         systems[-1].name = "other tree"
-    wanted = args.peers.split(",") if args.peers is not None else None
+    requested = args.peers.split(",") if args.peers is not None else None
     for peer in PEERS:
-        if wanted is not None and peer.name.split()[0].lower() not in wanted:
+        if requested is not None and peer.name.split()[0].lower() not in requested:
             continue
         if installed(*peer.needs):
-            systems.append(peer(_made(root / peer.__name__)))
+            systems.append(peer(_create_directory(root / peer.__name__)))
         else:
             print(f"{peer.name} is not installed")
     table = Table()
@@ -361,7 +365,7 @@ async def run(args: argparse.Namespace, root: Path) -> None:
             system.stop()
 
 
-def _made(path: Path) -> Path:
+def _create_directory(path: Path) -> Path:
     path.mkdir()
     return path
 

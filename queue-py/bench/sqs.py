@@ -30,17 +30,17 @@ from time import perf_counter
 from typing import Any, NamedTuple, cast
 
 import import_paths  # noqa: F401
-from systems import Ours, Session, System, cpu_s, listening
+from systems import QueueCluster, Session, System, cpu_s, wait_for_port
 
 from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
 
 CLIENTS = 32
 BODY = "x" * 256
-STOCK = 2000
-MOTO_STOCK = 50  # moto scans the whole queue on every request.
+PREFILL = 2000
+MOTO_PREFILL = 50  # moto scans the whole queue on every request.
 # The head that boto3 1.45 sends. The `%x` fields differ per request, as they do in boto3.
-HEAD = """\
+REQUEST_HEAD = """\
 POST / HTTP/1.1\r
 Host: {address}\r
 Accept-Encoding: identity\r
@@ -61,11 +61,11 @@ Content-Length: %d\r
 
 @cache
 def _request(address: str, action: str) -> bytes:
-    return (HEAD.format(address=address, action=action) + "%b").encode()
+    return (REQUEST_HEAD.format(address=address, action=action) + "%b").encode()
 
 
 class _Client(LeanClient):
-    def ask(self, request: bytes) -> asyncio.Future[tuple[int, bytes]]:
+    def send_raw(self, request: bytes) -> asyncio.Future[tuple[int, bytes]]:
         return self._send(request)
 
 
@@ -74,25 +74,25 @@ class SqsSession(Session):
 
     numbers = count()
 
-    def __init__(self, address: str, *, closes: bool = False) -> None:
+    def __init__(self, address: str, *, reconnects: bool = False) -> None:
         self._client: _Client | None = None
         self._address = address
         self._url = f"http://{address}/000000000000/bench"
-        self._closes = closes
+        self._reconnects = reconnects
 
-    async def ask(self, action: str, fields: dict[str, object]) -> dict[str, object]:
+    async def call(self, action: str, fields: dict[str, object]) -> dict[str, object]:
         """Call an SQS action and return the decoded response."""
         async with asyncio.timeout(60):
-            text = await self._ask(action, json.dumps(fields).encode())
+            text = await self._call_raw(action, json.dumps(fields).encode())
         return json.loads(text) if text else {}
 
-    async def _ask(self, action: str, body: bytes) -> bytes:
-        if self._client is None or self._closes:
+    async def _call_raw(self, action: str, body: bytes) -> bytes:
+        if self._client is None or self._reconnects:
             self.close()
             self._client = cast("_Client", await _Client.connect(self._address))
         n = next(self.numbers)
         request = _request(self._address, action) % (n, n, len(body), body)
-        status, text = await self._client.ask(request)
+        status, text = await self._client.send_raw(request)
         assert status == 200, (status, text)
         return text
 
@@ -101,20 +101,20 @@ class SqsSession(Session):
         # Keep this as cheap as the client for /produce. Requests from a slower client arrive in
         # smaller batches, which raises the node's cost per message regardless of the protocol.
         fields = b'{"QueueUrl": "%b", "MessageBody": "%b"}' % (self._url.encode(), body)
-        await self._ask("SendMessage", fields)
+        await self._call_raw("SendMessage", fields)
 
     async def produce_many(self, bodies: list[bytes]) -> None:
         """Send several messages with SendMessageBatch."""
         entries = [{"Id": str(n), "MessageBody": body.decode()} for n, body in enumerate(bodies)]
-        await self.ask("SendMessageBatch", {"QueueUrl": self._url, "Entries": entries})
+        await self.call("SendMessageBatch", {"QueueUrl": self._url, "Entries": entries})
 
-    async def take(self, most: int, wait_s: float) -> list[bytes]:
+    async def consume(self, limit: int, wait_s: float) -> list[bytes]:
         """Receive up to `limit` messages and delete them."""
-        found = await self.ask(
+        response = await self.call(
             "ReceiveMessage",
-            {"QueueUrl": self._url, "MaxNumberOfMessages": most, "WaitTimeSeconds": int(wait_s)},
+            {"QueueUrl": self._url, "MaxNumberOfMessages": limit, "WaitTimeSeconds": int(wait_s)},
         )
-        messages = found.get("Messages")
+        messages = response.get("Messages")
         assert isinstance(messages, list | None)
         if not messages:
             return []
@@ -122,11 +122,11 @@ class SqsSession(Session):
             {"Id": str(n), "ReceiptHandle": message["ReceiptHandle"]}
             for n, message in enumerate(messages)
         ]
-        if most == 1:
+        if limit == 1:
             del entries[0]["Id"]
-            await self.ask("DeleteMessage", {"QueueUrl": self._url, **entries[0]})
+            await self.call("DeleteMessage", {"QueueUrl": self._url, **entries[0]})
         else:
-            await self.ask("DeleteMessageBatch", {"QueueUrl": self._url, "Entries": entries})
+            await self.call("DeleteMessageBatch", {"QueueUrl": self._url, "Entries": entries})
         return [message["Body"].encode() for message in messages]
 
     def close(self) -> None:
@@ -148,30 +148,32 @@ class Moto(System):
     async def start(self) -> None:
         """Start the server and create the queue."""
         command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)]
-        self.run(command, "moto.log", {"AWS_EC2_METADATA_DISABLED": "true"})
-        await listening(self._port, self.processes[0])
-        await self._ask("CreateQueue", QueueName="bench")
+        self.launch(command, "moto.log", {"AWS_EC2_METADATA_DISABLED": "true"})
+        await wait_for_port(self._port, self.processes[0])
+        await self._call("CreateQueue", QueueName="bench")
 
-    async def fresh(self) -> None:
+    async def reset_queue(self) -> None:
         """Delete and recreate the queue."""
-        await self._ask("DeleteQueue", QueueUrl="bench")
-        await self._ask("CreateQueue", QueueName="bench")
+        await self._call("DeleteQueue", QueueUrl="bench")
+        await self._call("CreateQueue", QueueName="bench")
 
     async def connect(self) -> SqsSession:
         """Open a session."""
-        return SqsSession(f"127.0.0.1:{self._port}", closes=True)
+        return SqsSession(f"127.0.0.1:{self._port}", reconnects=True)
 
-    async def stored(self) -> int:
+    async def count_ready(self) -> int:
         """Return the approximate number of messages."""
-        found: Any = await self._ask("GetQueueAttributes", QueueUrl="bench", AttributeNames=["All"])
-        return int(found["Attributes"]["ApproximateNumberOfMessages"])
+        response: Any = await self._call(
+            "GetQueueAttributes", QueueUrl="bench", AttributeNames=["All"]
+        )
+        return int(response["Attributes"]["ApproximateNumberOfMessages"])
 
-    async def _ask(self, action: str, **fields: object) -> dict[str, object]:
+    async def _call(self, action: str, **fields: object) -> dict[str, object]:
         with closing(await self.connect()) as session:
-            return await session.ask(action, fields)
+            return await session.call(action, fields)
 
 
-class Way(NamedTuple):
+class Target(NamedTuple):
     """A system together with the protocol that is used to reach it.
 
     `pid` is the process whose CPU time is measured. `prefill` is the number of messages to store
@@ -182,10 +184,10 @@ class Way(NamedTuple):
     system: System
     connect: Callable[[], Awaitable[Session]]
     pid: int
-    stock: int
+    prefill: int
 
 
-class Figures(NamedTuple):
+class Sample(NamedTuple):
     """The result of one measurement."""
 
     rate: float
@@ -194,101 +196,107 @@ class Figures(NamedTuple):
     cpu_us: float
 
 
-Work = Callable[[Session], Awaitable[int]]
+Operation = Callable[[Session], Awaitable[int]]
 
 
-async def _one(session: Session) -> int:
+async def _send_one(session: Session) -> int:
     await session.produce(BODY.encode())
     return 1
 
 
-async def _take(session: Session) -> int:
-    return len(await session.take(1, 0))
+async def _receive_one(session: Session) -> int:
+    return len(await session.consume(1, 0))
 
 
-async def _take_ten(session: Session) -> int:
-    return len(await session.take(10, 0))
+async def _receive_ten(session: Session) -> int:
+    return len(await session.consume(10, 0))
 
 
-async def _ten(session: Session) -> int:
+async def _send_ten(session: Session) -> int:
     await session.produce_many([BODY.encode()] * 10)
     return 10
 
 
-WORKS: list[tuple[str, Work, int]] = [
-    ("send, 32 clients", _one, CLIENTS),
-    ("send, 1 client", _one, 1),
-    ("send 10, 8 clients", _ten, 8),
-    ("receive+delete, 32 clients", _take, CLIENTS),
-    ("receive+delete 10, 8 clients", _take_ten, 8),
+WORKLOADS: list[tuple[str, Operation, int]] = [
+    ("send, 32 clients", _send_one, CLIENTS),
+    ("send, 1 client", _send_one, 1),
+    ("send 10, 8 clients", _send_ten, 8),
+    ("receive+delete, 32 clients", _receive_one, CLIENTS),
+    ("receive+delete 10, 8 clients", _receive_ten, 8),
 ]
 
 
-async def measure(way: Way, work: Work, clients: int, seconds: float) -> Figures:
+async def measure(target: Target, operation: Operation, clients: int, seconds: float) -> Sample:
     """Run a workload. Senders stop after `seconds`, and receivers when the queue is empty."""
-    await way.system.fresh()
-    sessions = [await way.connect() for _ in range(clients)]
-    receives = work in (_take, _take_ten)
+    await target.system.reset_queue()
+    sessions = [await target.connect() for _ in range(clients)]
+    receives = operation in (_receive_one, _receive_ten)
     if receives:
-        for _ in range(way.stock * (4 if work is _take_ten else 1) // 10):
-            await _ten(sessions[0])
-    done = 0
+        for _ in range(target.prefill * (4 if operation is _receive_ten else 1) // 10):
+            await _send_ten(sessions[0])
+    completed = 0
     latencies: list[float] = []
-    before, began = cpu_s([way.pid]), perf_counter()
+    before, start_s = cpu_s([target.pid]), perf_counter()
 
     async def client(session: Session) -> None:
-        nonlocal done
-        while (at := perf_counter()) - began < seconds or receives:
-            messages = await work(session)
+        nonlocal completed
+        while (request_start_s := perf_counter()) - start_s < seconds or receives:
+            messages = await operation(session)
             if not messages:
                 break
-            done += messages
-            latencies.append((perf_counter() - at) * 1000)
+            completed += messages
+            latencies.append((perf_counter() - request_start_s) * 1000)
         session.close()
 
     await asyncio.gather(*map(client, sessions))
-    took, spent = perf_counter() - began, cpu_s([way.pid]) - before
+    elapsed_s, cpu_used_s = perf_counter() - start_s, cpu_s([target.pid]) - before
     p99 = sorted(latencies)[len(latencies) * 99 // 100]
-    return Figures(done / took, median(latencies), p99, spent / done * 1e6)
+    return Sample(completed / elapsed_s, median(latencies), p99, cpu_used_s / completed * 1e6)
 
 
 async def run(root: Path, args: argparse.Namespace) -> None:
     """Start the servers, and run and print the selected workloads."""
-    ours, moto = Ours(root, http=True, port=args.port), Moto(root, args.port + 9)
+    cluster, moto = QueueCluster(root, http=True, port=args.port), Moto(root, args.port + 9)
 
-    async def as_boto3() -> SqsSession:
-        return SqsSession(ours.owner)
+    async def connect_sqs() -> SqsSession:
+        return SqsSession(cluster.owner)
 
     try:
-        await ours.start()
-        with closing(await as_boto3()) as session:
-            await session.ask("CreateQueue", {"QueueName": "bench"})
-        ways = [
-            Way("native", ours, ours.connect, ours.owner_pid(), STOCK),
-            Way("SQS", ours, as_boto3, ours.owner_pid(), STOCK),
+        await cluster.start()
+        with closing(await connect_sqs()) as session:
+            await session.call("CreateQueue", {"QueueName": "bench"})
+        targets = [
+            Target("native", cluster, cluster.connect, cluster.owner_pid(), PREFILL),
+            Target("SQS", cluster, connect_sqs, cluster.owner_pid(), PREFILL),
         ]
         if find_spec("moto") is not None:
             await moto.start()
-            ways.append(Way("moto", moto, moto.connect, moto.pids()[0], MOTO_STOCK))
+            targets.append(Target("moto", moto, moto.connect, moto.pids()[0], MOTO_PREFILL))
         print(f"{'':<38}{'messages/s':>12}{'p50 ms':>9}{'p99 ms':>9}{'CPU us':>9}{'x':>8}")
-        for what, work, clients in WORKS:
-            if args.only in what:
+        for label, operation, clients in WORKLOADS:
+            if args.only in label:
                 rounds = [
-                    [await measure(way, work, clients, args.seconds) for way in ways]
+                    [await measure(target, operation, clients, args.seconds) for target in targets]
                     for _ in range(args.rounds)
                 ]
-                show(what, ways, rounds)
+                show(label, targets, rounds)
     finally:
-        ours.stop()
+        cluster.stop()
         moto.stop()
 
 
-def show(what: str, ways: list[Way], rounds: list[list[Figures]]) -> None:
+def show(label: str, targets: list[Target], rounds: list[list[Sample]]) -> None:
     """Print the medians of one workload for each target."""
-    for n, way in enumerate(ways):
-        rate, p50, p99, us = map(median, zip(*(each[n] for each in rounds), strict=True))
-        ratio = median(each[n].cpu_us / (each[0].cpu_us or nan) for each in rounds)
-        print(f"{what:<30}{way.name:<8}{rate:>12,.0f}{p50:>9.2f}{p99:>9.2f}{us:>9.0f}{ratio:>8.2f}")
+    for n, target in enumerate(targets):
+        rate, p50, p99, us = map(
+            median, zip(*(round_samples[n] for round_samples in rounds), strict=True)
+        )
+        ratio = median(
+            round_samples[n].cpu_us / (round_samples[0].cpu_us or nan) for round_samples in rounds
+        )
+        print(
+            f"{label:<30}{target.name:<8}{rate:>12,.0f}{p50:>9.2f}{p99:>9.2f}{us:>9.0f}{ratio:>8.2f}"
+        )
 
 
 def main() -> None:

@@ -26,8 +26,8 @@ from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(os.environ.get("QUEUE_MAIN", Path(__file__).resolve().parents[1] / "main.py"))
 QUEUE = b"bench"
-START_WITHIN_S = 90.0
-ON_THEIR_WAY = 8
+START_TIMEOUT_S = 90.0
+MAX_ACKS_IN_FLIGHT = 8
 """The number of batch acknowledgments that a consumer may have outstanding."""
 
 
@@ -49,7 +49,7 @@ class Session(ABC):
         """Prepare to consume, with up to `prefetch` unacknowledged messages in batches of `batch`."""
 
     @abstractmethod
-    async def take(self, most: int, wait_s: float) -> list[bytes]:
+    async def consume(self, limit: int, wait_s: float) -> list[bytes]:
         """Fetch and acknowledge messages, and return the bodies of those whose acknowledgment is
         done.
 
@@ -64,7 +64,7 @@ class Session(ABC):
         """Close the connection."""
 
 
-class Acks:
+class PendingAcks:
     """The acknowledgments that a consumer has sent and that are not confirmed yet.
 
     A batch consumer continues while at most `MAX_ACKS_IN_FLIGHT` acknowledgments are outstanding. A
@@ -74,15 +74,15 @@ class Acks:
 
     def __init__(self, check: Callable[[Any], None] = lambda _: None) -> None:
         self._check = check
-        self._under_way: deque[tuple[Awaitable[object], list[bytes]]] = deque()
+        self._in_flight: deque[tuple[Awaitable[object], list[bytes]]] = deque()
 
     def __bool__(self) -> bool:
-        return bool(self._under_way)
+        return bool(self._in_flight)
 
-    async def add(self, confirmed: Awaitable[object], messages: list[bytes]) -> list[bytes]:
+    async def add(self, confirmation: Awaitable[object], messages: list[bytes]) -> list[bytes]:
         """Add an acknowledgment. If the consumer must wait, return the oldest confirmed batch."""
-        self._under_way.append((confirmed, messages))
-        if len(messages) == 1 or len(self._under_way) > ON_THEIR_WAY:
+        self._in_flight.append((confirmation, messages))
+        if len(messages) == 1 or len(self._in_flight) > MAX_ACKS_IN_FLIGHT:
             return await self.oldest()
         return []
 
@@ -90,10 +90,10 @@ class Acks:
         """Wait for the oldest confirmation and return its messages, or an empty list if there is
         none.
         """
-        if not self._under_way:
+        if not self._in_flight:
             return []
-        confirmed, messages = self._under_way.popleft()
-        self._check(await confirmed)
+        confirmation, messages = self._in_flight.popleft()
+        self._check(await confirmation)
         return messages
 
 
@@ -116,7 +116,7 @@ class System(ABC):
         await self.start()
 
     @abstractmethod
-    async def fresh(self) -> None:
+    async def reset_queue(self) -> None:
         """Make the queue empty."""
 
     @abstractmethod
@@ -124,10 +124,10 @@ class System(ABC):
         """Open a client session."""
 
     @abstractmethod
-    async def stored(self) -> int:
+    async def count_ready(self) -> int:
         """Return the number of ready messages."""
 
-    def run(self, command: list[str], log: str, env: dict[str, str] | None = None) -> None:
+    def launch(self, command: list[str], log: str, env: dict[str, str] | None = None) -> None:
         """Start a process that belongs to this system."""
         with (self.root / log).open("ab") as output:
             self.processes.append(
@@ -171,17 +171,17 @@ def cpu_s(pids: list[int]) -> float:
     """Return the total CPU time of the processes, or 0 on systems other than Linux."""
     if not sys.platform.startswith("linux"):
         return 0.0
-    used = 0.0
+    total_s = 0.0
     for pid in pids:
         try:
             fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
         except OSError:
             continue
-        used += (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-    return used
+        total_s += (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return total_s
 
 
-def compiled(root: Path) -> dict[str, str]:
+def bytecode_cache_env(root: Path) -> dict[str, str]:
     """Return environment variables that enable bytecode caching, as in an installed package.
 
     If the shell sets PYTHONDONTWRITEBYTECODE, each node start would otherwise take 0.25 s longer.
@@ -191,24 +191,24 @@ def compiled(root: Path) -> dict[str, str]:
 
 def installed(*commands: str) -> bool:
     """Return whether all the commands are installed."""
-    places = os.environ.get("PATH", "") + ":/usr/sbin:/usr/lib/rabbitmq/bin"
-    return all(shutil.which(command, path=places) for command in commands)
+    search_path = os.environ.get("PATH", "") + ":/usr/sbin:/usr/lib/rabbitmq/bin"
+    return all(shutil.which(command, path=search_path) for command in commands)
 
 
-async def listening(port: int, process: subprocess.Popen[bytes]) -> None:
+async def wait_for_port(port: int, process: subprocess.Popen[bytes]) -> None:
     """Wait until the port accepts connections. Fail if the process exits or the wait times out."""
-    give_up = time.monotonic() + START_WITHIN_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         with socket.socket() as probe:
             probe.settimeout(0.2)
             if probe.connect_ex(("127.0.0.1", port)) == 0:
                 return
-        if process.poll() is not None or time.monotonic() > give_up:
+        if process.poll() is not None or time.monotonic() > deadline:
             raise RuntimeError(f"{process.args} is not listening on port {port}")
         await asyncio.sleep(0.01)
 
 
-class Ours(System):
+class QueueCluster(System):
     """A cluster of this project's queue with the durable defaults, labeled "ours" in the results.
 
     Clients use `/stream`, or HTTP if `http` is set. They connect to the queue's owner, or to
@@ -244,7 +244,7 @@ class Ours(System):
 
     async def _start(self, settled: bool) -> None:
         for n, address in enumerate(self.addresses):
-            self.run(
+            self.launch(
                 [
                     sys.executable,
                     str(self.main),
@@ -254,10 +254,10 @@ class Ours(System):
                     f"--dataDir={self.root}/data{n}",
                 ],
                 f"node{n}.log",
-                compiled(self.root),
+                bytecode_cache_env(self.root),
             )
         for address, process in zip(self.addresses, self.processes, strict=True):
-            await listening(int(address.rpartition(":")[2]), process)
+            await wait_for_port(int(address.rpartition(":")[2]), process)
         await self.find_owner(settled)
 
     async def find_owner(self, settled: bool = True) -> None:
@@ -265,20 +265,22 @@ class Ours(System):
 
         If `settled`, wait for the preferred owner to take over.
         """
-        give_up = time.monotonic() + START_WITHIN_S
-        while time.monotonic() < give_up:
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while time.monotonic() < deadline:
             for address in self.addresses:
-                place = _get(address, f"/ring?queue={self.queue.decode()}")
-                if place is None:
+                ring = _get(address, f"/ring?queue={self.queue.decode()}")
+                if ring is None:
                     continue
-                at = place["partitions"][0]
-                if at["owner"] and (not settled or at["owner"] == at["replicas"][0]):
-                    self.owner = at["owner"]
+                partition = ring["partitions"][0]
+                if partition["owner"] and (
+                    not settled or partition["owner"] == partition["replicas"][0]
+                ):
+                    self.owner = partition["owner"]
                     return
             await asyncio.sleep(0.005)
         raise RuntimeError("timed out waiting for the queue to have an owner")
 
-    async def fresh(self) -> None:
+    async def reset_queue(self) -> None:
         """Purge the queue."""
         client = await LeanClient.connect(self.owner)
         status, text = await client.request(b"DELETE", b"/queues/%b/messages" % self.queue)
@@ -293,10 +295,10 @@ class Ours(System):
             return _HttpSession(await LeanClient.connect(address), self.queue)
         return _StreamSession(await LeanStream.connect(address), self.queue)
 
-    async def stored(self) -> int:
+    async def count_ready(self) -> int:
         """Return the number of ready messages, or -1 if the owner does not respond."""
-        shown = _get(self.owner, f"/queues/{self.queue.decode()}")
-        return int(shown["ready"]) if shown else -1
+        details = _get(self.owner, f"/queues/{self.queue.decode()}")
+        return int(details["ready"]) if details else -1
 
     def owner_pid(self) -> int:
         """Return the process ID of the queue's owner."""
@@ -307,17 +309,17 @@ class _StreamSession(Session):
     def __init__(self, stream: LeanStream, queue: bytes) -> None:
         self.stream = stream
         self.queue = queue
-        self._acks = Acks(_acked)
+        self._acks = PendingAcks(_check_ack_status)
 
     async def produce(self, body: bytes) -> None:
-        status = await self.stream.ask(
+        status = await self.stream.request(
             b'{"op":"produce","queue":"%b","body":"%b"' % (self.queue, body)
         )
         assert status == 201, status
 
     async def produce_many(self, bodies: list[bytes]) -> None:
         messages = b",".join([b'{"body":"%b"}' % body for body in bodies])
-        status = await self.stream.ask(
+        status = await self.stream.request(
             b'{"op":"produce","queue":"%b","messages":[%b]' % (self.queue, messages)
         )
         assert status == 201, status
@@ -326,33 +328,33 @@ class _StreamSession(Session):
         # For single messages, grant the whole window at once, as `QueueClient` does. For batches,
         # grant one batch at a time, so that the deliveries have the batch size.
         first = prefetch if batch == 1 else batch
-        status = await self.stream.ask(
+        status = await self.stream.request(
             b'{"op":"subscribe","queue":"%b","credit":%d' % (self.queue, first)
         )
         assert status == 200, status
-        self._subscription = self.stream.asked
+        self._subscription = self.stream.last_cid
         for _ in range((prefetch - first) // batch):
-            self.stream.say(self._credit(batch))
+            self.stream.send_frame(self._credit(batch))
 
     def _credit(self, count: int) -> bytes:
         return b'{"op":"credit","subscription":%d,"credit":%d}' % (self._subscription, count)
 
-    async def take(self, most: int, wait_s: float) -> list[bytes]:
+    async def consume(self, limit: int, wait_s: float) -> list[bytes]:
         stream = self.stream
         if self._acks and not stream.deliveries:
             return await self._acks.oldest()
-        if not await stream.some(wait_s):
+        if not await stream.wait_for_delivery(wait_s):
             return []
         self.arrived_s = time.perf_counter()
         receipt, messages = stream.deliveries.popleft()
-        if len(messages) > most and (most == 1 or receipt is None):
-            stream.deliveries.appendleft((None, messages[most:]))
-            receipt, messages = None, messages[:most]
+        if len(messages) > limit and (limit == 1 or receipt is None):
+            stream.deliveries.appendleft((None, messages[limit:]))
+            receipt, messages = None, messages[:limit]
         if len(messages) == 1:
-            one = messages[0]
+            message = messages[0]
             item = b'{"op":"ack","message_id":"%b","receipt":"%b"' % (
-                one.id.encode(),
-                one.receipt.encode(),
+                message.id.encode(),
+                message.receipt.encode(),
             )
         elif receipt is not None:
             item = b'{"op":"ack","delivery":"%b"' % receipt.encode()
@@ -360,14 +362,14 @@ class _StreamSession(Session):
             ids, receipts = [m.id for m in messages], [m.receipt for m in messages]
             fields = json.dumps({"op": "ack", "message_ids": ids, "receipts": receipts})
             item = fields[:-1].encode()
-        acked = stream.ask(item, self._credit(len(messages)))
+        acked = stream.request(item, self._credit(len(messages)))
         return await self._acks.add(acked, [m.body.encode() for m in messages])
 
     def close(self) -> None:
         self.stream.close()
 
 
-def _acked(status: int) -> None:
+def _check_ack_status(status: int) -> None:
     assert status == 200, status
 
 
@@ -375,37 +377,37 @@ class _HttpSession(Session):
     def __init__(self, client: LeanClient, queue: bytes) -> None:
         self.client = client
         self.queue = queue
-        self._held: list[dict[str, str]] = []
+        self._prefetched: list[dict[str, str]] = []
 
     async def produce(self, body: bytes) -> None:
         text = b'{"queue":"%b","body":"%b"}' % (self.queue, body)
-        status, answer = await self.client.post(b"/produce", text)
-        assert status == 201, (status, answer)
+        status, response_body = await self.client.post(b"/produce", text)
+        assert status == 201, (status, response_body)
 
     async def produce_many(self, bodies: list[bytes]) -> None:
         messages = b",".join([b'{"body":"%b"}' % body for body in bodies])
         text = b'{"queue":"%b","messages":[%b]}' % (self.queue, messages)
-        status, answer = await self.client.post(b"/produce", text)
-        assert status == 201, (status, answer)
+        status, response_body = await self.client.post(b"/produce", text)
+        assert status == 201, (status, response_body)
 
-    async def take(self, most: int, wait_s: float) -> list[bytes]:
-        if not self._held:
-            path = b"/consume?queue=%b&max=%d&wait_ms=%d" % (self.queue, most, int(wait_s * 1000))
-            self._keep(*await self.client.get(path))
-        if not self._held:
+    async def consume(self, limit: int, wait_s: float) -> list[bytes]:
+        if not self._prefetched:
+            path = b"/consume?queue=%b&max=%d&wait_ms=%d" % (self.queue, limit, int(wait_s * 1000))
+            self._store_response(*await self.client.get(path))
+        if not self._prefetched:
             return []
-        taken = self._held
+        messages = self._prefetched
         # One request acknowledges these messages and fetches the next ones.
         settle = {
-            "message_ids": [m["id"] for m in taken],
-            "next": {"queue": self.queue.decode(), "max": most},
+            "message_ids": [m["id"] for m in messages],
+            "next": {"queue": self.queue.decode(), "max": limit},
         }
-        self._keep(*await self.client.post(b"/ack", json.dumps(settle).encode()))
-        return [message["body"].encode() for message in taken]
+        self._store_response(*await self.client.post(b"/ack", json.dumps(settle).encode()))
+        return [message["body"].encode() for message in messages]
 
-    def _keep(self, status: int, text: bytes) -> None:
+    def _store_response(self, status: int, text: bytes) -> None:
         assert status in (200, 204), (status, text)
-        self._held = json.loads(text)["messages"] if status == 200 else []
+        self._prefetched = json.loads(text)["messages"] if status == 200 else []
         self.arrived_s = time.perf_counter()
 
     def close(self) -> None:
@@ -414,8 +416,8 @@ class _HttpSession(Session):
 
 def _get(address: str, path: str) -> dict[str, object] | None:
     try:
-        with urllib.request.urlopen(f"http://{address}{path}", timeout=2) as reply:
-            found: dict[str, object] = json.load(reply)
-            return found
+        with urllib.request.urlopen(f"http://{address}{path}", timeout=2) as response:
+            body: dict[str, object] = json.load(response)
+            return body
     except OSError:
         return None

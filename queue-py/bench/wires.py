@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Self, cast
 
 
-class Wire(asyncio.Protocol):
+class ProtocolClient(asyncio.Protocol):
     """Base class for connections whose responses arrive in request order.
 
     Subclasses parse the input in `data_received` and call `resolve_next` for each response.
@@ -23,16 +23,16 @@ class Wire(asyncio.Protocol):
         self.loop = asyncio.get_running_loop()
         self.transport: asyncio.Transport
         self.buffer = b""
-        self.asked: deque[asyncio.Future[Any]] = deque()
+        self.pending: deque[asyncio.Future[Any]] = deque()
 
     @classmethod
     async def connect(cls, port: int) -> Self:
         """Connect to a local port and perform the protocol's handshake."""
-        _, wire = await asyncio.get_running_loop().create_connection(cls, "127.0.0.1", port)
-        await wire.greet()
-        return wire
+        _, connection = await asyncio.get_running_loop().create_connection(cls, "127.0.0.1", port)
+        await connection.handshake()
+        return connection
 
-    async def greet(self) -> None:
+    async def handshake(self) -> None:
         """Perform the handshake, if the protocol has one."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -41,85 +41,89 @@ class Wire(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail all pending requests."""
-        for asked in self.asked:
-            if not asked.done():
-                asked.set_exception(ConnectionError("closed"))
+        for future in self.pending:
+            if not future.done():
+                future.set_exception(ConnectionError("closed"))
                 # Avoid asyncio's warning about an exception that was never retrieved.
-                asked.exception()
+                future.exception()
 
-    def ask(self, request: bytes) -> asyncio.Future[Any]:
+    def send(self, request: bytes) -> asyncio.Future[Any]:
         """Send a request and return a future for its response."""
-        asked = self.loop.create_future()
-        self.asked.append(asked)
+        future = self.loop.create_future()
+        self.pending.append(future)
         self.transport.write(request)
-        return asked
+        return future
 
-    def answer(self, value: object) -> None:
+    def resolve_next(self, value: object) -> None:
         """Complete the oldest pending request."""
-        asked = self.asked.popleft()
-        if not asked.done():
-            asked.set_result(value)
+        future = self.pending.popleft()
+        if not future.done():
+            future.set_result(value)
 
     def close(self) -> None:
         """Close the connection."""
         self.transport.close()
 
 
-class Resp(Wire):
+class Resp(ProtocolClient):
     """A Redis client."""
 
     def command(self, *parts: bytes) -> asyncio.Future[Any]:
         """Send one command."""
-        return self.ask(self.packed(*parts))
+        return self.send(self.encode(*parts))
 
     def commands(self, commands: Sequence[tuple[bytes, ...]]) -> list[asyncio.Future[Any]]:
         """Send several commands in one write."""
-        asked = [self.loop.create_future() for _ in commands]
-        self.asked.extend(asked)
-        self.transport.write(b"".join(self.packed(*parts) for parts in commands))
-        return asked
+        futures = [self.loop.create_future() for _ in commands]
+        self.pending.extend(futures)
+        self.transport.write(b"".join(self.encode(*parts) for parts in commands))
+        return futures
 
     @staticmethod
-    def packed(*parts: bytes) -> bytes:
+    def encode(*parts: bytes) -> bytes:
         """Encode a command as an array of bulk strings."""
         return b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(p), p) for p in parts)
 
     def data_received(self, data: bytes) -> None:
         """Resolve a request for each complete reply."""
         self.buffer += data
-        at = 0
-        while (found := self._value(at)) is not None:
-            value, at = found
-            self.answer(value)
-        self.buffer = self.buffer[at:]
+        offset = 0
+        while (parsed := self._parse_value(offset)) is not None:
+            value, offset = parsed
+            self.resolve_next(value)
+        self.buffer = self.buffer[offset:]
 
-    def _value(self, at: int) -> tuple[Any, int] | None:
-        end = self.buffer.find(b"\r\n", at)
+    def _parse_value(self, offset: int) -> tuple[Any, int] | None:
+        end = self.buffer.find(b"\r\n", offset)
         if end < 0:
             return None
-        kind, text, at = self.buffer[at : at + 1], self.buffer[at + 1 : end], end + 2
+        kind, text, offset = (
+            self.buffer[offset : offset + 1],
+            self.buffer[offset + 1 : end],
+            end + 2,
+        )
         if kind == b"$":
             size = int(text)
             if size < 0:
-                return None if at > len(self.buffer) else (None, at)
+                return None if offset > len(self.buffer) else (None, offset)
             return (
-                (self.buffer[at : at + size], at + size + 2)
-                if at + size + 2 <= len(self.buffer)
+                (self.buffer[offset : offset + size], offset + size + 2)
+                if offset + size + 2 <= len(self.buffer)
                 else None
             )
         if kind == b"*":
             items: list[Any] = []
             for _ in range(max(0, int(text))):
-                found = self._value(at)
-                if found is None:
+                parsed = self._parse_value(offset)
+                if parsed is None:
                     return None
-                items.append(found[0])
-                at = found[1]
-            return items, at
-        return (int(text) if kind == b":" else text), at
+                items.append(parsed[0])
+                offset = parsed[1]
+            return items, offset
+        return (int(text) if kind == b":" else text), offset
 
 
-class Beanstalk(Wire):
+class Beanstalk(ProtocolClient):
     """A beanstalkd client.
 
     Each response is a list of fields, ending with the body if it has one.
@@ -127,83 +131,83 @@ class Beanstalk(Wire):
 
     def data_received(self, data: bytes) -> None:
         """Resolve a request for each complete response."""
-        buffer, at = self.buffer + data, 0
-        while (end := buffer.find(b"\r\n", at)) >= 0:
-            words = buffer[at:end].split()
-            at_next = end + 2
-            if words[0] in (b"RESERVED", b"OK"):
-                size = int(words[-1])
+        buffer, offset = self.buffer + data, 0
+        while (end := buffer.find(b"\r\n", offset)) >= 0:
+            fields = buffer[offset:end].split()
+            next_offset = end + 2
+            if fields[0] in (b"RESERVED", b"OK"):
+                size = int(fields[-1])
                 if len(buffer) < end + size + 4:
                     break
-                words[-1] = buffer[end + 2 : end + 2 + size]
-                at_next = end + size + 4
-            at = at_next
-            self.answer(words)
-        self.buffer = buffer[at:]
+                fields[-1] = buffer[end + 2 : end + 2 + size]
+                next_offset = end + size + 4
+            offset = next_offset
+            self.resolve_next(fields)
+        self.buffer = buffer[offset:]
 
 
-class Nats(Wire):
+class Nats(ProtocolClient):
     """A NATS client.
 
     Messages other than replies to `request` go to `on_message(reply_to, body)`.
     """
 
-    made = 0
+    instance_count = 0
 
-    async def greet(self) -> None:
+    async def handshake(self) -> None:
         """Send CONNECT and subscribe to this client's inbox."""
-        Nats.made += 1
-        self.inbox = b"_INBOX.%d." % Nats.made
+        Nats.instance_count += 1
+        self.inbox = b"_INBOX.%d." % Nats.instance_count
         self.number = 0
-        self.waiting: dict[bytes, asyncio.Future[bytes]] = {}
+        self.pending_replies: dict[bytes, asyncio.Future[bytes]] = {}
         self.on_message: Callable[[bytes, bytes], None] = lambda _reply_to, _body: None
         hello = b'CONNECT {"verbose":false,"headers":true,"no_responders":true,"protocol":1}\r\n'
-        await self.ask(hello + b"SUB %b* 1\r\nPING\r\n" % self.inbox)
+        await self.send(hello + b"SUB %b* 1\r\nPING\r\n" % self.inbox)
 
     def request(self, subject: bytes, body: bytes) -> asyncio.Future[bytes]:
         """Publish a message and return a future for the reply."""
         self.number += 1
-        waiting = self.waiting[b"%d" % self.number] = self.loop.create_future()
+        future = self.pending_replies[b"%d" % self.number] = self.loop.create_future()
         inbox = b"%b%d" % (self.inbox, self.number)
         self.transport.write(b"PUB %b %b %d\r\n%b\r\n" % (subject, inbox, len(body), body))
-        return waiting
+        return future
 
     def data_received(self, data: bytes) -> None:
         """Handle each complete MSG, HMSG, PING and PONG."""
-        buffer, at = self.buffer + data, 0
-        while (end := buffer.find(b"\r\n", at)) >= 0:
-            words = buffer[at:end].split()
-            if words[0] in (b"MSG", b"HMSG"):
-                size = int(words[-1])
+        buffer, offset = self.buffer + data, 0
+        while (end := buffer.find(b"\r\n", offset)) >= 0:
+            fields = buffer[offset:end].split()
+            if fields[0] in (b"MSG", b"HMSG"):
+                size = int(fields[-1])
                 if len(buffer) < end + size + 4:
                     break
-                head = int(words[-2]) if words[0] == b"HMSG" else 0
+                head = int(fields[-2]) if fields[0] == b"HMSG" else 0
                 body = buffer[end + 2 + head : end + 2 + size]
-                sizes = 2 if words[0] == b"HMSG" else 1
-                reply_to = words[3] if len(words) - sizes == 4 else b""
-                self._message(words[1], reply_to, body)
-                at = end + size + 4
+                sizes = 2 if fields[0] == b"HMSG" else 1
+                reply_to = fields[3] if len(fields) - sizes == 4 else b""
+                self._message(fields[1], reply_to, body)
+                offset = end + size + 4
                 continue
-            at = end + 2
-            if words[0] == b"PING":
+            offset = end + 2
+            if fields[0] == b"PING":
                 self.transport.write(b"PONG\r\n")
-            elif words[0] == b"PONG" and self.asked:
-                self.answer(None)
-        self.buffer = buffer[at:]
+            elif fields[0] == b"PONG" and self.pending:
+                self.resolve_next(None)
+        self.buffer = buffer[offset:]
 
     def _message(self, subject: bytes, reply_to: bytes, body: bytes) -> None:
         if subject.startswith(b"_INBOX."):
-            waiting = self.waiting.pop(subject.rsplit(b".", 1)[1], None)
-            if waiting is not None and not waiting.done():
-                waiting.set_result(body)
+            future = self.pending_replies.pop(subject.rsplit(b".", 1)[1], None)
+            if future is not None and not future.done():
+                future.set_result(body)
         else:
             self.on_message(reply_to, body)
 
 
-class Amqp(Wire):
+class Amqp(ProtocolClient):
     """An AMQP client with one channel and publisher confirms. Deliveries collect in `delivered`."""
 
-    async def greet(self) -> None:
+    async def handshake(self) -> None:
         """Open the connection and a channel, and enable publisher confirms."""
         self.sequence = 0
         self.confirmed = 1
@@ -211,7 +215,7 @@ class Amqp(Wire):
         self.delivered: deque[tuple[int, bytes]] = deque()
         self.arrived: asyncio.Future[None] | None = None
         self._tag = self._size = 0
-        await self.ask(b"AMQP\x00\x00\x09\x01")
+        await self.send(b"AMQP\x00\x00\x09\x01")
         start_ok = struct.pack(">I", 0) + b"\x05PLAIN" + _long(b"\0guest\0guest") + b"\x05en_US"
         await self.call(10, 11, start_ok, 0)
         self.transport.write(_method(10, 31, struct.pack(">HIH", 2047, 131072, 0), 0))
@@ -219,9 +223,9 @@ class Amqp(Wire):
         await self.call(20, 10, b"\0")
         await self.call(85, 10, b"\0")
 
-    def call(self, group: int, number: int, arguments: bytes, channel: int = 1) -> Any:
+    def call(self, class_id: int, method_id: int, arguments: bytes, channel: int = 1) -> Any:
         """Send a method frame and return a future for the arguments of the reply."""
-        return self.ask(_method(group, number, arguments, channel))
+        return self.send(_method(class_id, method_id, arguments, channel))
 
     async def declare(self, queue: bytes) -> int:
         """Declare a durable quorum queue and return its number of ready messages."""
@@ -257,22 +261,22 @@ class Amqp(Wire):
 
     def data_received(self, data: bytes) -> None:
         """Handle each complete method or body frame."""
-        buffer, at = self.buffer + data, 0
-        while len(buffer) - at >= 8:
-            kind, _, size = struct.unpack_from(">BHI", buffer, at)
-            if len(buffer) - at < size + 8:
+        buffer, offset = self.buffer + data, 0
+        while len(buffer) - offset >= 8:
+            kind, _, size = struct.unpack_from(">BHI", buffer, offset)
+            if len(buffer) - offset < size + 8:
                 break
-            payload = buffer[at + 7 : at + 7 + size]
-            at += size + 8
+            payload = buffer[offset + 7 : offset + 7 + size]
+            offset += size + 8
             if kind == 1:
-                self._method(payload)
+                self._handle_method(payload)
             elif kind == 3:
                 self.delivered.append((self._tag, payload))
                 if self.arrived is not None and not self.arrived.done():
                     self.arrived.set_result(None)
-        self.buffer = buffer[at:]
+        self.buffer = buffer[offset:]
 
-    def _method(self, payload: bytes) -> None:
+    def _handle_method(self, payload: bytes) -> None:
         name = struct.unpack_from(">HH", payload)
         if name == (60, 80):
             tag, multiple = struct.unpack_from(">QB", payload, 4)
@@ -286,8 +290,8 @@ class Amqp(Wire):
             self._tag = struct.unpack_from(">Q", payload, 5 + payload[4])[0]
         elif name in ((10, 50), (20, 40)):
             raise ConnectionError(f"RabbitMQ closed: {payload[4:]!r}")
-        elif self.asked:
-            self.answer(payload[4:])
+        elif self.pending:
+            self.resolve_next(payload[4:])
 
 
 def _short(text: bytes) -> bytes:
@@ -302,5 +306,5 @@ def _frame(kind: int, payload: bytes, channel: int) -> bytes:
     return struct.pack(">BHI", kind, channel, len(payload)) + payload + b"\xce"
 
 
-def _method(group: int, number: int, arguments: bytes, channel: int) -> bytes:
-    return _frame(1, struct.pack(">HH", group, number) + arguments, channel)
+def _method(class_id: int, method_id: int, arguments: bytes, channel: int) -> bytes:
+    return _frame(1, struct.pack(">HH", class_id, method_id) + arguments, channel)
