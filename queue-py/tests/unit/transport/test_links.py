@@ -120,9 +120,9 @@ async def test_one_message_to_several_peers_is_encoded_once_and_announced_addres
 async def test_what_several_steps_send_together_leaves_as_one_frame() -> None:
     async with pair() as (a, b):
         await until(lambda: a.up)
-        with a.links.together():
+        with a.links.batching():
             a.links.send_all([(1, ConsumerLeases(0, 64, b"x"))])
-            with a.links.together():
+            with a.links.batching():
                 a.links.send_all(
                     [(1, ConsumerLeases(1, 64, b"y")), (1, ConsumerLeases(2, 64, b"z"))]
                 )
