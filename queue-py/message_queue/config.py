@@ -18,15 +18,13 @@ from message_queue.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
     NodeConfig,
+    bounded_int,
     load,
     one_of,
     path,
     positive_int,
     setting,
     yes_or_no,
-)
-from message_queue.vendor.nodekit.config.settings import (
-    bounded_int as whole,
 )
 
 
@@ -73,13 +71,13 @@ class Config(NodeConfig):
         default=False,
     )
     replication_factor: int = setting(
-        whole(1, 1 << 20),
+        bounded_int(1, 1 << 20),
         "Number of nodes that store each message.",
         default=3,
         default_text="3, or all nodes if there are fewer",
     )
     virtual_nodes: int = setting(
-        whole(1, 4096), "Number of points that each node has on the hash ring.", default=128
+        bounded_int(1, 4096), "Number of points that each node has on the hash ring.", default=128
     )
     fsync: str = setting(
         one_of("always", "interval", "never"),
@@ -88,7 +86,7 @@ class Config(NodeConfig):
         default="always",
     )
     segment_bytes: int = setting(
-        whole(64 << 10, 1 << 31),
+        bounded_int(64 << 10, 1 << 31),
         "Size of each log file.",
         default=64 << 20,
         default_text="64 MiB",

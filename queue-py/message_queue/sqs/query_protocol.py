@@ -128,7 +128,8 @@ class QueryRequest(SqsRequest):
         )
         metadata = f"<RequestId>{_escape_text(self.http_request.request_id)}</RequestId>"
         self._send_xml(
-            f'<ErrorResponse xmlns="{_XML_NAMESPACE}"><Error>{content}</Error>{metadata}</ErrorResponse>',
+            f'<ErrorResponse xmlns="{_XML_NAMESPACE}">'
+            f"<Error>{content}</Error>{metadata}</ErrorResponse>",
             error.status,
         )
 

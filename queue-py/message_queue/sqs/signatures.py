@@ -101,7 +101,8 @@ def canonical_request(request: Request, names: list[str]) -> str:
         raise SqsError("IncompleteSignature", "The X-Amz-Target header is not signed.", 403)
     lines = "".join([f"{name}:{' '.join(header(name, '').split())}\n" for name in names])
     hashed = sha256(request.body).hexdigest()
-    return f"{request.method}\n{_canonical_target(request.target)}\n{lines}\n{';'.join(names)}\n{hashed}"
+    target = _canonical_target(request.target)
+    return f"{request.method}\n{target}\n{lines}\n{';'.join(names)}\n{hashed}"
 
 
 @lru_cache(maxsize=256)
