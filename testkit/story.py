@@ -16,7 +16,7 @@ from testkit.visualize import options, scenarios
 
 
 def load_stories() -> dict[str, tuple[Path, scenarios.Scenario]]:
-    """By name: the folder of its runner, and the scenario."""
+    """Return every story by name, together with the directory of its scenario runner."""
     files = [ROOT / each / "tests" / "scenarios" / "stories.json" for each in SERVICES.values()]
     return {
         scenario["id"]: (file.parent, scenario)
@@ -27,6 +27,7 @@ def load_stories() -> dict[str, tuple[Path, scenarios.Scenario]]:
 
 
 def main(argv: list[str] | None = None) -> int:
+    """Run the command and return its exit code."""
     known = load_stories()
     parser = argparse.ArgumentParser(prog="python -m testkit.story", description=__doc__)
     parser.add_argument("name", nargs="?", choices=[*known, "all"], metavar="NAME")

@@ -1,4 +1,4 @@
-"""The earlier name of `python -m testkit.mutations`."""
+"""An alias for `python -m testkit.mutations`, which keeps the command's former name working."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""A node for testkit's own tests: answers HTTP, counts, dials its peers; no service code."""
+"""A minimal HTTP server that stands in for a service node in testkit's own tests."""
 
 import argparse
 import asyncio
@@ -32,7 +32,7 @@ async def main() -> None:
             async with session.get(f"http://{request.query['peer']}/readyz") as answer:
                 return web.json_response({"reached": answer.status == 200})
         except (OSError, TimeoutError) as error:
-            return web.json_response({"reached": False, "why": type(error).__name__})
+            return web.json_response({"reached": False, "reason": type(error).__name__})
 
     async def echo(request: web.Request) -> web.Response:
         return web.Response(body=await request.read(), headers={"X-Kind": request.method})
@@ -52,7 +52,7 @@ async def main() -> None:
     app = web.Application()
     app.router.add_get("/readyz", ready)
     app.router.add_post("/increment", increment)
-    app.router.add_get("/ask", ask)
+    app.router.add_get("/probe", ask)
     app.router.add_route("*", "/echo", echo)
     app.router.add_get("/slow", slow)
     app.router.add_get("/stream", stream)

@@ -1,5 +1,4 @@
-"""The browser of the pages' tests: it works beside asyncio tests, hears complaints, and sees this
-machine only."""
+"""Tests for the browser plugin: error reporting and the restriction to loopback addresses."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ PAGE = (
 
 
 class Site:
-    """Answers everything with one page, at two addresses of this machine."""
+    """An HTTP server that returns the same page for every request, on every local address."""
 
     def __init__(self) -> None:
         self.script = b""
@@ -61,7 +60,8 @@ async def test_a_page_is_seen_and_its_errors_are_heard(visitor: Visitor, site: S
 
 
 async def test_another_address_is_not_reached(visitor: Visitor, site: Site) -> None:
-    # A second name of this machine stands for all others; only the usual ones are let through.
+    # 127.0.0.2 stands in for a remote host: the server listens there, but it is not on the allow
+    # list.
     site.script = (
         b"fetch(`http://127.0.0.2:${location.port}/`, {mode: 'no-cors'}).catch("
         b"e => { document.title = 'refused' })"

@@ -1,4 +1,4 @@
-"""Real processes and links: what the fault switches promise, tried on a node that only echoes."""
+"""Tests for process clusters, link proxies, port reservations and the HTTP client."""
 
 import asyncio
 import socket
@@ -55,7 +55,7 @@ def argv(view: NodeView) -> list[str]:
 
 async def reaches(cluster: Cluster, source: int, target: int) -> bool:
     async with cluster.client(source) as client:
-        reply = await client.get("/ask", peer=cluster.views[source].dial(target))
+        reply = await client.get("/probe", peer=cluster.views[source].dial(target))
         assert isinstance(reply, Reply), reply
         return bool(reply.json["reached"])
 
@@ -109,7 +109,7 @@ async def test_cuts_act_on_one_direction_of_one_link(tmp_path: Path) -> None:
 
 
 def rerouted(view: NodeView) -> list[str]:
-    """It knows the others' own addresses only."""
+    """Return a command line that redirects connections to the peers' real addresses."""
     routes = ",".join(f"{view.real(other)}={view.dial(other)}" for other in view.others())
     return [sys.executable, str(REROUTED), routes, *argv(view)[1:]]
 
@@ -122,7 +122,7 @@ async def test_links_to_addresses_that_a_node_was_never_told_can_be_cut(tmp_path
         for cut in (False, True):
             if cut:
                 cluster.cut(0, 1, one_way=True)
-            reply = await client.get("/ask", peer=cluster.views[0].real(1))
+            reply = await client.get("/probe", peer=cluster.views[0].real(1))
             assert isinstance(reply, Reply), reply
             assert reply.json["reached"] is not cut
 
@@ -172,7 +172,7 @@ async def test_the_http_client_reads_lengths_chunks_and_errors_as_values(tmp_pat
         assert isinstance(head, Reply)
         assert head.body == b""
         late = await client.get("/slow", timeout_s=0.2)
-        assert late == NoReply("timeout", False, "no answer in 0.2 s")
+        assert late == NoReply("timeout", False, "no response within 0.2 s")
         assert isinstance(await client.get("/readyz"), Reply)
         broken = await client.raw(b"\x00\x01 nonsense\r\n\r\n")
         assert isinstance(broken, NoReply) or broken.status == 400
@@ -184,7 +184,7 @@ async def test_the_http_client_reads_lengths_chunks_and_errors_as_values(tmp_pat
 
 @pytest.mark.parametrize("beside", [False, True] if CAN_SHARE_PORTS else [True])
 async def test_nodes_come_and_go_on_a_reserved_port(beside: bool) -> None:
-    """beside: the way of Windows and macOS, which works on Linux as well."""
+    """The marker port is the method used on Windows and macOS, but it also works on Linux."""
     reservations = [Reservation(use_marker_port=beside) for _ in range(50)]
     assert len({reservation.port for reservation in reservations}) == 50
     for _ in range(2):
@@ -212,7 +212,7 @@ def test_a_reserved_port_is_given_to_nobody_else(
     held.release()
 
 
-@pytest.mark.skipif(not CAN_SHARE_PORTS, reason="elsewhere the port beside it is held")
+@pytest.mark.skipif(not CAN_SHARE_PORTS, reason="other platforms reserve a marker port instead")
 def test_a_free_port_and_that_of_a_cut_link_are_given_to_nobody_else() -> None:
     given = free_port()
     link = LinkProxy(f"127.0.0.1:{given}")
@@ -282,7 +282,7 @@ async def test_a_link_passes_the_end_of_the_stream_and_a_dead_target() -> None:
     server.close()
     await server.wait_closed()
 
-    async def talk() -> bytes:  # the reset may be so quick that the connect itself sees it
+    async def talk() -> bytes:  # The reset may arrive during connect().
         reader, _ = await asyncio.open_connection("127.0.0.1", port)
         return await asyncio.wait_for(reader.read(), 20)
 
@@ -304,7 +304,7 @@ def test_files_are_cut_and_flipped_where_asked(tmp_path: Path) -> None:
     assert path.read_bytes() == b""
 
 
-@pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="prlimit is Linux's")
+@pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs prlimit, which exists only on Linux")
 async def test_a_node_can_be_made_to_run_out_of_room_and_get_it_back(tmp_path: Path) -> None:
     async with Cluster(argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
 
@@ -329,7 +329,7 @@ def test_a_node_has_its_own_words_folder_and_environment(tmp_path: Path, fork: b
         "if __name__ == '__main__':\n"
         "    import argparse\n"
         "    print(*sys.argv[1:], os.getcwd(), os.environ['MINE'])\n"
-        "    sys.exit('and an end')\n"
+        "    sys.exit('goodbye')\n"
     )
     command = [sys.executable, str(program), "one", "two"]
     log = tmp_path / "log"
@@ -337,7 +337,7 @@ def test_a_node_has_its_own_words_folder_and_environment(tmp_path: Path, fork: b
         env = {"MINE": value}
         with NodeProcess("n", command, log=log, cwd=tmp_path, env=env, fork=fork) as node:
             assert asyncio.run(node.wait()) == 1
-        assert node.output().splitlines() == [f"one two {tmp_path} {value}", "and an end"]
+        assert node.output().splitlines() == [f"one two {tmp_path} {value}", "goodbye"]
 
 
 @pytest.mark.parametrize("fork", [False, True])
@@ -356,7 +356,7 @@ def test_nodes_die_with_a_test_runner_that_is_killed(tmp_path: Path, fork: bool)
     assert runner.stdout is not None
     pid = int(runner.stdout.readline())
     deadline = time.monotonic() + 20
-    # Not on the leash yet: setpriv, or (empty) a program whose exec is not over.
+    # Wait until setpriv has set the signal and run the node. The command line is empty during exec.
     while b"setpriv" in (line := Path(f"/proc/{pid}/cmdline").read_bytes()) or not line:
         assert time.monotonic() < deadline, "the node never started"
         time.sleep(0.02)
@@ -383,8 +383,8 @@ async def test_waiting_returns_what_came_and_names_what_did_not() -> None:
     async def never() -> bool:
         return False
 
-    with pytest.raises(AssertionError, match="a miracle"):
-        await until(never, "a miracle", timeout_s=0.05)
+    with pytest.raises(AssertionError, match="an impossible condition"):
+        await until(never, "an impossible condition", timeout_s=0.05)
 
 
 def test_outcomes_settle_operations_as_ok_failed_or_unknown() -> None:

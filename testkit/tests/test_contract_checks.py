@@ -1,4 +1,4 @@
-"""The contract's checks have teeth: a node that keeps none of it fails nearly all of them."""
+"""Tests that the contract checks fail against a node that does not implement the contract."""
 
 import sys
 from collections.abc import Iterator
@@ -24,18 +24,18 @@ SERVICE: Final = contract.Service(
     size=1,
     link_path=None,
 )
-# What even a node that only echoes does right.
+# Checks that even the echo node passes, or that do not apply to it.
 KEPT: Final = (
-    "the_post_and_the_get_work",
-    "json_is_read_whatever_the_content_type",
-    "odd_text_is_never_a_500",
-    "garbage_on_the_peer_link_does_no_harm",
-    "strangers_stay_out_of_a_guarded_cluster",
-    "what_needs_authorization_says_401_without",
-    "a_peer_list_without_the_node_itself_is_refused",
-    # These wait for /healthz, which it has not: nothing but a deadline to see.
-    "a_foreign_data_directory_is_refused",
-    "the_folder_runs_alone_from_a_path_with_spaces",
+    "example_requests_succeed",
+    "content_type_is_ignored",
+    "unusual_text_is_never_500",
+    "malformed_peer_frames_are_harmless",
+    "unauthenticated_peers_are_rejected",
+    "missing_token_is_401",
+    "peer_list_without_self_is_rejected",
+    # These wait for /healthz, which the echo node lacks, so they would only time out.
+    "data_dir_of_other_node_is_rejected",
+    "service_runs_standalone",
 )
 
 
@@ -59,7 +59,8 @@ async def test_a_node_without_a_contract_fails(check: Any, target: contract.Targ
 async def test_a_careless_start_fails(
     check: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(contract.startup, "REFUSAL_S", 2.0)  # one check waits for a refusal in vain
+    # One check waits for an exit that never happens, so shorten the timeout.
+    monkeypatch.setattr(contract.startup, "EXIT_TIMEOUT_S", 2.0)
     with pytest.raises(AssertionError):
         await check(SERVICE, tmp_path)
 

@@ -1,4 +1,4 @@
-"""Exercises are planted bugs, told as users tell them: each can be begun, and names nothing."""
+"""Tests for the debugging exercises and the command that creates and checks them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_mistake_is_planted_without_its_name_found_mended_and_explained(
     assert exercise.main(["1", "--check"]) == 0
     assert exercise.main(["1", "solution"]) == 0
     assert bug.why in capsys.readouterr().out
-    with pytest.raises(SystemExit, match="is there already"):
+    with pytest.raises(SystemExit, match="already exists"):
         exercise.main(["1"])
     with pytest.raises(SystemExit, match="1 to 30"):
         exercise.main(["31"])
@@ -71,7 +71,7 @@ def test_a_reader_that_is_gone_and_a_narrow_code_page_cause_no_traceback() -> No
 
 
 def test_a_mistyped_word_plants_nothing() -> None:
-    with pytest.raises(SystemExit, match="'soluton' is none of"):
+    with pytest.raises(SystemExit, match="unknown argument 'soluton'"):
         exercise.main(["1", "soluton"])
 
 

@@ -1,4 +1,4 @@
-"""The pytest plugin as somebody else's suite has it, in a folder of its own."""
+"""Tests for the cluster fixtures, including their use from an external test suite."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from testkit.fixtures.clusters import LiveCluster, NotInstalled
 from testkit.fixtures.services import LAYOUTS
 
 ROOT = Path(__file__).resolve().parents[2]
+# A user's test file. Its last assertion fails on purpose, so that the report shows the node logs.
 SUITE = """
 import logging
 import shutil
@@ -27,18 +28,20 @@ import pytest
 
 @pytest.fixture
 def kafka_cluster():
+    # An unrelated fixture with a similar name, which the plugin must ignore.
     return SimpleNamespace(log=logging.getLogger("kafka"))
 
 
-async def test_a_lock_outlives_its_leader(monkeypatch, lock_cluster):
-    delete, refused = shutil.rmtree, set()
+async def test_lock_survives_leader_crash(monkeypatch, lock_cluster):
+    # Make the first attempt to delete each directory fail, as it can on Windows.
+    delete, attempted = shutil.rmtree, set()
 
-    def the_second_time(path, **options):
-        if path in refused:
+    def delete_on_retry(path, **options):
+        if path in attempted:
             delete(path, **options)
-        refused.add(path)
+        attempted.add(path)
 
-    monkeypatch.setattr(shutil, "rmtree", the_second_time)
+    monkeypatch.setattr(shutil, "rmtree", delete_on_retry)
     async with lock_cluster.client() as client:
         async with client.lock("jobs", ttl_ms=60_000) as held:
             lock_cluster.kill(lock_cluster.leader)
@@ -47,7 +50,7 @@ async def test_a_lock_outlives_its_leader(monkeypatch, lock_cluster):
             assert held.fencing_token > first
 
 
-def test_each_test_finds_it_whole_and_empty(request, kafka_cluster):
+def test_cluster_is_reset_between_tests(request, kafka_cluster):
     lock_cluster = request.getfixturevalue("lock_cluster")
     deposed = lock_cluster.leader
     lock_cluster.partition(deposed)
@@ -63,9 +66,9 @@ def test_each_test_finds_it_whole_and_empty(request, kafka_cluster):
     lock_cluster.heal()
     with lock_cluster.client() as client, client.lock("jobs") as held:
         assert held.fencing_token == 1
-    with pytest.raises(ValueError, match="no node 'node4'; there are node1, node2, node3"):
+    with pytest.raises(ValueError, match="no node 'node4'; the nodes are node1, node2, node3"):
         lock_cluster.kill("node4")
-    assert lock_cluster.leader == "nobody"
+    assert lock_cluster.leader == "wrong"
 """
 
 
@@ -105,12 +108,15 @@ def test_a_service_that_is_not_installed_is_named(tmp_path: Path) -> None:
 
 def test_a_cluster_without_a_leader_says_so(tmp_path: Path) -> None:
     cluster = LiveCluster(LAYOUTS["cache"], tmp_path)
-    with closing(cluster), pytest.raises(AttributeError, match="no one node leads the cache"):
+    with (
+        closing(cluster),
+        pytest.raises(AttributeError, match="cache cluster has no single leader"),
+    ):
         _ = cluster.leader
 
 
 @pytest.mark.parametrize("kind", ["client", "blocking"])
-@pytest.mark.parametrize("service", ["lock", "queue", "cache"])  # the store's needs a certificate
+@pytest.mark.parametrize("service", ["lock", "queue", "cache"])  # The store needs a certificate.
 def test_each_cluster_has_both_clients(service: str, kind: str, tmp_path: Path) -> None:
     layout = LAYOUTS[service]
     made = layout.client(import_module(f"{layout.package}.{kind}"), ["http://node:1"], tmp_path)

@@ -1,4 +1,4 @@
-"""The linearizability checker, against histories that must pass, must fail, and a brute force."""
+"""Tests for the linearizability checker, using known histories and a brute-force reference."""
 
 from itertools import permutations
 from pathlib import Path
@@ -12,11 +12,14 @@ from testkit.checkers import linearizable
 from testkit.checkers.models import ILLEGAL, Lock, Model, Register, VersionedRegister, freeze
 from testkit.history import History, Operation
 
-Row = tuple[str, str, Any, int, int | None, Any]  # process, kind, argument, from, to, result
+Row = tuple[str, str, Any, int, int | None, Any]
 
 
 def history(*rows: Row, key: str = "x") -> list[Operation]:
-    """Rows with `to` None are of unknown outcome."""
+    """Build a history from (process, kind, argument, start, end, result) rows.
+
+    An end time of None means that the outcome is unknown.
+    """
     return [
         Operation(
             number=number,
@@ -34,8 +37,8 @@ def history(*rows: Row, key: str = "x") -> list[Operation]:
 
 
 GOOD: dict[str, tuple[Model, list[Operation]]] = {
-    "nothing at all": (Register(), []),
-    "a read during a write may see either": (
+    "empty history": (Register(), []),
+    "read concurrent with a write sees either value": (
         Register(),
         history(
             ("a", "write", 1, 0, 10, None),
@@ -43,7 +46,7 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
             ("c", "read", None, 4, 6, 1),
         ),
     ),
-    "an unknown write may take effect late": (
+    "unknown write takes effect late": (
         Register(),
         history(
             ("a", "write", 1, 0, None, None),
@@ -51,11 +54,11 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
             ("b", "read", None, 100, 101, 1),
         ),
     ),
-    "an unknown write may never take effect": (
+    "unknown write never takes effect": (
         Register(),
         history(("a", "write", 1, 0, None, None), ("b", "read", None, 5, 6, None)),
     ),
-    "a failed compare-and-set saw another value": (
+    "failed compare-and-swap leaves the value unchanged": (
         Register(),
         history(
             ("a", "write", 1, 0, 1, None),
@@ -64,7 +67,7 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
             ("b", "read", None, 6, 7, 3),
         ),
     ),
-    "increments count": (
+    "concurrent increments": (
         Register(),
         history(
             ("a", "incr", 1, 0, 9, 2),
@@ -72,7 +75,7 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
             ("b", "incr", 5, 10, 11, 7),
         ),
     ),
-    "an unknown write's version is learnt": (
+    "version of an unknown write is inferred from a read": (
         VersionedRegister(),
         history(
             ("a", "write", "u", 0, None, None),
@@ -83,7 +86,7 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
             ("b", "cas", {"expected_version": 0, "value": "w"}, 13, 14, 6),
         ),
     ),
-    "sharers overlap and tokens grow": (
+    "overlapping shared holds with increasing tokens": (
         Lock(),
         history(
             ("a", "acquire", {"type": "shared"}, 0, 1, 1),
@@ -94,7 +97,7 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
             ("c", "acquire", {"type": "exclusive"}, 10, 11, 3),
         ),
     ),
-    "an unknown acquire may block": (
+    "unknown acquire has no effect": (
         Lock(),
         history(
             ("a", "acquire", None, 0, None, None),
@@ -103,7 +106,7 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
             ("a", "acquire", None, 9, 10, 8),
         ),
     ),
-    "a lock that is seen to be held, free, and held by one of unknown fate": (
+    "reads observe a release and an unknown acquire": (
         Lock(),
         history(
             ("a", "acquire", None, 0, 1, 1),
@@ -116,7 +119,7 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
     ),
 }
 BAD: dict[str, tuple[Model, list[Operation]]] = {
-    "a stale read": (
+    "stale read": (
         Register(),
         history(
             ("a", "write", 1, 0, 1, None),
@@ -124,7 +127,7 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
             ("b", "read", None, 4, 5, 1),
         ),
     ),
-    "a read that goes back": (
+    "later read returns an older value": (
         Register(),
         history(
             ("a", "write", 1, 0, 100, None),
@@ -132,7 +135,7 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
             ("c", "read", None, 12, 13, None),
         ),
     ),
-    "an unknown write seen and then unseen": (
+    "unknown write is visible and then disappears": (
         Register(),
         history(
             ("a", "write", 1, 0, None, None),
@@ -140,11 +143,11 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
             ("c", "read", None, 12, 13, None),
         ),
     ),
-    "a value before it was written": (
+    "value is read before it is written": (
         Register(),
         history(("b", "read", None, 0, 1, 7), ("a", "write", 7, 2, 3, None)),
     ),
-    "two successful swaps of one value": (
+    "two successful swaps from the same value": (
         Register(),
         history(
             ("a", "write", 1, 0, 1, None),
@@ -152,15 +155,15 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
             ("c", "cas", [1, 3], 2, 9, True),
         ),
     ),
-    "a lost increment": (
+    "lost increment": (
         Register(),
         history(("a", "incr", 1, 0, 9, 1), ("b", "incr", 1, 0, 9, 1)),
     ),
-    "one is not true": (
+    "1 is read back as True": (
         Register(),
         history(("a", "write", 1, 0, 1, None), ("b", "read", None, 2, 3, True)),
     ),
-    "a version that recurs": (
+    "version is reused": (
         VersionedRegister(),
         history(
             ("a", "write", "u", 0, 1, 1),
@@ -168,7 +171,7 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
             ("a", "write", "v", 4, 5, 1),
         ),
     ),
-    "a deleted key that reads": (
+    "deleted key is still readable": (
         VersionedRegister(),
         history(
             ("a", "write", "u", 0, 1, 1),
@@ -176,11 +179,11 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
             ("b", "read", None, 4, 5, {"value": "u", "version": 1}),
         ),
     ),
-    "two holders": (
+    "two exclusive holders": (
         Lock(),
         history(("a", "acquire", None, 0, 1, 1), ("b", "acquire", None, 2, 3, 2)),
     ),
-    "a token that goes back": (
+    "decreasing token": (
         Lock(),
         history(
             ("a", "acquire", None, 0, 1, 5),
@@ -188,14 +191,14 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
             ("b", "acquire", None, 4, 5, 4),
         ),
     ),
-    "a semaphore beyond its limit": (
+    "semaphore exceeds its limit": (
         Lock(),
         history(
             ("a", "acquire", {"type": "semaphore", "permits": 2, "limit": 3}, 0, 1, 1),
             ("b", "acquire", {"type": "semaphore", "permits": 2, "limit": 3}, 2, 3, 2),
         ),
     ),
-    "a holder that was seen after its release": (
+    "holder is observed after its release": (
         Lock(),
         history(
             ("a", "acquire", None, 0, 1, 1),
@@ -203,11 +206,11 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
             ("r", "read", None, 4, 5, {"a": 1}),
         ),
     ),
-    "a holder seen with a token that is not its": (
+    "holder is observed with the wrong token": (
         Lock(),
         history(("a", "acquire", None, 0, 1, 1), ("r", "read", None, 4, 5, {"a": 2})),
     ),
-    "released yet refused": (
+    "release by the holder is rejected": (
         Lock(),
         history(("a", "acquire", None, 0, 1, 1), ("a", "release", None, 2, 3, False)),
     ),
@@ -230,7 +233,7 @@ def test_it_refuses(name: str) -> None:
 
 
 def brute_force(operations: list[Operation], model: Model) -> bool:
-    """Every order of every subset that leaves out only unknown operations."""
+    """Decide linearizability by trying every order, with and without each unknown operation."""
     live = [operation for operation in operations if operation.status != "fail"]
     certain = [o for o in live if o.status == "ok"]
     open_ended = [o for o in live if o.status != "ok"]
@@ -274,9 +277,9 @@ def tiny_histories(draw: st.DrawFn) -> list[Operation]:
                 result = draw(st.booleans())
             case "incr":
                 argument, result = 1, draw(st.integers(1, 3))
-            case _:  # delete: neither argument nor result
+            case _:  # A delete has no argument and no result.
                 pass
-        # Distinct times, so that the brute force need not know how ties are broken.
+        # Use distinct times, so that the reference does not need to break ties.
         invoked = start * 100 + number
         completed = None if end is None else (start + end) * 100 + 50 + number
         rows.append((f"p{number}", kind, argument, invoked, completed, result))
@@ -289,7 +292,9 @@ def test_it_agrees_with_brute_force_on_tiny_histories(operations: list[Operation
     verdict = linearizable.check(operations, Register())
     assert verdict.valid is brute_force(operations, Register())
     if verdict.valid is False:
-        assert not brute_force(list(verdict.window), Register()), "the window must be a proof"
+        assert not brute_force(list(verdict.window), Register()), (
+            "the window must itself be invalid"
+        )
 
 
 def test_keys_are_judged_apart_and_failed_operations_never_happened() -> None:

@@ -1,4 +1,4 @@
-"""The lock checker: certain holds never exclude each other, tokens grow with real time."""
+"""Tests for the checker of mutual exclusion and fencing tokens."""
 
 from typing import Any
 
@@ -11,7 +11,10 @@ Row = tuple[str, str, str, Any, int, int | None, Any]
 
 
 def history(*rows: Row) -> list[Operation]:
-    """process, kind, lock, argument, from ms, to ms (None: unknown), token."""
+    """Build a history from (process, kind, lock, argument, start_ms, end_ms, token) rows.
+
+    An end time of None means that the outcome is unknown.
+    """
     return [
         Operation(
             number=number,
@@ -35,73 +38,73 @@ TWO_OF_THREE = {"type": "semaphore", "permits": 2, "limit": 3}
 ONE_OF_THREE = {"type": "semaphore", "permits": 1, "limit": 3}
 
 GOOD = {
-    "hand-over": history(
+    "lock passes to a waiter": history(
         ("a", "acquire", "l", None, 0, 1, 1),
         ("b", "acquire", "l", None, 0, 6, 2),
         ("a", "release", "l", None, 5, 7, None),
     ),
-    "sharers": history(
+    "two shared holders": history(
         ("a", "acquire", "l", SHARED, 0, 1, 1), ("b", "acquire", "l", SHARED, 2, 3, 2)
     ),
-    "a semaphore to its limit": history(
+    "semaphore at its limit": history(
         ("a", "acquire", "l", TWO_OF_THREE, 0, 1, 1), ("b", "acquire", "l", ONE_OF_THREE, 2, 3, 2)
     ),
-    "after the lease": history(
+    "granted after the lease expired": history(
         ("a", "acquire", "l", LEASE, 0, 50, 1), ("b", "acquire", "l", None, 60, 101, 2)
     ),
-    "an unknown release may have released": history(
+    "unknown release took effect": history(
         ("a", "acquire", "l", None, 0, 1, 1),
         ("a", "release", "l", None, 2, None, None),
         ("b", "acquire", "l", None, 3, 4, 2),
     ),
-    "other locks": history(
+    "different locks": history(
         ("a", "acquire", "l", None, 0, 1, 1), ("b", "acquire", "m", None, 2, 3, 2)
     ),
-    "acquired again": history(
+    "repeated acquire keeps its token": history(
         ("a", "acquire", "l", None, 0, 1, 1),
         ("a", "acquire", "l", None, 2, 3, 1),
         ("a", "release_all", "", None, 4, 5, None),
         ("b", "acquire", "l", None, 4, 5, 2),
     ),
-    "freed by an operator": history(
+    "force-released by an operator": history(
         ("a", "acquire", "l", None, 0, 1, 1),
         ("root", "force_release", "l", None, 2, 3, None),
         ("b", "acquire", "l", None, 4, 5, 2),
     ),
-    "an unknown acquire had got it before": history(
+    "retry returns the token of an unknown acquire": history(
         ("a", "acquire", "l", None, 0, None, None),
         ("b", "acquire", "m", None, 1, 2, 8),
         ("a", "acquire", "l", None, 3, 4, 7),
     ),
-    "an unknown release had not happened": history(
+    "unknown release had no effect": history(
         ("a", "acquire", "l", None, 0, 1, 7),
         ("b", "acquire", "m", None, 2, 3, 8),
         ("a", "release", "l", None, 4, None, None),
         ("a", "acquire", "l", None, 5, 6, 7),
     ),
-    "several locks by one grant": history(
+    "several locks in one grant": history(
         ("a", "acquire", "l", TOGETHER, 0, 1, 1), ("a", "acquire", "m", TOGETHER, 0, 2, 1)
     ),
-    "concurrent grants may be numbered either way": history(
+    "concurrent grants with tokens in either order": history(
         ("a", "acquire", "l", None, 0, 10, 2), ("b", "acquire", "m", None, 0, 9, 1)
     ),
 }
 BAD = {
-    "two holders": history(
+    "two exclusive holders": history(
         ("a", "acquire", "l", None, 0, 1, 1), ("b", "acquire", "l", None, 2, 3, 2)
     ),
-    "shared beside exclusive": history(
+    "shared and exclusive holders": history(
         ("a", "acquire", "l", SHARED, 0, 1, 1), ("b", "acquire", "l", None, 2, 3, 2)
     ),
-    "granted before the release was asked for": history(
+    "granted before the release was requested": history(
         ("a", "acquire", "l", None, 0, 1, 1),
         ("b", "acquire", "l", None, 2, 3, 2),
         ("a", "release", "l", None, 4, 5, None),
     ),
-    "during the lease": history(
+    "granted during the lease": history(
         ("a", "acquire", "l", LEASE, 0, 50, 1), ("b", "acquire", "l", None, 60, 70, 2)
     ),
-    "during a renewed lease": history(
+    "granted during a renewed lease": history(
         ("a", "acquire", "l", LEASE, 0, 1, 1),
         ("a", "keepalive", "", None, 90, 91, None),
         ("b", "acquire", "l", None, 110, 120, 2),
@@ -109,22 +112,22 @@ BAD = {
     "too many permits": history(
         ("a", "acquire", "l", TWO_OF_THREE, 0, 1, 1), ("b", "acquire", "l", TWO_OF_THREE, 2, 3, 2)
     ),
-    "an older token later": history(
+    "later grant has a lower token": history(
         ("a", "acquire", "l", None, 0, 1, 5), ("b", "acquire", "m", None, 2, 3, 4)
     ),
-    "one token twice": history(
+    "token is issued twice": history(
         ("a", "acquire", "l", None, 0, 10, 5), ("b", "acquire", "m", None, 0, 10, 5)
     ),
-    "an older token later, though an unknown acquire was released": history(
+    "lower token after an unknown acquire was released": history(
         ("a", "acquire", "l", None, 0, None, None),
         ("b", "acquire", "m", None, 1, 2, 8),
         ("a", "release", "l", None, 3, 4, None),
         ("a", "acquire", "l", None, 5, 6, 7),
     ),
-    "one token for two grants of one client": history(
+    "same token for two separate grants to one client": history(
         ("a", "acquire", "l", TOGETHER, 0, 10, 5), ("a", "acquire", "m", None, 0, 10, 5)
     ),
-    "the old token after a new grant": history(
+    "old token is reused after a newer grant": history(
         ("a", "acquire", "l", None, 0, 1, 1),
         ("a", "release", "l", None, 2, 3, None),
         ("b", "acquire", "l", None, 4, 5, 2),

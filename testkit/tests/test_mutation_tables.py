@@ -1,4 +1,4 @@
-"""Running every planted bug takes most of an hour; that each still fits the code takes a moment."""
+"""A fast check that the mutation tables are up to date, without running the mutations."""
 
 import pytest
 

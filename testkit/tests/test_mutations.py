@@ -1,4 +1,4 @@
-"""The teeth runner, on a service of three lines: caught, survived, stale, broken."""
+"""Tests for the mutation runner, using a toy service with a single function."""
 
 from pathlib import Path
 
@@ -49,8 +49,8 @@ def test_a_bug_is_caught_or_told_to_have_survived(
     printed = capsys.readouterr().out
     assert "test_sums.py test_add: " in printed
     assert "s  SURVIVED" in printed
-    assert "1 of 2 planted bugs caught" in printed
-    assert "a + b" in (service / "toy" / "sums.py").read_text(), "the original is never touched"
+    assert "1 of 2 mutations caught" in printed
+    assert "a + b" in (service / "toy" / "sums.py").read_text(), "the original file must not change"
 
 
 def test_a_hang_is_said_and_counted_apart(
@@ -68,8 +68,8 @@ def test_a_hang_is_said_and_counted_apart(
     assert mutations.run(service, baseline=False) == 0
     printed = capsys.readouterr().out
     assert "s  HUNG: tests/test_sums.py test_slow" in printed
-    assert "1 of 1 planted bugs caught\n1 of these only by taking too long: minus\n" in printed
-    assert "longer than 0 s: minus" in printed
+    assert "1 of 1 mutations caught\n1 of these only by a timeout: minus\n" in printed
+    assert "slower than 0 s: minus" in printed
 
 
 def test_one_bug_can_be_asked_for(service: Path) -> None:
@@ -82,7 +82,7 @@ def test_a_patch_that_no_longer_applies_is_an_error(service: Path) -> None:
     with pytest.raises(mutations.MutationError, match="occurs 0 times"):
         mutations.run(service)
     table(service, MINUS, MINUS)
-    with pytest.raises(mutations.MutationError, match="same id twice"):
+    with pytest.raises(mutations.MutationError, match="duplicate mutation IDs"):
         mutations.run(service)
 
 

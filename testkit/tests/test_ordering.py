@@ -1,4 +1,4 @@
-"""Files that wait and files that compute take turns; nothing is lost, no file is torn."""
+"""Tests for the plugin that orders test files under pytest-xdist."""
 
 from dataclasses import dataclass, field
 
@@ -23,7 +23,7 @@ def test_waiting_and_computing_files_take_turns_and_simulations_come_first() -> 
     sim, chaos, rows = (
         file("sim", 2, "sim"),
         file("chaos", 2, "cluster"),
-        file("rows", 1, "cluster"),
+        file("api", 1, "cluster"),
     )
     assert interleave_files([*unit, *chaos, *other, *sim, *rows]) == [
         *chaos,
@@ -35,7 +35,7 @@ def test_waiting_and_computing_files_take_turns_and_simulations_come_first() -> 
 
 
 def test_one_kind_alone_keeps_its_order() -> None:
-    chaos, rows = file("chaos", 2, "cluster"), file("rows", 3, "cluster")
+    chaos, rows = file("chaos", 2, "cluster"), file("api", 3, "cluster")
     assert interleave_files([*chaos, *rows]) == [*chaos, *rows]
     assert interleave_files([*file("b", 2), *file("a", 1)]) == [*file("b", 2), *file("a", 1)]
     assert interleave_files([]) == []

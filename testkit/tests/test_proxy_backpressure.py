@@ -1,4 +1,4 @@
-"""A partition may last long: what was dialled into it does not pile up."""
+"""Tests that connections do not accumulate in a proxy during a long partition."""
 
 import socket
 from contextlib import suppress
@@ -17,7 +17,7 @@ def test_the_oldest_dial_into_a_blackhole_gives_way_to_the_newest() -> None:
                 socket.create_connection(address, 60) as oldest,
                 socket.create_connection(address, 60) as newest,
             ):
-                with suppress(ConnectionError):  # on Windows asyncio sends a FIN before the reset
+                with suppress(ConnectionError):  # On Windows, asyncio sends a FIN before the reset.
                     assert oldest.recv(1) == b""
                 newest.sendall(b"x")
                 proxy.heal()

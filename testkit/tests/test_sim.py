@@ -1,4 +1,4 @@
-"""The simulation itself: one seed decides, disks forget what was not synced, cuts cut."""
+"""Tests for the simulator: determinism, replay, and the disk, network and fault models."""
 
 import os
 import subprocess
@@ -39,14 +39,14 @@ def test_every_kind_of_fault_happens_and_the_honest_toy_survives_them() -> None:
     coverage = run_many(HONEST, seeds(60))
     for kind in (*KINDS, "wall_jump"):
         coverage.require("fault_" + kind, 5)
-    for name in ("starts", "timeouts", "heard", "halts", "net_cut", "net_dropped"):
+    for name in ("starts", "timeouts", "messages", "halts", "net_cut", "net_dropped"):
         coverage.require(name, 5)
     coverage.require("net_reordered", 1)
     coverage.require("net_duplicated", 1)
 
 
 def test_a_node_that_answers_before_its_sync_is_caught_and_its_seed_replays() -> None:
-    with pytest.raises(SimFailure, match="forgot an answered addition") as caught:
+    with pytest.raises(SimFailure, match="lost an acknowledged increment") as caught:
         run_many(HASTY, range(60))
     failure = caught.value
     assert f"seed {failure.seed}" in str(failure)
@@ -58,8 +58,8 @@ def test_a_node_that_answers_before_its_sync_is_caught_and_its_seed_replays() ->
 
 def test_the_seed_alone_decides_in_any_process_whatever_its_hash_seed() -> None:
     program = (
-        "from testkit.sim import run; from testkit.tests.toy_sim import HONEST;"
-        "print([run(HONEST, seed, fingerprint=True).fingerprint for seed in range(4)])"
+        "from testkit.sim import run; from testkit.tests.toy_sim import CORRECT;"
+        "print([run(CORRECT, seed, fingerprint=True).fingerprint for seed in range(4)])"
     )
     seen = {
         subprocess.run(
@@ -82,10 +82,10 @@ def test_the_seed_alone_decides_in_any_process_whatever_its_hash_seed() -> None:
     [
         ("lock", "lock", ""),
         ("lock:elections", "lock", "elections"),
-        ("/a/sim.py:HONEST", "/a/sim.py", "HONEST"),
+        ("/a/sim.py:CORRECT", "/a/sim.py", "CORRECT"),
         ("Z:\\sim.py", "Z:\\sim.py", ""),
-        ("Z:\\sim.py:HONEST", "Z:\\sim.py", "HONEST"),
-        ("z:/a/sim.py:HONEST", "z:/a/sim.py", "HONEST"),
+        ("Z:\\sim.py:CORRECT", "Z:\\sim.py", "CORRECT"),
+        ("z:/a/sim.py:CORRECT", "z:/a/sim.py", "CORRECT"),
     ],
 )
 def test_a_scenario_is_told_from_its_file_and_a_drive(text: str, what: str, name: str) -> None:
@@ -103,31 +103,31 @@ def test_the_command_line_replays_a_seed_and_fails_with_it() -> None:
             check=False,
         )
 
-    good = replay(":HONEST", "--seed", "3", "--verbose")
+    good = replay(":CORRECT", "--seed", "3", "--verbose")
     assert good.returncode == 0, good.stderr
     assert "START      a 1" in good.stdout
-    bad = replay(":HASTY", "--seeds", "60")
+    bad = replay(":BUGGY", "--seeds", "60")
     assert bad.returncode == 1
-    assert "forgot an answered addition" in bad.stderr
-    # What it says replays it, as it stands.
+    assert "lost an acknowledged increment" in bad.stderr
+    # The printed command must reproduce the failure unchanged.
     told = bad.stderr.splitlines()[-1]
     assert told.startswith("replay: python -m testkit.sim testkit/tests/toy_sim.py:"), told
     again = subprocess.run(
         [sys.executable, *told.split()[2:]], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert again.returncode == 1
-    assert "forgot an answered addition" in again.stderr
+    assert "lost an acknowledged increment" in again.stderr
 
 
 def test_coverage_that_was_not_met_fails() -> None:
     coverage = Coverage()
     coverage.hit("elections")
     coverage.require("elections")
-    with pytest.raises(AssertionError, match="'races' happened 0 times"):
+    with pytest.raises(AssertionError, match="'races' occurred 0 times"):
         coverage.require("races")
 
 
-# -- disk -----------------------------------------------------------------------------------------
+# Disk
 
 
 class DiskBench:
@@ -172,7 +172,7 @@ def test_a_sync_takes_time_and_dies_with_the_process() -> None:
     assert bench.events == []
     bench.disk.crash(power=True)
     bench.settle()
-    assert bench.events == [], "a dead process hears of no sync"
+    assert bench.events == [], "a crashed process must not receive sync completions"
 
 
 def test_flushed_data_survives_the_process_but_not_the_machine() -> None:
@@ -229,7 +229,7 @@ def test_a_failed_sync_is_told_once_and_what_it_covered_may_be_gone() -> None:
         bench.disk.crash(power=True)
         assert bench.disk.get("later") == 2
         gone += bench.disk.get("k") is None
-    assert 0 < gone < 40, "a retried fsync that succeeds proves nothing"
+    assert 0 < gone < 40, "a later successful sync must not make the earlier write durable"
 
 
 def test_wiped_and_corrupt_disks_are_found_so() -> None:
@@ -249,7 +249,7 @@ def test_wiped_and_corrupt_disks_are_found_so() -> None:
     assert bench.disk.get("k") is None
 
 
-# -- network --------------------------------------------------------------------------------------
+# Network
 
 
 class NetworkBench:
@@ -313,7 +313,7 @@ def test_targeted_drops_take_what_matches_and_so_many() -> None:
     assert bench.burst("a", "b", 2) == [0, 1]
 
 
-# -- world ----------------------------------------------------------------------------------------
+# World
 
 
 def scripted(script: Any, duration_ms: float = 400) -> Scenario[ToyNode]:
@@ -354,7 +354,7 @@ def test_an_incarnation_that_died_reaches_nobody() -> None:
         world.crash("a")
         world.start("a")
         old.host.set_timer("beat", 1)
-        old.host.send("b", "from the grave")
+        old.host.send("b", "sent after the crash")
         assert world.nodes["a"] is not old
         world.coverage.hit("script_ran")
 
@@ -372,7 +372,7 @@ def test_a_livelock_is_an_error_and_so_is_an_exception_in_a_node() -> None:
         run(Scenario("spin", scenario.nodes, scenario.harness, max_events=1_000), 1)
 
     async def explode(world: World[ToyNode]) -> None:
-        world.submit("a", lambda node: node.no_such_method())  # type: ignore[attr-defined]  # meant
+        world.submit("a", lambda node: node.no_such_method())  # type: ignore[attr-defined]
 
     with pytest.raises(SimFailure, match="no_such_method"):
         run(scripted(explode), 1)
@@ -409,9 +409,9 @@ def test_no_faults_means_no_faults() -> None:
 
 def test_scenarios_are_found_by_path_and_told_apart_by_file(tmp_path: Path) -> None:
     toy = ROOT / "testkit" / "tests" / "toy_sim.py"
-    assert set(scenarios(str(toy))) == {"toy", "hasty"}
+    assert set(scenarios(str(toy))) == {"toy", "buggy"}
     copy = tmp_path / "toy_sim.py"
-    copy.write_text(toy.read_text().replace('"hasty"', '"hastier"'))
-    assert set(scenarios(str(copy))) == {"toy", "hastier"}
+    copy.write_text(toy.read_text().replace('"buggy"', '"renamed"'))
+    assert set(scenarios(str(copy))) == {"toy", "renamed"}
     with pytest.raises(FileNotFoundError):
         scenarios(str(tmp_path / "none.py"))

@@ -1,4 +1,4 @@
-"""Runs for people: the stories hold, looking changes no run, Enter and the slider step."""
+"""Tests for the stories and for recording and stepping through a run in the terminal."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def recorded(name: str) -> Recording:
 @pytest.mark.parametrize("name", STORIES)
 def test_every_story_holds_and_is_in_the_manual(name: str) -> None:
     recording = recorded(name)
-    assert recording.verdict == "Every invariant and expectation held."
+    assert recording.verdict == "All invariants and expectations held."
     assert all(frame.caption for frame in recording.frames)
     assert recording.arrows
     for arrow in recording.arrows:
@@ -66,7 +66,7 @@ def test_a_runner_shows_a_scenario_up_to_its_failure(
     assert main([str(file), "--html", str(tmp_path)]) == 2
     with pytest.raises(SystemExit):
         main([str(file), "--only", "another"])
-    assert f"there are: {name}" in capsys.readouterr().err
+    assert f"available: {name}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("service", loading.SERVICES)
@@ -77,7 +77,7 @@ def test_looking_at_a_simulation_does_not_change_it(service: str) -> None:
     assert recording.failure == ""
     assert watched == run(scenario, 1, fingerprint=True).fingerprint
     assert len(recording.frames) == 150
-    assert "goes on beyond" in recording.verdict
+    assert "continues beyond" in recording.verdict
     assert len(recording.columns) > 2
 
 

@@ -1,4 +1,4 @@
-"""aiohttp's own client and server, on connections in memory and virtual time."""
+"""Tests that aiohttp's client and server work over the in-memory network in virtual time."""
 
 from __future__ import annotations
 
@@ -65,6 +65,7 @@ def test_requests_bodies_and_websockets_pass_and_an_hour_takes_no_time() -> None
 
 
 async def fails(session: aiohttp.ClientSession, path: str = "/slow") -> Exception | None:
+    """Send a request and return the exception that it raises, or None if it succeeds."""
     try:
         async with session.post(URL + path, timeout=aiohttp.ClientTimeout(5)) as answer:
             await answer.read()

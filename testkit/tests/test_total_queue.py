@@ -1,4 +1,4 @@
-"""The queue and set checkers, against histories that must pass and must fail."""
+"""Tests for the queue and set checkers, using known valid and invalid histories."""
 
 from typing import Any
 
@@ -12,7 +12,10 @@ Row = tuple[str, str, Any, int, int | None, Any]
 
 
 def history(*rows: Row) -> list[Operation]:
-    """process, kind, argument, from ms, to ms (None: unknown, -1: failed), result."""
+    """Build a history from (process, kind, argument, start_ms, end_ms, result) rows.
+
+    An end time of None means that the outcome is unknown, and -1 that the operation failed.
+    """
     operations = []
     for number, (process, kind, argument, invoked, completed, result) in enumerate(rows):
         failed = completed == -1
@@ -39,10 +42,10 @@ def got(message_id: str, body: Any) -> list[dict[str, Any]]:
 
 PRODUCED: Row = ("p", "produce", "A", 0, 1, "1")
 GOOD = {
-    "once through": history(
+    "delivered once": history(
         PRODUCED, ("c", "consume", None, 2, 3, got("1", "A")), ("c", "ack", "1", 4, 5, None)
     ),
-    "redelivered because nobody acked": history(
+    "redelivered without an ack": history(
         PRODUCED,
         ("c", "consume", None, 2, 3, got("1", "A")),
         ("c", "consume", None, 40_000, 40_001, got("1", "A")),
@@ -55,45 +58,45 @@ GOOD = {
         ("d", "consume", None, 6, 7, got("1", "A")),
         ("d", "ack", "1", 8, 9, None),
     ),
-    "an unknown produce that arrived": history(
+    "unknown produce took effect": history(
         ("p", "produce", "A", 0, None, None),
         ("c", "consume", None, 2, 3, got("1", "A")),
         ("c", "ack", "1", 4, 5, None),
     ),
-    "an unknown produce that never arrived": history(("p", "produce", "A", 0, None, None)),
-    "a delivery that was on its way when the ack completed": history(
+    "unknown produce had no effect": history(("p", "produce", "A", 0, None, None)),
+    "delivery in flight when the ack completed": history(
         PRODUCED,
         ("c", "consume", None, 2, 3, got("1", "A")),
         ("d", "consume", None, 4, 99_000, got("1", "A")),
         ("c", "ack", "1", 5, 6, None),
     ),
-    "a batch": history(
+    "batch produce": history(
         ("p", "produce", ["A", "B"], 0, 1, ["1", "2"]),
         ("c", "consume", None, 2, 3, got("1", "A") + got("2", "B")),
         ("c", "ack", ["1", "2"], 4, 5, None),
     ),
-    "an ack of unknown outcome, and nothing left": history(
+    "unknown ack took effect": history(
         PRODUCED, ("c", "consume", None, 2, 3, got("1", "A")), ("c", "ack", "1", 4, None, None)
     ),
 }
 BAD = {
     "lost": history(PRODUCED),
-    "lost after a delivery that nobody acked": history(
+    "lost after an unacknowledged delivery": history(
         PRODUCED, ("c", "consume", None, 2, 3, got("1", "A"))
     ),
-    "lost out of a batch": history(
+    "one message of a batch is lost": history(
         ("p", "produce", ["A", "B"], 0, 1, ["1", "2"]),
         ("c", "consume", None, 2, 3, got("1", "A")),
         ("c", "ack", "1", 4, 5, None),
     ),
-    "from nowhere": history(("c", "consume", None, 2, 3, got("1", "A"))),
-    "refused and delivered": history(
+    "delivered but never produced": history(("c", "consume", None, 2, 3, got("1", "A"))),
+    "delivered although the produce failed": history(
         ("p", "produce", "A", 0, -1, None), ("c", "consume", None, 2, 3, got("1", "A"))
     ),
     "delivered before it was produced": history(
         ("c", "consume", None, 2, 3, got("1", "A")), ("p", "produce", "A", 5, 6, "1")
     ),
-    "risen from the dead": history(
+    "delivered after its ack": history(
         PRODUCED,
         ("c", "consume", None, 2, 3, got("1", "A")),
         ("c", "ack", "1", 4, 5, None),
@@ -105,13 +108,13 @@ BAD = {
         ("c", "consume", None, 4, 5, got("2", "A")),
         ("c", "ack", ["1", "2"], 6, 7, None),
     ),
-    "one id for two messages": history(
+    "one ID for two messages": history(
         PRODUCED,
         ("p", "produce", "B", 0, 1, "2"),
         ("c", "consume", None, 2, 3, got("1", "B")),
         ("c", "ack", ["1", "2"], 6, 7, None),
     ),
-    "another body": history(PRODUCED, ("c", "consume", None, 2, 3, got("1", "A, but changed"))),
+    "body was changed": history(PRODUCED, ("c", "consume", None, 2, 3, got("1", "A, but changed"))),
 }
 
 
@@ -172,33 +175,33 @@ EXPLAINED = {
 }
 EXPLAINED[total_queue.TWICE][1].info = {"retry": True}
 UNEXPLAINED = {
-    "within the lease of one owner": history(
+    "during the lease, with the same owner": history(
         PRODUCED,
         ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
         ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
         ACKED,
     ),
-    "within the lease, after an ack in doubt": history(
+    "during the lease, after an unknown ack": history(
         PRODUCED,
         ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
         ("c", "ack", "1", 4, None, None),
         ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
     ),
-    "after a nack that was refused": history(
+    "after a failed nack": history(
         PRODUCED,
         ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
         ("c", "nack", "1", 4, -1, None),
         ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
         ACKED,
     ),
-    "given back before it was delivered": history(
+    "nack precedes the first delivery": history(
         PRODUCED,
         ("c", "nack", "1", 2, 3, None),
         ("c", "consume", SECOND, 4, 5, leased("1", "A", "64.1")),
         ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
         ACKED,
     ),
-    "the third of three": history(
+    "only the third delivery is early": history(
         PRODUCED,
         ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
         ("d", "consume", SECOND, 1_100, 1_101, leased("1", "A", "64.2")),
@@ -213,19 +216,19 @@ UNEXPLAINED = {
     ),
 }
 CONTRADICTIONS = {
-    "one receipt for two": history(
+    "same receipt twice": history(
         PRODUCED,
         ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
         ("d", "consume", SECOND, 5_000, 5_001, leased("1", "A", "64.1")),
         ACKED,
     ),
-    "attempts that go back": history(
+    "decreasing attempt number": history(
         PRODUCED,
         ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.2")),
         ("d", "consume", SECOND, 5_000, 5_001, leased("1", "A", "64.1")),
         ACKED,
     ),
-    "a deposed owner that delivers": history(
+    "delivery by a former owner": history(
         PRODUCED,
         ("c", "consume", SECOND, 2, 3, leased("1", "A", "1025.1")),
         ("d", "consume", SECOND, 5_000, 5_001, leased("1", "A", "64.1")),
@@ -247,7 +250,7 @@ def test_a_duplicate_without_a_cause_is_a_failure(name: str) -> None:
     verdict = total_queue.check(UNEXPLAINED[name], causes=total_queue.CAUSES)
     assert not verdict.valid
     assert "unexplained" in verdict.reason
-    total_queue.check(UNEXPLAINED[name]).require()  # counted only
+    total_queue.check(UNEXPLAINED[name]).require()  # Without `causes`, it is only counted.
 
 
 @pytest.mark.parametrize("name", CONTRADICTIONS)
@@ -263,7 +266,7 @@ def test_a_produce_in_doubt_that_was_sent_again_with_its_dedupe_id_is_one_messag
         ("c", "ack", ["1", "2"], 6, 7, None),
     )
     twice[0].info, twice[1].info = {"dedupe": True}, {"dedupe": True, "retry": True}
-    assert "several ids" in total_queue.check(twice).reason
+    assert "several IDs" in total_queue.check(twice).reason
     twice[0].info = None
     assert total_queue.check(twice).require().counts[total_queue.TWICE] == 1
 
@@ -289,7 +292,7 @@ def test_an_ack_of_one_copy_says_nothing_about_the_other() -> None:
 def test_what_is_still_stored_is_not_lost_unless_it_was_acked() -> None:
     total_queue.check(history(PRODUCED), leftovers={"1"}).require()
     total_queue.check(history(PRODUCED), leftovers=None).require()
-    assert total_queue.check(GOOD["once through"], leftovers={"1"}).valid is False
+    assert total_queue.check(GOOD["delivered once"], leftovers={"1"}).valid is False
 
 
 def test_fifo_follows_each_producer() -> None:

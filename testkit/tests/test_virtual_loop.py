@@ -1,4 +1,4 @@
-"""Processes on virtual time: they sleep for nothing, stop, go on, and die without a last word."""
+"""Tests for the virtual event loop and its simulated processes."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from testkit.sim.virtual_loop import DeadlockError, VirtualLoop, current_process
 
 
 async def beating(beats: list[float]) -> None:
+    """Append the time once per second, and -1 if the `finally` block runs."""
     loop = asyncio.get_running_loop()
     try:
         while True:

@@ -1,6 +1,7 @@
-"""A toy for the simulation's own tests: each node keeps a durable counter and tells its peers.
+"""A toy service for testing the simulator. Each node has a durable counter and sends it to peers.
 
-`honest` answers a client after the sync; otherwise before it, which a crash must reveal.
+In the CORRECT scenario, a node replies to the client after its write is synced. In the BUGGY
+scenario it replies before the sync, so a crash can lose an acknowledged increment.
 """
 
 from functools import partial
@@ -34,7 +35,7 @@ class ToyNode:
         self.host.set_timer("beat", 20)
 
     def on_message(self, source: str, message: Any) -> None:
-        self.host.cover("heard")
+        self.host.cover("messages")
 
     def on_timer(self, name: str) -> None:
         for peer in self.host.peers:
@@ -84,7 +85,7 @@ class ToyHarness(Harness[ToyNode]):
     def check(self, name: str) -> None:
         node = self.world.node(name)
         if node is not None:
-            assert node.total >= self.answered[name], f"{name} forgot an answered addition"
+            assert node.total >= self.answered[name], f"{name} lost an acknowledged increment"
 
     def finish(self) -> None:
         assert len(self.world.nodes) == len(self.world.names)
@@ -117,7 +118,7 @@ HONEST = Scenario(
     disk=DiskSettings(sync_ms=(0.5, 5.0)),
 )
 HASTY = Scenario(
-    "hasty",
+    "buggy",
     ("a", "b", "c"),
     partial(ToyHarness, honest=False),
     duration_ms=1_000,
