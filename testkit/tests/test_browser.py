@@ -11,7 +11,7 @@ import pytest_asyncio
 from testkit.browser import Visitor, is_local_url
 
 pytest_plugins = ("testkit.browser",)
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
 
 PAGE = (
     b"<!doctype html><meta name=viewport content='width=device-width'><title>A page</title>"
@@ -47,7 +47,7 @@ async def site() -> AsyncIterator[Site]:
 
 
 async def test_a_page_is_seen_and_its_errors_are_heard(visitor: Visitor, site: Site) -> None:
-    site.script = b"console.error('one'); console.log('no fault'); throw new Error('two')"
+    site.script = b"console.error('one'); console.log('not an error'); throw new Error('two')"
     page = await visitor.open(f"http://127.0.0.1:{site.port}/", dark=True, phone=True)
     assert await page.title() == "A page"
     assert await page.evaluate("matchMedia('(prefers-color-scheme: dark)').matches")

@@ -66,7 +66,7 @@ async def test_a_careless_start_fails(
 
 
 def test_flags_are_replaced_in_either_form() -> None:
-    replaced = contract.startup._with
+    replaced = contract.startup._with_flag
     assert replaced(["--id", "a", "--x=1"], "--id", "b") == ["--id", "b", "--x=1"]
     assert replaced(["--id", "a", "--x=1"], "--x", "2") == ["--id", "a", "--x=2"]
     assert replaced([sys.executable], "--new", "1") == [sys.executable, "--new=1"]
@@ -75,5 +75,8 @@ def test_flags_are_replaced_in_either_form() -> None:
 def test_every_check_has_a_name_of_its_own() -> None:
     names = [contract.name(check) for check in (*contract.CHECKS, *contract.STARTUP)]
     assert len(set(names)) == len(names)
+
+
+def test_command_includes_the_node_flags() -> None:
     view = NodeView(0, 1, Path("d"), {(0, "http"): "127.0.0.1:1"}, {})
     assert SERVICE.command(view)[2:4] == ["--addr", "127.0.0.1:1"]

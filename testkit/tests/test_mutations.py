@@ -64,7 +64,7 @@ def test_a_hang_is_said_and_counted_apart(
             "    while add(1, 2) != 3: time.sleep(0.01)\n"
         )
     table(service, {**MINUS, "test": "test_slow"})
-    monkeypatch.setattr(teeth, "SLOW_S", 0.0)
+    monkeypatch.setattr(mutations, "SLOW_THRESHOLD_S", 0.0)
     assert mutations.run(service, baseline=False) == 0
     printed = capsys.readouterr().out
     assert "s  HUNG: tests/test_sums.py test_slow" in printed

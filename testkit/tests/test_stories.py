@@ -20,7 +20,7 @@ from testkit.visualize import Recording, page, scenarios, simulation
 
 pytest_plugins = ("testkit.browser",)
 Output = pytest.CaptureFixture[str]
-STORIES = story.stories()
+STORIES = story.load_stories()
 
 
 def recorded(name: str) -> Recording:
@@ -56,7 +56,7 @@ def test_a_runner_shows_a_scenario_up_to_its_failure(
 ) -> None:
     folder, scenario = STORIES[name]
     file, html = tmp_path / "wrong.json", tmp_path / "wrong.html"
-    file.write_text(json.dumps([scenario | {"steps": [*scenario["steps"], ["dance"]]}]))
+    file.write_text(json.dumps([scenario | {"steps": [*scenario["steps"], ["no_such_step"]]}]))
     monkeypatch.setattr(sys, "stdin", io.StringIO())
     main = loading.load(str(folder / "run.py")).main
     assert main([str(file), "--step", "--html", str(html)]) == 1

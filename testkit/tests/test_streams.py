@@ -150,7 +150,7 @@ def test_a_client_that_speaks_tls_meets_a_server_that_does() -> None:
     async def main(loop: StreamLoop) -> None:
         started(loop, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         await asyncio.sleep(0.1)
-        loop.net.certificates["10.0.0.1", 8000] = b"its certificate"
+        loop.net.certificates["10.0.0.1", 8000] = b"server certificate"
         async with aiohttp.ClientSession() as session:
             assert isinstance(await fails(session, "/"), aiohttp.ClientError)
             wrong = aiohttp.Fingerprint(bytes(32))
