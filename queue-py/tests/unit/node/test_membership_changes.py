@@ -115,7 +115,7 @@ async def test_a_member_that_moved_is_told_where_the_others_are(tmp_path: Path) 
     around = Around(ring)
     around.config.peers = ()
     moves: list[tuple[int, str]] = []
-    around.links = SimpleNamespace(connected=set(), move=lambda *move: moves.append(move))
+    around.links = SimpleNamespace(connected=set(), add_urls=lambda *move: moves.append(move))
     membership = ClusterMembership(around, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
     place = await membership.admit(JoinRequest("d", "d:2", 3))
     assert isinstance(place, RingAssignment)
