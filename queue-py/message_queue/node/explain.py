@@ -12,7 +12,7 @@ from message_queue.vendor.nodekit.observability.explain import Explainer
 CLASSROOM_TIMINGS = {
     "heartbeat_ms": 2_000,
     "lease_ms": 6_000,
-    "patience_ms": 9_000,
+    "election_timeout_ms": 9_000,
     "timeout_ms": 3_000,
     "prefer_ms": 12_000,
     "slowdown": 25,
@@ -108,7 +108,7 @@ class ReplicationExplainer:
             if silent_s < SILENCE_THRESHOLD_S or silent_s == self._reported_silence_s.get(node):
                 continue
             self._reported_silence_s[node] = silent_s
-            timeout_s = CLASSROOM_TIMINGS["patience_ms"] // 1000
+            timeout_s = CLASSROOM_TIMINGS["election_timeout_ms"] // 1000
             led = [partition for partition, leader in self._leaders.items() if leader == node]
             name = self._name(node)
             subjects = [
