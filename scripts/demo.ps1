@@ -37,6 +37,6 @@ try {
     Invoke-Helper -File 'demo.py' -Arguments @($Service, $option)
 }
 finally {
-    Remove-Item -Path Env:DEMO_POWERSHELL, Env:DEMO_ARGUMENT_PASSING -ErrorAction Ignore
+    Remove-Item -Path @('Env:DEMO_POWERSHELL', 'Env:DEMO_ARGUMENT_PASSING') -ErrorAction Ignore
 }
 exit $LASTEXITCODE

@@ -16,7 +16,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, urlsplit
@@ -274,7 +274,7 @@ class Workload:
     """The load on one service: a setup task that runs once, and the task that each user repeats."""
 
     setup: Task | None
-    users: dict[str, Task]
+    users: Mapping[str, Task]
 
 
 WORKLOADS = {

@@ -367,7 +367,7 @@ def test_deploy_recipe_passes_secrets_but_not_token(
         "sh",
         "-c",
         show,
-        env=running,
+        env=cluster_env,
     )
     assert output == "s3cret []\n"
 
