@@ -17,7 +17,9 @@ from testkit.visualize import options, scenarios
 
 def load_stories() -> dict[str, tuple[Path, scenarios.Scenario]]:
     """Return every story by name, together with the directory of its scenario runner."""
-    files = [ROOT / each / "tests" / "scenarios" / "stories.json" for each in SERVICES.values()]
+    files = [
+        ROOT / service / "tests" / "scenarios" / "stories.json" for service in SERVICES.values()
+    ]
     return {
         scenario["id"]: (file.parent, scenario)
         for file in files
@@ -28,18 +30,18 @@ def load_stories() -> dict[str, tuple[Path, scenarios.Scenario]]:
 
 def main(argv: list[str] | None = None) -> int:
     """Run the command and return its exit code."""
-    known = load_stories()
+    stories = load_stories()
     parser = argparse.ArgumentParser(prog="python -m testkit.story", description=__doc__)
-    parser.add_argument("name", nargs="?", choices=[*known, "all"], metavar="NAME")
+    parser.add_argument("name", nargs="?", choices=[*stories, "all"], metavar="NAME")
     options.add_arguments(parser)
-    given = parser.parse_args(argv)
-    if not (given.name or given.html):
+    args = parser.parse_args(argv)
+    if not (args.name or args.html):
         sys.stdout.write(
-            "".join(f"{name:<22} {one['title']}\n" for name, (_, one) in known.items())
+            "".join(f"{name:<22} {scenario['title']}\n" for name, (_, scenario) in stories.items())
         )
         return 0
-    chosen = [known[given.name]] if given.name in known else known.values()
-    return options.present(given, [scenarios.record(*story, given) for story in chosen])
+    selected = [stories[args.name]] if args.name in stories else stories.values()
+    return options.present(args, [scenarios.record(*story, args) for story in selected])
 
 
 if __name__ == "__main__":

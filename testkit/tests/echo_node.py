@@ -14,9 +14,9 @@ async def main() -> None:
     parser.add_argument("--addr", required=True)
     parser.add_argument("--peers", default="")
     parser.add_argument("--data_dir", type=Path, required=True)
-    flags = parser.parse_args()
-    flags.data_dir.mkdir(parents=True, exist_ok=True)
-    counter = flags.data_dir / "counter"
+    args = parser.parse_args()
+    args.data_dir.mkdir(parents=True, exist_ok=True)
+    counter = args.data_dir / "counter"
     session = ClientSession(timeout=ClientTimeout(total=0.5))
 
     async def ready(_: web.Request) -> web.Response:
@@ -27,10 +27,10 @@ async def main() -> None:
         counter.write_text(str(value))
         return web.json_response({"value": value})
 
-    async def ask(request: web.Request) -> web.Response:
+    async def probe_peer(request: web.Request) -> web.Response:
         try:
-            async with session.get(f"http://{request.query['peer']}/readyz") as answer:
-                return web.json_response({"reached": answer.status == 200})
+            async with session.get(f"http://{request.query['peer']}/readyz") as response:
+                return web.json_response({"reached": response.status == 200})
         except (OSError, TimeoutError) as error:
             return web.json_response({"reached": False, "reason": type(error).__name__})
 
@@ -45,26 +45,26 @@ async def main() -> None:
         response = web.StreamResponse()
         response.enable_chunked_encoding()
         await response.prepare(request)
-        for piece in (b"one ", b"two ", b"three"):
-            await response.write(piece)
+        for chunk in (b"one ", b"two ", b"three"):
+            await response.write(chunk)
         return response
 
     app = web.Application()
     app.router.add_get("/readyz", ready)
     app.router.add_post("/increment", increment)
-    app.router.add_get("/probe", ask)
+    app.router.add_get("/probe", probe_peer)
     app.router.add_route("*", "/echo", echo)
     app.router.add_get("/slow", slow)
     app.router.add_get("/stream", stream)
     runner = web.AppRunner(app)
     await runner.setup()
-    host, _, port = flags.addr.rpartition(":")
+    host, _, port = args.addr.rpartition(":")
     await web.TCPSite(runner, host, int(port), shutdown_timeout=0.1).start()
-    print(f"serving on {flags.addr}", file=sys.stderr, flush=True)
+    print(f"serving on {args.addr}", file=sys.stderr, flush=True)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: loop.call_soon_threadsafe(stop.set))
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, lambda *_: loop.call_soon_threadsafe(stop.set))
     await stop.wait()
     await session.close()
     await runner.cleanup()

@@ -24,12 +24,14 @@ class Site:
 
     def __init__(self) -> None:
         self.script = b""
-        self.asked = 0
+        self.request_count = 0
         self.port = 0
 
-    async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle_request(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        self.asked += 1
+        self.request_count += 1
         page = PAGE % self.script
         head = b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: %d\r\n" % len(page)
         writer.write(head + b"Connection: close\r\n\r\n" + page)
@@ -40,13 +42,15 @@ class Site:
 @pytest_asyncio.fixture(loop_scope="session")
 async def site() -> AsyncIterator[Site]:
     site = Site()
-    server = await asyncio.start_server(site.answer, "0.0.0.0")
+    server = await asyncio.start_server(site.handle_request, "0.0.0.0")
     site.port = server.sockets[0].getsockname()[1]
     async with server:
         yield site
 
 
-async def test_a_page_is_seen_and_its_errors_are_heard(visitor: Visitor, site: Site) -> None:
+async def test_page_opens_with_options_and_errors_are_recorded(
+    visitor: Visitor, site: Site
+) -> None:
     site.script = b"console.error('one'); console.log('not an error'); throw new Error('two')"
     page = await visitor.open(f"http://127.0.0.1:{site.port}/", dark=True, phone=True)
     assert await page.title() == "A page"
@@ -59,7 +63,7 @@ async def test_a_page_is_seen_and_its_errors_are_heard(visitor: Visitor, site: S
     assert visitor.errors == []
 
 
-async def test_another_address_is_not_reached(visitor: Visitor, site: Site) -> None:
+async def test_other_hosts_are_unreachable(visitor: Visitor, site: Site) -> None:
     # 127.0.0.2 stands in for a remote host: the server listens there, but it is not on the allow
     # list.
     site.script = (
@@ -72,7 +76,7 @@ async def test_another_address_is_not_reached(visitor: Visitor, site: Site) -> N
 
 
 @pytest.mark.parametrize(
-    ("url", "stays"),
+    ("url", "is_local"),
     [
         ("http://127.0.0.1:8000/", True),
         ("https://localhost/x", True),
@@ -84,5 +88,5 @@ async def test_another_address_is_not_reached(visitor: Visitor, site: Site) -> N
         ("wss://10.0.0.1/", False),
     ],
 )
-async def test_what_leaves_this_machine_is_known(url: str, stays: bool) -> None:
-    assert is_local_url(url) is stays
+async def test_is_local_url(url: str, is_local: bool) -> None:
+    assert is_local_url(url) is is_local

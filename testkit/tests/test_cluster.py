@@ -35,15 +35,15 @@ from testkit.cluster.process import _parent_death_prefix
 from testkit.history import History
 
 pytestmark = pytest.mark.cluster
-NODE = Path(__file__).with_name("echo_node.py")
-REROUTED = Path(cluster_package.__file__).with_name("proxy_launcher.py")
+ECHO_NODE = Path(__file__).with_name("echo_node.py")
+PROXY_LAUNCHER = Path(cluster_package.__file__).with_name("proxy_launcher.py")
 
 
 def argv(view: NodeView) -> list[str]:
     peers = ",".join(view.dial(other) for other in view.others())
     return [
         sys.executable,
-        str(NODE),
+        str(ECHO_NODE),
         "--addr",
         view.bind(),
         "--peers",
@@ -53,34 +53,34 @@ def argv(view: NodeView) -> list[str]:
     ]
 
 
-async def reaches(cluster: Cluster, source: int, target: int) -> bool:
+async def can_reach(cluster: Cluster, source: int, target: int) -> bool:
     async with cluster.client(source) as client:
         reply = await client.get("/probe", peer=cluster.views[source].dial(target))
         assert isinstance(reply, Reply), reply
         return bool(reply.json["reached"])
 
 
-async def test_nodes_survive_kill_restart_and_power_cut_with_their_files(tmp_path: Path) -> None:
+async def test_data_survives_kill_and_power_cut(tmp_path: Path) -> None:
     async with Cluster(argv, 2, root=tmp_path) as cluster:
         async with cluster.client(0) as client:
             first = await client.post("/increment", {})
             assert isinstance(first, Reply)
             assert first.json == {"value": 1}
             cluster.kill(0)
-            gone = await client.post("/increment", {})
-            assert isinstance(gone, NoReply)
+            while_down = await client.post("/increment", {})
+            assert isinstance(while_down, NoReply)
             await cluster.start_all()
             cluster.power_cut()
             assert not any(node.running for node in cluster.nodes)
             await cluster.start_all()
-            again = await client.post("/increment", {})
-            assert isinstance(again, Reply)
-            assert again.json == {"value": 2}
+            after_restart = await client.post("/increment", {})
+            assert isinstance(after_restart, Reply)
+            assert after_restart.json == {"value": 2}
         assert await cluster.terminate_all() == [0, 0]
     assert not any(node.running for node in cluster.nodes)
 
 
-async def test_a_paused_node_answers_nothing_and_goes_on_when_resumed(tmp_path: Path) -> None:
+async def test_paused_node_responds_only_after_resume(tmp_path: Path) -> None:
     async with Cluster(argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
         cluster.pause(0)
         outcome = await client.get("/readyz", timeout_s=0.3)
@@ -91,32 +91,32 @@ async def test_a_paused_node_answers_nothing_and_goes_on_when_resumed(tmp_path: 
         assert isinstance(await client.get("/readyz"), Reply)
 
 
-async def test_cuts_act_on_one_direction_of_one_link(tmp_path: Path) -> None:
+async def test_link_faults_affect_only_the_given_direction(tmp_path: Path) -> None:
     async with Cluster(argv, 3, root=tmp_path, proxied=("http",)) as cluster:
-        assert await reaches(cluster, 0, 1)
+        assert await can_reach(cluster, 0, 1)
         cluster.cut(0, 1, one_way=True)
-        assert not await reaches(cluster, 0, 1)
-        assert await reaches(cluster, 1, 0)
-        assert await reaches(cluster, 0, 2)
+        assert not await can_reach(cluster, 0, 1)
+        assert await can_reach(cluster, 1, 0)
+        assert await can_reach(cluster, 0, 2)
         cluster.heal()
-        assert await reaches(cluster, 0, 1)
+        assert await can_reach(cluster, 0, 1)
         cluster.partition({0}, {1, 2}, silent=True)
-        assert not await reaches(cluster, 1, 0)
-        assert not await reaches(cluster, 0, 2)
-        assert await reaches(cluster, 1, 2)
+        assert not await can_reach(cluster, 1, 0)
+        assert not await can_reach(cluster, 0, 2)
+        assert await can_reach(cluster, 1, 2)
         cluster.heal()
-        assert await reaches(cluster, 1, 0)
+        assert await can_reach(cluster, 1, 0)
 
 
-def rerouted(view: NodeView) -> list[str]:
+def argv_with_launcher(view: NodeView) -> list[str]:
     """Return a command line that redirects connections to the peers' real addresses."""
     routes = ",".join(f"{view.real(other)}={view.dial(other)}" for other in view.others())
-    return [sys.executable, str(REROUTED), routes, *argv(view)[1:]]
+    return [sys.executable, str(PROXY_LAUNCHER), routes, *argv(view)[1:]]
 
 
-async def test_links_to_addresses_that_a_node_was_never_told_can_be_cut(tmp_path: Path) -> None:
+async def test_proxy_launcher_redirects_connections_to_real_addresses(tmp_path: Path) -> None:
     async with (
-        Cluster(rerouted, 2, root=tmp_path, proxied=["http"]) as cluster,
+        Cluster(argv_with_launcher, 2, root=tmp_path, proxied=["http"]) as cluster,
         cluster.client(0) as client,
     ):
         for cut in (False, True):
@@ -127,26 +127,26 @@ async def test_links_to_addresses_that_a_node_was_never_told_can_be_cut(tmp_path
             assert reply.json["reached"] is not cut
 
 
-def test_nothing_is_left_of_a_node_that_is_killed_as_it_starts(tmp_path: Path) -> None:
+def test_kill_during_startup_leaves_no_process(tmp_path: Path) -> None:
     psutil = pytest.importorskip("psutil", reason="only Windows starts a node in two steps")
-    idles = [sys.executable, "-c", "import time; time.sleep(60)", str(tmp_path)]
+    sleep_command = [sys.executable, "-c", "import time; time.sleep(60)", str(tmp_path)]
     for after_ms in range(0, 120, 4):
-        with NodeProcess("node", idles, log=tmp_path / "log"):
+        with NodeProcess("node", sleep_command, log=tmp_path / "log"):
             time.sleep(after_ms / 1000)
-    commands = [each.info["cmdline"] or () for each in psutil.process_iter(["cmdline"])]
+    commands = [process.info["cmdline"] or () for process in psutil.process_iter(["cmdline"])]
     assert not [command for command in commands if str(tmp_path) in command]
 
 
-async def test_a_node_that_dies_early_is_reported_with_its_log(tmp_path: Path) -> None:
-    node = NodeProcess("n", [sys.executable, str(NODE), "--nonsense"], log=tmp_path / "n.log")
+async def test_early_exit_is_reported_with_the_log(tmp_path: Path) -> None:
+    node = NodeProcess("n", [sys.executable, str(ECHO_NODE), "--nonsense"], log=tmp_path / "n.log")
     with node, pytest.raises(ProcessFailure, match=r"unrecognized arguments|required"):
         await node.wait_url(f"http://127.0.0.1:{free_port()}/readyz")
     assert node.returncode == 2
 
 
-async def test_log_lines_can_be_waited_for_per_incarnation(tmp_path: Path) -> None:
+async def test_wait_log_reads_only_the_current_incarnation(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
-    command = [sys.executable, str(NODE), "--addr", address, "--data_dir", str(tmp_path / "d")]
+    command = [sys.executable, str(ECHO_NODE), "--addr", address, "--data_dir", str(tmp_path / "d")]
     with NodeProcess("n", command, log=tmp_path / "n.log") as node:
         assert address in await node.wait_log("serving on")
         await node.restart(f"http://{address}/readyz")
@@ -155,7 +155,7 @@ async def test_log_lines_can_be_waited_for_per_incarnation(tmp_path: Path) -> No
             await node.wait_log("no such line", timeout_s=0.1)
 
 
-async def test_the_http_client_reads_lengths_chunks_and_errors_as_values(tmp_path: Path) -> None:
+async def test_http_client_parses_responses_and_returns_errors(tmp_path: Path) -> None:
     async with Cluster(argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
         big = b"x" * 300_000
         echoed = await client.request("PUT", "/echo", body=big)
@@ -171,21 +171,21 @@ async def test_the_http_client_reads_lengths_chunks_and_errors_as_values(tmp_pat
         head = await client.request("HEAD", "/readyz")
         assert isinstance(head, Reply)
         assert head.body == b""
-        late = await client.get("/slow", timeout_s=0.2)
-        assert late == NoReply("timeout", False, "no response within 0.2 s")
+        timed_out = await client.get("/slow", timeout_s=0.2)
+        assert timed_out == NoReply("timeout", False, "no response within 0.2 s")
         assert isinstance(await client.get("/readyz"), Reply)
         broken = await client.raw(b"\x00\x01 nonsense\r\n\r\n")
         assert isinstance(broken, NoReply) or broken.status == 400
-    async with HttpClient("127.0.0.1", free_port()) as nobody:
-        refused = await nobody.get("/")
+    async with HttpClient("127.0.0.1", free_port()) as unconnected:
+        refused = await unconnected.get("/")
         assert isinstance(refused, NoReply)
         assert (refused.kind, refused.definite) == ("refused", True)
 
 
-@pytest.mark.parametrize("beside", [False, True] if CAN_SHARE_PORTS else [True])
-async def test_nodes_come_and_go_on_a_reserved_port(beside: bool) -> None:
+@pytest.mark.parametrize("use_marker_port", [False, True] if CAN_SHARE_PORTS else [True])
+async def test_reserved_port_can_be_bound_repeatedly(use_marker_port: bool) -> None:
     """The marker port is the method used on Windows and macOS, but it also works on Linux."""
-    reservations = [Reservation(use_marker_port=beside) for _ in range(50)]
+    reservations = [Reservation(use_marker_port=use_marker_port) for _ in range(50)]
     assert len({reservation.port for reservation in reservations}) == 50
     for _ in range(2):
         server = await asyncio.start_server(
@@ -197,29 +197,27 @@ async def test_nodes_come_and_go_on_a_reserved_port(beside: bool) -> None:
         reservation.release()
 
 
-@pytest.mark.parametrize("beside", [False, True] if CAN_SHARE_PORTS else [True])
-def test_a_reserved_port_is_given_to_nobody_else(
-    beside: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    held = Reservation(use_marker_port=beside)
-    if beside:
-        monkeypatch.setattr(ports, "EVEN_PORTS", [held.port])
+@pytest.mark.parametrize("use_marker_port", [False, True] if CAN_SHARE_PORTS else [True])
+def test_reserved_port_is_exclusive(use_marker_port: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    reservation = Reservation(use_marker_port=use_marker_port)
+    if use_marker_port:
+        monkeypatch.setattr(ports, "EVEN_PORTS", [reservation.port])
         with pytest.raises(RuntimeError, match="no free port"):
             Reservation(use_marker_port=True)
     else:
-        with socket.socket() as thief, pytest.raises(OSError, match="in use"):
-            thief.bind(("127.0.0.1", held.port))
-    held.release()
+        with socket.socket() as intruder, pytest.raises(OSError, match="in use"):
+            intruder.bind(("127.0.0.1", reservation.port))
+    reservation.release()
 
 
 @pytest.mark.skipif(not CAN_SHARE_PORTS, reason="other platforms reserve a marker port instead")
-def test_a_free_port_and_that_of_a_cut_link_are_given_to_nobody_else() -> None:
-    given = free_port()
-    link = LinkProxy(f"127.0.0.1:{given}")
+def test_free_port_and_cut_link_stay_reserved() -> None:
+    target_port = free_port()
+    link = LinkProxy(f"127.0.0.1:{target_port}")
     link.cut()
-    for port in (given, int(link.address.rpartition(":")[2])):
-        with socket.socket() as thief, pytest.raises(OSError, match="in use"):
-            thief.bind(("127.0.0.1", port))
+    for port in (target_port, int(link.address.rpartition(":")[2])):
+        with socket.socket() as intruder, pytest.raises(OSError, match="in use"):
+            intruder.bind(("127.0.0.1", port))
     link.close()
 
 
@@ -233,7 +231,7 @@ async def echo_server() -> tuple[asyncio.Server, str]:
     return server, f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-async def test_a_link_delays_holds_and_resets() -> None:
+async def test_link_proxy_delays_blackholes_and_cuts() -> None:
     server, address = await echo_server()
     link = LinkProxy(address)
     try:
@@ -242,10 +240,10 @@ async def test_a_link_delays_holds_and_resets() -> None:
         writer.write(b"hello")
         assert await asyncio.wait_for(reader.readexactly(5), 20) == b"hello"
         link.delay(150, "forward")
-        began = time.monotonic()
+        started = time.monotonic()
         writer.write(b"later")
         assert await asyncio.wait_for(reader.readexactly(5), 20) == b"later"
-        assert time.monotonic() - began >= 0.15
+        assert time.monotonic() - started >= 0.15
         link.heal()
         link.blackhole("backward")
         writer.write(b"stuck")
@@ -270,7 +268,7 @@ async def test_a_link_delays_holds_and_resets() -> None:
     assert not [t for t in threading.enumerate() if t.name == "link-proxies"]
 
 
-async def test_a_link_passes_the_end_of_the_stream_and_a_dead_target() -> None:
+async def test_link_proxy_forwards_eof_and_resets_if_target_is_down() -> None:
     server, address = await echo_server()
     link = LinkProxy(address)
     port = int(link.address.rpartition(":")[2])
@@ -282,22 +280,22 @@ async def test_a_link_passes_the_end_of_the_stream_and_a_dead_target() -> None:
     server.close()
     await server.wait_closed()
 
-    async def talk() -> bytes:  # The reset may arrive during connect().
+    async def connect_and_read() -> bytes:  # The reset may arrive during connect().
         reader, _ = await asyncio.open_connection("127.0.0.1", port)
         return await asyncio.wait_for(reader.read(), 20)
 
     with pytest.raises(ConnectionResetError):
-        await talk()
+        await connect_and_read()
     link.close()
 
 
-def test_files_are_cut_and_flipped_where_asked(tmp_path: Path) -> None:
+def test_flip_bit_and_cut_tail(tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_bytes(bytes(100))
-    at = flip_bit(path, seed=3, start=10, end=20)
+    flipped = flip_bit(path, seed=3, start=10, end=20)
     changed = [offset for offset, byte in enumerate(path.read_bytes()) if byte]
-    assert changed == [at]
-    assert 10 <= at < 20
+    assert changed == [flipped]
+    assert 10 <= flipped < 20
     cut_tail(path, 95)
     assert path.read_bytes() == bytes(5)
     cut_tail(path, 95)
@@ -305,7 +303,7 @@ def test_files_are_cut_and_flipped_where_asked(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs prlimit, which exists only on Linux")
-async def test_a_node_can_be_made_to_run_out_of_room_and_get_it_back(tmp_path: Path) -> None:
+async def test_file_size_limit_can_be_set_and_lifted(tmp_path: Path) -> None:
     async with Cluster(argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
 
         async def status() -> int:
@@ -322,7 +320,7 @@ async def test_a_node_can_be_made_to_run_out_of_room_and_get_it_back(tmp_path: P
 
 
 @pytest.mark.parametrize("fork", [False, True])
-def test_a_node_has_its_own_words_folder_and_environment(tmp_path: Path, fork: bool) -> None:
+def test_node_gets_its_arguments_directory_and_environment(tmp_path: Path, fork: bool) -> None:
     program = tmp_path / "program.py"
     program.write_text(
         "import os, sys\n"
@@ -342,9 +340,9 @@ def test_a_node_has_its_own_words_folder_and_environment(tmp_path: Path, fork: b
 
 @pytest.mark.parametrize("fork", [False, True])
 @pytest.mark.skipif(not _parent_death_prefix(), reason="needs Linux's setpriv")
-def test_nodes_die_with_a_test_runner_that_is_killed(tmp_path: Path, fork: bool) -> None:
+def test_nodes_die_when_the_test_runner_is_killed(tmp_path: Path, fork: bool) -> None:
     address = f"127.0.0.1:{free_port()}"
-    command = [sys.executable, str(NODE), "--addr", address, "--data_dir", str(tmp_path / "d")]
+    command = [sys.executable, str(ECHO_NODE), "--addr", address, "--data_dir", str(tmp_path / "d")]
     program = (
         "import pathlib, sys, time; from testkit.cluster import NodeProcess;"
         f"log = pathlib.Path({str(tmp_path / 'log')!r});"
@@ -357,28 +355,28 @@ def test_nodes_die_with_a_test_runner_that_is_killed(tmp_path: Path, fork: bool)
     pid = int(runner.stdout.readline())
     deadline = time.monotonic() + 20
     # Wait until setpriv has set the signal and run the node. The command line is empty during exec.
-    while b"setpriv" in (line := Path(f"/proc/{pid}/cmdline").read_bytes()) or not line:
+    while b"setpriv" in (cmdline := Path(f"/proc/{pid}/cmdline").read_bytes()) or not cmdline:
         assert time.monotonic() < deadline, "the node never started"
         time.sleep(0.02)
     runner.kill()
     runner.wait()
     runner.stdout.close()
     deadline = time.monotonic() + 20
-    while _exists(pid):
+    while _is_running(pid):
         assert time.monotonic() < deadline, f"node {pid} outlived the process that started it"
         time.sleep(0.02)
 
 
-def _exists(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:
         return "Z" not in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except FileNotFoundError:
         return False
 
 
-async def test_waiting_returns_what_came_and_names_what_did_not() -> None:
-    seen = iter([None, 0, "", "here"])
-    assert await until(lambda: next(seen)) == "here"
+async def test_until_returns_the_value_or_names_the_condition() -> None:
+    values = iter([None, 0, "", "here"])
+    assert await until(lambda: next(values)) == "here"
 
     async def never() -> bool:
         return False
@@ -387,7 +385,7 @@ async def test_waiting_returns_what_came_and_names_what_did_not() -> None:
         await until(never, "an impossible condition", timeout_s=0.05)
 
 
-def test_outcomes_settle_operations_as_ok_failed_or_unknown() -> None:
+def test_record_outcome_distinguishes_ok_fail_and_unknown() -> None:
     def status(outcome: Reply | NoReply) -> str:
         history = History(clock=lambda: 0)
         operation = history.invoke("c", "write", "k", 1)

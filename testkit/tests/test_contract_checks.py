@@ -25,7 +25,7 @@ SERVICE: Final = contract.Service(
     link_path=None,
 )
 # Checks that even the echo node passes, or that do not apply to it.
-KEPT: Final = (
+EXCLUDED_CHECKS: Final = (
     "example_requests_succeed",
     "content_type_is_ignored",
     "unusual_text_is_never_500",
@@ -39,8 +39,8 @@ KEPT: Final = (
 )
 
 
-def _fails(checks: tuple[Any, ...]) -> list[Any]:
-    return [check for check in checks if contract.name(check) not in KEPT]
+def _expected_to_fail(checks: tuple[Any, ...]) -> list[Any]:
+    return [check for check in checks if contract.name(check) not in EXCLUDED_CHECKS]
 
 
 @pytest.fixture(scope="module")
@@ -49,14 +49,14 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[contract.Target
         yield running
 
 
-@pytest.mark.parametrize("check", _fails(contract.CHECKS), ids=contract.name)
-async def test_a_node_without_a_contract_fails(check: Any, target: contract.Target) -> None:
+@pytest.mark.parametrize("check", _expected_to_fail(contract.CHECKS), ids=contract.name)
+async def test_check_fails_on_echo_node(check: Any, target: contract.Target) -> None:
     with pytest.raises((AssertionError, KeyError, ValueError)):
         await check(target)
 
 
-@pytest.mark.parametrize("check", _fails(contract.STARTUP), ids=contract.name)
-async def test_a_careless_start_fails(
+@pytest.mark.parametrize("check", _expected_to_fail(contract.STARTUP), ids=contract.name)
+async def test_startup_check_fails_on_echo_node(
     check: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # One check waits for an exit that never happens, so shorten the timeout.
@@ -65,14 +65,14 @@ async def test_a_careless_start_fails(
         await check(SERVICE, tmp_path)
 
 
-def test_flags_are_replaced_in_either_form() -> None:
-    replaced = contract.startup._with_flag
-    assert replaced(["--id", "a", "--x=1"], "--id", "b") == ["--id", "b", "--x=1"]
-    assert replaced(["--id", "a", "--x=1"], "--x", "2") == ["--id", "a", "--x=2"]
-    assert replaced([sys.executable], "--new", "1") == [sys.executable, "--new=1"]
+def test_with_flag_handles_both_syntaxes() -> None:
+    with_flag = contract.startup._with_flag
+    assert with_flag(["--id", "a", "--x=1"], "--id", "b") == ["--id", "b", "--x=1"]
+    assert with_flag(["--id", "a", "--x=1"], "--x", "2") == ["--id", "a", "--x=2"]
+    assert with_flag([sys.executable], "--new", "1") == [sys.executable, "--new=1"]
 
 
-def test_every_check_has_a_name_of_its_own() -> None:
+def test_check_names_are_unique() -> None:
     names = [contract.name(check) for check in (*contract.CHECKS, *contract.STARTUP)]
     assert len(set(names)) == len(names)
 

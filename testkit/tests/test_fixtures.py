@@ -73,11 +73,11 @@ def test_cluster_is_reset_between_tests(request, kafka_cluster):
 
 
 @pytest.mark.cluster
-def test_a_suite_has_real_clusters_and_sees_their_logs_when_it_fails(tmp_path: Path) -> None:
+def test_external_suite_gets_a_cluster_and_logs_on_failure(tmp_path: Path) -> None:
     (tmp_path / "test_shop.py").write_text(SUITE)
-    folders = [ROOT, ROOT / "distributed-lock-py" / "src"]
+    import_paths = [ROOT, ROOT / "distributed-lock-py" / "src"]
     inherited = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
-    done = subprocess.run(
+    result = subprocess.run(
         [
             sys.executable,
             "-m",
@@ -88,25 +88,25 @@ def test_a_suite_has_real_clusters_and_sees_their_logs_when_it_fails(tmp_path: P
             "asyncio_mode=auto",
         ],
         cwd=tmp_path,
-        env={**inherited, "PYTHONPATH": os.pathsep.join(map(str, folders))},
+        env={**inherited, "PYTHONPATH": os.pathsep.join(map(str, import_paths))},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
         timeout=110 * TIMEOUT_SCALE,
         check=False,
     )
-    assert "1 failed, 1 passed" in done.stdout, done.stdout
-    assert "AssertionError: assert 'node" in done.stdout
-    assert "- lock node3 -" in done.stdout
-    assert "WON election" in done.stdout
+    assert "1 failed, 1 passed" in result.stdout, result.stdout
+    assert "AssertionError: assert 'node" in result.stdout
+    assert "- lock node3 -" in result.stdout
+    assert "WON election" in result.stdout
 
 
-def test_a_service_that_is_not_installed_is_named(tmp_path: Path) -> None:
+def test_missing_service_reports_the_install_command(tmp_path: Path) -> None:
     with pytest.raises(NotInstalled, match=r"pip install \./queue-py"):
         LiveCluster(replace(LAYOUTS["queue"], package="no_such_package"), tmp_path)
 
 
-def test_a_cluster_without_a_leader_says_so(tmp_path: Path) -> None:
+def test_leader_raises_for_a_leaderless_service(tmp_path: Path) -> None:
     cluster = LiveCluster(LAYOUTS["cache"], tmp_path)
     with (
         closing(cluster),
@@ -117,7 +117,7 @@ def test_a_cluster_without_a_leader_says_so(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", ["client", "blocking"])
 @pytest.mark.parametrize("service", ["lock", "queue", "cache"])  # The store needs a certificate.
-def test_each_cluster_has_both_clients(service: str, kind: str, tmp_path: Path) -> None:
+def test_layout_creates_async_and_blocking_clients(service: str, kind: str, tmp_path: Path) -> None:
     layout = LAYOUTS[service]
-    made = layout.client(import_module(f"{layout.package}.{kind}"), ["http://node:1"], tmp_path)
-    assert hasattr(made, "__aenter__" if kind == "client" else "__enter__")
+    client = layout.client(import_module(f"{layout.package}.{kind}"), ["http://node:1"], tmp_path)
+    assert hasattr(client, "__aenter__" if kind == "client" else "__enter__")

@@ -36,7 +36,7 @@ def history(*rows: Row, key: str = "x") -> list[Operation]:
     ]
 
 
-GOOD: dict[str, tuple[Model, list[Operation]]] = {
+VALID: dict[str, tuple[Model, list[Operation]]] = {
     "empty history": (Register(), []),
     "read concurrent with a write sees either value": (
         Register(),
@@ -118,7 +118,7 @@ GOOD: dict[str, tuple[Model, list[Operation]]] = {
         ),
     ),
 }
-BAD: dict[str, tuple[Model, list[Operation]]] = {
+INVALID: dict[str, tuple[Model, list[Operation]]] = {
     "stale read": (
         Register(),
         history(
@@ -217,15 +217,15 @@ BAD: dict[str, tuple[Model, list[Operation]]] = {
 }
 
 
-@pytest.mark.parametrize("name", GOOD)
-def test_it_accepts(name: str) -> None:
-    model, operations = GOOD[name]
+@pytest.mark.parametrize("name", VALID)
+def test_valid_history_is_accepted(name: str) -> None:
+    model, operations = VALID[name]
     linearizable.check(operations, model).require()
 
 
-@pytest.mark.parametrize("name", BAD)
-def test_it_refuses(name: str) -> None:
-    model, operations = BAD[name]
+@pytest.mark.parametrize("name", INVALID)
+def test_invalid_history_is_rejected(name: str) -> None:
+    model, operations = INVALID[name]
     verdict = linearizable.check(operations, model)
     assert verdict.valid is False
     with pytest.raises(AssertionError, match="not linearizable"):
@@ -234,17 +234,17 @@ def test_it_refuses(name: str) -> None:
 
 def brute_force(operations: list[Operation], model: Model) -> bool:
     """Decide linearizability by trying every order, with and without each unknown operation."""
-    live = [operation for operation in operations if operation.status != "fail"]
-    certain = [o for o in live if o.status == "ok"]
-    open_ended = [o for o in live if o.status != "ok"]
-    for mask in range(1 << len(open_ended)):
-        chosen = certain + [o for bit, o in enumerate(open_ended) if mask >> bit & 1]
-        if any(_shows(order, model) for order in permutations(chosen)):
+    candidates = [operation for operation in operations if operation.status != "fail"]
+    completed = [o for o in candidates if o.status == "ok"]
+    unknown = [o for o in candidates if o.status != "ok"]
+    for mask in range(1 << len(unknown)):
+        chosen = completed + [o for bit, o in enumerate(unknown) if mask >> bit & 1]
+        if any(_is_valid_order(order, model) for order in permutations(chosen)):
             return True
     return False
 
 
-def _shows(order: tuple[Operation, ...], model: Model) -> bool:
+def _is_valid_order(order: tuple[Operation, ...], model: Model) -> bool:
     for index, operation in enumerate(order):
         for later in order[index + 1 :]:
             if later.completed_us is not None and later.completed_us < operation.invoked_us:
@@ -288,7 +288,7 @@ def tiny_histories(draw: st.DrawFn) -> list[Operation]:
 
 @given(tiny_histories())
 @settings(max_examples=200, deadline=None)
-def test_it_agrees_with_brute_force_on_tiny_histories(operations: list[Operation]) -> None:
+def test_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
     verdict = linearizable.check(operations, Register())
     assert verdict.valid is brute_force(operations, Register())
     if verdict.valid is False:
@@ -297,7 +297,7 @@ def test_it_agrees_with_brute_force_on_tiny_histories(operations: list[Operation
         )
 
 
-def test_keys_are_judged_apart_and_failed_operations_never_happened() -> None:
+def test_keys_are_independent_and_failed_operations_are_ignored() -> None:
     good = history(("a", "write", 1, 0, 1, None), ("a", "read", None, 2, 3, 1), key="x")
     bad = history(("a", "write", 1, 0, 1, None), ("a", "read", None, 2, 3, None), key="y")
     verdict = linearizable.check(good + bad, Register())
@@ -307,7 +307,7 @@ def test_keys_are_judged_apart_and_failed_operations_never_happened() -> None:
     linearizable.check(good + bad, Register()).require()
 
 
-def test_the_window_leaves_out_what_it_does_not_need() -> None:
+def test_counterexample_omits_unneeded_reads() -> None:
     rows: list[Row] = []
     for step in range(200):
         rows.append(("a", "write", step, step * 10, step * 10 + 1, None))
@@ -319,7 +319,7 @@ def test_the_window_leaves_out_what_it_does_not_need() -> None:
     assert sum(operation.kind == "read" for operation in verdict.window) == 1
 
 
-def test_it_gives_up_when_the_search_is_bounded() -> None:
+def test_verdict_is_inconclusive_at_the_search_limit() -> None:
     rows: list[Row] = [(f"p{n}", "incr", 1, 0, 1000, None) for n in range(12)]
     rows.append(("q", "read", None, 2000, 2001, 99))
     operations = history(*rows)
@@ -331,7 +331,7 @@ def test_it_gives_up_when_the_search_is_bounded() -> None:
         verdict.require()
 
 
-def test_ten_thousand_operations_are_judged_quickly() -> None:
+def test_large_history_stays_within_the_search_limit() -> None:
     rows: list[Row] = []
     for step in range(2_500):
         base = step * 100
@@ -344,7 +344,7 @@ def test_ten_thousand_operations_are_judged_quickly() -> None:
     linearizable.check(history(*rows), Register()).require()
 
 
-def test_histories_are_kept_and_loaded(tmp_path: Path) -> None:
+def test_history_round_trips_through_a_file(tmp_path: Path) -> None:
     clock = iter([5, 5, 5, 9])
     recorded = History(clock=lambda: next(clock))
     first = recorded.invoke("a", "write", "x", {"deep": [1, None]})

@@ -37,7 +37,7 @@ TOGETHER = {"together": "r1"}
 TWO_OF_THREE = {"type": "semaphore", "permits": 2, "limit": 3}
 ONE_OF_THREE = {"type": "semaphore", "permits": 1, "limit": 3}
 
-GOOD = {
+VALID = {
     "lock passes to a waiter": history(
         ("a", "acquire", "l", None, 0, 1, 1),
         ("b", "acquire", "l", None, 0, 6, 2),
@@ -89,7 +89,7 @@ GOOD = {
         ("a", "acquire", "l", None, 0, 10, 2), ("b", "acquire", "m", None, 0, 9, 1)
     ),
 }
-BAD = {
+INVALID = {
     "two exclusive holders": history(
         ("a", "acquire", "l", None, 0, 1, 1), ("b", "acquire", "l", None, 2, 3, 2)
     ),
@@ -137,13 +137,13 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize("name", GOOD)
-def test_it_accepts(name: str) -> None:
-    locks.check(GOOD[name]).require()
+@pytest.mark.parametrize("name", VALID)
+def test_valid_history_is_accepted(name: str) -> None:
+    locks.check(VALID[name]).require()
 
 
-@pytest.mark.parametrize("name", BAD)
-def test_it_refuses(name: str) -> None:
-    verdict = locks.check(BAD[name])
+@pytest.mark.parametrize("name", INVALID)
+def test_invalid_history_is_rejected(name: str) -> None:
+    verdict = locks.check(INVALID[name])
     assert verdict.valid is False
     assert len(verdict.window) >= 2

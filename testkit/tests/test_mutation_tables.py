@@ -8,11 +8,13 @@ TABLES = sorted(mutations.ROOT.glob("*/tests/mutations.toml"))
 
 
 @pytest.mark.parametrize("service", [table.parents[1].name for table in TABLES])
-def test_every_planted_bug_fits_its_file_and_names_tests_that_exist(service: str) -> None:
-    folder = mutations.ROOT / service
-    for bug in mutations.load(folder):
-        assert bug.new in mutations.mutated_source(bug, folder)
-        for test in bug.catch:
+def test_mutations_apply_and_name_existing_tests(service: str) -> None:
+    service_dir = mutations.ROOT / service
+    for mutation in mutations.load(service_dir):
+        assert mutation.new in mutations.mutated_source(mutation, service_dir)
+        for test in mutation.catch:
             file, *names = test.partition("[")[0].split("::")
-            assert (folder / file).exists(), bug.id
-            assert all(name in (folder / file).read_text("utf-8") for name in names), bug.id
+            assert (service_dir / file).exists(), mutation.id
+            assert all(name in (service_dir / file).read_text("utf-8") for name in names), (
+                mutation.id
+            )

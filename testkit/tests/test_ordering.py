@@ -6,7 +6,7 @@ from testkit.ordering import interleave_files
 
 
 @dataclass(frozen=True)
-class Stub:
+class FakeItem:
     nodeid: str
     marks: frozenset[str] = field(default_factory=frozenset)
 
@@ -14,28 +14,31 @@ class Stub:
         return name if name in self.marks else None
 
 
-def file(name: str, count: int, *marks: str) -> list[Stub]:
-    return [Stub(f"{name}.py::test_{n}", frozenset(marks)) for n in range(count)]
+def make_items(name: str, count: int, *marks: str) -> list[FakeItem]:
+    return [FakeItem(f"{name}.py::test_{n}", frozenset(marks)) for n in range(count)]
 
 
-def test_waiting_and_computing_files_take_turns_and_simulations_come_first() -> None:
-    unit, other = file("unit", 3), file("other", 1)
-    sim, chaos, rows = (
-        file("sim", 2, "sim"),
-        file("chaos", 2, "cluster"),
-        file("api", 1, "cluster"),
+def test_cluster_and_cpu_files_alternate_with_simulations_first() -> None:
+    unit, other = make_items("unit", 3), make_items("other", 1)
+    sim, chaos, api = (
+        make_items("sim", 2, "sim"),
+        make_items("chaos", 2, "cluster"),
+        make_items("api", 1, "cluster"),
     )
-    assert interleave_files([*unit, *chaos, *other, *sim, *rows]) == [
+    assert interleave_files([*unit, *chaos, *other, *sim, *api]) == [
         *chaos,
         *sim,
-        *rows,
+        *api,
         *unit,
         *other,
     ]
 
 
-def test_one_kind_alone_keeps_its_order() -> None:
-    chaos, rows = file("chaos", 2, "cluster"), file("api", 3, "cluster")
-    assert interleave_files([*chaos, *rows]) == [*chaos, *rows]
-    assert interleave_files([*file("b", 2), *file("a", 1)]) == [*file("b", 2), *file("a", 1)]
+def test_files_of_one_kind_keep_their_order() -> None:
+    chaos, api = make_items("chaos", 2, "cluster"), make_items("api", 3, "cluster")
+    assert interleave_files([*chaos, *api]) == [*chaos, *api]
+    assert interleave_files([*make_items("b", 2), *make_items("a", 1)]) == [
+        *make_items("b", 2),
+        *make_items("a", 1),
+    ]
     assert interleave_files([]) == []

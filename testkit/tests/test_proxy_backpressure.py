@@ -6,7 +6,7 @@ from contextlib import suppress
 from testkit.cluster import LinkProxy
 
 
-def test_the_oldest_dial_into_a_blackhole_gives_way_to_the_newest() -> None:
+def test_oldest_blackholed_connection_is_dropped_at_the_limit() -> None:
     with socket.create_server(("127.0.0.1", 0)) as target:
         target.settimeout(60)
         proxy = LinkProxy(f"127.0.0.1:{target.getsockname()[1]}", max_waiting=1)
@@ -21,7 +21,7 @@ def test_the_oldest_dial_into_a_blackhole_gives_way_to_the_newest() -> None:
                     assert oldest.recv(1) == b""
                 newest.sendall(b"x")
                 proxy.heal()
-                with target.accept()[0] as arrived:
-                    assert arrived.recv(1) == b"x"
+                with target.accept()[0] as accepted:
+                    assert accepted.recv(1) == b"x"
         finally:
             proxy.close()

@@ -29,14 +29,14 @@ from testkit.sim import (
     seeds,
 )
 from testkit.sim.__main__ import split_target
-from testkit.tests.toy_sim import HASTY, HONEST, ToyHarness, ToyNode
+from testkit.tests.toy_sim import BUGGY, CORRECT, ToyHarness, ToyNode
 
 ROOT = Path(__file__).resolve().parents[2]
 KINDS = ("crash", "stop", "pause", "partition", "isolate", "one_way", "power_cut", "sync_failure")
 
 
-def test_every_kind_of_fault_happens_and_the_honest_toy_survives_them() -> None:
-    coverage = run_many(HONEST, seeds(60))
+def test_correct_node_survives_every_kind_of_fault() -> None:
+    coverage = run_many(CORRECT, seeds(60))
     for kind in (*KINDS, "wall_jump"):
         coverage.require("fault_" + kind, 5)
     for name in ("starts", "timeouts", "messages", "halts", "net_cut", "net_dropped"):
@@ -45,23 +45,23 @@ def test_every_kind_of_fault_happens_and_the_honest_toy_survives_them() -> None:
     coverage.require("net_duplicated", 1)
 
 
-def test_a_node_that_answers_before_its_sync_is_caught_and_its_seed_replays() -> None:
+def test_reply_before_sync_is_caught_and_replayable() -> None:
     with pytest.raises(SimFailure, match="lost an acknowledged increment") as caught:
-        run_many(HASTY, range(60))
+        run_many(BUGGY, range(60))
     failure = caught.value
     assert f"seed {failure.seed}" in str(failure)
     assert "CRASH" in failure.report
-    with pytest.raises(SimFailure) as again:
-        run(HASTY, failure.seed)
-    assert str(again.value) == str(failure)
+    with pytest.raises(SimFailure) as replayed:
+        run(BUGGY, failure.seed)
+    assert str(replayed.value) == str(failure)
 
 
-def test_the_seed_alone_decides_in_any_process_whatever_its_hash_seed() -> None:
+def test_run_is_independent_of_process_and_hash_seed() -> None:
     program = (
         "from testkit.sim import run; from testkit.tests.toy_sim import CORRECT;"
         "print([run(CORRECT, seed, fingerprint=True).fingerprint for seed in range(4)])"
     )
-    seen = {
+    outputs = {
         subprocess.run(
             [sys.executable, "-c", program],
             cwd=ROOT,
@@ -72,13 +72,13 @@ def test_the_seed_alone_decides_in_any_process_whatever_its_hash_seed() -> None:
         ).stdout
         for hash_seed in ("1", "2")
     }
-    here = [run(HONEST, seed, fingerprint=True).fingerprint for seed in range(4)]
-    assert seen == {f"{here}\n"}
-    assert len(set(here)) == 4
+    expected = [run(CORRECT, seed, fingerprint=True).fingerprint for seed in range(4)]
+    assert outputs == {f"{expected}\n"}
+    assert len(set(expected)) == 4
 
 
 @pytest.mark.parametrize(
-    ("text", "what", "name"),
+    ("text", "target", "name"),
     [
         ("lock", "lock", ""),
         ("lock:elections", "lock", "elections"),
@@ -88,11 +88,11 @@ def test_the_seed_alone_decides_in_any_process_whatever_its_hash_seed() -> None:
         ("z:/a/sim.py:CORRECT", "z:/a/sim.py", "CORRECT"),
     ],
 )
-def test_a_scenario_is_told_from_its_file_and_a_drive(text: str, what: str, name: str) -> None:
-    assert split_target(text) == (what, name)
+def test_split_target_handles_drive_letters(text: str, target: str, name: str) -> None:
+    assert split_target(text) == (target, name)
 
 
-def test_the_command_line_replays_a_seed_and_fails_with_it() -> None:
+def test_command_line_reports_failure_with_a_replay_command() -> None:
     def replay(*arguments: str) -> subprocess.CompletedProcess[str]:
         toy = str(ROOT / "testkit" / "tests" / "toy_sim.py")
         return subprocess.run(
@@ -103,23 +103,29 @@ def test_the_command_line_replays_a_seed_and_fails_with_it() -> None:
             check=False,
         )
 
-    good = replay(":CORRECT", "--seed", "3", "--verbose")
-    assert good.returncode == 0, good.stderr
-    assert "START      a 1" in good.stdout
-    bad = replay(":BUGGY", "--seeds", "60")
-    assert bad.returncode == 1
-    assert "lost an acknowledged increment" in bad.stderr
+    passing = replay(":CORRECT", "--seed", "3", "--verbose")
+    assert passing.returncode == 0, passing.stderr
+    assert "START      a 1" in passing.stdout
+    failing = replay(":BUGGY", "--seeds", "60")
+    assert failing.returncode == 1
+    assert "lost an acknowledged increment" in failing.stderr
     # The printed command must reproduce the failure unchanged.
-    told = bad.stderr.splitlines()[-1]
-    assert told.startswith("replay: python -m testkit.sim testkit/tests/toy_sim.py:"), told
-    again = subprocess.run(
-        [sys.executable, *told.split()[2:]], cwd=ROOT, capture_output=True, text=True, check=False
+    replay_line = failing.stderr.splitlines()[-1]
+    assert replay_line.startswith("replay: python -m testkit.sim testkit/tests/toy_sim.py:"), (
+        replay_line
     )
-    assert again.returncode == 1
-    assert "lost an acknowledged increment" in again.stderr
+    replayed = subprocess.run(
+        [sys.executable, *replay_line.split()[2:]],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert replayed.returncode == 1
+    assert "lost an acknowledged increment" in replayed.stderr
 
 
-def test_coverage_that_was_not_met_fails() -> None:
+def test_missing_coverage_fails() -> None:
     coverage = Coverage()
     coverage.hit("elections")
     coverage.require("elections")
@@ -130,7 +136,7 @@ def test_coverage_that_was_not_met_fails() -> None:
 # Disk
 
 
-class DiskBench:
+class DiskFixture:
     def __init__(self, seed: int = 0, **settings: Any) -> None:
         self.clock = Clock()
         self.events: list[tuple[Any, bool]] = []
@@ -141,176 +147,180 @@ class DiskBench:
             DiskSettings(**settings),
         )
 
-    def settle(self) -> None:
+    def run_until_idle(self) -> None:
         while self.clock.step():
             pass
 
 
-def test_what_was_synced_survives_a_power_cut_and_what_was_not_is_a_prefix() -> None:
+def test_power_cut_keeps_synced_writes_and_a_prefix_of_the_rest() -> None:
     lengths = set()
     for seed in range(40):
-        bench = DiskBench(seed, torn=0.0)
+        fixture = DiskFixture(seed, torn=0.0)
         for number in range(5):
-            bench.disk.append(number)
-        bench.disk.sync("five")
-        bench.settle()
-        assert bench.events == [("five", True)]
+            fixture.disk.append(number)
+        fixture.disk.sync("five")
+        fixture.run_until_idle()
+        assert fixture.events == [("five", True)]
         for number in range(5, 10):
-            bench.disk.append(number)
-        assert bench.disk.log() == list(range(10))
-        bench.disk.crash(power=True)
-        kept = bench.disk.log()
-        assert kept == list(range(len(kept)))
-        lengths.add(len(kept))
+            fixture.disk.append(number)
+        assert fixture.disk.log() == list(range(10))
+        fixture.disk.crash(power=True)
+        surviving = fixture.disk.log()
+        assert surviving == list(range(len(surviving)))
+        lengths.add(len(surviving))
     assert lengths == {5, 6, 7, 8, 9, 10}
 
 
-def test_a_sync_takes_time_and_dies_with_the_process() -> None:
-    bench = DiskBench()
-    bench.disk.put("k", 1)
-    bench.disk.sync("late")
-    assert bench.events == []
-    bench.disk.crash(power=True)
-    bench.settle()
-    assert bench.events == [], "a crashed process must not receive sync completions"
+def test_pending_sync_does_not_complete_after_crash() -> None:
+    fixture = DiskFixture()
+    fixture.disk.put("k", 1)
+    fixture.disk.sync("late")
+    assert fixture.events == []
+    fixture.disk.crash(power=True)
+    fixture.run_until_idle()
+    assert fixture.events == [], "a crashed process must not receive sync completions"
 
 
-def test_flushed_data_survives_the_process_but_not_the_machine() -> None:
+def test_flushed_data_survives_crash_but_not_power_cut() -> None:
     survived = {False: 0, True: 0}
     for seed in range(40):
         for power in (False, True):
-            bench = DiskBench(seed)
-            bench.disk.put("k", 1)
-            bench.disk.flush()
-            bench.disk.crash(power=power)
-            survived[power] += bench.disk.get("k", 0)
+            fixture = DiskFixture(seed)
+            fixture.disk.put("k", 1)
+            fixture.disk.flush()
+            fixture.disk.crash(power=power)
+            survived[power] += fixture.disk.get("k", 0)
     assert survived[False] == 40
     assert 0 < survived[True] < 40
 
 
-def test_the_first_lost_append_may_be_torn() -> None:
-    ends = set()
+def test_first_lost_append_may_be_torn() -> None:
+    outcomes = set()
     for seed in range(60):
-        bench = DiskBench(seed, torn=0.5)
-        bench.disk.append(b"whole")
-        bench.disk.append(("not", "bytes"), "other")
-        bench.disk.crash(power=True)
-        ends.add((tuple(bench.disk.log()), tuple(bench.disk.log("other"))))
-    assert ((b"whole",), (Damaged("torn"),)) in ends
-    assert any(log and log[0] != b"whole" and b"whole".startswith(log[0]) for log, _ in ends)
+        fixture = DiskFixture(seed, torn=0.5)
+        fixture.disk.append(b"whole")
+        fixture.disk.append(("not", "bytes"), "other")
+        fixture.disk.crash(power=True)
+        outcomes.add((tuple(fixture.disk.log()), tuple(fixture.disk.log("other"))))
+    assert ((b"whole",), (Damaged("torn"),)) in outcomes
+    assert any(log and log[0] != b"whole" and b"whole".startswith(log[0]) for log, _ in outcomes)
 
 
-def test_an_atomic_disk_keeps_whole_transactions_only() -> None:
-    seen = set()
+def test_atomic_disk_keeps_only_whole_transactions() -> None:
+    outcomes = set()
     for seed in range(60):
-        bench = DiskBench(seed, atomic=True)
+        fixture = DiskFixture(seed, atomic=True)
         for base in (0, 10):
-            bench.disk.append(base)
-            bench.disk.append(base + 1)
-            bench.disk.sync(base)
-        bench.disk.append(99)
-        bench.disk.crash(power=True)
-        seen.add(tuple(bench.disk.log()))
-    assert seen == {(), (0, 1), (0, 1, 10, 11)}
+            fixture.disk.append(base)
+            fixture.disk.append(base + 1)
+            fixture.disk.sync(base)
+        fixture.disk.append(99)
+        fixture.disk.crash(power=True)
+        outcomes.add(tuple(fixture.disk.log()))
+    assert outcomes == {(), (0, 1), (0, 1, 10, 11)}
 
 
-def test_a_failed_sync_is_told_once_and_what_it_covered_may_be_gone() -> None:
-    gone = 0
+def test_failed_sync_is_reported_once_and_may_lose_writes() -> None:
+    losses = 0
     for seed in range(40):
-        bench = DiskBench(seed)
-        bench.disk.put("k", 1)
-        bench.disk.fail_next_sync()
-        bench.disk.sync("first")
-        bench.settle()
-        bench.disk.put("later", 2)
-        bench.disk.sync("second")
-        bench.settle()
-        assert bench.events == [("first", False), ("second", True)]
-        bench.disk.crash(power=True)
-        assert bench.disk.get("later") == 2
-        gone += bench.disk.get("k") is None
-    assert 0 < gone < 40, "a later successful sync must not make the earlier write durable"
+        fixture = DiskFixture(seed)
+        fixture.disk.put("k", 1)
+        fixture.disk.fail_next_sync()
+        fixture.disk.sync("first")
+        fixture.run_until_idle()
+        fixture.disk.put("later", 2)
+        fixture.disk.sync("second")
+        fixture.run_until_idle()
+        assert fixture.events == [("first", False), ("second", True)]
+        fixture.disk.crash(power=True)
+        assert fixture.disk.get("later") == 2
+        losses += fixture.disk.get("k") is None
+    assert 0 < losses < 40, "a later successful sync must not make the earlier write durable"
 
 
-def test_wiped_and_corrupt_disks_are_found_so() -> None:
-    bench = DiskBench()
-    bench.disk.append("a")
-    bench.disk.append("b")
-    bench.disk.put("k", 1)
-    bench.disk.sync()
-    bench.settle()
-    bench.disk.corrupt(0)
-    assert bench.disk.log() == [Damaged("corrupt"), "b"]
-    bench.disk.truncate(1)
-    bench.disk.drop_prefix(1)
-    assert bench.disk.log() == []
-    assert list(bench.disk.items()) == [("k", 1)]
-    bench.disk.wipe()
-    assert bench.disk.get("k") is None
+def test_corrupt_truncate_and_wipe() -> None:
+    fixture = DiskFixture()
+    fixture.disk.append("a")
+    fixture.disk.append("b")
+    fixture.disk.put("k", 1)
+    fixture.disk.sync()
+    fixture.run_until_idle()
+    fixture.disk.corrupt(0)
+    assert fixture.disk.log() == [Damaged("corrupt"), "b"]
+    fixture.disk.truncate(1)
+    fixture.disk.drop_prefix(1)
+    assert fixture.disk.log() == []
+    assert list(fixture.disk.items()) == [("k", 1)]
+    fixture.disk.wipe()
+    assert fixture.disk.get("k") is None
 
 
 # Network
 
 
-class NetworkBench:
+class NetworkFixture:
     def __init__(self, settings: LinkSettings = PERFECT) -> None:
         self.clock = Clock()
-        self.got: list[tuple[str, str, Any]] = []
+        self.delivered: list[tuple[str, str, Any]] = []
         self.network = Network(
-            self.clock, Random(7), ("a", "b", "c"), lambda *got: self.got.append(got), settings
+            self.clock,
+            Random(7),
+            ("a", "b", "c"),
+            lambda *received: self.delivered.append(received),
+            settings,
         )
 
-    def burst(self, source: str, target: str, count: int = 1) -> list[Any]:
-        self.got.clear()
+    def send_burst(self, source: str, target: str, count: int = 1) -> list[Any]:
+        self.delivered.clear()
         for number in range(count):
             self.network.send(source, target, number)
         while self.clock.step():
             pass
-        return [message for _, _, message in self.got]
+        return [message for _, _, message in self.delivered]
 
 
-def test_links_are_cut_one_way_both_ways_and_by_groups() -> None:
-    bench = NetworkBench()
-    bench.network.cut("a", "b", one_way=True)
-    assert bench.burst("a", "b") == []
-    assert bench.burst("b", "a") == [0]
-    bench.network.heal("a", "b")
-    bench.network.partition(["a", "b"], ["c"])
-    assert bench.burst("a", "b") == [0]
-    assert bench.burst("c", "a") == []
-    bench.network.heal_all()
-    bench.network.isolate("b")
-    assert bench.burst("a", "b") == bench.burst("b", "c") == []
-    assert bench.burst("a", "c") == [0]
-    assert bench.network.counters["cut"] == 4
+def test_cut_partition_and_isolate() -> None:
+    fixture = NetworkFixture()
+    fixture.network.cut("a", "b", one_way=True)
+    assert fixture.send_burst("a", "b") == []
+    assert fixture.send_burst("b", "a") == [0]
+    fixture.network.heal("a", "b")
+    fixture.network.partition(["a", "b"], ["c"])
+    assert fixture.send_burst("a", "b") == [0]
+    assert fixture.send_burst("c", "a") == []
+    fixture.network.heal_all()
+    fixture.network.isolate("b")
+    assert fixture.send_burst("a", "b") == fixture.send_burst("b", "c") == []
+    assert fixture.send_burst("a", "c") == [0]
+    assert fixture.network.counters["cut"] == 4
 
 
-def test_a_cut_loses_what_is_in_flight() -> None:
-    bench = NetworkBench()
-    bench.network.send("a", "b", "x")
-    bench.network.cut("a", "b")
-    assert bench.burst("a", "c") == [0]
-    assert bench.got == [("a", "c", 0)]
+def test_cut_drops_messages_in_flight() -> None:
+    fixture = NetworkFixture()
+    fixture.network.send("a", "b", "x")
+    fixture.network.cut("a", "b")
+    assert fixture.send_burst("a", "c") == [0]
+    assert fixture.delivered == [("a", "c", 0)]
 
 
-def test_messages_are_reordered_lost_and_doubled_only_where_asked() -> None:
-    assert NetworkBench().burst("a", "b", 500) == list(range(500))
-    rough = NetworkBench(LinkSettings(delay_ms=(1, 9), drop=0.1, duplicate=0.1))
-    got = rough.burst("a", "b", 500)
-    assert got != sorted(got)
-    assert 400 < len(set(got)) < 500
-    assert len(got) > len(set(got))
-    fifo = NetworkBench(LinkSettings(delay_ms=(1, 9), fifo=True))
-    assert fifo.burst("a", "b", 500) == list(range(500))
+def test_reordering_loss_and_duplication_follow_link_settings() -> None:
+    assert NetworkFixture().send_burst("a", "b", 500) == list(range(500))
+    rough = NetworkFixture(LinkSettings(delay_ms=(1, 9), drop=0.1, duplicate=0.1))
+    received = rough.send_burst("a", "b", 500)
+    assert received != sorted(received)
+    assert 400 < len(set(received)) < 500
+    assert len(received) > len(set(received))
+    fifo = NetworkFixture(LinkSettings(delay_ms=(1, 9), fifo=True))
+    assert fifo.send_burst("a", "b", 500) == list(range(500))
 
 
-def test_targeted_drops_take_what_matches_and_so_many() -> None:
-    bench = NetworkBench()
-    rule = bench.network.drop_if(lambda _s, _t, message: message % 2 == 0, times=3)
-    assert bench.burst("a", "b", 10) == [1, 3, 5, 6, 7, 8, 9]
+def test_drop_rule_drops_matching_messages_up_to_its_limit() -> None:
+    fixture = NetworkFixture()
+    rule = fixture.network.drop_if(lambda _s, _t, message: message % 2 == 0, times=3)
+    assert fixture.send_burst("a", "b", 10) == [1, 3, 5, 6, 7, 8, 9]
     assert rule.hits == 3
-    bench.network.remove(rule)
-    assert bench.burst("a", "b", 2) == [0, 1]
+    fixture.network.remove(rule)
+    assert fixture.send_burst("a", "b", 2) == [0, 1]
 
 
 # World
@@ -319,7 +329,7 @@ def test_targeted_drops_take_what_matches_and_so_many() -> None:
 def scripted(script: Any, duration_ms: float = 400) -> Scenario[ToyNode]:
     class Scripted(ToyHarness):
         def __init__(self, world: World[ToyNode]) -> None:
-            super().__init__(world, honest=True)
+            super().__init__(world, wait_for_sync=True)
 
         def begin(self) -> None:
             self.world.spawn(script(self.world))
@@ -327,28 +337,28 @@ def scripted(script: Any, duration_ms: float = 400) -> Scenario[ToyNode]:
     return Scenario("scripted", ("a", "b"), Scripted, duration_ms=duration_ms, settle_ms=100)
 
 
-def test_a_paused_node_gets_everything_later_and_a_dead_one_nothing() -> None:
-    seen: list[Any] = []
+def test_requests_wait_for_paused_node_and_are_lost_on_dead_node() -> None:
+    observed: list[Any] = []
 
     async def script(world: World[ToyNode]) -> None:
         world.pause("a")
         reply = world.promise()
         world.submit("a", lambda node: node.add(reply))
         await world.sleep_ms(50)
-        seen.append(reply.done)
+        observed.append(reply.done)
         world.resume("a")
-        seen.append(await reply)
+        observed.append(await reply)
         world.crash("b")
         lost = world.promise(timeout_ms=50)
         world.submit("b", lambda node: node.add(lost))
-        seen.append(await lost)
+        observed.append(await lost)
         world.start("b")
 
     run(scripted(script), 1)
-    assert seen == [False, 1, TIMED_OUT]
+    assert observed == [False, 1, TIMED_OUT]
 
 
-def test_an_incarnation_that_died_reaches_nobody() -> None:
+def test_dead_incarnation_cannot_send_or_set_timers() -> None:
     async def script(world: World[ToyNode]) -> None:
         old = world.nodes["a"]
         world.crash("a")
@@ -361,7 +371,7 @@ def test_an_incarnation_that_died_reaches_nobody() -> None:
     run(scripted(script), 1).coverage.require("script_ran")
 
 
-def test_a_livelock_is_an_error_and_so_is_an_exception_in_a_node() -> None:
+def test_livelock_and_node_exception_fail_the_run() -> None:
     async def spin(world: World[ToyNode]) -> None:
         while True:
             world.submit("a", lambda node: None, delay_ms=0)
@@ -378,12 +388,12 @@ def test_a_livelock_is_an_error_and_so_is_an_exception_in_a_node() -> None:
         run(scripted(explode), 1)
 
 
-def test_rotten_records_are_found_by_the_next_start() -> None:
-    rotten = []
+def test_corrupt_fault_damages_one_record() -> None:
+    corrupt_counts = []
 
     class Logging(ToyHarness):
         def __init__(self, world: World[ToyNode]) -> None:
-            super().__init__(world, honest=True)
+            super().__init__(world, wait_for_sync=True)
 
         def begin(self) -> None:
             for disk in self.world.disks.values():
@@ -392,22 +402,22 @@ def test_rotten_records_are_found_by_the_next_start() -> None:
 
         def finish(self) -> None:
             logs = [disk.log() for disk in self.world.disks.values()]
-            rotten.append(sum(Damaged("corrupt") in log for log in logs))
+            corrupt_counts.append(sum(Damaged("corrupt") in log for log in logs))
 
     faults = Faults(corrupt=1, max_corruptions=1, every_ms=(10, 50), down_ms=(5, 20))
     scenario = Scenario("rot", ("a", "b", "c"), Logging, duration_ms=300, faults=faults)
     for seed in range(5):
         run(scenario, seed).coverage.require("fault_corrupt")
-    assert rotten == [1] * 5
+    assert corrupt_counts == [1] * 5
 
 
-def test_no_faults_means_no_faults() -> None:
-    coverage = run(Scenario("calm", HONEST.nodes, HONEST.harness, faults=Faults()), 5).coverage
+def test_no_faults_are_injected_by_default() -> None:
+    coverage = run(Scenario("calm", CORRECT.nodes, CORRECT.harness, faults=Faults()), 5).coverage
     assert not [name for name in coverage if name.startswith("fault_")]
     assert coverage["timeouts"] == 0
 
 
-def test_scenarios_are_found_by_path_and_told_apart_by_file(tmp_path: Path) -> None:
+def test_files_with_the_same_name_load_separately(tmp_path: Path) -> None:
     toy = ROOT / "testkit" / "tests" / "toy_sim.py"
     assert set(scenarios(str(toy))) == {"toy", "buggy"}
     copy = tmp_path / "toy_sim.py"

@@ -19,17 +19,17 @@ from testkit.sim.driver import run
 from testkit.visualize import Recording, page, scenarios, simulation
 
 pytest_plugins = ("testkit.browser",)
-Output = pytest.CaptureFixture[str]
+Capture = pytest.CaptureFixture[str]
 STORIES = story.load_stories()
 
 
-def recorded(name: str) -> Recording:
+def record_story(name: str) -> Recording:
     return scenarios.record(*STORIES[name], argparse.Namespace(heartbeats=False, frames=200))
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_every_story_holds_and_is_in_the_manual(name: str) -> None:
-    recording = recorded(name)
+def test_story_passes_and_is_documented(name: str) -> None:
+    recording = record_story(name)
     assert recording.verdict == "All invariants and expectations held."
     assert all(frame.caption for frame in recording.frames)
     assert recording.arrows
@@ -40,7 +40,9 @@ def test_every_story_holds_and_is_in_the_manual(name: str) -> None:
     assert f"`{name}`" in (loading.ROOT / "docs/classroom.md").read_text(encoding="utf-8")
 
 
-def test_each_step_waits_for_enter(monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
+def test_terminal_commands_step_forward_and_back(
+    monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("\nb\nn\nq\n"))
     assert story.main(["split-vote"]) == 0
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
@@ -51,18 +53,18 @@ def test_each_step_waits_for_enter(monkeypatch: pytest.MonkeyPatch, capsys: Outp
 
 
 @pytest.mark.parametrize("name", ["election", "quorum-write", "mesi"])
-def test_a_runner_shows_a_scenario_up_to_its_failure(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Output
+def test_runner_shows_a_scenario_up_to_its_failure(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    folder, scenario = STORIES[name]
+    runner_dir, scenario = STORIES[name]
     file, html = tmp_path / "wrong.json", tmp_path / "wrong.html"
     file.write_text(json.dumps([scenario | {"steps": [*scenario["steps"], ["no_such_step"]]}]))
     monkeypatch.setattr(sys, "stdin", io.StringIO())
-    main = loading.load(str(folder / "run.py")).main
+    main = loading.load(str(runner_dir / "run.py")).main
     assert main([str(file), "--step", "--html", str(html)]) == 1
-    for shown in (capsys.readouterr().out, html.read_text(encoding="utf-8")):
-        assert scenario["steps"][-1][1][:30] in shown
-        assert "FAILED" in shown
+    for output in (capsys.readouterr().out, html.read_text(encoding="utf-8")):
+        assert scenario["steps"][-1][1][:30] in output
+        assert "FAILED" in output
     assert main([str(file), "--html", str(tmp_path)]) == 2
     with pytest.raises(SystemExit):
         main([str(file), "--only", "another"])
@@ -70,20 +72,18 @@ def test_a_runner_shows_a_scenario_up_to_its_failure(
 
 
 @pytest.mark.parametrize("service", loading.SERVICES)
-def test_looking_at_a_simulation_does_not_change_it(service: str) -> None:
+def test_recording_does_not_change_a_simulation(service: str) -> None:
     scenario = next(iter(loading.scenarios(service).values()))
     recording = Recording(service, max_frames=150)
-    watched = simulation.record(scenario, 1, recording, simulation.load_view(service))
+    fingerprint = simulation.record(scenario, 1, recording, simulation.load_view(service))
     assert recording.failure == ""
-    assert watched == run(scenario, 1, fingerprint=True).fingerprint
+    assert fingerprint == run(scenario, 1, fingerprint=True).fingerprint
     assert len(recording.frames) == 150
     assert "continues beyond" in recording.verdict
     assert len(recording.columns) > 2
 
 
-def test_the_simulator_steps_from_a_given_time(
-    monkeypatch: pytest.MonkeyPatch, capsys: Output
-) -> None:
+def test_from_ms_skips_earlier_events(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     monkeypatch.setattr(sys, "argv", ["sim", "secure", "--step", "--from_ms=1000", "--frames=2"])
     monkeypatch.setattr(sys, "stdin", io.StringIO())
     assert sim_command.main() == 0
@@ -94,9 +94,9 @@ def test_the_simulator_steps_from_a_given_time(
 @pytest.mark.asyncio(loop_scope="session")
 async def test_the_page_steps_by_slider_and_keys_and_text_stays_text(visitor: Visitor) -> None:
     title = "</script><b>$data</b>"
-    figure = recorded("figure-8")
+    figure = record_story("figure-8")
     tab = await visitor.open("about:blank")
-    await tab.set_content(page.render([replace(recorded("mesi"), title=title), figure]))
+    await tab.set_content(page.render([replace(record_story("mesi"), title=title), figure]))
     assert await tab.inner_text("h1") == title
     await tab.get_by_label("Story").select_option(index=1)
     await tab.keyboard.press("ArrowRight")

@@ -30,7 +30,7 @@ async def echo(request: web.Request) -> web.StreamResponse:
     return web.Response(body=await request.read())
 
 
-def started(loop: StreamLoop, tls: ssl.SSLContext | None = None) -> Process:
+def start_server(loop: StreamLoop, tls: ssl.SSLContext | None = None) -> Process:
     async def serve() -> None:
         app = web.Application(client_max_size=1 << 30)
         app.router.add_route("*", "/{path:.*}", echo)
@@ -44,31 +44,31 @@ def started(loop: StreamLoop, tls: ssl.SSLContext | None = None) -> Process:
     return node
 
 
-def test_requests_bodies_and_websockets_pass_and_an_hour_takes_no_time() -> None:
+def test_http_and_websockets_work_in_virtual_time() -> None:
     async def main(loop: StreamLoop) -> float:
-        started(loop)
+        start_server(loop)
         await asyncio.sleep(0.1)
         large = b"x" * 3_000_000
         async with aiohttp.ClientSession() as session:
-            async with session.post(URL, data=large) as answer:
-                assert await answer.read() == large
+            async with session.post(URL, data=large) as response:
+                assert await response.read() == large
             async with session.ws_connect(f"{URL}/ws") as socket:
                 await socket.send_str("ab")
                 assert await socket.receive_str(timeout=5) == "abab"
-            async with session.get(f"{URL}/slow", timeout=aiohttp.ClientTimeout(None)) as answer:
-                assert answer.status == 200
+            async with session.get(f"{URL}/slow", timeout=aiohttp.ClientTimeout(None)) as response:
+                assert response.status == 200
         return loop.time()
 
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     assert run_streaming(main, Random(1)) > 3600
-    assert time.monotonic() - began_s < 30
+    assert time.monotonic() - started_s < 30
 
 
-async def fails(session: aiohttp.ClientSession, path: str = "/slow") -> Exception | None:
+async def request_error(session: aiohttp.ClientSession, path: str = "/slow") -> Exception | None:
     """Send a request and return the exception that it raises, or None if it succeeds."""
     try:
-        async with session.post(URL + path, timeout=aiohttp.ClientTimeout(5)) as answer:
-            await answer.read()
+        async with session.post(URL + path, timeout=aiohttp.ClientTimeout(5)) as response:
+            await response.read()
     except (OSError, aiohttp.ClientError, TimeoutError) as error:
         return error
     return None
@@ -84,37 +84,37 @@ async def fails(session: aiohttp.ClientSession, path: str = "/slow") -> Exceptio
     ],
     ids=["killed", "reset", "paused", "silent"],
 )
-def test_a_fault_in_the_middle_of_a_request_is_what_a_client_sees(
+def test_client_observes_fault_during_request(
     fault: Callable[[StreamLoop, Process], object], error: type[Exception]
 ) -> None:
     async def main(loop: StreamLoop) -> Exception | None:
-        node = started(loop)
+        node = start_server(loop)
         await asyncio.sleep(0.1)
         loop.call_later(1, fault, loop, node)
         async with aiohttp.ClientSession() as session:
-            return await fails(session)
+            return await request_error(session)
 
     assert isinstance(run_streaming(main, Random(1)), error)
 
 
-def test_nobody_listens_on_the_ports_of_the_dead() -> None:
+def test_killed_process_closes_its_ports() -> None:
     async def main(loop: StreamLoop) -> None:
-        node = started(loop)
+        node = start_server(loop)
         await asyncio.sleep(0.1)
         async with aiohttp.ClientSession() as session:
-            assert await fails(session, "/") is None
+            assert await request_error(session, "/") is None
             node.kill()
-            assert isinstance(await fails(session, "/"), aiohttp.ClientConnectorError)
-            started(loop)
+            assert isinstance(await request_error(session, "/"), aiohttp.ClientConnectorError)
+            start_server(loop)
             await asyncio.sleep(0.1)
-            assert await fails(session, "/") is None
+            assert await request_error(session, "/") is None
 
     run_streaming(main, Random(1))
 
 
-def test_silence_ends_and_what_waited_arrives() -> None:
+def test_blackholed_data_arrives_after_unsilence() -> None:
     async def main(loop: StreamLoop) -> None:
-        started(loop)
+        start_server(loop)
         await asyncio.sleep(0.1)
         address = ("10.0.0.1", 8000)
         async with aiohttp.ClientSession() as session, session.ws_connect(f"{URL}/ws") as socket:
@@ -129,63 +129,63 @@ def test_silence_ends_and_what_waited_arrives() -> None:
     run_streaming(main, Random(1))
 
 
-def test_connections_break_in_the_middle_and_idle_ones_are_cut() -> None:
+def test_random_resets_and_idle_timeout() -> None:
     async def main(loop: StreamLoop) -> tuple[int, Exception | None]:
-        started(loop)
+        start_server(loop)
         await asyncio.sleep(0.1)
         async with aiohttp.ClientSession() as session:
             loop.net.break_chance = 0.2
-            broken = [await fails(session, "/") for _ in range(50)]
+            errors = [await request_error(session, "/") for _ in range(50)]
             loop.net.break_chance = 0
             loop.net.idle_limit_s = 2
             loop.net.reset()
-            return sum(each is not None for each in broken), await fails(session)
+            return sum(error is not None for error in errors), await request_error(session)
 
-    broken, cut = run_streaming(main, Random(1))
-    assert 5 < broken < 45
-    assert isinstance(cut, aiohttp.ClientError)
+    errors, idle_error = run_streaming(main, Random(1))
+    assert 5 < errors < 45
+    assert isinstance(idle_error, aiohttp.ClientError)
 
 
-def test_a_client_that_speaks_tls_meets_a_server_that_does() -> None:
+def test_simulated_tls_checks_scheme_and_certificate() -> None:
     async def main(loop: StreamLoop) -> None:
-        started(loop, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        start_server(loop, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         await asyncio.sleep(0.1)
         loop.net.certificates["10.0.0.1", 8000] = b"server certificate"
         async with aiohttp.ClientSession() as session:
-            assert isinstance(await fails(session, "/"), aiohttp.ClientError)
+            assert isinstance(await request_error(session, "/"), aiohttp.ClientError)
             wrong = aiohttp.Fingerprint(bytes(32))
             with pytest.raises(aiohttp.ServerFingerprintMismatch):
                 await session.get("https://10.0.0.1:8000", ssl=wrong)
-            async with session.get("https://10.0.0.1:8000", ssl=False) as answer:
-                assert answer.status == 200
+            async with session.get("https://10.0.0.1:8000", ssl=False) as response:
+                assert response.status == 200
 
     run_streaming(main, Random(1))
 
 
-def test_one_seed_gives_one_run() -> None:
+def test_same_seed_gives_same_run() -> None:
     async def main(loop: StreamLoop) -> tuple[float, int]:
-        started(loop)
+        start_server(loop)
         loop.net.break_chance = 0.1
         await asyncio.sleep(0.1)
         async with aiohttp.ClientSession() as session:
             for _ in range(20):
-                await fails(session, "/")
+                await request_error(session, "/")
         return loop.time(), loop.iterations
 
     assert run_streaming(main, Random(7)) == run_streaming(main, Random(7))
 
 
-def test_a_connection_can_break_before_its_server_gets_to_it() -> None:
+def test_connection_can_be_reset_before_it_is_accepted() -> None:
     async def main(loop: StreamLoop) -> None:
-        node = started(loop)
+        node = start_server(loop)
         await asyncio.sleep(0.1)
         node.pause()
         async with aiohttp.ClientSession() as session:
-            asked = asyncio.create_task(fails(session))
+            request = asyncio.create_task(request_error(session))
             await asyncio.sleep(1)
             loop.net.reset()
-            assert isinstance(await asked, aiohttp.ClientError)
+            assert isinstance(await request, aiohttp.ClientError)
             node.resume()
-            assert await fails(session, "/") is None
+            assert await request_error(session, "/") is None
 
     run_streaming(main, Random(1))

@@ -36,140 +36,149 @@ def history(*rows: Row) -> list[Operation]:
     return operations
 
 
-def got(message_id: str, body: Any) -> list[dict[str, Any]]:
+def delivery(message_id: str, body: Any) -> list[dict[str, Any]]:
     return [{"id": message_id, "body": body}]
 
 
 PRODUCED: Row = ("p", "produce", "A", 0, 1, "1")
-GOOD = {
+VALID = {
     "delivered once": history(
-        PRODUCED, ("c", "consume", None, 2, 3, got("1", "A")), ("c", "ack", "1", 4, 5, None)
+        PRODUCED, ("c", "consume", None, 2, 3, delivery("1", "A")), ("c", "ack", "1", 4, 5, None)
     ),
     "redelivered without an ack": history(
         PRODUCED,
-        ("c", "consume", None, 2, 3, got("1", "A")),
-        ("c", "consume", None, 40_000, 40_001, got("1", "A")),
+        ("c", "consume", None, 2, 3, delivery("1", "A")),
+        ("c", "consume", None, 40_000, 40_001, delivery("1", "A")),
         ("c", "ack", "1", 40_002, 40_003, None),
     ),
     "redelivered after a nack": history(
         PRODUCED,
-        ("c", "consume", None, 2, 3, got("1", "A")),
+        ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "nack", "1", 4, 5, None),
-        ("d", "consume", None, 6, 7, got("1", "A")),
+        ("d", "consume", None, 6, 7, delivery("1", "A")),
         ("d", "ack", "1", 8, 9, None),
     ),
     "unknown produce took effect": history(
         ("p", "produce", "A", 0, None, None),
-        ("c", "consume", None, 2, 3, got("1", "A")),
+        ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "ack", "1", 4, 5, None),
     ),
     "unknown produce had no effect": history(("p", "produce", "A", 0, None, None)),
     "delivery in flight when the ack completed": history(
         PRODUCED,
-        ("c", "consume", None, 2, 3, got("1", "A")),
-        ("d", "consume", None, 4, 99_000, got("1", "A")),
+        ("c", "consume", None, 2, 3, delivery("1", "A")),
+        ("d", "consume", None, 4, 99_000, delivery("1", "A")),
         ("c", "ack", "1", 5, 6, None),
     ),
     "batch produce": history(
         ("p", "produce", ["A", "B"], 0, 1, ["1", "2"]),
-        ("c", "consume", None, 2, 3, got("1", "A") + got("2", "B")),
+        ("c", "consume", None, 2, 3, delivery("1", "A") + delivery("2", "B")),
         ("c", "ack", ["1", "2"], 4, 5, None),
     ),
     "unknown ack took effect": history(
-        PRODUCED, ("c", "consume", None, 2, 3, got("1", "A")), ("c", "ack", "1", 4, None, None)
+        PRODUCED, ("c", "consume", None, 2, 3, delivery("1", "A")), ("c", "ack", "1", 4, None, None)
     ),
 }
-BAD = {
+INVALID = {
     "lost": history(PRODUCED),
     "lost after an unacknowledged delivery": history(
-        PRODUCED, ("c", "consume", None, 2, 3, got("1", "A"))
+        PRODUCED, ("c", "consume", None, 2, 3, delivery("1", "A"))
     ),
     "one message of a batch is lost": history(
         ("p", "produce", ["A", "B"], 0, 1, ["1", "2"]),
-        ("c", "consume", None, 2, 3, got("1", "A")),
+        ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "ack", "1", 4, 5, None),
     ),
-    "delivered but never produced": history(("c", "consume", None, 2, 3, got("1", "A"))),
+    "delivered but never produced": history(("c", "consume", None, 2, 3, delivery("1", "A"))),
     "delivered although the produce failed": history(
-        ("p", "produce", "A", 0, -1, None), ("c", "consume", None, 2, 3, got("1", "A"))
+        ("p", "produce", "A", 0, -1, None), ("c", "consume", None, 2, 3, delivery("1", "A"))
     ),
     "delivered before it was produced": history(
-        ("c", "consume", None, 2, 3, got("1", "A")), ("p", "produce", "A", 5, 6, "1")
+        ("c", "consume", None, 2, 3, delivery("1", "A")), ("p", "produce", "A", 5, 6, "1")
     ),
     "delivered after its ack": history(
         PRODUCED,
-        ("c", "consume", None, 2, 3, got("1", "A")),
+        ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "ack", "1", 4, 5, None),
-        ("d", "consume", None, 90_000, 90_001, got("1", "A")),
+        ("d", "consume", None, 90_000, 90_001, delivery("1", "A")),
     ),
     "stored twice": history(
         PRODUCED,
-        ("c", "consume", None, 2, 3, got("1", "A")),
-        ("c", "consume", None, 4, 5, got("2", "A")),
+        ("c", "consume", None, 2, 3, delivery("1", "A")),
+        ("c", "consume", None, 4, 5, delivery("2", "A")),
         ("c", "ack", ["1", "2"], 6, 7, None),
     ),
     "one ID for two messages": history(
         PRODUCED,
         ("p", "produce", "B", 0, 1, "2"),
-        ("c", "consume", None, 2, 3, got("1", "B")),
+        ("c", "consume", None, 2, 3, delivery("1", "B")),
         ("c", "ack", ["1", "2"], 6, 7, None),
     ),
-    "body was changed": history(PRODUCED, ("c", "consume", None, 2, 3, got("1", "A, but changed"))),
+    "body was changed": history(
+        PRODUCED, ("c", "consume", None, 2, 3, delivery("1", "A, but changed"))
+    ),
 }
 
 
-@pytest.mark.parametrize("name", GOOD)
-def test_it_accepts(name: str) -> None:
-    total_queue.check(GOOD[name], exclusive=True).require()
+@pytest.mark.parametrize("name", VALID)
+def test_valid_history_is_accepted(name: str) -> None:
+    total_queue.check(VALID[name], exclusive=True).require()
 
 
-@pytest.mark.parametrize("name", BAD)
-def test_it_refuses(name: str) -> None:
-    assert total_queue.check(BAD[name]).valid is False
+@pytest.mark.parametrize("name", INVALID)
+def test_invalid_history_is_rejected(name: str) -> None:
+    assert total_queue.check(INVALID[name]).valid is False
 
 
-def test_two_consumers_within_a_lease_are_told_when_leases_must_hold() -> None:
-    twice = history(
+def test_overlapping_leases_fail_only_in_exclusive_mode() -> None:
+    operations = history(
         PRODUCED,
-        ("c", "consume", {"visibility_ms": 1000}, 2, 3, got("1", "A")),
-        ("d", "consume", {"visibility_ms": 1000}, 500, 600, got("1", "A")),
+        ("c", "consume", {"visibility_ms": 1000}, 2, 3, delivery("1", "A")),
+        ("d", "consume", {"visibility_ms": 1000}, 500, 600, delivery("1", "A")),
         ("d", "ack", "1", 700, 701, None),
     )
-    verdict = total_queue.check(twice).require()
+    verdict = total_queue.check(operations).require()
     assert verdict.counts["duplicates"] == 1
-    assert "two consumers" in total_queue.check(twice, exclusive=True).reason
+    assert "two consumers" in total_queue.check(operations, exclusive=True).reason
 
 
-def leased(message_id: str, body: Any, receipt: str) -> list[dict[str, Any]]:
+def with_receipt(message_id: str, body: Any, receipt: str) -> list[dict[str, Any]]:
     return [{"id": message_id, "body": body, "receipt": receipt}]
 
 
-SECOND = {"visibility_ms": 1000}
+ONE_SECOND_LEASE = {"visibility_ms": 1000}
 ACKED: Row = ("d", "ack", "1", 70_000, 70_001, None)
 EXPLAINED = {
     total_queue.LEASE: history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
-        ("d", "consume", SECOND, 900, 1_100, leased("1", "A", "64.2")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 900, 1_100, with_receipt("1", "A", "64.2")),
         ACKED,
     ),
     total_queue.NACK: history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
         ("c", "nack", "1", 4, None, None),
-        ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
         ACKED,
     ),
     total_queue.OWNER: history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
-        ("d", "consume", SECOND, 6, 7, leased("1", "A", "1025.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "1025.1")),
         ACKED,
     ),
     total_queue.TWICE: history(
         ("p", "produce", "A", 0, None, None),
         ("p", "produce", "A", 2, 3, "1"),
-        ("c", "consume", SECOND, 4, 5, leased("1", "A", "64.1") + leased("2", "A", "64.1")),
+        (
+            "c",
+            "consume",
+            ONE_SECOND_LEASE,
+            4,
+            5,
+            with_receipt("1", "A", "64.1") + with_receipt("2", "A", "64.1"),
+        ),
         ("d", "ack", ["1", "2"], 70_000, 70_001, None),
     ),
 }
@@ -177,76 +186,76 @@ EXPLAINED[total_queue.TWICE][1].info = {"retry": True}
 UNEXPLAINED = {
     "during the lease, with the same owner": history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
-        ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
         ACKED,
     ),
     "during the lease, after an unknown ack": history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
         ("c", "ack", "1", 4, None, None),
-        ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
     ),
     "after a failed nack": history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
         ("c", "nack", "1", 4, -1, None),
-        ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
         ACKED,
     ),
     "nack precedes the first delivery": history(
         PRODUCED,
         ("c", "nack", "1", 2, 3, None),
-        ("c", "consume", SECOND, 4, 5, leased("1", "A", "64.1")),
-        ("d", "consume", SECOND, 6, 7, leased("1", "A", "64.2")),
+        ("c", "consume", ONE_SECOND_LEASE, 4, 5, with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
         ACKED,
     ),
     "only the third delivery is early": history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
-        ("d", "consume", SECOND, 1_100, 1_101, leased("1", "A", "64.2")),
-        ("c", "consume", SECOND, 1_200, 1_201, leased("1", "A", "64.3")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 1_100, 1_101, with_receipt("1", "A", "64.2")),
+        ("c", "consume", ONE_SECOND_LEASE, 1_200, 1_201, with_receipt("1", "A", "64.3")),
         ACKED,
     ),
     "without receipts": history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, got("1", "A")),
-        ("d", "consume", SECOND, 6, 7, got("1", "A")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery("1", "A")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, delivery("1", "A")),
         ACKED,
     ),
 }
 CONTRADICTIONS = {
     "same receipt twice": history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.1")),
-        ("d", "consume", SECOND, 5_000, 5_001, leased("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, with_receipt("1", "A", "64.1")),
         ACKED,
     ),
     "decreasing attempt number": history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "64.2")),
-        ("d", "consume", SECOND, 5_000, 5_001, leased("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.2")),
+        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, with_receipt("1", "A", "64.1")),
         ACKED,
     ),
     "delivery by a former owner": history(
         PRODUCED,
-        ("c", "consume", SECOND, 2, 3, leased("1", "A", "1025.1")),
-        ("d", "consume", SECOND, 5_000, 5_001, leased("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "1025.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, with_receipt("1", "A", "64.1")),
         ACKED,
     ),
 }
 
 
-@pytest.mark.parametrize("why", EXPLAINED)
-def test_a_duplicate_is_counted_by_its_cause(why: str) -> None:
-    verdict = total_queue.check(EXPLAINED[why], causes=total_queue.CAUSES).require()
-    assert verdict.counts[why] == 1
-    others = total_queue.CAUSES - {why}
-    assert why in total_queue.check(EXPLAINED[why], causes=others).reason
+@pytest.mark.parametrize("cause", EXPLAINED)
+def test_duplicate_is_counted_by_cause(cause: str) -> None:
+    verdict = total_queue.check(EXPLAINED[cause], causes=total_queue.CAUSES).require()
+    assert verdict.counts[cause] == 1
+    others = total_queue.CAUSES - {cause}
+    assert cause in total_queue.check(EXPLAINED[cause], causes=others).reason
 
 
 @pytest.mark.parametrize("name", UNEXPLAINED)
-def test_a_duplicate_without_a_cause_is_a_failure(name: str) -> None:
+def test_unexplained_duplicate_is_rejected(name: str) -> None:
     verdict = total_queue.check(UNEXPLAINED[name], causes=total_queue.CAUSES)
     assert not verdict.valid
     assert "unexplained" in verdict.reason
@@ -254,67 +263,67 @@ def test_a_duplicate_without_a_cause_is_a_failure(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", CONTRADICTIONS)
-def test_receipts_that_contradict_each_other_are_a_failure(name: str) -> None:
+def test_contradictory_receipts_are_rejected(name: str) -> None:
     assert total_queue.check(CONTRADICTIONS[name]).valid is False
 
 
-def test_a_produce_in_doubt_that_was_sent_again_with_its_dedupe_id_is_one_message() -> None:
-    twice = history(
+def test_retry_with_dedupe_id_must_store_one_message() -> None:
+    operations = history(
         ("p", "produce", "A", 0, None, None),
         ("p", "produce", "A", 2, 3, "1"),
-        ("c", "consume", None, 4, 5, got("1", "A") + got("2", "A")),
+        ("c", "consume", None, 4, 5, delivery("1", "A") + delivery("2", "A")),
         ("c", "ack", ["1", "2"], 6, 7, None),
     )
-    twice[0].info, twice[1].info = {"dedupe": True}, {"dedupe": True, "retry": True}
-    assert "several IDs" in total_queue.check(twice).reason
-    twice[0].info = None
-    assert total_queue.check(twice).require().counts[total_queue.TWICE] == 1
+    operations[0].info, operations[1].info = {"dedupe": True}, {"dedupe": True, "retry": True}
+    assert "several IDs" in total_queue.check(operations).reason
+    operations[0].info = None
+    assert total_queue.check(operations).require().counts[total_queue.TWICE] == 1
 
 
-def test_an_ack_of_one_copy_says_nothing_about_the_other() -> None:
-    one, other = leased("1", "A", "64.1"), leased("2", "A", "64.1")
+def test_ack_applies_only_to_its_own_copy() -> None:
+    first_copy, second_copy = with_receipt("1", "A", "64.1"), with_receipt("2", "A", "64.1")
     rows: list[Row] = [
         ("p", "produce", "A", 0, None, None),
         ("p", "produce", "A", 2, 3, "1"),
-        ("c", "consume", None, 4, 5, one),
+        ("c", "consume", None, 4, 5, first_copy),
         ("c", "ack", "1", 6, 7, None),
-        ("c", "consume", None, 8, 9, other),
+        ("c", "consume", None, 8, 9, second_copy),
         ("c", "ack", "2", 10, 11, None),
     ]
-    twice = history(*rows)
-    twice[1].info = {"retry": True}
-    total_queue.check(twice, causes=total_queue.CAUSES).require()
-    again = history(*rows, ("c", "consume", None, 12, 13, leased("2", "A", "1025.1")))
-    again[1].info = {"retry": True}
-    assert "after its ack" in total_queue.check(again).reason
+    operations = history(*rows)
+    operations[1].info = {"retry": True}
+    total_queue.check(operations, causes=total_queue.CAUSES).require()
+    redelivered = history(*rows, ("c", "consume", None, 12, 13, with_receipt("2", "A", "1025.1")))
+    redelivered[1].info = {"retry": True}
+    assert "after its ack" in total_queue.check(redelivered).reason
 
 
-def test_what_is_still_stored_is_not_lost_unless_it_was_acked() -> None:
+def test_leftover_message_is_valid_unless_acked() -> None:
     total_queue.check(history(PRODUCED), leftovers={"1"}).require()
     total_queue.check(history(PRODUCED), leftovers=None).require()
-    assert total_queue.check(GOOD["delivered once"], leftovers={"1"}).valid is False
+    assert total_queue.check(VALID["delivered once"], leftovers={"1"}).valid is False
 
 
-def test_fifo_follows_each_producer() -> None:
-    def order(*bodies: str) -> Verdict:
+def test_fifo_order_is_checked_per_producer() -> None:
+    def check_order(*bodies: str) -> Verdict:
         rows: list[Row] = [
             ("p", "produce", "A", 0, 1, "1"),
             ("p", "produce", ["B", "C"], 2, 3, ["2", "3"]),
             ("o", "produce", "X", 0, 1, "4"),
         ]
         rows += [
-            ("c", "consume", None, 10 + at, 11 + at, got(body, body))
-            for at, body in enumerate(bodies)
+            ("c", "consume", None, 10 + index, 11 + index, delivery(body, body))
+            for index, body in enumerate(bodies)
         ]
         return total_queue.check_fifo(history(*rows))
 
-    order("A", "X", "B", "C").require()
-    order("X", "A", "B", "A", "C").require()
-    assert order("A", "C", "B").valid is False
-    assert order("B", "A", "C").valid is False
+    check_order("A", "X", "B", "C").require()
+    check_order("X", "A", "B", "A", "C").require()
+    assert check_order("A", "C", "B").valid is False
+    assert check_order("B", "A", "C").valid is False
 
 
-def test_sets_keep_what_was_added_and_invent_nothing() -> None:
+def test_set_checker_rejects_lost_and_unexpected_elements() -> None:
     adds = history(("a", "add", 1, 0, 1, None), ("a", "add", 2, 2, None, None))
     sets.check(adds, [1]).require()
     assert sets.check(adds, [1, 2]).counts["recovered"] == 1

@@ -11,59 +11,59 @@ import pytest
 from testkit.sim.virtual_loop import DeadlockError, VirtualLoop, current_process, run_virtually
 
 
-async def beating(beats: list[float]) -> None:
+async def record_ticks(ticks: list[float]) -> None:
     """Append the time once per second, and -1 if the `finally` block runs."""
     loop = asyncio.get_running_loop()
     try:
         while True:
             await asyncio.sleep(1)
-            beats.append(loop.time())
+            ticks.append(loop.time())
     finally:
-        beats.append(-1)
+        ticks.append(-1)
 
 
-def test_an_hour_takes_no_time_and_blocking_calls_a_moment() -> None:
+def test_sleep_and_blocking_calls_use_virtual_time() -> None:
     async def main(loop: VirtualLoop) -> tuple[float, int]:
         await asyncio.sleep(3600)
-        began_s = loop.time()
+        started_s = loop.time()
         assert await asyncio.to_thread(lambda: 7) == 7
         with pytest.raises(ZeroDivisionError):
             await asyncio.to_thread(lambda: 1 // 0)
-        assert 0 < loop.time() - began_s < 0.01
+        assert 0 < loop.time() - started_s < 0.01
         return loop.time(), loop.iterations
 
-    began_s = time.monotonic()
-    now_s, turns = run_virtually(main, Random(1))
+    started_s = time.monotonic()
+    now_s, iterations = run_virtually(main, Random(1))
     assert now_s > 3600
-    assert turns < 50
-    assert time.monotonic() - began_s < 30
+    assert iterations < 50
+    assert time.monotonic() - started_s < 30
 
 
-def test_a_paused_process_misses_its_time_and_a_killed_one_says_nothing() -> None:
-    beats: list[float] = []
+def test_pause_defers_callbacks_and_kill_drops_them() -> None:
+    ticks: list[float] = []
 
     async def main(loop: VirtualLoop) -> None:
         process = loop.process("p", offset_ms=500, drift=0.5)
-        process.spawn(beating(beats))
-        process.call(lambda: beats.append(-2 if current_process() is process else -3))
+        process.spawn(record_ticks(ticks))
+        process.call(lambda: ticks.append(-2 if current_process() is process else -3))
         await asyncio.sleep(2.5)
-        assert beats == [-2, 1, 2]
+        assert ticks == [-2, 1, 2]
         assert process.now_ms() == 500 + 3_750
         process.pause()
         await asyncio.sleep(5)
-        assert beats == [-2, 1, 2]
+        assert ticks == [-2, 1, 2]
         process.resume()
         await asyncio.sleep(1.2)
-        assert beats == [-2, 1, 2, 7.5, 8.5]
+        assert ticks == [-2, 1, 2, 7.5, 8.5]
         process.kill()
         await asyncio.sleep(5)
 
     run_virtually(main, Random(1))
-    assert beats[:5] == [-2, 1, 2, 7.5, 8.5]
-    assert -1 not in beats[:5]
+    assert ticks[:5] == [-2, 1, 2, 7.5, 8.5]
+    assert -1 not in ticks[:5]
 
 
-def test_who_waits_for_ever_is_told() -> None:
+def test_waiting_forever_raises_deadlock_error() -> None:
     async def main(loop: VirtualLoop) -> None:
         await loop.create_future()
 

@@ -23,11 +23,11 @@ from testkit.sim import (
 
 
 class ToyNode:
-    def __init__(self, host: Host, honest: bool) -> None:
+    def __init__(self, host: Host, wait_for_sync: bool) -> None:
         self.host = host
-        self.honest = honest
+        self.wait_for_sync = wait_for_sync
         self.total = 0
-        self.waiting: list[tuple[int, Promise]] = []
+        self.pending_replies: list[tuple[int, Promise]] = []
 
     def start(self, disk: Disk) -> None:
         self.total = disk.get("total", 0)
@@ -43,28 +43,28 @@ class ToyNode:
         self.host.set_timer("beat", 20 + self.host.rng.random())
 
     def on_sync_done(self, token: Any) -> None:
-        while self.waiting and self.waiting[0][0] <= token:
-            total, reply = self.waiting.pop(0)
+        while self.pending_replies and self.pending_replies[0][0] <= token:
+            total, reply = self.pending_replies.pop(0)
             reply.resolve(total)
 
     def add(self, reply: Promise) -> None:
         self.total += 1
         self.host.disk.put("total", self.total)
         self.host.disk.sync(self.total)
-        if self.honest:
-            self.waiting.append((self.total, reply))
+        if self.wait_for_sync:
+            self.pending_replies.append((self.total, reply))
         else:
             reply.resolve(self.total)
 
 
 class ToyHarness(Harness[ToyNode]):
-    def __init__(self, world: World[ToyNode], *, honest: bool) -> None:
+    def __init__(self, world: World[ToyNode], *, wait_for_sync: bool) -> None:
         super().__init__(world)
-        self.honest = honest
-        self.answered = dict.fromkeys(world.names, 0)
+        self.wait_for_sync = wait_for_sync
+        self.acknowledged = dict.fromkeys(world.names, 0)
 
     def build(self, host: Host) -> ToyNode:
-        return ToyNode(host, self.honest)
+        return ToyNode(host, self.wait_for_sync)
 
     def begin(self) -> None:
         for name in self.world.names:
@@ -79,19 +79,19 @@ class ToyHarness(Harness[ToyNode]):
             if outcome is TIMED_OUT:
                 world.coverage.hit("timeouts")
             else:
-                self.answered[name] = outcome
+                self.acknowledged[name] = outcome
             await world.sleep_ms(world.rng.uniform(0, 30))
 
     def check(self, name: str) -> None:
         node = self.world.node(name)
         if node is not None:
-            assert node.total >= self.answered[name], f"{name} lost an acknowledged increment"
+            assert node.total >= self.acknowledged[name], f"{name} lost an acknowledged increment"
 
     def finish(self) -> None:
         assert len(self.world.nodes) == len(self.world.names)
 
 
-EVERYTHING = Faults(
+MIXED_FAULTS = Faults(
     crash=4,
     stop=1,
     pause=1,
@@ -107,22 +107,22 @@ EVERYTHING = Faults(
     pause_ms=(5, 80),
     cut_ms=(20, 100),
 )
-HONEST = Scenario(
+CORRECT = Scenario(
     "toy",
     ("a", "b", "c"),
-    partial(ToyHarness, honest=True),
+    partial(ToyHarness, wait_for_sync=True),
     duration_ms=1_000,
     settle_ms=200,
-    faults=EVERYTHING,
+    faults=MIXED_FAULTS,
     links=(PERFECT, ROUGH),
     disk=DiskSettings(sync_ms=(0.5, 5.0)),
 )
-HASTY = Scenario(
+BUGGY = Scenario(
     "buggy",
     ("a", "b", "c"),
-    partial(ToyHarness, honest=False),
+    partial(ToyHarness, wait_for_sync=False),
     duration_ms=1_000,
     settle_ms=200,
-    faults=EVERYTHING,
+    faults=MIXED_FAULTS,
     disk=DiskSettings(sync_ms=(0.5, 5.0)),
 )
