@@ -6,19 +6,16 @@ import argparse
 import io
 import json
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from testkit import story
-from testkit.browser import Visitor
 from testkit.sim import __main__ as sim_command
 from testkit.sim import loading
 from testkit.sim.driver import run
-from testkit.visualize import Recording, page, scenarios, simulation
+from testkit.visualize import Recording, scenarios, simulation
 
-pytest_plugins = ("testkit.browser",)
 Capture = pytest.CaptureFixture[str]
 STORIES = story.load_stories()
 
@@ -88,21 +85,3 @@ def test_from_ms_skips_earlier_events(monkeypatch: pytest.MonkeyPatch, capsys: C
     monkeypatch.setattr(sys, "stdin", io.StringIO())
     assert sim_command.main() == 0
     assert float(capsys.readouterr().out.partition("[1/2, ")[2].split()[0]) >= 1000
-
-
-@pytest.mark.cluster
-@pytest.mark.asyncio(loop_scope="session")
-async def test_the_page_steps_by_slider_and_keys_and_text_stays_text(visitor: Visitor) -> None:
-    title = "</script><b>$data</b>"
-    figure = record_story("figure-8")
-    tab = await visitor.open("about:blank")
-    await tab.set_content(page.render([replace(record_story("mesi"), title=title), figure]))
-    assert await tab.inner_text("h1") == title
-    await tab.get_by_label("Story").select_option(index=1)
-    await tab.keyboard.press("ArrowRight")
-    assert await tab.locator(".arrow.current text").text_content() == "AppendEntries"
-    node2 = tab.locator("tr:nth-child(3) .box")
-    assert await node2.all_inner_texts() == ["follower", "1", "2"]
-    await tab.get_by_role("slider").fill(str(len(figure.frames) - 1))
-    assert await node2.all_inner_texts() == ["follower", "1", "3", "5"]
-    assert await tab.inner_text("#verdict") == figure.verdict

@@ -121,7 +121,7 @@ function drawDiagram() {
 function drawTable(frame) {
   const previousRows = recording.frames[Math.max(current - 1, 0)].rows;
   const createBox = (box) =>
-    html("span", { class: `box ${toneClass(box.tone)} ${box.firm ? "committed" : ""}` }, box.text);
+    html("span", { class: `box ${toneClass(box.tone)} ${box.solid ? "solid" : ""}` }, box.text);
   const createCell = (value = "", previous = "") =>
     html(
       "td",
