@@ -17,7 +17,7 @@ REPEAT = 300
 
 
 def sync_us(work_dir: Path) -> float:
-    """Return the median time to write and sync 300 bytes in a preallocated file, in microseconds."""
+    """Return the median time to write and sync 300 preallocated bytes, in microseconds."""
     sync = getattr(os, "fdatasync", os.fsync)
     latencies_s: list[float] = []
     with (work_dir / "floor.dat").open("w+b", buffering=0) as file:

@@ -59,7 +59,7 @@ class Results:
 def measure(
     contenders: Sequence[Contender], work_dir: Path, seconds: float, rounds: int
 ) -> Results:
-    """Run each workload on all contenders back to back, so that they see similar background load."""
+    """Run each workload on all contenders back to back, under similar background load."""
     results = Results()
     for number in range(rounds):
         results.sync_us.append(floor.sync_us(work_dir))

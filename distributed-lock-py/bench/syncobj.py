@@ -94,7 +94,7 @@ class SyncObj(Contender):
         self.nodes[node] = self._processes[node] = PipedServer(
             [sys.executable, str(NODE), self._addresses[node], others, str(directory)],
             self.work_dir / f"n{node}.log",
-            spoken_to=True,
+            use_pipes=True,
         )
 
     # --- Measurements ---

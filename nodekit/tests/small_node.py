@@ -53,7 +53,7 @@ class Hello(msgspec.Struct, frozen=True):
     url: str
 
 
-class Said(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class WordMessage(msgspec.Struct, frozen=True, tag=True, array_like=True):
     word: str
 
 
@@ -67,13 +67,13 @@ _say_decoder = msgspec.json.Decoder(SayRequest)
 class SmallNode:
     def __init__(self, config: Config, hub: EventHub, tls: TlsContexts | None) -> None:
         self.requests = self.errors = 0
-        self.heard: list[str] = []
+        self.received: list[str] = []
         self.config = config
         self.hub = hub
-        self.links: PeerLinks[str, Hello, Said] = PeerLinks(
+        self.links: PeerLinks[str, Hello, WordMessage] = PeerLinks(
             NAME,
             Hello(f"{config.scheme}://{config.addr}"),
-            message_type=Said,
+            message_type=WordMessage,
             key_of=lambda hello: hello.url,
             admit=self.admit,
             on_batch=self.on_batch,
@@ -84,20 +84,22 @@ class SmallNode:
     def admit(self, hello: Hello, _: bytes | None) -> str | None:
         return None if hello.url in self.config.peers else f"{hello.url} is not listed in --peers"
 
-    def on_batch(self, link: Link[str, Hello, Said], messages: Sequence[Said]) -> None:
+    def on_batch(
+        self, link: Link[str, Hello, WordMessage], messages: Sequence[WordMessage]
+    ) -> None:
         for message in messages:
-            self.heard.append(message.word)
-            self.hub.publish("heard", word=message.word, source=link.key)
+            self.received.append(message.word)
+            self.hub.publish("received", word=message.word, source=link.key)
 
     def status(self) -> object:
-        return {"id": self.config.node_id, "heard": self.heard, "missing": self.links.missing}
+        return {"id": self.config.node_id, "received": self.received, "missing": self.links.missing}
 
     def not_ready_reason(self) -> str | None:
         missing = [f"{url} ({reason})" for url, reason in self.links.missing.items()]
         return f"Missing: {', '.join(missing)}" if missing else None
 
     def metrics_json(self) -> dict[str, object]:
-        return {"requests": self.requests, "errors": self.errors, "heard": len(self.heard)}
+        return {"requests": self.requests, "errors": self.errors, "received": len(self.received)}
 
     def metrics_prometheus(self) -> bytes:
         return format_prometheus("small", self.metrics_json(), labels={})
@@ -106,7 +108,7 @@ class SmallNode:
 def service_routes(node: SmallNode) -> Sequence[Route]:
     def say(request: Request) -> None:
         word = json_body.decode(request.body, _say_decoder).word
-        reached = sum(node.links.send(url, Said(word)) for url in node.config.peers)
+        reached = sum(node.links.send(url, WordMessage(word)) for url in node.config.peers)
         request.respond(msgspec.json.encode({"reached": reached}))
 
     return (Route("POST", "/say", say, "Send a word to all peers", "write", body=SayRequest),)

@@ -99,7 +99,7 @@ class FakeNode:
 async def serving(
     api: Api, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[tuple[HttpServer, int]]:
-    """A front that serves, and its port."""
+    """Serve an API on a free port, and yield the server and the port."""
     listener = socket.create_server(("127.0.0.1", 0))
     server = HttpServer("node")
     await server.listen(listener, tls)

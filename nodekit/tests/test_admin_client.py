@@ -18,7 +18,7 @@ def serve_locks(handler):
 
 
 def redirect(request, host):
-    request.answer(b"{}", 307, (("Location", f"http://{host}{request.target}"),))
+    request.respond(b"{}", 307, (("Location", f"http://{host}{request.target}"),))
 
 
 async def test_list_all_follows_redirects_and_pages_with_token():
@@ -27,7 +27,7 @@ async def test_list_all_follows_redirects_and_pages_with_token():
 
     def leader_handler(request):
         authorizations.append(request.headers.get("Authorization"))
-        request.answer(pages[request.query().get("after")])
+        request.respond(pages[request.query().get("after")])
 
     async with (
         serve_locks(leader_handler) as (_, leader),

@@ -28,11 +28,11 @@ class Hello(msgspec.Struct, frozen=True):
     cluster: str = "one"
 
 
-class Said(msgspec.Struct, frozen=True, tag=True, array_like=True):
+class TextMessage(msgspec.Struct, frozen=True, tag=True, array_like=True):
     text: str
 
 
-PeerLink = Link[str, Hello, Said]
+PeerLink = Link[str, Hello, TextMessage]
 
 
 class Peer:
@@ -55,10 +55,10 @@ class Peer:
         self.tls = tls
         self.url = ""
         self.sends_welcome = False
-        self.links: PeerLinks[str, Hello, Said] = PeerLinks(
+        self.links: PeerLinks[str, Hello, TextMessage] = PeerLinks(
             service,
             Hello(node_id, cluster),
-            message_type=Said,
+            message_type=TextMessage,
             key_of=lambda hello: hello.node_id,
             admit=self.admit,
             on_batch=self.on_batch,
@@ -77,10 +77,10 @@ class Peer:
     def on_up(self, link: PeerLink) -> None:
         self.up.append(link)
         if self.sends_welcome:
-            link.send(Said("welcome"))
+            link.send(TextMessage("welcome"))
             self.links.flush()
 
-    def on_batch(self, link: PeerLink, messages: Sequence[Said]) -> None:
+    def on_batch(self, link: PeerLink, messages: Sequence[TextMessage]) -> None:
         self.received += [(link.key, message.text) for message in messages]
 
     @asynccontextmanager
@@ -106,11 +106,11 @@ async def pair(one: Peer, two: Peer) -> AsyncIterator[None]:
 async def test_messages_of_one_iteration_are_batched_in_order() -> None:
     one, two = Peer("one"), Peer("two")
     async with pair(one, two):
-        assert not one.links.send("two", Said("too early"))
+        assert not one.links.send("two", TextMessage("too early"))
         await until(lambda: one.up and two.up)
         for n in range(100_000):
-            one.links.send("two", Said(str(n)))
-        two.up[0].send(Said("back on the same link"))
+            one.links.send("two", TextMessage(str(n)))
+        two.up[0].send(TextMessage("back on the same link"))
         await until(lambda: len(two.received) == 100_000 and one.received)
         assert two.received == [("one", str(n)) for n in range(100_000)]
         assert one.received == [("two", "back on the same link")]
@@ -128,16 +128,16 @@ async def test_lingering_messages_flush_on_next_send_size_or_timeout(
     async with pair(one, two):
         await until(lambda: one.up)
         for text in "ab":
-            assert one.links.send("two", Said(text), linger=True)
+            assert one.links.send("two", TextMessage(text), linger=True)
             await asyncio.sleep(0)
         one.links.flush()
         assert one.links.frames_sent == 0
-        one.links.send("two", Said("c"))
+        one.links.send("two", TextMessage("c"))
         await until(lambda: len(two.received) == 3)
-        one.links.send("two", Said("d" * connections.LINGER_BYTES), linger=True)
+        one.links.send("two", TextMessage("d" * connections.LINGER_BYTES), linger=True)
         await until(lambda: len(two.received) == 4)
         monkeypatch.setattr(connections, "LINGER_S", 0.001)
-        one.links.send("two", Said("e"), linger=True)
+        one.links.send("two", TextMessage("e"), linger=True)
         await until(lambda: len(two.received) == 5)
         assert [text[0] for _, text in two.received] == list("abcde")
         assert one.links.frames_sent == 3
@@ -148,9 +148,9 @@ async def test_large_message_is_delivered_and_oversized_one_dropped() -> None:
     async with pair(one, two):
         await until(lambda: one.up)
         text = "x" * 5_000_000
-        assert one.links.send("two", Said(text))
-        assert not one.links.send("two", Said("x" * connections.MAX_FRAME_BYTES))
-        assert one.links.send("two", Said("after it"))
+        assert one.links.send("two", TextMessage(text))
+        assert not one.links.send("two", TextMessage("x" * connections.MAX_FRAME_BYTES))
+        assert one.links.send("two", TextMessage("after it"))
         await until(lambda: len(two.received) == 2)
         assert two.received == [("one", text), ("one", "after it")]
 
@@ -161,7 +161,7 @@ async def test_link_reconnects_after_abort(caplog: pytest.LogCaptureFixture) -> 
         await until(lambda: one.up)
         two.up[0].stream.abort()
         await until(lambda: len(one.up) == 2 and len(two.up) == 2)
-        assert one.links.send("two", Said("again"))
+        assert one.links.send("two", TextMessage("again"))
         await until(lambda: two.received)
         assert set(two.links.incoming) == {"one"}
     assert not [r for r in caplog.records if r.levelno >= logging.WARNING]
@@ -189,7 +189,7 @@ async def test_handshake_failure_is_logged_on_both_sides(
         assert not two.up
     warnings = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
     assert len(warnings) == 2  # Once per node, not once per attempt.
-    assert {line.partition(" link ")[0] for line in warnings} == {"no", "refused a"}
+    assert {line.partition(" link ")[0] for line in warnings} == {"no", "rejected a"}
     assert all(reason in line for line in warnings)
 
 
@@ -200,7 +200,7 @@ async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.Monkey
     def accept_any_proof(stream: FrameStream, proof: str, *, is_outgoing: bool) -> PeerLink:
         monkeypatch.setattr("hmac.compare_digest", lambda *_: True)
         try:
-            return verify(stream, proof, dialled=is_outgoing)
+            return verify(stream, proof, is_outgoing=is_outgoing)
         finally:
             monkeypatch.undo()
 
@@ -268,7 +268,7 @@ async def test_candidate_urls_are_tried_in_turn(unused_url: str) -> None:
         assert one.links.current_urls == {"two": two.url}
         link = one.links.outgoing["two"]
         one.links.connect({"two": (two.url, unused_url)})
-        await until(lambda: one.links.send("two", Said("still here")) and two.received)
+        await until(lambda: one.links.send("two", TextMessage("still here")) and two.received)
         assert one.links.outgoing["two"] is link
 
 
@@ -316,7 +316,7 @@ async def test_drained_applies_backpressure_and_reports_closure() -> None:
     async with pair(one, two):
         await until(lambda: one.up)
         for _ in range(count):
-            assert one.up[0].send(Said("x" * (1 << 20)))
+            assert one.up[0].send(TextMessage("x" * (1 << 20)))
             assert await one.up[0].drained()
         await until(lambda: len(two.received) == count)
         one.up[0].stream.pause_writing()

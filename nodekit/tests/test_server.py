@@ -64,13 +64,13 @@ CORPUS = {
     "read": get(b"/read?key=a"),
     "escaped": get(b"/read?key=caf%C3%A9+x"),
     "not UTF-8": get(b"/read?key=caf%E9"),
-    "twice": get(b"/read?key=a&key=b"),
+    "duplicate parameter": get(b"/read?key=a&key=b"),
     "duplicate unused parameter": get(b"/locks/a?x=1&x=2"),
-    "missing": get(b"/read"),
-    "a name": get(b"/locks/caf%C3%A9"),
+    "missing parameter": get(b"/read"),
+    "path parameter": get(b"/locks/caf%C3%A9"),
     "path parameter not UTF-8": get(b"/locks/caf%E9"),
     "post": post(b'{"a":1}', b"Content-Type: application/json", b"X-Request-Id: mine"),
-    "named": post(b"{}", b"idempotency-key: k"),
+    "idempotency key": post(b"{}", b"idempotency-key: k"),
     "non-ASCII idempotency key": post(b"{}", b"Idempotency-Key: \xc3\xa9"),
     "signed": post(
         b"{}", *AWS_SDK_HEADERS, b"X-Amz-Date: 20261219T1Z ", b"Authorization: AWS4-HMAC-SHA256 x"
@@ -81,7 +81,7 @@ CORPUS = {
     ),
     "non-ASCII signed header": post(b"{}", *AWS_SDK_HEADERS, b"X-Amz-Date: \xc3\xa9"),
     "empty post": post(b""),
-    "ids": get(b"/read?key=a", b"X-Request-Id: a", b"X-Request-Id: b"),
+    "duplicate request ID": get(b"/read?key=a", b"X-Request-Id: a", b"X-Request-Id: b"),
     "invalid request ID": get(b"/read?key=a", b"X-Request-Id: a b"),
     "duplicate request ID in uppercase": get(
         b"/read?key=a", b"X-REQUEST-ID: a", b"X-REQUEST-ID: b"
@@ -91,21 +91,21 @@ CORPUS = {
     b"3\r\nabc\r\n0\r\n\r\n",
     "problem": get(b"/read", b"Accept: application/problem+json"),
     "head": b"HEAD /read?key=a HTTP/1.1\r\n" + HOST + b"\r\n",
-    "aiohttp's": get(b"/aiohttp"),
-    "nothing": get(b"/nothing"),
+    "streaming route": get(b"/aiohttp"),
+    "no content": get(b"/nothing"),
     "HEAD of unsafe route": b"HEAD /nothing HTTP/1.1\r\n" + HOST + b"\r\n",
-    "waits": get(b"/waits?for=it"),
+    "coroutine": get(b"/waits?for=it"),
     "coroutine fails": get(b"/waits?fail=1"),
     "coroutine does not respond": get(b"/waits?forget=1"),
-    "nowhere": get(b"/nowhere"),
+    "not found": get(b"/nowhere"),
     "absolute URL": get(b"http://elsewhere/read?key=caf%C3%A9"),
     "wrong method": b"POST /read HTTP/1.1\r\n" + HOST + b"\r\n",
-    "fails": get(b"/broken"),
-    "expects": post(b"abc", b"Expect: foo"),
+    "handler raises": get(b"/broken"),
+    "unknown expectation": post(b"abc", b"Expect: foo"),
     "list": get(b"/read?key=a").replace(b"GET", b"LIST"),
     "LIST with unknown header": get(b"/read", b"Colour: red").replace(b"GET", b"LIST"),
     "leading empty line": b"\r\n" + get(b"/read?key=a"),
-    "two and one": post(b"a") + get(b"/read?key=b"),
+    "pipelined": post(b"a") + get(b"/read?key=b"),
 }
 
 
@@ -132,7 +132,7 @@ async def test_fast_path_matches_aiohttp_for_every_packet_split(
 async def test_simple_request_does_not_reach_aiohttp(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(HttpServer, "hand_over", None)
     async with serving(FakeNode().api()) as (_, port):
-        for name in ("read", "a name", "post", "named", "signed", "two and one"):
+        for name in ("read", "path parameter", "post", "idempotency key", "signed", "pipelined"):
             raw_request = CORPUS[name]
             head, empty, body = raw_request.partition(b"\r\n\r\n")
             response = await send_raw(port, head + empty, body, end=b"\r\n\r\n")
@@ -200,7 +200,7 @@ async def test_disconnect_notifies_handler() -> None:
             node.disconnected.clear()
             request = node.pending.pop()
             assert not request.is_open
-            request.respond(b"to nobody")
+            request.respond(b"discarded")
 
 
 async def test_disconnect_cancels_coroutine_handler() -> None:
@@ -230,9 +230,9 @@ async def test_stop_finishes_requests_in_flight_and_closes_idle_connections() ->
         stopping = asyncio.create_task(server.stop(60))
         assert [await reader.read() for reader, _ in idle] == [b"", b""]
         for request in node.pending:
-            request.respond(b"after all")
+            request.respond(b"completed")
         for response in responses:
-            assert (await response).endswith(b"after all")
+            assert (await response).endswith(b"completed")
             assert b"\r\nConnection: close\r\n" in await response
         await stopping
         for _, writer in idle:
@@ -283,7 +283,7 @@ async def test_server_reports_not_ready_until_it_serves() -> None:
         "length with expect",
         "gzip",
         "nonsense",
-        "blank",
+        "space before colon",
     ],
 )
 async def test_oversized_or_malformed_request_is_rejected_immediately(
@@ -330,8 +330,8 @@ async def test_timeouts_close_slow_idle_and_non_reading_clients() -> None:
         server.close_expired(now_s + IDLE_TIMEOUT_S + WRITE_TIMEOUT_S + 2)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await not_reading[0].readexactly(50_000_000)
-        node.pending[1].respond(b"it was the node that took its time")
-        await waiting[0].readuntil(b"took its time")
+        node.pending[1].respond(b"a slow handler causes no timeout")
+        await waiting[0].readuntil(b"no timeout")
         for _, writer in (slow, silent, not_reading, waiting):
             writer.close()
         await until(lambda: not server.transports)
@@ -359,13 +359,15 @@ async def test_idle_aiohttp_connections_are_evicted_at_limit() -> None:
         assert len(server.transports) <= 20
         for writer in clients:
             writer.close()
-        await until(lambda: not server.answered)
+        await until(lambda: not server.idle_aiohttp_transports)
 
 
 @settings(max_examples=60, deadline=None)
 @example(["post", "read"], [CORPUS["post"].index(b"\r\n\r\n") + 4])  # The body has its own packet.
 @given(
-    st.lists(st.sampled_from(("read", "escaped", "a name", "post", "empty post")), min_size=1),
+    st.lists(
+        st.sampled_from(("read", "escaped", "path parameter", "post", "empty post")), min_size=1
+    ),
     st.lists(st.integers(0, 1 << 16), max_size=8),
 )
 def test_pipelined_requests_can_be_split_anywhere(names: list[str], offsets: list[int]) -> None:
@@ -417,13 +419,13 @@ async def test_on_undelivered_runs_only_if_client_is_unreachable(
     lost: list[Callable[[], None]] = []
     original_track = UnconfirmedResponses.track
 
-    def watched(
+    def recording_track(
         self: UnconfirmedResponses, transport: asyncio.BaseTransport, undo: Callable[[], object]
     ) -> None:
         original_track(self, transport, undo)
         lost.append(lambda: self.connection_lost(transport, error))
 
-    monkeypatch.setattr(UnconfirmedResponses, "track", watched)
+    monkeypatch.setattr(UnconfirmedResponses, "track", recording_track)
     raw_request = b"GET /grant HTTP/1.1\r\n" + HOST + extra_header + b"\r\n"
     async with serving(Api("node", (Route("GET", "/grant", grant, ""),), Counters())) as (_, port):
         await send_raw(port, raw_request, end=b"{}")

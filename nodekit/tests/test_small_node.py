@@ -64,7 +64,7 @@ def test_two_nodes_connect_and_stop_on_sigterm(tmp_path: Path) -> None:
         for port in ports:
             assert request_json(port, "/readyz") == {"status": "ready"}
         assert request_json(ports[0], "/say", {"word": "halo"}) == {"reached": 1}
-        request_json(ports[1], "/status", expected=("heard", ["halo"]))
+        request_json(ports[1], "/status", expected=("received", ["halo"]))
         duplicate = start(tmp_path, ports[0])
         assert duplicate.communicate()[1] == (
             f"main.py: error: --addr: 127.0.0.1:{ports[0]} is already in use\n"

@@ -40,7 +40,7 @@ def _private(names: set[str]) -> set[str]:
 
 
 def used_names(tree: ast.AST) -> set[str]:
-    """Return attributes, keywords, imported names, and strings that might be passed to `getattr`."""
+    """Return attributes, keywords, imported names, and strings that `getattr` might receive."""
     names: set[str] = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute):

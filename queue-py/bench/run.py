@@ -313,9 +313,10 @@ def print_floor(root: Path) -> None:
     latencies_us.sort()
     trip_us = round_trip_us()
     print(
-        f"floor: append and fdatasync p50 {latencies_us[100]:.0f} us, p90 {latencies_us[180]:.0f} us; round trip "
-        f"{trip_us:.0f} us; two round trips and a sync {2 * trip_us + latencies_us[100]:.0f} us; load "
-        f"average {os.getloadavg()[0]:.1f}"
+        f"floor: append and fdatasync p50 {latencies_us[100]:.0f} us, "
+        f"p90 {latencies_us[180]:.0f} us; round trip {trip_us:.0f} us; "
+        f"two round trips and a sync {2 * trip_us + latencies_us[100]:.0f} us; "
+        f"load average {os.getloadavg()[0]:.1f}"
     )
 
 

@@ -46,12 +46,11 @@ class Session(ABC):
         """Store several messages, and wait for all confirmations."""
 
     async def subscribe(self, prefetch: int, batch: int = 1) -> None:  # noqa: B027 - optional for subclasses
-        """Prepare to consume, with up to `prefetch` unacknowledged messages in batches of `batch`."""
+        """Subscribe with a window of `prefetch` messages, delivered in batches of `batch`."""
 
     @abstractmethod
     async def consume(self, limit: int, wait_s: float) -> list[bytes]:
-        """Fetch and acknowledge messages, and return the bodies of those whose acknowledgment is
-        done.
+        """Fetch and acknowledge messages, and return the bodies of the acknowledged ones.
 
         This fetches up to `limit` messages, or more if the system delivers larger batches. If the
         system confirms acknowledgments, only confirmed messages are returned (see `PendingAcks`).
@@ -87,9 +86,7 @@ class PendingAcks:
         return []
 
     async def oldest(self) -> list[bytes]:
-        """Wait for the oldest confirmation and return its messages, or an empty list if there is
-        none.
-        """
+        """Wait for the oldest confirmation, if there is one, and return its messages."""
         if not self._in_flight:
             return []
         confirmation, messages = self._in_flight.popleft()

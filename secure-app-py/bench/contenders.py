@@ -171,7 +171,6 @@ class Floor(Contender):
 
     def set_request(self, number: int) -> None:
         """Return None, because the floor stores nothing."""
-        return None
 
 
 class Etcd(Contender):

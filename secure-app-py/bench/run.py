@@ -30,7 +30,7 @@ Workload = Callable[[Contender, float], Coroutine[Any, Any, Sample] | None]
 
 def get_workload(clients: int) -> Workload:
     """Return a workload of reads."""
-    return lambda c, seconds: measure_requests(c.port, c.pids, clients, seconds, c.get)
+    return lambda c, seconds: measure_requests(c.port, c.pids, clients, seconds, c.get_request)
 
 
 def set_workload(clients: int) -> Workload:
@@ -46,7 +46,9 @@ def set_workload(clients: int) -> Workload:
 
 def handshake_workload(clients: int) -> Workload:
     """Return a workload of new TLS connections."""
-    return lambda c, seconds: measure_connections(c.port, c.pids, clients, seconds, c.hello())
+    return lambda c, seconds: measure_connections(
+        c.port, c.pids, clients, seconds, c.health_request()
+    )
 
 
 WORKLOADS: dict[str, Workload] = {
@@ -122,8 +124,8 @@ TARGETS = (
     ("get, 1 client", "p50_ms", "etcd", 0.6, "get p50, 1 client, against etcd", "<="),
     ("set, 32 clients", "per_s", "etcd", 1.25, "sets/s, 32 clients, against etcd", ">="),
     ("set, 1 client", "p50_ms", "etcd", 1.0, "set p50, 1 client, against etcd", "<="),
-    ("new TLS connection, 8 clients", "per_s", "floor", 1.0, "connections/s, against the floor", ">="),
-    ("get, 32 clients", "cpu_us", "floor", 1.25, "cpu of a get, against the floor", "<="),
+    ("new TLS connection, 8 clients", "per_s", "floor", 1.0, "connections/s, against floor", ">="),
+    ("get, 32 clients", "cpu_us", "floor", 1.25, "CPU per get, against floor", "<="),
 )  # fmt: skip
 
 
