@@ -15,7 +15,7 @@ from services import Service
 
 @dataclass
 class Conditions:
-    """How a cluster was started, and which faults are active.
+    """The start settings and active faults of a cluster.
 
     Attributes:
         base: The first HTTP port.

@@ -4,7 +4,8 @@
 
 The process runs one testkit proxy for each node and each peer port that the node may connect to.
 It polls the cluster's conditions file and configures the proxies to match. There is no control
-port, so only a user who can write that file can inject faults. Clients bypass the proxies.
+port, so injecting a fault requires write access to that file.
+Clients bypass the proxies.
 """
 
 from __future__ import annotations

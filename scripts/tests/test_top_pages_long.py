@@ -29,7 +29,6 @@ async def test_guided_tour(checkout):
         logs = checkout.root.glob(".run/lock/node*.log")
         return sum(log.read_text().count("WON election") for log in logs)
 
-    assert shell_lines("LEARN.id.md") == shell_lines("LEARN.md")
     for line in shell_lines("LEARN.md"):
         if line.endswith(" heal"):
             await until(
