@@ -44,6 +44,7 @@ from lock_manager.core.locks.views import LockView
 from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.config.settings import node_name
 from lock_manager.vendor.nodekit.http import json_body
+from lock_manager.vendor.nodekit.http.chunking import join_chunks
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.http.routes import Handler, Route
@@ -219,8 +220,8 @@ class Handlers:
         waiter_limit = self._waiter_limit if command.wait_ms else None
         if waiter_limit is not None and waiter_limit.waiting >= waiter_limit.limit:
             message = (
-                f"rejecting clients: {waiter_limit.limit} are already waiting, which is the most that "
-                "the file descriptor limit allows"
+                f"rejecting clients: {waiter_limit.limit} are already waiting,"
+                " which is the most that the file descriptor limit allows"
             )
             if (text := self._sparing.filter(message, monotonic())) is not None:
                 log.warning("%s", text)
@@ -292,7 +293,7 @@ class Handlers:
         except NotLeaderError as error:
             respond_with_error(call, error)
             return
-        call.respond(await listing.in_steps(encode_chunks(*self._service.view())))
+        call.respond(await join_chunks(encode_chunks(*self._service.view())))
 
     def validate(self, call: Request) -> None:
         """Handle `GET /validate`."""
