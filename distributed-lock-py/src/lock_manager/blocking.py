@@ -1,14 +1,17 @@
-"""The client for programs that are not asynchronous: the same names, arguments and errors.
+"""A synchronous client with the same names, arguments and errors as `lock_manager.client`.
 
+Example:
     from lock_manager.blocking import LockClient
 
     client = LockClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"])
     with client.lock("jobs", ttl_ms=5_000) as held:
         write(token=held.fencing_token)
 
-Any thread may use it, and a forked process has a client of its own. Nobody can stop code that does
-not wait: when a lock is lost, `held.lost` becomes true at once, and `LeaseLost` comes at the end of
-the block. Before a write that matters, look at it, and have the resource check the fencing token.
+The client can be used from any thread. In a forked child, it acts as a separate client.
+
+Synchronous code cannot be canceled. When a lock is lost, `held.lost` becomes true immediately, but
+`LeaseLost` is raised only at the end of the block. Check `held.lost` before an important write, and
+have the protected resource check the fencing token.
 """
 
 from __future__ import annotations
@@ -47,7 +50,13 @@ __all__ = [
 
 
 class Held(Wrapped[client.Held]):
-    """A lock (or several) that this client holds."""
+    """A handle to one or more locks that the client holds.
+
+    Attributes:
+        names: The names of the locks, in sorted order.
+        fencing_token: The token to pass to the protected resource.
+        ttl_ms: The duration of the lease, or `None` if the locks do not expire.
+    """
 
     def __init__(self, inner: client.Held) -> None:
         self._inner = inner
@@ -56,24 +65,28 @@ class Held(Wrapped[client.Held]):
         self.ttl_ms = inner.ttl_ms
 
     def inner(self) -> client.Held:
-        """The asynchronous one."""
+        """Return the underlying asynchronous handle."""
         return self._inner
 
     @property
     def lost(self) -> bool:
-        """Whether somebody else may have it by now."""
+        """Whether the lock has been lost, so that another client may hold it now."""
         return self._inner.lost
 
     wait_lost = wrap_coroutine(client.Held.wait_lost)
 
 
 class LockClient(Blocking[client.LockClient]):
-    """One client of the cluster; make it once and use it everywhere."""
+    """A synchronous client for a lock manager cluster.
+
+    Create one client and share it across the application. It takes the same arguments as
+    `lock_manager.client.LockClient`.
+    """
 
     @signature_of(client.LockClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
-        # One for good: it takes another id in a forked process, where a new one would take the
-        # given `client_id` again and share its parent's locks.
+        # Reuse one async client, which changes its ID after a fork. A new one in the child would
+        # use the given `client_id` again and share the parent's locks.
         inner = self._inner = client.LockClient(*arguments, **named)
         super().__init__(lambda: inner)
 
@@ -82,5 +95,5 @@ class LockClient(Blocking[client.LockClient]):
 
     @property
     def client_id(self) -> str:
-        """By which the cluster knows it."""
+        """The ID under which the cluster knows this client."""
         return self._inner.client_id

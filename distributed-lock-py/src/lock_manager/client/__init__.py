@@ -1,27 +1,29 @@
-"""The Python client.
+"""The asyncio client of the lock manager.
 
+Example:
     async with LockClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"]) as client:
         async with client.lock("jobs", ttl_ms=5_000) as held:
             write(token=held.fencing_token)
 
-It finds the leader, follows it when it changes, and sends every request again under the same
-request id until the outcome is known. When a lock is lost all the same (no majority for too long,
-an operator), `held.lost` becomes true and the body of the `async with` is cancelled and leaves by
-`LeaseLost`: code that believes it holds a lock must not go on by mistake. What the body did in its
-last moments is only safe if the resource checks `held.fencing_token`.
+The client finds the leader and follows leader changes. It retries each request with the same
+request ID until the outcome is known.
 
-Leases live as long as the process and its connections do: a thread of the client's own keeps them,
-whatever the program's event loop does. They end while the whole process stands still (stopped, in
-a machine that sleeps, in C code that holds the interpreter) for longer than `ttl_ms`. `held.lost`
-says so at once; cancelled is the body at its next `await`.
+A lock can still be lost, for example if an operator releases it or the cluster is unreachable for
+too long. `held.lost` then becomes true, and the block is canceled at its next `await` and raises
+`LeaseLost`. Work done just before that is safe only if the protected resource checks
+`held.fencing_token`.
 
-A lease is counted from the moment its request was *sent*, so the client gives up no later than the
-cluster does. Tasks that share a `LockClient` take turns at an exclusive lock; at a shared lock or a
-semaphore each has a hold of its own.
+A background thread renews leases, even while the application's event loop is blocked. A lease
+expires if the whole process is suspended for longer than `ttl_ms`, for example by SIGSTOP, by
+system sleep or by C code that holds the GIL. The client measures each lease from the time the
+request was sent, so it never considers a lease valid for longer than the cluster does.
 
-Follow a request from locks.py (the program's side) to session.py (turns, leases, giving back) to
-cluster.py (who leads, and the ways there) to pool.py (HTTP). All but the first run in the
-thread of background.py.
+Tasks that share a `LockClient` acquire an exclusive lock one after another. For a shared lock or a
+semaphore, each task gets its own hold.
+
+A request passes through `locks` (the public API), `session` (leases and releases), `cluster`
+(leader discovery and retries) and `pool` (HTTP). All but the first run in the thread that
+`background` provides.
 """
 
 from lock_manager.client.errors import (

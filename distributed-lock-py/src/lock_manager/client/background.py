@@ -1,11 +1,10 @@
-"""The client's own thread, and the way back to the loop that uses the client.
+"""The client's background thread, and communication between event loops.
 
-Connections and leases live in a thread with an event loop of its own. So they live as long as the
-process does, whatever the program's loop does: it may be blocked by `time.sleep`, or be the second
-one of a program that calls `asyncio.run` twice.
+Connections and lease renewals run in a thread with its own event loop. They therefore keep working
+if the application blocks its loop with `time.sleep`, or calls `asyncio.run` twice.
 
-A forked process has a copy of all this memory, but not the thread. `SOCKETS` and the kind of
-selector see to it that neither disturbs the other.
+A forked child inherits the client's memory and sockets, but not the thread. Closing `SOCKETS` in
+the child and avoiding epoll keep the two processes from interfering with each other.
 """
 
 from __future__ import annotations
@@ -23,21 +22,30 @@ from contextvars import Context, copy_context
 from typing import Any
 
 SOCKETS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-"""Those of all clients of this process. A forked process closes its copies at once: with them open,
-a server would not see that this process died, and their clean-up there would end TLS here."""
+"""The sockets of all clients in this process.
+
+A forked child closes its copies immediately. Otherwise the server would not notice the parent's
+death, and the child's cleanup would shut down the parent's TLS sessions.
+"""
 
 
 _COUNTS_SLEEP: int | None = getattr(time, "CLOCK_BOOTTIME", None)
 
 
 def seconds() -> float:
-    """A clock for leases: it goes on while the machine sleeps, where the system has such a one."""
+    """Return the time in seconds for measuring leases.
+
+    Where the platform supports it, this clock keeps running while the system is suspended.
+    """
     return time.monotonic() if _COUNTS_SLEEP is None else time.clock_gettime(_COUNTS_SLEEP)
 
 
 class Calls:
-    """Calls on their way into a loop, from any thread. To wake a thread costs more than most calls,
-    so those that come before it has got to the first one go with that."""
+    """A queue of callbacks that any thread can schedule on one event loop.
+
+    Waking a thread costs more than most callbacks, so callbacks that are queued together share one
+    wakeup.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, context: Context) -> None:
         self.loop = loop
@@ -46,7 +54,7 @@ class Calls:
         self._on_their_way = False
 
     def call(self, function: Callable[..., object], *arguments: Any) -> None:
-        """Have it called there soon, unless that loop is over."""
+        """Schedule a callback on the loop. Do nothing if the loop is closed."""
         self._calls.append((function, arguments))
         if not self._on_their_way:
             self._on_their_way = True
@@ -60,18 +68,18 @@ class Calls:
                 raise
 
     def _arrive(self) -> None:
-        self._on_their_way = False  # before the look at what there is: none may be left behind
+        self._on_their_way = False  # Clear the flag first, so that no new callback is missed.
         try:
             while self._calls:
                 function, arguments = self._calls.popleft()
                 function(*arguments)
         finally:
-            if self._calls:  # one failed, which the loop reports; not the others
+            if self._calls:  # A callback raised. The loop logs it, and the rest must still run.
                 self._go()
 
 
 class Background:
-    """A thread that runs an event loop, from now until `stop`."""
+    """A daemon thread that runs an event loop until `stop` is called."""
 
     def __init__(self) -> None:
         self._loop = _new_loop()
@@ -80,18 +88,19 @@ class Background:
         self._thread.start()
 
     def seconds(self) -> float:
+        """Return the current time on the lease clock."""
         return seconds()
 
     def call(self, function: Callable[..., object], *arguments: Any) -> None:
-        """Have it called there soon, unless it has stopped; from any thread."""
+        """Schedule a callback from any thread. Do nothing if the loop has stopped."""
         self._calls.call(function, *arguments)
 
     def stop(self) -> None:
-        """Called in its own loop: what is still to do there is not done any more."""
+        """Stop the loop and abandon its pending work. Call this from the loop itself."""
         self._loop.stop()
 
     def join(self) -> None:
-        """Wait until it has stopped."""
+        """Wait for the thread to exit."""
         self._thread.join()
 
     def _run(self) -> None:
@@ -104,27 +113,27 @@ class Background:
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     if hasattr(os, "fork"):
-        # Not epoll: a forked process shares it, and would unregister our connections there.
+        # Avoid epoll. A forked child would share it and unregister the parent's sockets.
         return asyncio.SelectorEventLoop(selectors.PollSelector())
     return asyncio.new_event_loop()
 
 
 class Program(Calls):
-    """The loop (and context) in which this is made, to be reached from other threads."""
+    """A callback queue for the event loop and context in which it is created."""
 
     def __init__(self) -> None:
         super().__init__(asyncio.get_running_loop(), copy_context())
 
 
 def new_socket(address: tuple[Any, ...]) -> socket.socket:
-    """For an entry of `getaddrinfo`."""
+    """Create a socket for a `getaddrinfo` result and add it to `SOCKETS`."""
     made = socket.socket(*address[:3])
     SOCKETS.add(made)
     return made
 
 
 def close_copied_sockets() -> None:
-    """In a forked process: without a word to whoever is at the other end."""
+    """Close the sockets that a forked child inherited, without shutting them down."""
     for copied in list(SOCKETS):
         copied.close()
     SOCKETS.clear()

@@ -1,13 +1,15 @@
-"""The nodes as a client sees them: who leads, and asking until the outcome is known.
+"""Leader discovery and request retries.
 
-A request goes from node to node until one answers for the cluster. All it needs for that is its
-request id: however often and by whatever way it arrives, it takes effect once, and all that wait
-under one id wait at one place. So whoever is not answered for a while asks again by another
-connection *before* the old one is given up: a wait outlives connections that are cut when idle, and
+A request is sent to one node after another until it gets an authoritative reply. Resending is safe
+because of the request ID: a request takes effect at most once, and all copies of a waiting request
+share one position in the queue.
+
+If there is no response for a while, the request is sent again on another connection before the old
+one is closed. A waiting request therefore survives proxies that close idle connections, as well as
 a leader that hangs.
 
-Nodes say under which address the leader is to be reached. That may be of no use here (published
-ports, NAT, a balancer): then the URLs that the program gave are asked in turn.
+The leader's advertised address may be unreachable from the client because of NAT, published ports
+or a load balancer. The client then falls back to the URLs that the application provided.
 """
 
 from __future__ import annotations
@@ -28,36 +30,37 @@ from lock_manager.client.errors import Unavailable
 from lock_manager.client.pool import CONNECT_TIMEOUT_S, Answer, Exchange, Pool
 
 BACKOFF_S = (0.02, 0.5)
-ANSWER_TIMEOUT_S = 5.0  # beyond what the request itself may wait
-ANOTHER_WAY_S = (1.0, 4.0)  # a request that waits is sent again after the first, then less often
-ROUNDS = 4  # a balancer leads to another node by another connection
-LAST_WORD_S = 0.05  # beyond the deadline, to learn whether the request ever left
-SHUN_S = (1.0, 60.0)  # an address that leads nowhere is not tried again for so long, then longer
+ANSWER_TIMEOUT_S = 5.0  # In addition to the time that the request may wait for a lock.
+ANOTHER_WAY_S = (1.0, 4.0)  # The first and the longest interval between resends.
+ROUNDS = 4  # Retrying a load balancer on a new connection may reach a different node.
+LAST_WORD_S = 0.05  # Extra time to find out whether the request was ever sent.
+SHUN_S = (1.0, 60.0)  # The first and the longest time for which an unreachable address is skipped.
 
 
 class Reply(NamedTuple):
-    """The service's own word on a request: a success, or a refusal (errors.py)."""
+    """An authoritative response from the lock service, either a success or a rejection."""
 
     status: int
     body: dict[str, Any]
-    sent_s: float  # when the request left that this answers
+    sent_s: float  # When the corresponding request was sent.
 
 
 class _Request:
-    """One request on its ways."""
+    """The state of one request across all attempts to send it."""
 
     def __init__(self, path: str, body: dict[str, Any], began_s: float, limit_s: float) -> None:
         self.path = path
         self.body = msgspec.json.encode(body)
         self.began_s = began_s
-        self.limit_s = limit_s  # for one answer
-        self.every_s = ANOTHER_WAY_S[1]  # to be sent again at least so often
-        self.definite = True  # as far as is known it had no effect
-        self.trouble = ""  # the last
-        self.asked_s: dict[asyncio.Task[Any] | None, float] = {}  # by attempt: its present question
+        self.limit_s = limit_s  # For one response.
+        self.every_s = ANOTHER_WAY_S[1]  # The longest interval between resends.
+        self.definite = True  # Whether the request is known to have had no effect.
+        self.trouble = ""
+        # When each attempt started to contact its current node.
+        self.asked_s: dict[asyncio.Task[Any] | None, float] = {}
 
     def waits(self, attempt: asyncio.Task[Any], now_s: float) -> bool:
-        """Whether that attempt has a connection, and only the answer is missing."""
+        """Return whether the attempt must have connected by now and is awaiting a response."""
         return now_s - self.asked_s.get(attempt, now_s) > CONNECT_TIMEOUT_S
 
     def failed(self, url: str, why: object, *, definite: bool) -> None:
@@ -65,15 +68,23 @@ class _Request:
         self.trouble = f" ({url}: {why})"
 
     def cut(self, lasted_s: float) -> None:
-        """It had waited so long. If that is how connections are cut when idle, the next one must be
-        there before."""
+        """Shorten the resend interval after a connection was closed while the request waited.
+
+        If a proxy closes idle connections, the next one must be open before that happens again.
+        """
         if lasted_s >= ANOTHER_WAY_S[0]:
             self.every_s = min(self.every_s, lasted_s / 2)
 
 
 class Cluster:
-    """`urls`: some nodes' HTTP addresses; the others are learned. `seconds`: the clock of leases.
-    All of it runs in one loop."""
+    """A connection to the cluster as a whole. It must be used from a single event loop.
+
+    Args:
+        urls: The HTTP addresses of one or more nodes. The others are discovered.
+        clock: The lease clock.
+        ssl: The TLS context for `https` URLs.
+        token: The bearer token to send.
+    """
 
     def __init__(
         self,
@@ -84,8 +95,8 @@ class Cluster:
     ) -> None:
         self._given = tuple(dict.fromkeys(urls))
         self._learned: list[str] = []
-        self._leader = self._given[0]  # the URL by which the cluster was last reached
-        self._shunned: dict[str, tuple[float, float]] = {}  # URL -> until when, and for how long
+        self._leader = self._given[0]  # The URL that last gave an authoritative reply.
+        self._shunned: dict[str, tuple[float, float]] = {}  # URL -> (end time, duration)
         self._seconds = seconds
         self._ssl = ssl
         self._token = token
@@ -93,22 +104,32 @@ class Cluster:
         self._meeting: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
+        """Stop discovering members and close the idle connections."""
         if self._meeting is not None:
             self._meeting.cancel()
             await asyncio.gather(self._meeting, return_exceptions=True)
         for pool in self._pools.values():
             pool.close()
-        await asyncio.sleep(0)  # then they are closed
+        await asyncio.sleep(0)  # Let the transports finish closing.
 
     async def ask(
         self, path: str, body: dict[str, Any], *, persist_s: float, wait_s: float = 0.0
     ) -> Reply:
-        """`wait_s`: how long the request itself may wait for its answer; `persist_s`: how long
-        beyond that it is tried while no node answers. Raises Unavailable."""
+        """Send a POST request and retry it until there is an authoritative reply.
+
+        Args:
+            path: The path of the endpoint.
+            body: The JSON body.
+            persist_s: How long to keep retrying after `wait_s` has passed.
+            wait_s: How long the server may legitimately delay its response.
+
+        Raises:
+            Unavailable: No node gave an authoritative reply in time.
+        """
         began_s = asyncio.get_running_loop().time()
         request = _Request(path, body, began_s, wait_s + ANSWER_TIMEOUT_S)
         begun = self._pool(self._leader).send_now("POST", path, request.body)
-        if begun is not None:  # the usual way: who led until now answers soon
+        if begun is not None:  # Fast path: the last known leader responds promptly.
             with suppress(OSError):
                 answer = await begun.answer(min(ANOTHER_WAY_S[0], wait_s + persist_s))
                 if answer is not None and (reply := self._reply(begun, answer)) is not None:
@@ -116,14 +137,18 @@ class Cluster:
         return await self._insist(request, began_s + wait_s + persist_s, begun)
 
     async def _insist(self, request: _Request, deadline_s: float, begun: Exchange | None) -> Reply:
-        """Ask again and again, by several ways at once. `begun`: what there was of the first."""
+        """Keep sending a request, possibly on several connections at once, until the deadline.
+
+        `exchange_in_flight` is the first attempt, if the fast path has already sent it.
+        """
         loop = asyncio.get_running_loop()
-        attempts: list[asyncio.Task[Reply | None]] = []  # oldest first
+        attempts: list[asyncio.Task[Reply | None]] = []  # Oldest first.
         next_s = request.began_s
         every_s, backoff_s = ANOTHER_WAY_S[0], BACKOFF_S[0]
         if begun is not None:
             attempts.append(asyncio.create_task(self._attempt(request, begun=begun)))
-            attempts[0].add_done_callback(lambda _: begun.hang_up())  # if it was never run
+            # Disconnect even if the task is canceled before it starts.
+            attempts[0].add_done_callback(lambda _: begun.hang_up())
             next_s += every_s
             every_s *= 2
         try:
@@ -134,7 +159,7 @@ class Cluster:
                     if not attempts:
                         every_s = ANOTHER_WAY_S[0]
                     if any(request.waits(later, now_s) for later in attempts[1:]):
-                        _drop(attempts)  # nobody needs the oldest any more
+                        _drop(attempts)  # A newer attempt now keeps the queue position.
                         request.definite = False
                     attempt = self._attempt(request, beside=bool(attempts))
                     attempts.append(asyncio.create_task(attempt))
@@ -152,12 +177,12 @@ class Cluster:
                     attempts.remove(ended)
                     if (reply := ended.result()) is not None:
                         return reply
-                    jitter = random.uniform(0.5, 1.0)  # noqa: S311 - nothing secret
+                    jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter is not security sensitive
                     next_s = min(next_s, loop.time() + backoff_s * jitter)
                     backoff_s = min(backoff_s * 2, BACKOFF_S[1])
             self._look_elsewhere(self._leader)
             raise Unavailable(
-                f"no node answers {request.path}{request.trouble}",
+                f"no node responded to {request.path}{request.trouble}",
                 definite=request.definite and not attempts,
             )
         finally:
@@ -165,14 +190,16 @@ class Cluster:
                 rest = set(attempts)
                 while attempts:
                     _drop(attempts)
-                await asyncio.wait(rest)  # their connections are closed by then
+                await asyncio.wait(rest)  # Wait until their connections are closed.
 
     async def _attempt(
         self, request: _Request, *, beside: bool = False, begun: Exchange | None = None
     ) -> Reply | None:
-        """Ask node after node; None: none of them answers for the cluster. `beside` another attempt
-        that is not answered: see first whether somebody else leads by now. `begun`: the first node
-        was asked already."""
+        """Try one node after another. Return `None` if none gives an authoritative reply.
+
+        If `is_parallel` is set, an earlier attempt is still waiting, so first check whether the
+        leader has changed. `exchange_in_flight` is a request already sent to the first node.
+        """
         leader = await self._who_leads() if beside else begun and begun.url
         route = deque(url for url in (leader, self._leader, *self._given) if url)
         asked: set[str] = set()
@@ -205,12 +232,13 @@ class Cluster:
     async def _ask_one(
         self, url: str, request: _Request, begun: Exchange | None
     ) -> Reply | str | None:
-        """Its answer for the cluster; or the URL that it redirects to; or nothing of use."""
+        """Send a request to one node. Return its reply, a redirect URL, or `None` on failure."""
         request.asked_s[asyncio.current_task()] = asyncio.get_running_loop().time()
         try:
             exchange = begun or await self._pool(url).send("POST", request.path, request.body)
         except (OSError, ValueError) as error:
-            request.failed(url, str(error) or type(error).__name__, definite=True)  # it never left
+            # The request was never sent.
+            request.failed(url, str(error) or type(error).__name__, definite=True)
             self._look_elsewhere(url)
             if isinstance(error, TimeoutError):
                 self._shun(url)
@@ -219,7 +247,7 @@ class Cluster:
             answer = await exchange.answer(request.limit_s)
             if answer is None:
                 exchange.hang_up()
-                raise TimeoutError(f"no answer within {request.limit_s:g} s")
+                raise TimeoutError(f"no response within {request.limit_s:g} s")
         except OSError as error:
             request.failed(url, error, definite=False)
             request.cut(self._seconds() - exchange.sent_s)
@@ -232,7 +260,7 @@ class Cluster:
         if status == 307 and isinstance(leader := body.get("leader"), str):
             request.failed(url, f"redirects to {leader}", definite=True)
             return leader
-        # A gateway's word, or a node that cannot say.
+        # The response is from a gateway, or from a node that cannot serve the request.
         definite = own and body.get("definite") is not False
         request.failed(url, f"{status} {body.get('error', '')}".strip(), definite=definite)
         request.cut(self._seconds() - exchange.sent_s)
@@ -241,32 +269,35 @@ class Cluster:
         return None
 
     def _reply(self, exchange: Exchange, answer: Answer) -> Reply | None:
-        """None: it does not answer for the cluster."""
+        """Convert a response to a `Reply`, or return `None` if it is not authoritative."""
         url = exchange.url
         if not _is_definite(answer.status, answer.body, given=url in self._given):
             return None
         self._reached(url)
         return Reply(answer.status, answer.body, exchange.sent_s)
 
-    # ---------------------------------------------------------------------------------- who leads
+    # Leader discovery
 
     def _reached(self, url: str) -> None:
-        """It answers for the cluster."""
+        """Record that `url` gave an authoritative reply."""
         self._leader = url
         self._shunned.pop(url, None)
         if self._meeting is None:
             self._meeting = asyncio.create_task(self._meet_the_others(url))
 
     def _look_elsewhere(self, url: str) -> None:
-        """Begin with the next one from now on, unless a better one was found meanwhile."""
+        """Start future requests at the next URL, unless a new leader was found meanwhile."""
         if self._leader == url:
             urls = [*self._given, *filter(self._may_try, self._learned)]
             at = urls.index(url) if url in urls else -1
             self._leader = urls[(at + 1) % len(urls)]
 
     def _may_try(self, url: str) -> bool:
-        """Whether an address that a node named is worth a try: never from TLS to none, nor from
-        another machine to this one, where somebody else's locks may be."""
+        """Return whether an address learned from a node should be tried.
+
+        The client never downgrades from TLS to plain HTTP. It also never follows a remote node to a
+        loopback address, where a different cluster might be listening.
+        """
         if url in self._given:
             return True
         until_s, _ = self._shunned.get(url, (0.0, 0.0))
@@ -276,14 +307,13 @@ class Cluster:
         return not _is_here(url) or any(map(_is_here, self._given))
 
     def _shun(self, url: str) -> None:
-        """It leads nowhere from here. The given URLs are tried all the same."""
+        """Skip an unreachable URL for a while. Configured URLs are never skipped."""
         _, before_s = self._shunned.get(url, (0.0, 0.0))
         pause_s = min(max(before_s * 2, SHUN_S[0]), SHUN_S[1])
         self._shunned[url] = (self._seconds() + pause_s, pause_s)
 
     async def _who_leads(self) -> str | None:
-        """What somebody says who is not asked already; None: nobody knows an address that can be
-        tried."""
+        """Ask the other nodes for the leader's URL. Return `None` if there is no usable one."""
         others = sorted({*self._given, *filter(self._may_try, self._learned)} - {self._leader})
         random.shuffle(others)
         for other in others:
@@ -293,18 +323,18 @@ class Cluster:
         return None
 
     async def _meet_the_others(self, url: str) -> None:
-        """Learn every member's address, for when the ones we were given are all down."""
+        """Learn the addresses of all members, in case the configured nodes go down."""
         scheme = url.partition("://")[0]
         peers = (await self._status(url)).get("peers", ())
         if not peers:
-            self._meeting = None  # after the next answer, then
+            self._meeting = None  # Try again after the next reply.
         for peer in peers:
             other = f"{scheme}://{peer['http_addr']}"
             if peer["http_addr"] and other not in (*self._given, *self._learned):
                 self._learned.append(other)
 
     async def _status(self, url: str) -> dict[str, Any]:
-        """A node's /status; empty if it does not answer."""
+        """Return a node's `/status`, or an empty dict if it does not respond."""
         with suppress(OSError, ValueError):
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 exchange = await self._pool(url).send("GET", "/status")
@@ -312,7 +342,7 @@ class Cluster:
                 return answer.body if answer is not None else {}
         return {}
 
-    # -------------------------------------------------------------------------------- connections
+    # Connections
 
     def _pool(self, url: str) -> Pool:
         pool = self._pools.get(url)
@@ -321,14 +351,16 @@ class Cluster:
         return pool
 
     def _retire(self, url: str) -> None:
-        """Its next request goes by a new connection. What waits on the old ones goes on."""
+        """Make the next request to `url` use a new connection. Requests in flight continue."""
         if url in self._pools:
             self._pools.pop(url).close()
 
 
 def _is_definite(status: int, body: dict[str, Any], *, given: bool) -> bool:
-    """Whether this is a lock node's yes or no. Gateways speak JSON too, and an address that a node
-    named may be somebody else's here."""
+    """Return whether a response is a lock node's final decision on the request.
+
+    Gateways also return JSON errors, and a discovered address may lead to an unrelated server.
+    """
     if status == 200:
         return "status" in body
     if status in (408, 429) or (status in (404, 405) and not given):
@@ -337,16 +369,16 @@ def _is_definite(status: int, body: dict[str, Any], *, given: bool) -> bool:
 
 
 def _is_here(url: str) -> bool:
-    """Whether it means the machine that reads it, whichever that is."""
+    """Return whether a URL refers to the local machine."""
     try:
         address = ip_address(urlsplit(url).hostname or "")
-    except ValueError:  # a name, or no address at all
+    except ValueError:  # A host name or an invalid address.
         return "//localhost:" in f"{url}:"
     return address.is_loopback or address.is_unspecified
 
 
 def _drop(attempts: list[asyncio.Task[Reply | None]]) -> None:
-    """Give up the oldest."""
+    """Cancel the oldest attempt and discard its result."""
     attempt = attempts.pop(0)
     attempt.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
     attempt.cancel()

@@ -1,4 +1,4 @@
-"""What may come of a request instead of a lock, and which answers of a node mean it."""
+"""The exceptions that the lock client raises."""
 
 from __future__ import annotations
 
@@ -6,15 +6,22 @@ from typing import Any, Never
 
 
 class LockError(Exception):
-    """Base of all errors of this client."""
+    """Base class of all errors raised by the lock client."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Process pools pickle errors; by default that calls `__init__` with the message alone."""
+        """Support pickling, for example by process pools.
+
+        By default, unpickling would call `__init__` with only the message.
+        """
         return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class LockHeld(LockError):
-    """A try (`wait_ms=0`) found the lock taken; `holders` as in the HTTP answer."""
+    """The lock is held by another client, and `wait_ms` was 0.
+
+    Attributes:
+        holders: The current holders, as listed in the HTTP response.
+    """
 
     def __init__(self, holders: list[dict[str, Any]]) -> None:
         super().__init__("the lock is held")
@@ -22,11 +29,15 @@ class LockHeld(LockError):
 
 
 class LockTimeout(LockError):
-    """`wait_ms` passed."""
+    """The lock did not become available within `wait_ms`."""
 
 
 class DeadlockDetected(LockError):
-    """Waiting would never have ended; `cycle` names the clients, this one first."""
+    """Waiting for the lock would have caused a deadlock.
+
+    Attributes:
+        cycle: The IDs of the clients in the cycle, starting with this client.
+    """
 
     def __init__(self, cycle: list[str]) -> None:
         super().__init__(f"deadlock: {' -> '.join(cycle)}")
@@ -34,22 +45,32 @@ class DeadlockDetected(LockError):
 
 
 class LeaseLost(LockError):
-    """The lock is not this client's any more, though it did not release it."""
+    """The client lost a lock that it had not released."""
 
 
 class Refused(LockError):
-    """The request itself is wrong, or not possible; `status` and `body` of the HTTP answer."""
+    """The server rejected the request as invalid or not permitted.
+
+    Attributes:
+        status: The HTTP status code.
+        body: The decoded JSON body of the response.
+    """
 
     def __init__(self, status: int, body: dict[str, Any]) -> None:
         super().__init__(f"{status}: {body.get('error', 'refused')}")
-        if "field" in body:  # shown in a traceback
+        if "field" in body:  # Notes appear in tracebacks.
             self.add_note(f"{body['field']}: {body.get('detail', 'see docs/http.md')}")
         self.status = status
         self.body = body
 
 
 class Unavailable(LockError):
-    """No answer in time. If not `definite`, the request may still take effect."""
+    """No node gave a final response in time.
+
+    Attributes:
+        definite: Whether the request is known to have had no effect. If this is false, it may still
+            take effect.
+    """
 
     def __init__(self, message: str, *, definite: bool) -> None:
         super().__init__(message)
@@ -57,7 +78,7 @@ class Unavailable(LockError):
 
 
 def refuse(status: int, body: dict[str, Any]) -> Never:
-    """Raise what an answer that is not a success means."""
+    """Raise the exception that corresponds to an error response."""
     match body.get("status"):
         case "held":
             raise LockHeld(body.get("holders", []))
@@ -65,7 +86,8 @@ def refuse(status: int, body: dict[str, Any]) -> Never:
             raise LockTimeout("timed out waiting for the lock")
         case "deadlock":
             raise DeadlockDetected(body.get("cycle", []))
-        case "lost" if "locks" not in body:  # not keepalive's, which renewed the others
-            raise LeaseLost(f"lost: {', '.join(body.get('lost', ()))}")
+        # A keepalive response has "locks", and is handled by the caller.
+        case "lost" if "locks" not in body:
+            raise LeaseLost(f"lost the lease on {', '.join(body.get('lost', ()))}")
         case _:
             raise Refused(status, body)

@@ -1,5 +1,7 @@
-"""Whose turn it is within one client: to the cluster its tasks are one, so it cannot keep them
-apart."""
+"""Mutual exclusion among the tasks of one client.
+
+All tasks use the same client ID, so the cluster cannot keep them from holding a lock together.
+"""
 
 from __future__ import annotations
 
@@ -9,30 +11,34 @@ from weakref import WeakValueDictionary
 
 
 class Turn:
-    """The right to some names, until its end."""
+    """Ownership of one or more local mutexes."""
 
     def __init__(self) -> None:
         self.locks: list[asyncio.Lock] = []
 
     def end(self) -> None:
-        """Whoever came next has them."""
+        """Release the mutexes to their next waiters."""
         while self.locks:
             self.locks.pop().release()
 
 
 class Turns:
-    """One queue a name: first come, first served."""
+    """A first-come, first-served mutex for each lock name."""
 
     def __init__(self) -> None:
-        # Each lives for as long as somebody has it or waits for it, and no moment less.
+        # A mutex exists exactly as long as some task holds it or waits for it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def are_free(self, names: Sequence[str]) -> bool:
+        """Return whether no task holds or awaits any of these names."""
         return not any(name in self._locks for name in names)
 
     async def take(self, names: Sequence[str], within_s: float) -> Turn:
-        """Have all of these names (in sorted order, as everybody). Raises TimeoutError if that
-        takes longer; 0: does not wait."""
+        """Acquire the mutexes for `names`, which must be sorted to avoid deadlocks.
+
+        Raises:
+            TimeoutError: They were not all available within `timeout_s`, which may be 0.
+        """
         until_s = asyncio.get_running_loop().time() + within_s
         turn = Turn()
         try:
@@ -40,7 +46,7 @@ class Turns:
                 lock = self._locks.get(name)
                 if lock is None:
                     lock = self._locks[name] = asyncio.Lock()
-                    await lock.acquire()  # at once
+                    await lock.acquire()  # A new lock never blocks.
                 else:
                     async with asyncio.timeout_at(until_s):
                         await lock.acquire()

@@ -1,4 +1,4 @@
-"""Locks as a program holds them: for the length of a block, kept alive, and lost out loud."""
+"""The public API of the asyncio client: `LockClient` and `LockHandle`."""
 
 from __future__ import annotations
 
@@ -22,29 +22,48 @@ from lock_manager.client.session import RELEASE_PERSIST_S, Claim, Lease, Session
 
 
 class Held:
-    """A lock (or several) that this client holds; see `LockClient.lock`."""
+    """A handle to one or more locks that the client holds.
+
+    `LockClient.lock` and `LockClient.locks` yield a handle. Tests can also create one directly, in
+    which case it is never lost.
+
+    Args:
+        names: The names of the locks.
+        token: The fencing token.
+        ttl_ms: The duration of the lease.
+
+    Attributes:
+        names: The names of the locks, in sorted order.
+        fencing_token: The token to pass to the protected resource. Later grants have higher tokens.
+        ttl_ms: The duration of the lease, or `None` if the locks do not expire.
+    """
 
     def __init__(self, names: tuple[str, ...], token: int, ttl_ms: int | None) -> None:
         self.names = names
         self.fencing_token = token
         self.ttl_ms = ttl_ms
-        # The client's; one that a program's test has made has none, and is never lost.
+        # LockClient sets these after the grant.
         self._lease: Lease | None = None
         self._told: asyncio.Future[None] | None = None
 
     @property
     def lost(self) -> bool:
-        """Whether somebody else may have it by now. True to the moment, also in code that never
-        lets the event loop run."""
+        """Whether the lock has been lost, so that another client may hold it now.
+
+        This reads the clock, so it is accurate even while the event loop is blocked.
+        """
         return self._lease is not None and self._lease.lost
 
     async def wait_lost(self) -> None:
-        """Return when it is lost (for whoever prefers a signal to a cancelled body)."""
+        """Wait until the lock is lost.
+
+        Use this to react to a loss from outside the `async with` block, which is itself canceled.
+        """
         await asyncio.wait((self._told or asyncio.Future(),))
 
 
 class _Body:
-    """The code inside a block, which is cancelled when the lock is lost."""
+    """A running `async with` block, whose task is canceled if the lock is lost."""
 
     def __init__(self, session: Session, claim: Claim) -> None:
         self.session = session
@@ -61,7 +80,7 @@ class _Body:
             self._task.cancel()
 
     def leave(self) -> bool:
-        """Whether it was cancelled for its loss, and by nobody else."""
+        """Mark the block as finished. Return whether losing the lock alone canceled it."""
         self.runs = False
         if not self._cancelled or self._task is None:
             return False
@@ -70,18 +89,31 @@ class _Body:
 
 
 _around: ContextVar[tuple[_Body, ...]] = ContextVar("blocks", default=())
-"""Those that the running code is in, or that a task around it is in."""
+"""The blocks that enclose the running code, including those of parent tasks."""
 
 
 class LockClient:
-    """One client of the cluster at `urls` (some nodes' HTTP addresses; the others are learned).
+    """An asyncio client for a lock manager cluster.
 
-    `client_id`: default a random one. `persist_s`: how long a request is tried while no node can
-    answer it. `ssl`: for https. `token`: what nodes that ask for one are shown. Use it by `async
-    with`; any event loop of the process may, also one after the other or several at once.
+    Open the client with `async with`. It can be used from any event loop in the process, including
+    several at once.
 
-    A copy of a client (a forked process has one, and a pickle is one) is another client with an id
-    of its own, and holds nothing.
+    A copy of a client, whether made by forking or by pickling, is a separate client. It has its own
+    ID and holds no locks.
+
+    Args:
+        urls: The HTTP addresses of one or more nodes. The others are discovered automatically.
+        client_id: The ID under which locks are held. The default is random. Two clients must never
+            use the same ID.
+        persist_s: How long to keep retrying a request while no node can serve it.
+        ssl: The TLS context for `https` URLs. The default uses the system's trusted certificates.
+        token: The bearer token, if the nodes require authentication.
+
+    Attributes:
+        client_id: The ID under which the cluster knows this client.
+
+    Raises:
+        ValueError: `urls` is empty or invalid, or `token` is not a valid token.
     """
 
     def __init__(
@@ -95,7 +127,7 @@ class LockClient:
     ) -> None:
         self._urls = [url.rstrip("/") for url in ([urls] if isinstance(urls, str) else urls)]
         if not self._urls:
-            raise ValueError("at least one URL is needed")
+            raise ValueError("at least one URL is required")
         for url in self._urls:
             if not url.startswith(("http://", "https://")):
                 raise ValueError(f"not the URL of a node: {url!r}; expected http://host:port")
@@ -103,7 +135,7 @@ class LockClient:
         self._persist_s = persist_s
         self._ssl = ssl
         if token is not None and not (token.isascii() and token.isprintable() and token.strip()):
-            raise ValueError("the token is empty, or holds characters that no token has")
+            raise ValueError("the token must be a non-empty string of printable ASCII characters")
         self._token = token
         self._be_closed()
         _clients.add(self)
@@ -111,12 +143,12 @@ class LockClient:
     def _be_closed(self) -> None:
         self._opening = threading.Lock()
         self._users = 0
-        self._opens_when_used = False  # it was open when this process was forked
+        self._opens_when_used = False  # Set in a forked child if the client was open in the parent.
         self._session: Session | None = None
-        self._closed: Session | None = None  # the one before, which may still be giving back
+        self._closed: Session | None = None  # It may still be releasing locks.
 
     def _forget(self) -> None:
-        """In a forked process."""
+        """Discard the parent's session in a forked child."""
         if self._session is not None:
             self._session.forget()
             _inherited.append(self._session)
@@ -126,7 +158,7 @@ class LockClient:
         self._be_another()
 
     def _be_another(self) -> None:
-        """Nothing that is under way for the client of before can concern this one."""
+        """Switch to a new ID, so that in-flight requests with the old ID cannot interfere."""
         self.client_id = another(self.client_id)
 
     def __reduce__(self) -> tuple[Callable[..., LockClient], tuple[object, ...]]:
@@ -159,15 +191,14 @@ class LockClient:
         traceback: TracebackType | None,
     ) -> None:
         with self._opening:
-            self._users = max(0, self._users - 1)  # a forked process leaves its parent's block
+            # A forked child may exit a block that its parent entered.
+            self._users = max(0, self._users - 1)
             self._opens_when_used = False
             if self._users or self._session is None:
                 return
             session = self._closed = self._session
             self._session = None
         await session.close()
-
-    # --- locks --------------------------------------------------------------------------------
 
     def lock(
         self,
@@ -179,11 +210,31 @@ class LockClient:
         wait_ms: int = 10_000,
         ttl_ms: int | None = 10_000,
     ) -> AbstractAsyncContextManager[Held]:
-        """Hold one lock for the length of the block.
+        """Hold a lock for the duration of an `async with` block.
 
-        `ttl_ms` None: no lease; it stays held if this process dies. Raises LockHeld, LockTimeout,
-        DeadlockDetected, Refused, Unavailable; LeaseLost out of the block; RuntimeError if the
-        client is not open.
+        The lease is renewed automatically. If the lock is lost anyway, the block is canceled and
+        raises `LeaseLost`.
+
+        Args:
+            name: The name of the lock.
+            lock_type: `"exclusive"`, `"shared"` or `"semaphore"`.
+            permits: For a semaphore, the number of permits to take. The default is 1.
+            limit: For a semaphore, its total number of permits.
+            wait_ms: How long to wait for the lock. With 0, fail immediately if it is held.
+            ttl_ms: The duration of the lease. With `None` there is no lease, so the lock stays held
+                if this process dies.
+
+        Returns:
+            A context manager that yields a `LockHandle`.
+
+        Raises:
+            LockHeld: The lock is held and `wait_ms` is 0.
+            LockTimeout: The lock did not become available within `wait_ms`.
+            DeadlockDetected: Waiting would have caused a deadlock.
+            LeaseLost: The lock was lost before the block ended.
+            Refused: The server rejected the request.
+            Unavailable: No node responded in time.
+            RuntimeError: The client is not open.
         """
         ask: dict[str, Any] = {"lock_name": name, "lock_type": lock_type}
         ask |= {k: v for k, v in (("permits", permits), ("limit", limit)) if v is not None}
@@ -196,8 +247,21 @@ class LockClient:
         wait_ms: int = 10_000,
         ttl_ms: int | None = 10_000,
     ) -> AbstractAsyncContextManager[Held]:
-        """Hold several locks, all or none. An ask is a name (exclusive) or
-        `{"lock_name": …, "lock_type": …}`."""
+        """Hold several locks, acquired atomically, for the duration of an `async with` block.
+
+        Args:
+            asks: The locks to acquire. Each is either a name, for an exclusive lock, or a mapping
+                with `lock_name` and optionally `lock_type`, `permits` and `limit`.
+            wait_ms: How long to wait for the locks. With 0, fail immediately if any is held.
+            ttl_ms: The duration of the lease, or `None` for no lease.
+
+        Returns:
+            A context manager that yields one `LockHandle` for all the locks.
+
+        Raises:
+            LockError: As described for `lock`.
+            RuntimeError: The client is not open.
+        """
         wanted = [{"lock_name": ask} if isinstance(ask, str) else dict(ask) for ask in asks]
         return self._holding(wanted, {"locks": wanted}, wait_ms, ttl_ms)
 
@@ -211,10 +275,10 @@ class LockClient:
                     self._open()
         session = self._session
         if session is None:
-            raise RuntimeError("this LockClient is not open: use the client by `async with`")
+            raise RuntimeError("this LockClient is not open: open it with `async with`")
         around = [body for body in _around.get() if body.runs]
         actors = [body.claim.actor for body in around if body.session is session]
-        # As the cluster will read them: a UUID and its text are one lock.
+        # Normalize the names as JSON encoding will, so that a UUID and its string are one lock.
         names = tuple(sorted([msgspec.to_builtins(one["lock_name"]) for one in wanted]))
         claim = Claim(
             names,
@@ -231,7 +295,7 @@ class LockClient:
             lease = await claim.granted
         except asyncio.CancelledError:
             if claim.granted.done() and not claim.granted.cancelled():
-                claim.granted.exception()  # nobody asks for it any more
+                claim.granted.exception()  # Mark any exception as retrieved.
             await self._leave(session, claim)
             raise
         held, body = Held(names, lease.token, ttl_ms), _Body(session, claim)
@@ -242,7 +306,7 @@ class LockClient:
                 yield held
         except asyncio.CancelledError:
             if body.leave():
-                raise LeaseLost(f"{', '.join(names)} lost") from None
+                raise LeaseLost(f"lost the lease on {', '.join(names)}") from None
             raise
         finally:
             body.leave()
@@ -252,19 +316,22 @@ class LockClient:
                 session.end(claim)
             else:
                 await self._leave(session, claim)
-        if held.lost:  # the body did not notice, or did not care
-            raise LeaseLost(f"{', '.join(names)} lost")
+        if held.lost:  # The block finished without being canceled.
+            raise LeaseLost(f"lost the lease on {', '.join(names)}")
 
     @staticmethod
     async def _leave(session: Session, claim: Claim) -> None:
-        """Until the cluster knows. What takes longer goes on without us."""
+        """End a claim and wait for the release. After a timeout, it continues in the background."""
         session.end(claim)
         await claim.wait_settled(within_s=RELEASE_PERSIST_S)
 
 
 _clients: weakref.WeakSet[LockClient] = weakref.WeakSet()
 _inherited: list[Session] = []
-"""In a forked process: what its parent had open. Its clean-up here would be of no use."""
+"""The sessions that a forked child inherited.
+
+They stay referenced so that their finalizers do not run.
+"""
 
 
 def _copied(

@@ -1,8 +1,8 @@
-"""Connections to nodes, kept open: a request leaves by one that is idle, or by a new one.
+"""A minimal HTTP/1.1 client with a pool of persistent connections.
 
-A lock's way is two small requests, and most of their cost would be a general HTTP client. This one
-knows what a lock client needs: JSON out, JSON back, one request at a time on a connection. Answers
-are read by llhttp, so whatever a gateway says in between is understood.
+Acquiring and releasing a lock takes two small requests, and a general-purpose HTTP client would
+account for most of their cost. This one supports only JSON bodies and one request at a time per
+connection. Responses are parsed by llhttp, so any valid response from a proxy is understood.
 """
 
 from __future__ import annotations
@@ -24,31 +24,36 @@ import msgspec
 from lock_manager.client.background import new_socket
 
 CONNECT_TIMEOUT_S = 1.0
-OTHER_ADDRESS_S = 0.25  # a name's next address is tried beside the one before after so long
-IDLE_S = 15.0  # shorter than whatever is in between forgets a connection
+OTHER_ADDRESS_S = 0.25  # The delay before the next address of a host is tried in parallel.
+IDLE_S = 15.0  # Shorter than the idle timeout of typical proxies and firewalls.
 
 
 class Answer(NamedTuple):
-    """What came back."""
+    """An HTTP response."""
 
     status: int
-    body: dict[str, Any]  # empty if it is no JSON object
-    own: bool  # certainly a lock node's
+    body: dict[str, Any]  # Empty if the body is not a JSON object.
+    own: bool  # Whether the response definitely came from a lock node.
 
 
 class Exchange:
-    """One request that left for `url`, until it is answered or given up."""
+    """A request that has been sent to `url`, and its eventual response."""
 
     def __init__(self, url: str, sent_s: float, connection: _Connection) -> None:
         self.url = url
-        self.sent_s = sent_s  # on the clock of leases
+        self.sent_s = sent_s  # On the lease clock.
         self._connection: _Connection | None = connection
         self._outcome: Answer | OSError | None = None
         self._waiter: asyncio.Future[None] | None = None
 
     async def answer(self, within_s: float) -> Answer | None:
-        """None: not yet; ask again. Raises OSError if the connection broke. Who is cancelled here
-        hangs up."""
+        """Wait for the response, or return `None` after the timeout.
+
+        The method may be called again after a timeout. Canceling it closes the connection.
+
+        Raises:
+            OSError: The connection broke.
+        """
         if self._outcome is None:
             loop = asyncio.get_running_loop()
             self._waiter = loop.create_future()
@@ -65,12 +70,12 @@ class Exchange:
         return self._outcome
 
     def hang_up(self) -> None:
-        """Nobody wants the answer any more, unless it is there."""
+        """Close the connection, unless the response has already arrived."""
         if self._connection is not None:
             self._connection.close()
 
     def end(self, outcome: Answer | OSError) -> None:
-        """Called by the connection, which is free for another one."""
+        """Store the response or the error, and detach from the connection."""
         self._connection = None
         self._outcome = outcome
         if self._waiter is not None:
@@ -83,7 +88,7 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 class Pool:
-    """Connections to one URL. `seconds`: the clock of leases."""
+    """A pool of connections to one URL. `clock` is the lease clock."""
 
     def __init__(
         self,
@@ -96,12 +101,12 @@ class Pool:
         self._seconds = seconds
         self._tls = tls
         self._token = token
-        self._idle: deque[_Connection] = deque()  # the one that was used last is last
+        self._idle: deque[_Connection] = deque()  # Least recently used first.
         self._tidying: asyncio.TimerHandle | None = None
         self._closed = False
 
     def send_now(self, method: str, path: str, body: bytes = b"") -> Exchange | None:
-        """By an idle connection. None: there is none."""
+        """Send a request on an idle connection, or return `None` if there is none."""
         self._close_idle(IDLE_S)
         while self._idle:
             connection = self._idle.pop()
@@ -110,7 +115,12 @@ class Pool:
         return None
 
     async def send(self, method: str, path: str, body: bytes = b"") -> Exchange:
-        """By a new connection if need be. Raises OSError or ValueError: it did not leave."""
+        """Send a request, opening a connection if necessary.
+
+        Raises:
+            OSError: The connection failed, so the request was not sent.
+            ValueError: The URL is invalid.
+        """
         exchange = self.send_now(method, path, body)
         return exchange or self._send(await self._connect(), method, path, body)
 
@@ -137,11 +147,11 @@ class Pool:
                     server_hostname=host if secure else None,
                 )
         except TimeoutError:
-            raise TimeoutError(f"no connection within {CONNECT_TIMEOUT_S:g} s") from None
+            raise TimeoutError(f"could not connect within {CONNECT_TIMEOUT_S:g} s") from None
         return connection
 
     def free(self, connection: _Connection) -> None:
-        """It may be used again."""
+        """Return a connection to the pool."""
         if self._closed:
             connection.close()
             return
@@ -163,7 +173,7 @@ class Pool:
                 self._idle.popleft().close()
 
     def close(self) -> None:
-        """What is under way goes on; its connection is closed after that."""
+        """Close the idle connections now, and each busy connection once its response arrives."""
         self._closed = True
         self._close_idle(0)
         if self._tidying is not None:
@@ -171,7 +181,7 @@ class Pool:
 
 
 class _Connection(asyncio.Protocol):
-    """One connection, and what llhttp finds in the answers on it. `head`: of every request."""
+    """One HTTP connection. `head` holds the fixed parts of a request, from `_request_head`."""
 
     def __init__(self, pool: Pool, head: tuple[str, str]) -> None:
         self.idle_since_s = 0.0
@@ -180,10 +190,10 @@ class _Connection(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._parser = httptools.HttpResponseParser(self)
         self._exchange: Exchange | None = None
-        # Of the answer to that, as far as it is there:
+        # The part of the response received so far.
         self._status = 0
         self._own = False
-        self._has_end = False  # else it ends with the connection
+        self._has_end = False  # Without a length, the body ends when the connection closes.
         self._body = b""
 
     @property
@@ -197,18 +207,18 @@ class _Connection(asyncio.Protocol):
         self._transport.write(head.encode() + body)
 
     def close(self) -> None:
-        """What left may still arrive."""
+        """Close the connection. A request that was already sent may still reach the server."""
         if self._transport.get_extra_info("sslcontext") is None:
             self._transport.close()
         else:
-            self._transport.abort()  # `close` would wait for the other side's goodbye
+            self._transport.abort()  # close() would wait for the peer's TLS shutdown.
 
     def _end(self, outcome: Answer | OSError) -> None:
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
             exchange.end(outcome)
 
-    # --- called by the event loop
+    # asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -216,19 +226,20 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         if error is None and self._status and not self._has_end:
             self.on_message_complete()
-        self._end(ConnectionResetError(str(error or "closed without an answer")))
+        self._end(ConnectionResetError(str(error or "the connection closed without a response")))
 
     def data_received(self, data: bytes) -> None:
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
             self._transport.abort()
-            self._end(ConnectionAbortedError(f"no answer in HTTP: {error}"))
+            self._end(ConnectionAbortedError(f"invalid HTTP response: {error}"))
 
-    # --- called by the parser
+    # HttpResponseParser callbacks
 
     def on_message_begin(self) -> None:
-        if self._exchange is None:  # nobody asked; what follows could be taken for an answer
+        # An unsolicited response could be mistaken for the response to the next request.
+        if self._exchange is None:
             self.close()
 
     def on_header(self, name: bytes, value: bytes) -> None:
@@ -240,7 +251,7 @@ class _Connection(asyncio.Protocol):
 
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()
-        self._status = status if status >= 200 else 0  # else the answer is yet to come
+        self._status = status if status >= 200 else 0  # Ignore 1xx interim responses.
 
     def on_body(self, part: bytes) -> None:
         self._body += part
@@ -260,7 +271,7 @@ class _Connection(asyncio.Protocol):
 
 
 def _head(where: SplitResult, token: str | None) -> tuple[str, str]:
-    """What stands in every request's head before its path, and after it up to the body's length."""
+    """Return the request text before the path, and from the path to the content length."""
     host = (where.hostname or "").encode("idna").decode()
     port = f":{where.port}" if where.port else ""
     lines = [
@@ -278,8 +289,8 @@ def _head(where: SplitResult, token: str | None) -> tuple[str, str]:
 
 
 async def _addresses(host: str, port: int) -> list[Any]:
-    """As `getaddrinfo` has them."""
-    try:  # an address needs no name server, hence no thread
+    """Resolve a host to a list of `getaddrinfo` results."""
+    try:  # A numeric address needs no DNS lookup, and therefore no thread.
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         loop = asyncio.get_running_loop()

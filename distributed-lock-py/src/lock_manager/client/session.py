@@ -1,10 +1,14 @@
-"""What one open client has in the cluster: claims that wait for their turn, leases that are kept.
+"""The locks and leases of one open client.
 
-All of it runs in the client's background (background.py), one task a claim, from the wait for its
-turn to its settled end. The program may leave at any moment: its claim is ended all the same, and
-only then the next one of this client that wants the same lock has its turn. So nothing that is late
-can meet another claim's hold. A claim that may be inside with others (shared, semaphore) waits for
-no turn: it goes by a client id of its own, so that the cluster keeps it apart.
+Each `async with client.lock(...)` creates a claim. A task in the background thread handles the
+claim from start to finish: it takes the local mutex, acquires the lock, waits for the block to end
+and releases the lock.
+
+The caller may be canceled at any time. The task still settles the claim with the cluster, and only
+then passes the local mutex on. A delayed request therefore never affects the hold of a later claim.
+
+A claim on a shared lock or a semaphore does not wait for the local mutex. If the mutex is taken,
+the claim uses a separate client ID, so that the cluster treats it as a separate holder.
 """
 
 from __future__ import annotations
@@ -32,26 +36,31 @@ from lock_manager.client.errors import (
 from lock_manager.client.local_mutex import Turn, Turns
 
 KEEPALIVES_PER_LEASE = 3
-KEEPALIVE_PERSIST_S = (0.05, 1.0)  # then it is tried anew, with what was granted meanwhile
-LOOK_AFTER_S = 10.0  # how often a hold without a lease is asked about: an operator may end it
+# The bounds on retrying one keepalive. The next one also covers leases granted in the meantime.
+KEEPALIVE_PERSIST_S = (0.05, 1.0)
+# Even holds without a lease are checked this often, because an operator may release them.
+LOOK_AFTER_S = 10.0
 RELEASE_PERSIST_S = 5.0
-LOST_PERSIST_S = 0.5  # to give back at the end what is lost already
-MOST_TOKENS = 500  # in one keepalive: below a mebibyte, whatever the names
+LOST_PERSIST_S = 0.5  # The time allowed on closing to release locks that are already lost.
+MOST_TOKENS = 500  # This keeps a keepalive below 1 MiB, even with the longest names.
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
 class Actor(NamedTuple):
-    """One client to the cluster, which cannot keep its claims apart: so they take turns."""
+    """A client ID, with the local mutexes that serialize the claims made under it."""
 
     client_id: str
     turns: Turns
 
 
 class Lease:
-    """What was granted, and how long that certainly lasts. Changed in the background, read in any
-    thread: `lost` is the truth at any moment, also before somebody could be told."""
+    """A grant, and the time until which it is certainly valid.
+
+    The background thread updates the lease, and any thread may read it. `lost` reads the clock, so
+    it is accurate even before the caller has been notified.
+    """
 
     def __init__(
         self,
@@ -60,42 +69,49 @@ class Lease:
         ttl_ms: int | None,
         seconds: Callable[[], float],
     ) -> None:
-        self.owner = owner  # the client id under which it is held
+        self.owner = owner  # The client ID under which the locks are held.
         self.token: int = answer["fencing_token"]
         self.tokens = _tokens(answer)
         self.length_s = math.inf if ttl_ms is None else ttl_ms / 1000
         self.until_s = math.inf
         self.keep_at_s = 0.0
-        self.over = False  # the block has ended: what was not lost by then was never lost
+        self.over = False  # Once the block has ended, expiry no longer counts as a loss.
         self._seconds = seconds
         self._lost = False
 
     @property
     def lost(self) -> bool:
+        """Whether the lease has expired or was reported as lost."""
         if self._seconds() >= self.until_s:
-            self.lose()  # for good, whatever answer comes later
+            self.lose()  # A late keepalive response must not revive it.
         return self._lost
 
     def lose(self) -> None:
+        """Mark the lease as lost, unless the block has already ended."""
         if not self.over:
             self._lost = True
 
     def was_gone(self) -> None:
-        """Its release found nothing. Before its time was over, only an operator can have done that,
-        and the block did not know."""
+        """Record that the release found no hold.
+
+        If the lease had not expired, an operator must have released the lock without the block
+        noticing, so this counts as a loss.
+        """
         if self._seconds() < self.until_s:
             self._lost = True
 
     def lasts(self, sent_s: float, remains_s: float) -> None:
-        """So much was left at some time after `sent_s`."""
+        """Record that `remaining_s` was left on the lease at some time after `sent_s`."""
         if not self.lost:
             self.until_s = sent_s + remains_s
             self.keep_at_s = sent_s + min(self.length_s / KEEPALIVES_PER_LEASE, LOOK_AFTER_S)
 
 
 class Claim:
-    """One `async with` of the program: what it asks for, and the futures that tell it what became
-    of that. Made in the program's loop."""
+    """One `async with` block's request for locks, and the futures that report its progress.
+
+    A claim is created on the caller's event loop, to which its futures belong.
+    """
 
     def __init__(
         self,
@@ -114,30 +130,32 @@ class Claim:
         self.wait_ms = wait_ms
         self.ttl_ms = ttl_ms
         self.actor = actor
-        self.shares = shares  # others may hold one of its locks at the same time
-        self.holds_more = holds_more  # whoever waits for this holds something meanwhile
+        self.shares = shares  # Whether other tasks may hold one of its locks at the same time.
+        self.holds_more = holds_more  # Whether the caller holds a lock while it waits for this one.
         loop = asyncio.get_running_loop()
         self.granted: asyncio.Future[Lease] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
         self.settled: asyncio.Future[None] = loop.create_future()
         self._program = program
-        # The background's:
+        # The remaining attributes belong to the background thread.
         self.job: asyncio.Task[None] | None = None
         self.lease: Lease | None = None
         self.timer: asyncio.TimerHandle | None = None
-        self.enters = True  # until it is granted, or given up
+        self.enters = True
         self.told_lost = False
-        self.given_up = False  # by a client that closes and cannot give it back
+        self.given_up = False  # Set if the client closed before it could release the locks.
         self.over = asyncio.Event()
 
     def tell(self, future: asyncio.Future[T], result: T) -> None:
+        """Set the result of one of this claim's futures from the background thread."""
         self._program.call(_resolve, future, result, None)
 
     def refuse(self, error: Exception) -> None:
+        """Fail `granted` from the background thread."""
         self._program.call(_resolve, self.granted, None, error)
 
     async def wait_settled(self, within_s: float) -> None:
-        """Called by the program, which goes on after that in any case."""
+        """Wait on the caller's loop until the claim is settled or the timeout expires."""
         loop = asyncio.get_running_loop()
         timer = loop.call_later(within_s, _resolve, self.settled, None, None)
         try:
@@ -147,7 +165,11 @@ class Claim:
 
 
 class Session:
-    """Made, used and closed by the program's loops (any of them); the rest is the background's."""
+    """The state of an open client.
+
+    The public methods may be called from any of the application's event loops. The private methods
+    run in the background thread.
+    """
 
     def __init__(
         self,
@@ -162,38 +184,40 @@ class Session:
         self.actor = Actor(client_id, Turns())
         self.closed = False
         self.unsettled: set[Claim] = set()
-        """Begun and not given back: a request of theirs may be on its way, also after `close`."""
+        """The claims that may still have a request in flight, even after `close`."""
         self._background = background
         self._cluster = Cluster(urls, background.seconds, ssl, token)
         self._persist_s = persist_s
         self._requests = count(1)
-        self._id = secrets.token_hex(8)  # so that no other session's requests have the same ids
-        self._claims: dict[Claim, None] = {}  # oldest first: a simulation replays from its seed
+        self._id = secrets.token_hex(8)  # Makes request IDs unique across sessions.
+        # An ordered set, so that simulations are deterministic.
+        self._claims: dict[Claim, None] = {}
         self._keeper: asyncio.Task[None] | None = None
-        self._keeps_at_s = math.inf  # when the keeper looks again
-        self._new_lease = asyncio.Event()  # one is due before that
+        self._keeps_at_s = math.inf
+        self._new_lease = asyncio.Event()  # Set if a new lease needs an earlier keepalive.
         self._closing: asyncio.Task[None] | None = None
-        self._program: Program | None = None  # the one that was here last
+        self._program: Program | None = None  # Cached for the most recent caller.
 
-    # ------------------------------------------------------------------- called by the program
+    # Called on the application's event loops
 
     def program(self) -> Program:
-        """The one that calls."""
+        """Return a callback queue for the running event loop."""
         program = self._program
         if program is None or program.loop is not asyncio.get_running_loop():
             program = self._program = Program()
         return program
 
     def begin(self, claim: Claim) -> None:
+        """Start acquiring the locks of a claim."""
         self.unsettled.add(claim)
         self._background.call(self._begin, claim)
 
     def end(self, claim: Claim) -> None:
-        """Whatever it has come to: the program does not want it any more."""
+        """End a claim: abort its acquire, or release its locks if they were granted."""
         self._background.call(self._end, claim)
 
     async def close(self) -> None:
-        """Tell whoever is still inside, give everything back, stop."""
+        """Notify the running blocks of their loss, release all locks and stop the thread."""
         program = self.program()
         closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -207,13 +231,13 @@ class Session:
         self._background.join()
 
     def forget(self) -> None:
-        """In a forked process: it has none of this."""
+        """Mark all leases as lost, because a forked child holds none of its parent's locks."""
         self.closed = True
         for claim in list(self._claims):
             if claim.lease is not None:
                 claim.lease.lose()
 
-    # ----------------------------------------------------------------------------- one claim
+    # The life cycle of a claim
 
     def _begin(self, claim: Claim) -> None:
         if self.closed:
@@ -230,8 +254,9 @@ class Session:
         if not claim.given_up:
             self.unsettled.discard(claim)
         error = None if job.cancelled() else job.exception()
-        if isinstance(error, Exception):  # a mistake of ours: nobody may wait for ever
-            log.error("the client failed", exc_info=error)
+        # This is a bug in the client. Do not leave the caller waiting forever.
+        if isinstance(error, Exception):
+            log.error("unexpected error in the lock client", exc_info=error)
             claim.refuse(error)
             claim.tell(claim.lost, None)
         claim.tell(claim.settled, None)
@@ -262,7 +287,7 @@ class Session:
             claim.refuse(error)
 
     async def _turn(self, claim: Claim) -> Turn:
-        """The right to ask for its names."""
+        """Take the local mutexes for a claim, or switch a shareable claim to a new client ID."""
         if claim.shares and not claim.actor.turns.are_free(claim.names):
             claim.actor = Actor(another(self.actor.client_id), Turns())
         try:
@@ -273,7 +298,7 @@ class Session:
             raise LockTimeout(f"another task of this client holds {claim.names}") from None
 
     def _new_id(self) -> str:
-        """For one request, however often it is sent."""
+        """Return a new request ID, which all retries of the request must use."""
         return f"{self._id}.{next(self._requests)}"
 
     async def _acquire(self, claim: Claim, wait_ms: int) -> Lease:
@@ -296,13 +321,14 @@ class Session:
             raise
         except Unavailable as error:
             claim.enters = False
-            claim.refuse(error)  # at once; the rest may take long
+            claim.refuse(error)  # Report it now, because aborting may take a long time.
             if not error.definite:
                 await self._undo(claim.names, acquire)
             raise
         if reply.body.get("status") == "deadlock" and not claim.holds_more:
-            # To the cluster a client is one actor. But this wait keeps nobody waiting: what the
-            # client holds is other tasks'. So it is asked for by an actor of its own.
+            # The cluster treats all tasks of a client as one actor. This task holds no locks, so
+            # the cycle involves locks of other tasks and is not a real deadlock. Retry under a
+            # separate client ID.
             claim.actor = Actor(another(self.actor.client_id), claim.actor.turns)
             claim.holds_more = True
             waited_ms = (self._background.seconds() - began_s) * 1000
@@ -313,12 +339,16 @@ class Session:
             refuse(reply.status, reply.body)
         if lease.lost:
             await self._give_back(lease.owner, lease.tokens)
-            raise LeaseLost(f"{', '.join(claim.names)} lost")
+            raise LeaseLost(f"lost the lease on {', '.join(claim.names)}")
         return lease
 
     async def _begin_lease(self, claim: Claim, reply: Reply) -> Lease:
-        """It began somewhere between the request and its answer. After a long wait that says
-        little, so it is counted anew; what cannot be is lost."""
+        """Create the lease for a grant.
+
+        The lease started at some point between the request and the response. After a long wait,
+        that bound is too loose to be useful, so the lease is renewed first. If the renewal fails,
+        the lease is marked as lost.
+        """
         seconds = self._background.seconds
         lease = Lease(claim.actor.client_id, reply.body, claim.ttl_ms, seconds)
         remains_ms = reply.body["expires_in_ms"]
@@ -333,11 +363,13 @@ class Session:
             lease.lose()
         return lease
 
-    # ----------------------------------------------------------------------------- giving back
+    # Releasing
 
     async def _give_back(self, owner: str, tokens: Mapping[str, int]) -> bool:
-        """Whether all were still held. Each release names its token: one that is late frees nobody
-        else's hold."""
+        """Release the given holds, and return whether all of them still existed.
+
+        Each release includes its fencing token, so a delayed one cannot release a newer hold.
+        """
         held = True
         for name, token in tokens.items():
             reply = await self._release(owner, name, fencing_token=token)
@@ -347,18 +379,18 @@ class Session:
     async def _give_back_rest(
         self, names: tuple[str, ...], acquire: Mapping[str, Any], refusal: Reply
     ) -> None:
-        """Of several locks granted together, one was lost before we heard of it: not the others."""
+        """Release the rest of a multi-lock grant if part of it was lost before it was delivered."""
         if refusal.body.get("status") == "lost":
             for name in sorted(set(names).difference(refusal.body.get("lost", ()))):
                 await self._release(acquire["client_id"], name)
 
     async def _undo(self, names: tuple[str, ...], acquire: dict[str, Any]) -> None:
-        """End an acquire of which nobody knows whether it took effect, or will.
+        """Abort an acquire whose outcome is unknown.
 
-        A release under the acquire's own request id uses that up: no copy of the acquire that is
-        still on its way does anything after it. It is refused if the acquire was there first. Then
-        that waits, until the leader sees that its connections are closed, or it has an answer,
-        which is asked for once more.
+        A release with the acquire's own request ID consumes that ID, so any copy of the acquire
+        that arrives later has no effect. If the acquire arrived first, the release fails with 422.
+        The acquire is then either still waiting, until the leader notices that its connections are
+        closed, or it has a result. Resend it to get that result, and release whatever was granted.
         """
         owner, request_id = acquire["client_id"], acquire["request_id"]
         patience_s = BACKOFF_S[0]
@@ -372,28 +404,29 @@ class Session:
                 await self._give_back(owner, _tokens(answer.body))
             await self._give_back_rest(names, acquire, answer)
             return
-        if reply.status == 200:  # it was so long ago that its id is forgotten
+        # The acquire succeeded so long ago that its request ID has expired.
+        if reply.status == 200:
             for name in names[1:]:
                 await self._release(owner, name)
 
     async def _release(self, owner: str, name: str, request_id: str = "", **more: int) -> Reply:
-        """Until its outcome is known, however long that takes."""
+        """Release a lock, and retry for as long as the outcome is unknown."""
         request_id = request_id or self._new_id()
         release = {"lock_name": name, "client_id": owner, "request_id": request_id, **more}
         while True:
             try:
                 reply = await self._cluster.ask("/release", release, persist_s=RELEASE_PERSIST_S)
             except Unavailable as error:
-                log.warning("could not release %s: %s; trying on", name, error)
+                log.warning("could not release %s, retrying: %s", name, error)
                 continue
             if reply.status not in (200, 409, 422):
                 log.warning("could not release %s: %s", name, reply.body.get("error"))
             return reply
 
-    # --------------------------------------------------------------------------------- leases
+    # Leases
 
     def _hold(self, claim: Claim, lease: Lease) -> None:
-        """From now on it is kept, and its loss is told."""
+        """Start renewing a lease and watching for its loss."""
         claim.lease = lease
         self._look_at(claim, lease)
         if lease.keep_at_s < self._keeps_at_s:
@@ -402,7 +435,7 @@ class Session:
             self._keeper = asyncio.create_task(self._keep_alive(), name="lock keepalive")
 
     def _look_at(self, claim: Claim, lease: Lease) -> None:
-        """Whether it is lost; and again when its time is over."""
+        """Report the lease if it is lost, or else check it again at its expiry time."""
         if lease.lost:
             self._let_go(claim)
             claim.told_lost = True
@@ -418,7 +451,7 @@ class Session:
             claim.timer.cancel()
 
     async def _keep_alive(self) -> None:
-        """The leases of all claims are renewed together, when the first one needs it."""
+        """Renew all leases together whenever the earliest one is due."""
         while True:
             held = [claim.lease for claim in self._claims if claim.lease is not None]
             self._keeps_at_s = min((lease.keep_at_s for lease in held), default=math.inf)
@@ -436,7 +469,7 @@ class Session:
                 async with asyncio.TaskGroup() as keepalives:
                     for some in _in_groups(held):
                         keepalives.create_task(self._keep(some, persist_s=persist_s))
-            except* Unavailable as errors:  # the leases' own ends draw nearer
+            except* Unavailable as errors:  # Retry immediately, because the leases are running out.
                 log.warning("keepalive failed: %s", errors.exceptions[0])
             except* LockError as errors:
                 log.warning("keepalive failed: %s", errors.exceptions[0])
@@ -446,15 +479,17 @@ class Session:
                     self._look_at(claim, claim.lease)
 
     async def _keep(self, leases: Sequence[Lease], *, persist_s: float) -> None:
-        """Renew those of one owner, or learn that they are lost. The tokens are named: so the
-        answer is about them, whatever this client acquired or lost besides, and however long the
-        process slept."""
+        """Renew leases that have the same owner, and mark those that were lost.
+
+        The request lists the fencing tokens. The response therefore concerns exactly these holds,
+        regardless of what else the client acquired or lost, or how long it was suspended.
+        """
         tokens = {name: token for lease in leases for name, token in lease.tokens.items()}
         keepalive = {"client_id": leases[0].owner}
         reply = await self._cluster.ask(
             "/keepalive", {**keepalive, "fencing_tokens": tokens}, persist_s=persist_s
         )
-        if reply.status == 400:  # a node of the first release, which knows no such field
+        if reply.status == 400:  # Nodes of the first release reject fencing_tokens.
             reply = await self._cluster.ask("/keepalive", keepalive, persist_s=persist_s)
         if reply.status not in (200, 409):
             refuse(reply.status, reply.body)
@@ -465,7 +500,7 @@ class Session:
             else:
                 lease.lasts(reply.sent_s, lease.length_s)
 
-    # -------------------------------------------------------------------------------- the end
+    # Closing
 
     async def _close(self) -> None:
         self.closed = True
@@ -474,7 +509,7 @@ class Session:
             if claim.enters:
                 claim.refuse(RuntimeError("this LockClient was closed"))
                 self._end(claim)
-            if claim.lease is not None:  # nobody keeps it any more
+            if claim.lease is not None:  # The lease will no longer be renewed.
                 claim.lease.lose()
                 self._look_at(claim, claim.lease)
         jobs = [claim.job for claim in self._claims if claim.job is not None]
@@ -485,7 +520,11 @@ class Session:
             for claim in self._claims:
                 claim.given_up = claim.job in late
             for job in [job for job in jobs if job in late]:
-                log.warning("gave up on %s; what has a lease ends with that", job.get_name())
+                log.warning(
+                    "could not release %s before closing; it stays held until its lease, if "
+                    "any, expires",
+                    job.get_name(),
+                )
                 job.cancel()
             await asyncio.wait(jobs)
         if self._keeper is not None:
@@ -503,12 +542,12 @@ def _resolve(future: asyncio.Future[T], result: T, error: Exception | None) -> N
 
 
 def _tokens(answer: Mapping[str, Any]) -> dict[str, int]:
-    """By lock name: of one lock, or of several together."""
+    """Return the fencing tokens in an acquire response, by lock name."""
     return {one["lock_name"]: one["fencing_token"] for one in answer.get("locks", (answer,))}
 
 
 def _in_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:
-    """As many of one owner as one keepalive may name."""
+    """Split leases into groups that have one owner and fit in one keepalive."""
     owned = sorted(leases, key=lambda lease: lease.owner)
     for _, all_of_one in groupby(owned, lambda lease: lease.owner):
         group: list[Lease] = []
@@ -523,6 +562,6 @@ def _in_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:
 
 
 def another(client_id: str) -> str:
-    """An id of its own, which tells whose it is; as long as an id may be."""
+    """Return a new client ID with `client_id` as its prefix, within the length limit."""
     name = client_id.encode()[:200].decode(errors="ignore")
     return f"{name}.{secrets.token_hex(4)}"

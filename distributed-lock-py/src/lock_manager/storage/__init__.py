@@ -1,21 +1,15 @@
-"""Keeps what Raft must not forget: durable before anyone is told.
+"""Durable storage for Raft's log, hard state and snapshot.
 
-    store = Store.open(path, Owner(node_id, position, raft_addr, http_addr))
-                                  blocking, at start-up; raises StoreError (CorruptStore), or
-                                  ConfigError if the directory is somebody else's or in use (main:
-                                  one line, exit 2)
-    store.restored                core.raft.Restored, checked row by row
-    store.store_id                this directory's random id (hex), made together with it
-    store.moved                   its node was at other addresses before
-    store.peers, bind_peer(...)   who answered at which position when first met
-    store.start(done, failed, full)
-                                  on the running loop: starts the writer thread; `done(seq)` and
-                                  `failed(StoreFailed)` are called on the loop
-    store.submit(persist)         returns at once; all that waits shares one transaction and fsync
-    store.backlog_bytes           payload bytes submitted and not durable yet
-    await store.close()           finishes what was submitted, then closes
+A node uses the store as follows:
 
-After `failed` nothing is written any more and `done` is never called again: the node halts.
+1. `Store.open` validates the data directory and loads its contents into `Store.restored`.
+2. `Store.start` starts the writer and registers the node's callbacks.
+3. `Store.submit` queues a write and returns immediately. Queued writes share one transaction and
+   one fsync, and a callback reports when they are durable.
+4. `Store.close` completes the queued writes and closes the database.
+
+After a write fails, the store writes nothing more and reports no further success. The node must
+then halt.
 """
 
 from lock_manager.storage.errors import CorruptStore, StoreError, StoreFailed

@@ -1,10 +1,11 @@
-"""Room on the disk, and what to do without.
+"""Monitoring of free disk space, and a reserve for when it runs out.
 
-A write that fails for lack of room has written nothing that counts: SQLite takes the transaction
-back, and it can be tried again. (After a failed fsync nothing can: nobody knows what is there.)
-But releases need room, and so do votes and the snapshot that lets the log go. So a node keeps a
-reserve: a file whose only use is to be cut when a write has no room. It goes slice by slice, since
-whoever filled the disk takes whatever is free.
+SQLite rolls back a write that fails for lack of space, so the write can be retried. A failed fsync
+is different, because the contents of the disk are then unknown.
+
+Releases, votes and the snapshots that let the log shrink all need space too. Each node therefore
+keeps a reserve file, which it truncates when a write runs out of space. The reserve is freed
+gradually, because the process that filled the disk would use up any surplus.
 """
 
 from __future__ import annotations
@@ -18,20 +19,21 @@ from pathlib import Path
 if sys.platform != "win32":
     import resource
 
-LOW_BYTES = 32 << 20  # less is as good as nothing; of a small disk one part in so many
+# The disk counts as full below this much free space, or below 1/16 of a small disk.
+LOW_BYTES = 32 << 20
 LOW_ONE_IN = 16
-AGAIN = 3  # times as much must be free before the disk counts as empty enough again
-RESERVE_ONE_IN = 4  # of LOW_BYTES
+AGAIN = 3  # A full disk counts as recovered only at this multiple of the threshold.
+RESERVE_ONE_IN = 4  # The reserve is one quarter of the threshold.
 START_BYTES = 128 << 10
-_FRAME_BYTES = 4096 + 24  # of the WAL
+_FRAME_BYTES = 4096 + 24  # The size of one WAL frame.
 
 
 class NoRoom(Exception):
-    """The transaction was taken back; nothing is stored of it."""
+    """A transaction was rolled back for lack of disk space, and can be retried."""
 
 
 class Room:
-    """Of the disk that holds `directory`."""
+    """The free space and the reserve file of the disk that holds `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.is_full = False
@@ -39,17 +41,21 @@ class Room:
         self._reserve = directory / "reserve"
 
     def look(self) -> bool:
-        """Whether the disk is full now; if not, the reserve is filled up. Raises OSError."""
+        """Return whether the disk is full, and refill the reserve if it is not.
+
+        Raises:
+            OSError: The disk cannot be queried or the reserve cannot be written.
+        """
         usage = shutil.disk_usage(self._directory)
         low = min(LOW_BYTES, usage.total // LOW_ONE_IN)
-        # The writer's thread may `give` meanwhile: the answer is this look's own.
+        # Use a local variable, because the writer thread may set is_full concurrently.
         full = self.is_full = usage.free < (low * AGAIN if self.is_full else low)
         if not full and self._kept_bytes() < low // RESERVE_ONE_IN:
             _allocate(self._reserve, low // RESERVE_ONE_IN)
         return full
 
     def give(self, size: int) -> bool:
-        """A write has no room: free so many bytes of the reserve. False: there is none."""
+        """Free up to `size` bytes of the reserve. Return false if it was already empty."""
         self.is_full = True
         try:
             kept = self._kept_bytes()
@@ -59,7 +65,7 @@ class Room:
         return kept > 0
 
     def give_to_start(self) -> None:
-        """SQLite needs a little room even to read. Raises OSError."""
+        """Free the small amount of space that SQLite needs even to read, if necessary."""
         if shutil.disk_usage(self._directory).free < START_BYTES:
             self.give(START_BYTES)
 
@@ -76,8 +82,10 @@ def _allocate(path: Path, size: int) -> None:
 
 
 def lacks_room(error: sqlite3.Error, file: Path) -> bool:
-    """Whether this is why a write to the database `file` failed: a full disk, or a limit on files
-    (RLIMIT_FSIZE), which SQLite takes for a broken disk."""
+    """Return whether a write to the database `file` failed for lack of space.
+
+    This includes reaching `RLIMIT_FSIZE`, which SQLite reports as a generic I/O error.
+    """
     code = error.sqlite_errorcode
     if code == sqlite3.SQLITE_FULL:
         return True

@@ -1,20 +1,27 @@
-"""What can be wrong with a data directory. Each is one clear line for stderr and exit code 2 at
-start-up; later, `StoreFailed` ends the node."""
+"""Storage errors.
+
+At startup, an error prints one line to stderr and the process exits with status 2. Later,
+`StoreFailedError` halts the node.
+"""
 
 from __future__ import annotations
 
 
 class StoreError(Exception):
-    """The data directory cannot be used; the text says which one and why."""
+    """The data directory cannot be used. The message names the directory and the cause."""
 
 
 class CorruptStore(StoreError):
-    """What is stored is not what was written. The node must not start: it may have promised more
-    than is left. Repair: empty the directory, remove the node from the cluster and add it
-    again."""
+    """The stored data differs from what was written.
+
+    The node must not start, because it may have acknowledged data that it no longer has. To repair
+    it, empty the data directory, remove the node from the cluster and add it again.
+    """
 
 
 class StoreFailed(StoreError):
-    """A write or its fsync failed while running. What reached the disk is unknown (after a failed
-    fsync the kernel may drop the pages and report success the next time), so nothing is
-    retried."""
+    """A write or an fsync failed while the node was running.
+
+    The write is never retried. After a failed fsync, the kernel may drop the dirty pages and report
+    success the next time, so the contents of the disk are unknown.
+    """

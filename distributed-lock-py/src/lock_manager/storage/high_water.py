@@ -1,10 +1,11 @@
-"""How many commits the store acknowledged, kept beside it.
+"""A count of the store's commits, kept in a separate file to detect lost commits.
 
-SQLite cannot tell a WAL that lost its tail (a cut file, a flipped bit in a frame) from one whose
-last commits never were: it starts as if they had not happened, and the node would forget votes and
-entries that it acknowledged. So after each commit its number is written here, in place and without
-an fsync. A process that is killed leaves it exact; a power cut may leave an older number, which is
-never too high: the file only ever says "at least so many".
+If the end of the WAL is truncated or corrupt, SQLite starts as if those commits had never happened.
+The node would then forget votes and entries that it has acknowledged. To detect this, the number of
+each commit is written to this file, in place and without an fsync.
+
+The count is exact after the process is killed. After a power failure it may be too low but never
+too high, so it is always a lower bound.
 """
 
 from __future__ import annotations
@@ -17,44 +18,49 @@ from lock_manager.storage.errors import CorruptStore
 from lock_manager.vendor.nodekit.system import files
 
 FILE_NAME = "commits"
-_RECORD = struct.Struct(">QI")  # the number, CRC-32 of its eight bytes
+_RECORD = struct.Struct(">QI")  # The count, and the CRC-32 of its eight bytes.
 
 
 class HighWater:
-    """The file, open for writing. Belongs to the writer thread once that runs."""
+    """The open commit count file. Only the thread that is currently committing may use it."""
 
     def __init__(self, path: Path) -> None:
-        """Opens the file in directory `path`; CorruptStore if it is missing or not readable."""
+        """Open the file in the directory `path`.
+
+        Raises:
+            CorruptStoreError: The file is missing or corrupt.
+        """
         file = path / FILE_NAME
         try:
             self._file = file.open("r+b", buffering=0)
         except FileNotFoundError:
-            raise CorruptStore(f"the file {FILE_NAME} beside it is missing") from None
+            raise CorruptStore(f"the accompanying file {FILE_NAME!r} is missing") from None
         commits = acknowledged(path)
         if commits is None:
             self._file.close()
-            raise CorruptStore(f"the file {FILE_NAME} beside it is damaged")
+            raise CorruptStore(f"the accompanying file {FILE_NAME!r} is damaged")
         self.commits = commits
 
     @staticmethod
     def create(path: Path) -> None:
-        """Makes the file for a store without commits, durably."""
+        """Durably create the file with a count of zero."""
         with (path / FILE_NAME).open("wb") as file:
             file.write(_record(0))
             file.flush()
             files.sync(file.fileno())
 
     def reached(self, commits: int) -> None:
-        """The commit of this number is synced. Raises OSError."""
+        """Record that the commit with this number is synced."""
         self._file.seek(0)
         self._file.write(_record(commits))
 
     def close(self) -> None:
+        """Close the file."""
         self._file.close()
 
 
 def acknowledged(path: Path) -> int | None:
-    """What the file in directory `path` says; None if it does not."""
+    """Return the count stored in the directory `path`, or `None` if it cannot be read."""
     try:
         raw = (path / FILE_NAME).read_bytes()
     except OSError:

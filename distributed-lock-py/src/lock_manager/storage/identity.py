@@ -1,14 +1,16 @@
-"""Whose a data directory is.
+"""The identity of the node that owns a data directory.
 
-    lock            held as long as the process lives
-    identity.json   written last of all, when the store beside it is complete and synced, and anew
-                    when its node was moved
-    raft.sqlite3    the store (and its -wal, -shm)
-    commits         see high_water
-    reserve         see room
+A data directory contains these files:
 
-So without identity.json nothing was ever promised from here, whatever else lies around; with it, a
-store that is missing or has another id is a loss, not a fresh start.
+* `lock` is locked for as long as the process runs.
+* `identity.json` is written last, once the store is complete and synced. It is rewritten when the
+  node moves.
+* `raft.sqlite3` is the store, together with its `-wal` and `-shm` files.
+* `commits` is described in `high_water`.
+* `reserve` is described in `disk_reserve`.
+
+If `identity.json` is absent, the node has never acknowledged anything, whatever other files exist.
+If it is present and the store is missing or has a different ID, data has been lost.
 """
 
 from __future__ import annotations
@@ -23,31 +25,36 @@ SERVICE = "lock_manager"
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """The node that wants to use a directory."""
+    """The node that uses a data directory."""
 
-    node_id: str  # --id
-    position: int  # its Raft id: the place in --peers, from 1
-    raft_addr: str  # where others reach it
+    node_id: str  # The node's --id.
+    position: int  # Its position in --peers, starting at 1.
+    raft_addr: str  # The address at which other nodes reach it.
     http_addr: str
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The content of identity.json."""
+    """The contents of `identity.json`."""
 
     service: str
     owner: Owner
     store_id: str
-    moved: bool = False  # once it took part, it was at other addresses than now
+    # Whether the node's addresses have changed since it first joined the cluster.
+    moved: bool = False
 
     def refusal(self, path: Path, owner: Owner) -> str | None:
-        """Why directory `path` is not `owner`'s. A node may move to other addresses. Its position
-        it may change only while it took part in nothing: then its flags are being corrected."""
+        """Return why `owner` may not use the directory at `path`, or `None` if it may.
+
+        A node may change its addresses at any time. It may change its position only before its
+        first commit, which lets an operator correct the flags.
+        """
         if self.service != SERVICE:
             return f"belongs to the service {self.service}"
         moved = self.owner.position != owner.position and acknowledged(path) != 0
         return self.belongs(owner) if moved or self.owner.node_id != owner.node_id else None
 
     def belongs(self, owner: Owner) -> str:
+        """Return the error message for a directory that belongs to a node other than `owner`."""
         return (
             f"belongs to node {self.owner.node_id!r} at position {self.owner.position} of --peers, "
             f"not to {owner.node_id!r} at position {owner.position}"

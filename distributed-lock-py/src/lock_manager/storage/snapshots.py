@@ -1,5 +1,6 @@
-"""Snapshots of the machine on the event loop: written while the machine goes on, and read, in small
-steps, so that requests and peers do not wait for a million locks.
+"""Incremental encoding and decoding of snapshots on the event loop.
+
+The work is done in small steps, so that a large snapshot does not delay requests or peers.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ from collections.abc import Callable, Iterator
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.snapshot import SnapshotReader, SnapshotWriter, dispose
 
-PAUSE_S = 0.002  # between steps: requests go first
+PAUSE_S = 0.002  # The pause between steps, which gives requests priority.
 
 
 class Snapshots:
-    """At most one is being written, and at most one read, each superseding the one before.
+    """A scheduler that runs at most one snapshot writer and one snapshot reader.
 
-    `taken(index, data)` is called with each that was written.
+    Starting a new one replaces the previous one. `on_encoded(index, data)` is called for each
+    snapshot that is completed.
     """
 
     def __init__(
@@ -26,23 +28,26 @@ class Snapshots:
         self._taken = taken
         self._writer: SnapshotWriter | None = None
         self._reader: SnapshotReader | None = None
-        self._index = 0  # of the one that is being read
+        self._index = 0  # The index of the snapshot that is being read.
 
     @property
     def writing(self) -> bool:
+        """Whether a snapshot is being encoded."""
         return self._writer is not None
 
     @property
     def reading(self) -> bool:
+        """Whether a snapshot is being decoded."""
         return self._reader is not None
 
     def write(self, machine: LockMachine) -> None:
-        """Begin to write one of the machine as it is now."""
+        """Start encoding a snapshot of the machine's current state."""
         self.stop_writing()
         self._writer = SnapshotWriter(machine)
         self._loop.call_soon(self._write_some, self._writer)
 
     def stop_writing(self) -> None:
+        """Abandon the snapshot that is being encoded, if any."""
         if self._writer is not None:
             self._writer.close()
             self._writer = None
@@ -53,7 +58,7 @@ class Snapshots:
         if writer.step():
             self._loop.call_later(PAUSE_S, self._write_some, writer)
             return
-        # To put the pieces together takes long, but join does it without the interpreter's lock.
+        # Joining the parts is slow, but bytes.join releases the GIL, so a thread can do it.
         joined = self._loop.run_in_executor(None, b"".join, writer.parts())
         joined.add_done_callback(lambda done: self._written(writer, done.result()))
 
@@ -63,14 +68,19 @@ class Snapshots:
             self._taken(writer.index, data)
 
     def read(self, index: int, data: bytes) -> None:
-        """Begin to read one: `data` as of the log's entry `index`. What is being written is of a
-        machine that will be no more."""
+        """Start decoding the snapshot taken at `index`.
+
+        Any snapshot being encoded is abandoned, because its machine is about to be replaced.
+        """
         self.stop_writing()
         self._index, self._reader = index, SnapshotReader(data)
 
     def read_some(self) -> tuple[int, LockMachine] | None:
-        """A step; with the last one the index and the machine. Raises SnapshotError for what this
-        version cannot read."""
+        """Decode one step. After the last step, return the index and the restored machine.
+
+        Raises:
+            SnapshotError: This version cannot read the snapshot.
+        """
         reader = self._reader
         if reader is None or reader.step():
             return None
@@ -78,7 +88,7 @@ class Snapshots:
         return self._index, reader.machine
 
     def scrap(self, machine: LockMachine) -> None:
-        """Free a machine that nobody needs any more, a little at a time."""
+        """Free a discarded machine in small steps."""
         self._scrap_some(dispose(machine))
 
     def _scrap_some(self, steps: Iterator[None]) -> None:

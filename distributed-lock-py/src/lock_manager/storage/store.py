@@ -1,13 +1,15 @@
-"""The store: SQLite in WAL mode, synchronous=FULL, one writer at a time, group commit.
+"""The durable store: SQLite in WAL mode with `synchronous=FULL` and group commit.
 
-The event loop submits writes and goes on; everything that waits goes into one transaction, and the
-one fsync of its commit answers for all of it. There is no timer: while one fsync runs, the next
-batch gathers.
+The event loop submits writes without waiting for them. All queued writes go into one transaction
+and share its fsync. No timer is needed, because the next batch accumulates while the current fsync
+runs.
 
-Who commits? A thread, for whatever may take long: snapshots, checkpoints, and everything while the
-disk is slow. A small write to a quick disk takes the loop 0.2 ms, less than to wake a thread and to
-be woken by it costs (DESIGN.md, Speed), so the loop commits it itself, a turn after its submission:
-the frames that this turn sent to the followers have left by then, and their disks work meanwhile.
+Either the event loop or a writer thread commits, but never both at once. The thread handles
+everything that may be slow: snapshots, checkpoints, and all writes while the disk is slow. A small
+write to a fast disk takes 0.2 ms, which is less than a round trip to the thread (see "Committing on
+the event loop" in DESIGN.md), so the event loop commits it inline. It does so in the iteration
+after the write was submitted. By then, the entries have been sent to the followers, whose disks
+work in parallel.
 """
 
 from __future__ import annotations
@@ -37,57 +39,67 @@ from lock_manager.vendor.nodekit.system import files
 from lock_manager.vendor.nodekit.system.data_dir import DataDir
 
 FILE_NAME = "raft.sqlite3"
-# A checkpoint lets SQLite overwrite the WAL from its beginning. While the file still grows, each
-# sync costs the file system a journal commit of its own (twice the time, see DESIGN.md), so this is
-# small; a checkpoint costs two more syncs, so it is not smaller.
+# A checkpoint lets SQLite overwrite the WAL from the start. While the WAL is still growing, each
+# sync also needs a file system journal commit and takes twice as long, so this limit is small. It
+# is not smaller because a checkpoint costs two extra syncs.
 CHECKPOINT_AFTER_BYTES = 4 << 20
 PAGE_BYTES = 4096
-# The loop commits no more than this by itself,
+# Larger backlogs are committed by the writer thread.
 OWN_COMMIT_BYTES = 256 << 10
-# and nothing while a commit takes longer than this on average: a leader does not need its own disk
-# if two followers were quicker, and has requests to take in meanwhile; a follower has nothing else
-# to do. Then the thread does the next so many, before the loop tries again.
+# If inline commits take longer than this on average, the writer thread takes over for the next
+# THREAD_COMMITS_WHEN_SLOW commits. A leader has the lower limit because it has requests to accept
+# and its followers can form a majority without it. A follower has no other work.
 PATIENCE_LEADING_S = 0.0007
 PATIENCE_FOLLOWING_S = 0.005
 THREAD_DOES = 100
-LOOK_S = 1.0  # for room on the disk
-# Not every I/O error: on Windows a file that was cut short gives one when it is read.
+LOOK_S = 1.0
+# Other I/O errors are excluded, because on Windows reading a truncated file causes one.
 _FAILED_WRITES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
-_WEIGHT = 1 / 16  # of the last commit in the average
+_WEIGHT = 1 / 16  # The weight of the latest commit in the moving average.
 
 
 class Store:
-    """One node's durable state. Made by `open`; all methods belong to the event loop's thread."""
+    """One node's durable state.
+
+    Create it with `open`. Call its public methods only from the event loop's thread.
+
+    Attributes:
+        store_id: A random ID that was generated when the store was created.
+        restored: The Raft state that was loaded at startup.
+        peers: The identity first seen at each position.
+        moved: Whether the node's addresses have changed since it joined the cluster.
+        backlog_bytes: The size of the payloads that are submitted but not yet durable.
+    """
 
     def __init__(
         self, data_dir: DataDir[Identity], connection: sqlite3.Connection, high_water: HighWater
     ) -> None:
         self.store_id = tables.load_store_id(connection)
         if data_dir.identity is None or data_dir.identity.store_id != self.store_id:
-            raise CorruptStore("the file is not the one that identity.json was written for")
+            raise CorruptStore("its store ID does not match identity.json")
         self.restored, self._extent = tables.load(connection)
         if self._extent.commits < high_water.commits:
             raise CorruptStore(
                 f"it lost its last {high_water.commits - self._extent.commits} commits"
             )
-        self.moved = False  # its node was at other addresses when it took part
+        self.moved = False
         self.peers = {peer.position: peer for peer in tables.load_peers(connection)}
         self.backlog_bytes = 0
         self._data_dir = data_dir
         self._connection = connection
         self._high_water = high_water
-        self._wal_room = CHECKPOINT_AFTER_BYTES  # until the next checkpoint
-        self._saving: _Saving | None = None  # belongs to the writer thread
+        self._wal_room = CHECKPOINT_AFTER_BYTES  # Bytes left until the next checkpoint.
+        self._saving: _Saving | None = None  # Used only by the writer thread.
         self._patience_s = PATIENCE_FOLLOWING_S
-        self._mean_s = 0.0  # of the loop's own commits
-        self._slow_for = 0  # commits that the thread shall do because the disk was slow
-        self._own: list[Persist] = []  # what the loop commits next
-        self._under_way = 0  # writes that the thread has and did not report
-        self._thread_is_saving = False  # a snapshot, in steps: it has more to do
+        self._mean_s = 0.0  # A moving average over inline commits.
+        self._slow_for = 0  # Nonzero after the disk was slow.
+        self._own: list[Persist] = []  # Writes that the event loop will commit next.
+        self._under_way = 0  # Items that the thread has not reported as complete.
+        self._thread_is_saving = False  # Whether the thread is partway through a snapshot.
         self._failed = False
         self._room = Room(data_dir.path)
-        self._is_stuck = False  # a write waits for room
-        self._is_full = False  # told so
+        self._is_stuck = False  # Whether a write is waiting for disk space.
+        self._is_full = False  # The value last passed to on_full.
         self._loop: asyncio.AbstractEventLoop
         self._done: Callable[[int], None]
         self._on_failure: Callable[[StoreFailed], None]
@@ -98,21 +110,24 @@ class Store:
         self._stopping = False
         self._thread: threading.Thread | None = None
 
-    # ------------------------------------------------------------------------------------- opening
+    # Opening
 
     @classmethod
     def open(cls, path: Path, owner: Owner) -> Store:
-        """Opens (or makes) the store in directory `path` for `owner` and checks every row.
-        Blocking.
+        """Open or create the store in the directory `path`, and verify every row.
 
-        Raises ConfigError, with nothing written, if the directory belongs to somebody else or is in
-        use, and StoreError (CorruptStore).
+        This method blocks.
+
+        Raises:
+            ConfigError: The directory is in use or belongs to another node. Nothing was written.
+            StoreError: The store cannot be opened or is corrupt.
         """
         data_dir = DataDir.open(path, Identity, lambda identity: identity.refusal(path, owner))
         try:
             return cls._open(data_dir, owner)
         except (sqlite3.Error, TypeError, ValueError, OverflowError) as error:
-            data_dir.close()  # the last three: a value in a row is not of its column's type
+            # The non-SQLite errors occur when a stored value has the wrong type for its column.
+            data_dir.close()
             if getattr(error, "sqlite_errorcode", 0) in _FAILED_WRITES:
                 raise StoreError(f"{path / FILE_NAME}: {error}; is the disk full?") from error
             raise CorruptStore(f"{path / FILE_NAME} is corrupt: {error}") from error
@@ -132,7 +147,7 @@ class Store:
         if data_dir.identity is None:
             _make(file, owner, data_dir)
         elif not file.exists():
-            raise CorruptStore("the file is missing, though this node ran before")
+            raise CorruptStore("the file is missing, although this node has run before")
         Room(data_dir.path).give_to_start()
         with ExitStack() as undo:
             high_water = HighWater(data_dir.path)
@@ -148,10 +163,10 @@ class Store:
         return store
 
     def _settle_in(self, owner: Owner) -> None:
-        """Notes that the node is elsewhere now, or that its flags were corrected."""
+        """Update `identity.json` if the node has moved or its flags were corrected."""
         identity = self._data_dir.identity
         if identity is None:
-            raise CorruptStore("the file identity.json beside it is missing")
+            raise CorruptStore("the accompanying file 'identity.json' is missing")
         took_part = self.restored != RestoredState()
         if took_part and identity.owner.position != owner.position:
             raise ConfigError(f"{self._data_dir.path} {identity.belongs(owner)}")
@@ -159,7 +174,7 @@ class Store:
         if identity.owner != owner:
             self._data_dir.claim(Identity(SERVICE, owner, self.store_id, self.moved))
 
-    # ------------------------------------------------------------------------------------- writing
+    # Writing
 
     def start(
         self,
@@ -167,9 +182,14 @@ class Store:
         failed: Callable[[StoreFailed], None],
         full: Callable[[bool], None] = lambda _: None,
     ) -> None:
-        """Starts the writer. On the running loop, `done(seq)` is called when every write up to
-        `seq` is synced, `failed(error)` at most once, after which nothing is written any more, and
-        `full` whenever the disk becomes full (True; writes wait for room) or has room again."""
+        """Start the writer thread. All callbacks run on the current event loop.
+
+        Args:
+            on_durable: Called with `seq` once all writes up to `seq` are synced.
+            on_failure: Called at most once. Nothing is written afterward.
+            on_full: Called with true when the disk becomes full, and with false when it has space
+                again. Writes that do not fit wait until then.
+        """
         self._loop, self._done, self._on_failure = asyncio.get_running_loop(), done, failed
         self._on_full = full
         self._look_for_room()
@@ -177,8 +197,10 @@ class Store:
         self._thread.start()
 
     def submit(self, write: Persist, *, leading: bool = False) -> None:
-        """Queues a write; never blocks. `leading`: other nodes' disks may answer for it before
-        this one's."""
+        """Queue a write and return immediately.
+
+        `is_leader` selects the threshold at which commits move to the writer thread.
+        """
         self.backlog_bytes += _size(write)
         self._patience_s = PATIENCE_LEADING_S if leading else PATIENCE_FOLLOWING_S
         if not self._is_quick(write):
@@ -189,12 +211,12 @@ class Store:
             self._loop.call_soon(self._commit_own)
 
     def bind_peer(self, peer: PeerIdentity) -> None:
-        """Remembers who answers at a position. Durable before anything that is submitted later."""
+        """Store the identity of a peer. It becomes durable before any later write."""
         self.peers[peer.position] = peer
         self._put(peer)
 
     def _is_quick(self, write: Persist) -> bool:
-        """Whether the loop may commit it, behind all that was submitted before."""
+        """Return whether the event loop may commit this write without reordering writes."""
         return (
             self._thread is not None
             and not (self._under_way or self._thread_is_saving or self._slow_for)
@@ -204,9 +226,9 @@ class Store:
         )
 
     def _put(self, item: Persist | PeerIdentity | _Checkpoint) -> None:
-        """Give it to the thread, behind what the loop was about to commit."""
+        """Queue an item for the writer thread, preceded by any pending inline writes."""
         if self._failed:
-            return  # the thread never saw the commit of the loop that failed, and would go on
+            return  # The thread does not know that an inline commit failed, and would keep writing.
         items = [*self._own, item]
         self._own.clear()
         self._under_way += len(items)
@@ -217,16 +239,16 @@ class Store:
     def _commit_own(self) -> None:
         batch = self._own
         if not batch or self._failed:
-            return  # the thread has it, or nobody any more
+            return  # The thread has taken over the batch, or the store has failed.
         self._own = []
         began_s = perf_counter()
         try:
             seq = self._commit(batch)
-        except NoRoom:  # the thread tries again
+        except NoRoom:  # Let the thread retry.
             self._own = [*batch, *self._own]
             self._put(_Checkpoint())
             return
-        except Exception as error:  # noqa: BLE001 - whatever failed, the node must not go on
+        except Exception as error:  # noqa: BLE001 - any failure must halt the node
             self._fail(error)
             return
         self._note_speed(perf_counter() - began_s)
@@ -255,7 +277,7 @@ class Store:
         try:
             full = self._is_stuck or self._room.look()
         except OSError:
-            full = False  # it is no question of room, and the next write will tell
+            full = False  # This is not a lack of space. The next write will report it.
         self._tell_room(full)
 
     def _tell_room(self, full: bool) -> None:
@@ -264,14 +286,17 @@ class Store:
             self._on_full(full)
 
     def _stuck(self, is_stuck: bool) -> None:
-        """On the loop: a write of the thread has no room, or had some again."""
+        """Record whether the writer thread is waiting for disk space. Runs on the event loop."""
         self._is_stuck = is_stuck
         if is_stuck:
             self._tell_room(True)
 
     async def close(self) -> None:
-        """Finishes what was submitted, then closes. After a failure it closes nothing: closing
-        would make SQLite write again."""
+        """Complete the submitted writes and close the store.
+
+        After a failure, the database is left open, because closing it would make SQLite write
+        again.
+        """
         thread = self._thread
         if thread is not None:
             self._looking.cancel()
@@ -285,11 +310,11 @@ class Store:
             self._high_water.close()
         self._data_dir.close()
 
-    # ------------------------------------------------------------------------- the writer's thread
+    # The writer thread
 
     def _write(self) -> None:
         stuck = False
-        refusals = 0  # in a row, for lack of room
+        refusals = 0  # Consecutive failures for lack of space.
         while True:
             with self._wake:
                 while not (self._waiting or self._stopping or self._saving):
@@ -303,7 +328,7 @@ class Store:
                 return
             try:
                 if refusals:
-                    self._checkpoint()  # after it the WAL need not grow
+                    self._checkpoint()  # This lets SQLite reuse the WAL instead of growing it.
                 writes = [item for item in batch if not isinstance(item, _Checkpoint)]
                 seq = self._commit(writes) if writes or self._saving else 0
                 refusals = 0
@@ -313,7 +338,8 @@ class Store:
                 self._use_wal(writes)
                 saving = self._saving is not None
                 checkpoint = self._wal_room < 0
-                # Whoever waits for the commit need not wait for the checkpoint behind it.
+                # Report the commit before the checkpoint, but leave one item in flight so that the
+                # event loop does not commit inline until the checkpoint is done.
                 still = 1 if checkpoint else 0
                 _tell(self._loop, self._thread_did, seq, batch, saving, len(batch) - still)
                 if checkpoint:
@@ -331,26 +357,29 @@ class Store:
                         _tell(self._loop, self._stuck, True)
                         self._wake.wait(LOOK_S)
                         continue
-                _tell(self._loop, self._fail, error)  # nothing of it was ever acknowledged
+                _tell(self._loop, self._fail, error)  # The batch was never acknowledged.
                 self._high_water.close()
                 return
-            except Exception as error:  # noqa: BLE001 - whatever failed, the node must not go on
+            except Exception as error:  # noqa: BLE001 - any failure must halt the node
                 _tell(self._loop, self._fail, error)
                 self._high_water.close()
                 return
 
     def _thread_did(self, seq: int, batch: Sequence[object], saving: bool, finished: int) -> None:
-        """On the loop: a commit, or the checkpoint behind it, of the thread."""
+        """Handle a commit or checkpoint completed by the thread. Runs on the event loop."""
         self._under_way -= finished
         self._thread_is_saving = saving
         self._slow_for = max(0, self._slow_for - 1)
         self._report(seq, batch)
 
-    # -------------------------------------------------------------------- whoever's turn it is
+    # Committing, on either the event loop or the writer thread
 
     def _commit(self, batch: Sequence[Persist | PeerIdentity]) -> int:
-        """One transaction, one fsync. Returns the last write's seq, 0 if there is none. Raises
-        NoRoom, and then it can be tried again."""
+        """Commit a batch in one transaction, and return its last `seq` or 0 if it has none.
+
+        Raises:
+            DiskFullError: The transaction was rolled back and can be retried.
+        """
         before, saving = self._extent.copy(), self._saving
         try:
             return self._transact(batch)
@@ -385,11 +414,14 @@ class Store:
         return seq
 
     def _without_own_snapshot(self, write: Persist) -> Persist:
-        """A snapshot whose log is on this disk may reach it a little later, in small steps, so that
-        nobody waits for it. One that a leader sent in place of the log goes in at once."""
+        """Move a local snapshot out of `write`, to be saved in steps.
+
+        This is safe because the entries that the snapshot covers are still on this disk. A snapshot
+        from the leader replaces the log, so it stays in the write and is saved immediately.
+        """
         if write.snapshot is None:
             return write
-        self._saving = None  # an older one that is not complete yet is superseded
+        self._saving = None  # The new snapshot supersedes an unfinished one.
         if write.truncate_from is not None or write.snapshot.index > self._extent.last_index:
             return write
         self._saving = self._save(write.snapshot, write.compact_to)
@@ -399,7 +431,7 @@ class Store:
         return _Saving(tables.snapshot_steps(self._connection, snapshot), snapshot, compact_to)
 
     def _save_a_step(self) -> None:
-        """One step of the snapshot that is being saved; behind the last one its log is deleted."""
+        """Save one chunk of the current snapshot. After the last chunk, compact the log."""
         if self._saving is None:
             return
         self._wal_room -= tables.SNAPSHOT_CHUNK_BYTES
@@ -409,7 +441,7 @@ class Store:
             self._saving = None
 
     def _use_wal(self, batch: Sequence[Persist | PeerIdentity]) -> None:
-        # At least a page of the log and the row of hard state are written anew each time.
+        # Each commit rewrites at least a page of the log and the state row.
         self._wal_room -= 3 * PAGE_BYTES
         self._wal_room -= sum(
             len(entry.payload)
@@ -419,8 +451,11 @@ class Store:
         )
 
     def _checkpoint(self) -> None:
-        """Moves the WAL into the database; nobody waits for this but the next write. All nodes log
-        the same, so chance keeps them from doing it together."""
+        """Copy the WAL into the database. This delays only the next write.
+
+        All nodes write the same entries, so the next checkpoint is randomized to keep them from
+        checkpointing at the same time.
+        """
         try:
             self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
         except sqlite3.Error as error:
@@ -434,11 +469,11 @@ _DONE = object()
 
 
 class _Checkpoint:
-    """Asks the thread for one."""
+    """A request for the writer thread to checkpoint."""
 
 
 class _Saving(NamedTuple):
-    """A snapshot on its way to the disk, and what of the log goes when it is there."""
+    """A snapshot that is being saved, and the index to which the log is compacted afterward."""
 
     steps: Iterator[None]
     snapshot: Snapshot
@@ -456,7 +491,7 @@ def _size(write: Persist) -> int:
 
 
 def _tell(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *arguments: object) -> None:
-    """Runs `call` on the loop. A loop that is closed has nobody left to tell."""
+    """Schedule a callback on the event loop, unless the loop is closed."""
     if not loop.is_closed():
         loop.call_soon_threadsafe(call, *arguments)
 
@@ -466,7 +501,7 @@ def _connect(file: Path) -> sqlite3.Connection:
     try:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
-        connection.execute("PRAGMA fullfsync = ON")  # macOS: fsync alone does not reach the platter
+        connection.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync is not durable.
         connection.execute("PRAGMA checkpoint_fullfsync = ON")
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
@@ -478,8 +513,10 @@ def _connect(file: Path) -> sqlite3.Connection:
 
 
 def _make(file: Path, owner: Owner, data_dir: DataDir[Identity]) -> None:
-    """Makes an empty store and, when all of it is on disk, writes identity.json. Leftovers of a
-    start that was interrupted before that hold no promise and go."""
+    """Create an empty store, and write `identity.json` once the store is durable.
+
+    Files left by an interrupted first start contain nothing acknowledged and are deleted.
+    """
     for suffix in ("", "-wal", "-shm", "-journal"):
         files.unlink(file.with_name(file.name + suffix), missing_ok=True)
     store_id = secrets.token_hex(16)
@@ -489,7 +526,7 @@ def _make(file: Path, owner: Owner, data_dir: DataDir[Identity]) -> None:
         tables.create(connection, store_id)
         connection.execute("COMMIT")
     finally:
-        connection.close()  # checkpoints, so that the main file is complete by itself
+        connection.close()  # Closing checkpoints, so the main file is self-contained.
     HighWater.create(data_dir.path)
     files.sync_directory(data_dir.path)
     data_dir.claim(Identity(SERVICE, owner, store_id))

@@ -1,10 +1,11 @@
-"""The store's tables: rows in, rows out, and a checksum on each.
+"""The SQLite schema of the store, and the functions that read and write its rows.
 
-SQLite's WAL frames are checksummed, its pages are not: a flipped bit in a page is read as if it
-had been written. So every row carries a CRC-32 over all of its values, and one row, `state`, says
-where the log begins and ends, for rows that vanish with a damaged page. An entry that comes alone
-(nearly every commit) is one statement and leaves that row as it is: such entries follow each other,
-and each carries the number of its commit.
+SQLite checksums its WAL frames but not its pages, so it does not detect a flipped bit in the
+database file. Every row therefore has a CRC-32 over its values. The `state` row records where the
+log begins and ends, which detects rows that are lost with a damaged page.
+
+Most commits append a single entry. These use one statement and do not update the `state` row. Such
+entries are validated by their consecutive indexes and commit numbers instead.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ CREATE TABLE snapshot_chunks (
 
 
 def checksum(*values: int | str | bytes | None) -> int:
-    """CRC-32 of a row's values. Lengths are included, so that no byte can move between columns."""
+    """Return the CRC-32 of a row's values, including their lengths to fix column boundaries."""
     crc = 0
     for value in values:
         raw = value if isinstance(value, bytes) else repr(value).encode()
@@ -61,13 +62,15 @@ def checksum(*values: int | str | bytes | None) -> int:
 
 
 def entry_checksum(index: int, term: int, kind: int, payload: bytes, commits: int) -> int:
-    """As `checksum`, for the one row that is written often."""
+    """Return the checksum of a log entry. This is a faster equivalent of `checksum`."""
     return zlib.crc32(payload, zlib.crc32(b"%d %d %d %d" % (index, term, kind, commits)))
 
 
 class Extent:
-    """Where the stored log begins and ends, the hard state, and how many commits there were: the
-    row `state` with what was appended since, kept in memory."""
+    """The bounds of the stored log, the hard state and the commit count.
+
+    This is an in-memory copy of the `state` row, updated with any entries appended since.
+    """
 
     __slots__ = ("commits", "first_index", "hard_state", "last_index")
 
@@ -77,13 +80,14 @@ class Extent:
         self.commits = commits
         self.hard_state = hard_state
         self.first_index = first_index
-        self.last_index = last_index  # first_index - 1: no entries
+        self.last_index = last_index  # Equals first_index - 1 if there are no entries.
 
     def copy(self) -> Extent:
+        """Return a copy, which can be restored after a rollback."""
         return Extent(self.hard_state, self.first_index, self.last_index, self.commits)
 
     def save(self, connection: sqlite3.Connection) -> None:
-        """Writes the row, inside the caller's transaction, which is thereby one commit more."""
+        """Count the caller's transaction as a commit, and write the `state` row in it."""
         self.commits += 1
         row = (
             self.hard_state.term,
@@ -98,7 +102,7 @@ class Extent:
 
 
 def create(connection: sqlite3.Connection, store_id: str) -> None:
-    """Makes an empty store, inside the caller's transaction."""
+    """Create the tables of an empty store in the caller's transaction."""
     for statement in SCHEMA.split(";"):
         connection.execute(statement)
     connection.execute(
@@ -109,8 +113,7 @@ def create(connection: sqlite3.Connection, store_id: str) -> None:
 
 
 def apply(connection: sqlite3.Connection, extent: Extent, write: Persist) -> None:
-    """Carries out one write, inside the caller's transaction; the caller saves `extent` at its
-    end."""
+    """Apply one write in the caller's transaction. The caller must then save `state`."""
     if write.hard_state is not None:
         extent.hard_state = write.hard_state
     if write.snapshot is not None:
@@ -133,8 +136,7 @@ APPEND = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)"
 
 
 def append(connection: sqlite3.Connection, extent: Extent, entry: LogEntry) -> None:
-    """Writes one entry behind the last, as a transaction of its own; must be called outside of
-    any."""
+    """Append one entry in its own transaction. No other transaction may be open."""
     if entry.index != extent.last_index + 1:
         raise ValueError(f"entry {entry.index} does not follow {extent.last_index}")
     connection.execute(APPEND, _row(entry, extent.commits + 1))
@@ -148,7 +150,7 @@ def _row(entry: LogEntry, commits: int) -> tuple[int, int, int, bytes, int, int]
 
 
 def compact(connection: sqlite3.Connection, extent: Extent, index: int) -> None:
-    """Deletes the entries up to `index`."""
+    """Delete the entries up to and including `index`."""
     if index >= extent.first_index:
         connection.execute("DELETE FROM entries WHERE log_index <= ?", (index,))
         extent.first_index = index + 1
@@ -156,10 +158,12 @@ def compact(connection: sqlite3.Connection, extent: Extent, index: int) -> None:
 
 
 def snapshot_steps(connection: sqlite3.Connection, snapshot: Snapshot) -> Iterator[None]:
-    """Replaces the stored snapshot in steps of about SNAPSHOT_CHUNK_BYTES, each inside whatever
-    transaction the caller has open. The old one counts until the step that brings the new row;
-    steps after it free what is left of the old. Given up in between, it leaves parts that nobody
-    reads."""
+    """Replace the stored snapshot, yielding after each chunk.
+
+    Each step runs in whichever transaction the caller has open. The old snapshot stays valid until
+    the step that writes the new `snapshot` row, and later steps delete the old chunks. If the
+    generator is abandoned, the chunks that it leaves behind are never read.
+    """
     index = snapshot.index
     connection.execute("DELETE FROM snapshot_chunks WHERE log_index = ?", (index,))
     view = memoryview(snapshot.data)
@@ -186,21 +190,22 @@ def snapshot_steps(connection: sqlite3.Connection, snapshot: Snapshot) -> Iterat
 
 
 def bind_peer(connection: sqlite3.Connection, peer: PeerIdentity) -> None:
+    """Store the identity of the peer at a position."""
     row = (peer.position, peer.node_id, peer.store_id)
     connection.execute("INSERT OR REPLACE INTO peers VALUES (?, ?, ?, ?)", (*row, checksum(*row)))
 
 
-# ------------------------------------------------------------------------------------ reading back
+# Loading
 
 
 def load(connection: sqlite3.Connection) -> tuple[RestoredState, Extent]:
-    """Everything that Raft stored, each row checked; raises CorruptStore."""
+    """Load and verify the Raft state. Raise `CorruptStoreError` if any row is invalid."""
     states = connection.execute(
         "SELECT term, voted_for, first_index, last_index, commits, crc FROM state"
     ).fetchall()
     if len(states) != 1:
-        raise CorruptStore("the row of term and vote is missing")
-    _check(states[0], "the row of term and vote")
+        raise CorruptStore("the state row is missing")
+    _check(states[0], "the state row")
     term, voted_for, first_index, last_index, commits, _ = states[0]
     extent = Extent(HardState(term, voted_for), first_index, last_index, commits)
     snapshot = _load_snapshot(connection)
@@ -216,6 +221,7 @@ def load(connection: sqlite3.Connection) -> tuple[RestoredState, Extent]:
 
 
 def load_store_id(connection: sqlite3.Connection) -> str:
+    """Load and verify the store's ID."""
     rows = connection.execute("SELECT key, value, crc FROM identity").fetchall()
     for row in rows:
         _check(row, "the identity row")
@@ -225,6 +231,7 @@ def load_store_id(connection: sqlite3.Connection) -> str:
 
 
 def load_peers(connection: sqlite3.Connection) -> list[PeerIdentity]:
+    """Load and verify the identities of the peers."""
     rows = connection.execute("SELECT position, node_id, store_id, crc FROM peers").fetchall()
     for row in rows:
         _check(row, "a peer's row")
@@ -261,7 +268,7 @@ def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
 
 
 def _load_entries(connection: sqlite3.Connection, extent: Extent) -> list[LogEntry]:
-    """The log; `extent` is brought up to its end."""
+    """Load and verify the log, and update `state` with any singly appended entries."""
     rows: Iterable[tuple[Any, ...]] = connection.execute(
         "SELECT log_index, term, kind, payload, commits, crc FROM entries ORDER BY log_index"
     )
@@ -275,12 +282,12 @@ def _load_entries(connection: sqlite3.Connection, extent: Extent) -> list[LogEnt
             raise CorruptStore(f"entry {index} does not match its checksum")
         if term < last_term:
             raise CorruptStore(f"entry {index} has a lower term than the one before it")
-        if index > extent.last_index:  # came alone, after the row `state` was written
+        if index > extent.last_index:  # Appended after the state row was last written.
             extent.commits += 1
             extent.last_index = index
             if commits != extent.commits:
                 raise CorruptStore(
-                    f"entry {index} came with commit {commits}, not {extent.commits}"
+                    f"entry {index} has commit number {commits}, expected {extent.commits}"
                 )
         entries.append(LogEntry(index, term, EntryKind(kind), payload))
         expected, last_term = index + 1, term

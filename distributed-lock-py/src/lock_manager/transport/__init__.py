@@ -1,1 +1,1 @@
-"""How nodes reach each other."""
+"""Network connections between nodes."""

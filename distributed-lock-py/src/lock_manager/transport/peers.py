@@ -1,7 +1,8 @@
-"""Links to the other members: an ordered pair of nodes has one, which carries what the first sends.
+"""Connections to the other members of the cluster.
 
-Datagram semantics, as in the simulation: a message may be lost (link down, outbox full), never
-corrupted; within one link the order holds. Replies travel on the other direction's own link.
+Each pair of nodes has two links, one per direction, so a reply does not use the same link as its
+request. As in the simulation, a message may be dropped when its link is down or its send buffer is
+full. Messages are never corrupted, and they stay in order within one link.
 """
 
 from __future__ import annotations
@@ -23,20 +24,25 @@ log = logging.getLogger(__name__)
 
 LINK_PATH = "/raft/link"
 FAREWELL_S = 5.0
-MISSED_S = 3.0  # a peer that is away for longer is worth a line in the log, one a minute
+MISSED_S = 3.0  # A peer that is unreachable for this long is reported in the log.
 LOOK_S = 1.0
 
 Between = Link[int, Hello, Message]
 
 
 class Peers:
-    """All links of one node; everything is called on its event loop.
+    """The peer connections of one node. All methods and callbacks run on its event loop.
 
-    `admit(hello)` says why a peer is refused, or None. `on_messages(position, messages)` gets each
-    incoming frame; every message in it is from that position and for this node.
-    `on_broken(position)` is called when a link with the peer broke, in either direction: a hint
-    that it died, not a proof. `on_missing()` is called now and then while a peer has been away for
-    some time: `missing` says why.
+    Args:
+        me: This node's handshake.
+        admit: Returns the reason for rejecting a peer's handshake, or `None` to accept it.
+        on_messages: Receives a peer's position and the messages of one frame. Their sender and
+            recipient have been verified.
+        on_broken: Called when a link to or from a peer breaks. The peer may still be alive.
+        on_missing: Called periodically while any peer has been unreachable for a while.
+        secret: The cluster secret that peers must present.
+        client_ssl: The TLS context for outgoing connections.
+        slow_motion: Whether to delay messages for `--classroom`.
     """
 
     def __init__(
@@ -77,19 +83,23 @@ class Peers:
         )
         self._timer = self._loop.call_later(LOOK_S, self._look)
 
-    # ------------------------------------------------------------------------------------- sending
+    # Sending
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Each message to the peer that it names, now; dropped (and counted) while the link is down
-        or full: the core sends anew what still matters."""
+        """Send each message to its recipient immediately.
+
+        A message is dropped and counted if its link is down or full. Raft retransmits as needed.
+        """
         for message in messages:
             self._links.send(message.to, message)
         self._links.flush()
 
     def connect(self, addresses: Mapping[int, Sequence[str]]) -> None:
-        """Dials exactly these peers from now on: by position where each may be (`host:port`). A
-        link to one that is not named any more goes a little later, so that it can still be told
-        that it was removed."""
+        """Set the peers to connect to, as candidate `host:port` addresses by position.
+
+        The link to a peer that is no longer listed stays open for a few seconds, so that the peer
+        can learn of its removal.
+        """
         if self._stopped:
             return
         for position in set(self._urls) - set(addresses) - set(self._leaving):
@@ -106,12 +116,12 @@ class Peers:
 
     @property
     def connected(self) -> frozenset[int]:
-        """Positions whose outgoing link is up."""
+        """The positions of the peers whose outgoing link is up."""
         return frozenset(self._links.outgoing)
 
     @property
     def missing(self) -> dict[int, str]:
-        """Positions whose outgoing link is down: where they are looked for, and why in vain."""
+        """The address and connection error of each peer whose outgoing link is down."""
         return {
             position: f"{self._links.current_urls[position].partition('://')[2]} ({why})"
             for position, why in sorted(self._links.missing.items())
@@ -129,34 +139,34 @@ class Peers:
             self._on_missing()
 
     def measure(self, metrics: Metrics) -> None:
-        """Bring the metrics of the links up to date."""
+        """Copy the link counters to `metrics`."""
         metrics.peers_connected = len(self._links.outgoing)
         metrics.peer_frames_sent = self._links.frames_sent
         metrics.peer_messages_sent = self._links.messages_sent
         metrics.peer_messages_dropped = self._links.dropped
 
     async def stop(self) -> None:
-        """Sends what is queued on links that are up, then closes all of them."""
+        """Send the queued messages on connected links, and then close all links."""
         self._stopped = True
         self._timer.cancel()
         for timer in self._leaving.values():
             timer.cancel()
         await self._links.stop()
 
-    # ----------------------------------------------------------------------------------- receiving
+    # Receiving
 
     async def accept(self, request: web.BaseRequest) -> web.StreamResponse:
-        """The handler of LINK_PATH."""
+        """Handle an incoming connection at `LINK_PATH`."""
         if self._secret is not None and request.headers.get("Upgrade") != UPGRADE:
-            raise ApiError(403, "Cluster secret required")  # whatever else it is: a stranger
+            raise ApiError(403, "Cluster secret required")  # The caller is not a peer.
         return await self._links.accept(request)
 
     def _on_batch(self, link: Between, messages: Sequence[Message]) -> None:
-        """A peer speaks only for itself, and only to this node."""
+        """Pass on a peer's messages, or close the link if any has a wrong sender or recipient."""
         for message in messages:
             if message.sender != link.key or message.to != self._me.position:
                 log.error(
-                    "peer %d sent a message from %d to %d, link closed",
+                    "closing the link from peer %d: it sent a message from node %d to node %d",
                     link.key,
                     message.sender,
                     message.to,

@@ -184,7 +184,7 @@ class _ResourceGraph:
         raise AssertionError("the requester is blocked but is not part of a cycle")
 
     def _blockers(self, client: str) -> Iterator[str]:
-        """Yield the remaining holders and earlier waiters that conflict with a client's requests."""
+        """Yield the remaining holders and earlier waiters that block a client."""
         for queue, position in self._queue_positions.get(client, ()):
             if position < queue.satisfied_count or not queue.added_weights[position]:
                 continue  # The request for this lock is satisfied.

@@ -176,7 +176,7 @@ class LockMachine:
         self._grant_to_waiters()
 
     def _expire(self, hold: Hold) -> None:
-        """End a hold whose lease has expired, or whose undelivered grant was not claimed in time."""
+        """End a hold whose lease expired or whose undelivered grant was never claimed."""
         reaped = not 0 < hold.expires_ms <= self.now_ms
         self._outcomes.expired.append(Expired(hold.lock_name, hold.client_id, hold.token, reaped))
         if reaped:
@@ -201,7 +201,7 @@ class LockMachine:
                 assert_never(command)
 
     def _expire_overdue(self, clients: Iterable[str], locks: Iterable[str] = ()) -> bool:
-        """Expire the overdue holds of these clients and locks, and return whether there were any."""
+        """Expire the overdue holds of these clients and locks. Return whether there were any."""
         table = self.table
         expired_any = False
         for owner in (*map(table.clients.get, clients), *map(table.locks.get, locks)):
@@ -329,7 +329,7 @@ class LockMachine:
     def _join_waiter(
         self, command: Acquire, key: str, waiter: Waiter, lock_name: str
     ) -> Reply | Queued:
-        """Attach a request to the client's existing queue entry for the same locks (guarantee 6)."""
+        """Attach a request to the client's existing waiter for the same locks (guarantee 6)."""
         if not command.wait_ms:
             return self._busy_reply(command)
         if waiter.lock_requests != command.lock_requests:

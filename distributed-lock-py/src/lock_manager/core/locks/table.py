@@ -228,9 +228,7 @@ class LockTable:
         )
 
     def claim(self, hold: Hold, count: int = 1) -> None:
-        """Record that `count` more responses are about to deliver this hold, and cancel its
-        reaping.
-        """
+        """Record `count` more responses that deliver this hold, and cancel its reaping."""
         self._notify_before_change(self.locks[hold.lock_name])
         hold.deliveries += count
         if hold.deliveries and hold.reap_ms:

@@ -145,7 +145,7 @@ class RaftLog:
             )
 
     def compact(self, snapshot: Snapshot, keep_entries: int) -> None:
-        """Adopt a local snapshot and discard the entries it covers, except the last `keep_entries`."""
+        """Adopt a local snapshot and discard all but `keep_entries` of the entries it covers."""
         self.snapshot = snapshot
         self._snapshot_unsaved = True
         self._discard_prefix(max(self.base_index, snapshot.index - keep_entries))

@@ -60,7 +60,7 @@ class ConfigurationHistory:
         self.forced = False
 
     def force(self, configuration: Configuration) -> None:
-        """Override the configuration until the log's history changes or `clear_forced` is called."""
+        """Override the configuration until the history changes or `clear_forced` is called."""
         self.configuration, self.voters = configuration, configuration.voters
         self.forced = True
 
@@ -98,7 +98,7 @@ class ConfigurationHistory:
             del self._history[0]
 
     def install(self, snapshot: Snapshot, *, keep_later: bool) -> None:
-        """Replace the history up to a leader's snapshot, or all of it unless `keep_later` is set."""
+        """Replace the history with a leader's snapshot, optionally keeping later changes."""
         later = [item for item in self._history if keep_later and item[0] > snapshot.index]
         self._history = [(snapshot.index, snapshot.configuration), *later]
         self._activate_latest()
