@@ -23,7 +23,7 @@ import import_paths  # noqa: F401
 import msgspec
 from aiohttp import web
 
-from lock_manager.client.pool import Pool
+from lock_manager.client.pool import ConnectionPool
 
 REQUEST_BODY = b'{"resource_id":"orders","client_id":"worker-1","lock_type":"exclusive"}'
 RESPONSE_BODY = b'{"success":true,"message":"Lock acquired","fencing_token":12345}'
@@ -57,7 +57,7 @@ async def _measure_us(
 
 
 async def _compare(url: str, rounds: int, requests: int) -> None:
-    pool = Pool(url, time.monotonic, None, None)
+    pool = ConnectionPool(url, time.monotonic, None, None)
     session = aiohttp.ClientSession(
         url,
         headers={"Content-Type": "application/json"},
@@ -67,7 +67,7 @@ async def _compare(url: str, rounds: int, requests: int) -> None:
 
     async def send_with_pool() -> None:
         exchange = await pool.send("POST", "/acquire", REQUEST_BODY)
-        response = await exchange.answer(TIMEOUT_S)
+        response = await exchange.wait_for_response(TIMEOUT_S)
         assert response is not None
         assert response.body["success"]
 

@@ -105,7 +105,9 @@ def compare(options: argparse.Namespace, parts: set[str], work_dir: Path) -> Non
             for contender in contenders[1:] or contenders:
                 print(f"{contender.name}: {contender.note}")
             if "speed" in parts:
-                results = side_by_side.measure(contenders, work_dir, options.seconds, options.runs)
+                results = side_by_side.measure(
+                    contenders, work_dir, options.seconds, options.is_running
+                )
                 print("\n" + side_by_side.as_table(contenders, results) + "\n", flush=True)
             if "outage" in parts:
                 show_outages(options, contenders, is_first=number == 0)

@@ -38,10 +38,10 @@ from lock_manager.vendor.nodekit.client.blocking import (
 
 __all__ = [
     "DeadlockDetected",
-    "Held",
     "LeaseLost",
     "LockClient",
     "LockError",
+    "LockHandle",
     "LockHeld",
     "LockTimeout",
     "Refused",
@@ -49,7 +49,7 @@ __all__ = [
 ]
 
 
-class Held(Wrapped[client.Held]):
+class LockHandle(Wrapped[client.LockHandle]):
     """A handle to one or more locks that the client holds.
 
     Attributes:
@@ -58,13 +58,13 @@ class Held(Wrapped[client.Held]):
         ttl_ms: The duration of the lease, or `None` if the locks do not expire.
     """
 
-    def __init__(self, inner: client.Held) -> None:
+    def __init__(self, inner: client.LockHandle) -> None:
         self._inner = inner
         self.names = inner.names
         self.fencing_token = inner.fencing_token
         self.ttl_ms = inner.ttl_ms
 
-    def inner(self) -> client.Held:
+    def inner(self) -> client.LockHandle:
         """Return the underlying asynchronous handle."""
         return self._inner
 
@@ -73,7 +73,7 @@ class Held(Wrapped[client.Held]):
         """Whether the lock has been lost, so that another client may hold it now."""
         return self._inner.lost
 
-    wait_lost = wrap_coroutine(client.Held.wait_lost)
+    wait_lost = wrap_coroutine(client.LockHandle.wait_lost)
 
 
 class LockClient(Blocking[client.LockClient]):
@@ -84,14 +84,14 @@ class LockClient(Blocking[client.LockClient]):
     """
 
     @signature_of(client.LockClient)
-    def __init__(self, *arguments: Any, **named: Any) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         # Reuse one async client, which changes its ID after a fork. A new one in the child would
         # use the given `client_id` again and share the parent's locks.
-        inner = self._inner = client.LockClient(*arguments, **named)
+        inner = self._inner = client.LockClient(*args, **kwargs)
         super().__init__(lambda: inner)
 
-    lock = wrap_context_manager(client.LockClient.lock, Held)
-    locks = wrap_context_manager(client.LockClient.locks, Held)
+    lock = wrap_context_manager(client.LockClient.lock, LockHandle)
+    locks = wrap_context_manager(client.LockClient.locks, LockHandle)
 
     @property
     def client_id(self) -> str:

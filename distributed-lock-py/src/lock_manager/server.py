@@ -20,7 +20,7 @@ from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import address_warnings
 from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreError
-from lock_manager.transport.peers import LINK_PATH, Peers
+from lock_manager.transport.peers import LINK_PATH, PeerTransport
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.config.tls import TlsContexts
 from lock_manager.vendor.nodekit.http import health
@@ -93,7 +93,7 @@ async def serve(
     raft_socket, http_socket = sockets
     metrics, events = Metrics(), EventHub(RETAINED_EVENTS)
     node = LockNode(config, store, metrics, events)
-    links = Peers(
+    links = PeerTransport(
         node.me,
         admit=node.admit,
         on_messages=node.on_messages,
@@ -105,16 +105,16 @@ async def serve(
     )
     stop = process.stop_requested()
     connections = process.raise_descriptor_limit()
-    neighbours = PeerProxy(node.peer_urls, tls.client if tls else None)
+    peer_proxy = PeerProxy(node.peer_urls, tls.client if tls else None)
     service_routes = (
-        *routes(node, connections - connections // RESERVED_CONNECTIONS_DIVISOR, neighbours),
-        neighbours.route(
+        *routes(node, connections - connections // RESERVED_CONNECTIONS_DIVISOR, peer_proxy),
+        peer_proxy.route(
             config.node_id,
             f"{config.scheme}://{config.public_http_addr}",
             node.status,
         ),
     )
-    pages = StaticFiles("lock_manager.dashboard")
+    static_files = StaticFiles("lock_manager.dashboard")
     client_server = HttpServer(NAME, connections)
     peer_server = HttpServer(
         NAME, max(MIN_PEER_CONNECTIONS, connections // PEER_CONNECTIONS_DIVISOR)
@@ -123,7 +123,7 @@ async def serve(
         Api(
             NAME,
             health.with_common_routes(
-                node, events, pages, service_routes, "Lock manager", __version__
+                node, events, static_files, service_routes, "Lock manager", __version__
             ),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
@@ -157,7 +157,7 @@ async def serve(
             if not code:
                 await node.stop()
             events.close()
-            await neighbours.close()
+            await peer_proxy.close()
             # Stop these first, because the HTTP servers wait for their handlers.
             await links.stop()
             await asyncio.gather(client_server.stop(1.0), peer_server.stop(1.0))

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from lock_manager.client import LeaseLost, LockClient, LockHeld, LockTimeout, Unavailable
-from lock_manager.client.background import seconds
+from lock_manager.client.background import lease_time
 from lock_support.cluster import Client, LockCluster
 from testkit.cluster import NoReply, Reply
 from testkit.history import History
@@ -223,7 +223,7 @@ async def use_lock_client(
                     try:
                         await asyncio.sleep(random.uniform(0, 0.1))
                     finally:
-                        left_s = held._lease.until_s - seconds() + time.monotonic()
+                        left_s = held._lease.expires_s - lease_time() + time.monotonic()
                         left_ms = left_s * 1e3 - operation.invoked_us / 1e3
                         operation.argument = {"ttl_ms": max(0.0, left_ms)}
                         history.invoke(name, "release", "k")  # it does not say how that ended

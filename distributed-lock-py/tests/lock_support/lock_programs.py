@@ -27,7 +27,7 @@ from lock_manager.client import (
     locks,
     session,
 )
-from lock_manager.client.background import Calls
+from lock_manager.client.background import CallbackQueue
 from lock_support.client_service import Service
 from testkit.checkers import locks as judge
 from testkit.history import History, Operation
@@ -55,7 +55,7 @@ class Thread:
         program = current_process()
         assert isinstance(self._loop, StreamLoop)
         self._process = self._loop.process(f"{program.name if program else 'test'}'s thread")
-        self._calls = Calls(self._loop, self._process.context)
+        self._calls = CallbackQueue(self._loop, self._process.context)
         if program is not None:
             THREADS.setdefault(program, []).append(self._process)
 
@@ -63,7 +63,7 @@ class Thread:
         return self._loop.time()
 
     def call(self, function: Callable[..., object], *arguments: Any) -> None:
-        self._calls.call(function, *arguments)
+        self._calls.call_soon(function, *arguments)
 
     def stop(self) -> None:
         self._loop.call_soon(self._process.kill)
@@ -79,13 +79,16 @@ class Lease(session.Lease):
 
     def lose(self) -> None:
         self.lost_s = min(self.lost_s, asyncio.get_running_loop().time())
-        super().lose()
+        super().mark_lost()
 
 
 @contextmanager
 def threads_are_processes() -> Iterator[None]:
     """For every LockClient that is opened meanwhile."""
-    with mock.patch.object(locks, "Background", Thread), mock.patch.object(session, "Lease", Lease):
+    with (
+        mock.patch.object(locks, "BackgroundLoop", Thread),
+        mock.patch.object(session, "Lease", Lease),
+    ):
         yield
 
 
@@ -194,13 +197,13 @@ class World:
     def leaves(self, who: str) -> None:
         """The body ends now. The lock was its own until then, or until it could know of a loss."""
         operations, lease = self.inside.pop(who)
-        ended_us = min(lease.lost_s, lease.until_s, 1e9) * 1e6
+        ended_us = min(lease.lost_s, lease.expires_s, 1e9) * 1e6
         for operation in operations:
             left_us = ended_us - operation.invoked_us
             operation.argument["ttl_ms"] = max(0.0, left_us / 1e3)
             self.history.invoke(who, "release", operation.key)
 
-    async def body(self, client: LockClient, held: locks.Held) -> None:
+    async def body(self, client: LockClient, held: locks.LockHandle) -> None:
         rng = self.rng
         what = rng.random()
         if what < 0.1:
@@ -271,7 +274,7 @@ class World:
             (name, claim.actor.client_id)
             for each in self.sessions
             for claim in each.unsettled
-            if claim.given_up and claim.ttl_ms is None
+            if claim.abandoned and claim.ttl_ms is None
             for name in claim.names
         }
         for name, holders in list(left.items()):

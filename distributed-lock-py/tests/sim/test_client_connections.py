@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from lock_manager.client.pool import IDLE_S, Answer, Pool
+from lock_manager.client.pool import IDLE_TIMEOUT_S, ConnectionPool, Response
 from testkit.sim.streams import StreamLoop, run_streaming
 
 pytestmark = pytest.mark.sim
@@ -45,17 +45,19 @@ class Peer:
 
 
 def play(
-    peer: Peer, main: Callable[[Pool], Coroutine[Any, Any, None]], url: str = "http://10.0.0.1:80"
+    peer: Peer,
+    main: Callable[[ConnectionPool], Coroutine[Any, Any, None]],
+    url: str = "http://10.0.0.1:80",
 ) -> None:
     async def begin(loop: StreamLoop) -> None:
         await asyncio.start_server(peer, "10.0.0.1", 80)
-        await main(Pool(url, loop.time, None, None))
+        await main(ConnectionPool(url, loop.time, None, None))
 
     run_streaming(begin, Random(1))
 
 
-async def ask(pool: Pool) -> Answer | None:
-    return await (await pool.send("POST", "/acquire", b"{}")).answer(5)
+async def ask(pool: ConnectionPool) -> Response | None:
+    return await (await pool.send("POST", "/acquire", b"{}")).wait_for_response(5)
 
 
 @pytest.mark.parametrize(
@@ -76,20 +78,20 @@ def test_an_answer_is_read_to_its_end_and_the_connection_is_used_again(
 ) -> None:
     peer = Peer(answer, answer)
 
-    async def main(pool: Pool) -> None:
+    async def main(pool: ConnectionPool) -> None:
         for _ in range(2):
-            assert await ask(pool) == Answer(200, {"status": "acquired"}, own)
+            assert await ask(pool) == Response(200, {"status": "acquired"}, own)
         assert len(peer.requests) == 1
-        await asyncio.sleep(2 * IDLE_S + 1)
+        await asyncio.sleep(2 * IDLE_TIMEOUT_S + 1)
         assert peer.ended == [0]  # not for ever
 
     play(peer, main)
 
 
 def test_an_answer_may_end_with_its_connection() -> None:
-    async def main(pool: Pool) -> None:
+    async def main(pool: ConnectionPool) -> None:
         for _ in range(2):
-            assert await ask(pool) == Answer(200, {"status": "acquired"}, own=False)
+            assert await ask(pool) == Response(200, {"status": "acquired"}, from_lock_node=False)
 
     answer = b"HTTP/1.0 200 OK\r\n\r\n" + GRANTED
     play(Peer(answer, answer, hasty=True), main)
@@ -97,10 +99,10 @@ def test_an_answer_may_end_with_its_connection() -> None:
 
 @pytest.mark.parametrize("answer", [b"", WHOLE[:-1], b"HTTP/1.1 200 OK\r\n", b"SSH-2.0-x\r\n"])
 def test_half_an_answer_is_none(answer: bytes) -> None:
-    async def main(pool: Pool) -> None:
+    async def main(pool: ConnectionPool) -> None:
         with pytest.raises(OSError, match=r"closed|HTTP"):
             await ask(pool)
-        assert await ask(pool) == Answer(200, {"status": "acquired"}, own=True)
+        assert await ask(pool) == Response(200, {"status": "acquired"}, from_lock_node=True)
 
     play(Peer(answer, WHOLE, hasty=True), main)
 
@@ -109,9 +111,9 @@ def test_a_connection_that_says_what_nobody_asked_for_is_not_used_again() -> Non
     late = b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 2\r\n\r\n{}"
     peer = Peer(WHOLE + late, WHOLE)
 
-    async def main(pool: Pool) -> None:
+    async def main(pool: ConnectionPool) -> None:
         for _ in range(2):
-            assert await ask(pool) == Answer(200, {"status": "acquired"}, own=True)
+            assert await ask(pool) == Response(200, {"status": "acquired"}, from_lock_node=True)
         assert len(peer.requests) == 2
 
     play(peer, main)
@@ -120,10 +122,10 @@ def test_a_connection_that_says_what_nobody_asked_for_is_not_used_again() -> Non
 def test_who_stops_waiting_hangs_up() -> None:
     peer = Peer()
 
-    async def main(pool: Pool) -> None:
+    async def main(pool: ConnectionPool) -> None:
         exchange = await pool.send("POST", "/acquire")
-        assert await exchange.answer(1) is None  # not yet
-        waits = asyncio.create_task(exchange.answer(60))
+        assert await exchange.wait_for_response(1) is None  # not yet
+        waits = asyncio.create_task(exchange.wait_for_response(60))
         await asyncio.sleep(1)
         assert peer.ended == []
         waits.cancel()
@@ -136,7 +138,7 @@ def test_who_stops_waiting_hangs_up() -> None:
 def test_a_url_may_have_a_path_and_a_password() -> None:
     peer = Peer(WHOLE)
 
-    async def main(pool: Pool) -> None:
+    async def main(pool: ConnectionPool) -> None:
         await ask(pool)
         head = peer.requests[0].decode()
         assert head.startswith("POST /locks%20here/acquire HTTP/1.1\r\nHost: 10.0.0.1:80\r\n")

@@ -55,10 +55,10 @@ class Reporter:
         self._metrics = metrics
         self._events = events
         self._directory = directory
-        self._sparing = RateLimitedLogger()
+        self._rate_limiter = RateLimitedLogger()
         # Whether the current batch has an event that is retained for future subscribers.
         self._has_retained_event = False
-        self.lecture = Explainer(log, events.publish)
+        self.explainer = Explainer(log, events.publish)
 
     def on_notification(self, notification: Notification) -> None:
         """Report a notification from the Raft core."""
@@ -66,11 +66,11 @@ class Reporter:
         match notification:
             case ElectionStarted():
                 # Without a majority, this repeats several times per second for the same term.
-                self.lecture.event(text)
+                self.explainer.event(text)
             case VoteDecided() | VoteCounted():
-                self.lecture.event(text)
+                self.explainer.event(text)
             case CommitAdvanced() | EntriesAppended() | EntriesRejected():
-                self.lecture.step(text)
+                self.explainer.step(text)
             case WonElection(term):
                 log.info("%s", text)
                 log.info("starting heartbeats every %d ms", self._config.heartbeat_ms)
@@ -102,7 +102,7 @@ class Reporter:
         return self._directory.name(position) or f"node {position}"
 
     def _log_error(self, message: str) -> None:
-        if (text := self._sparing.filter(message, monotonic())) is not None:
+        if (text := self._rate_limiter.filter(message, monotonic())) is not None:
             log.error("%s", text)
 
     def on_applied(self, batch: Batch, outcomes: Outcomes) -> None:
@@ -129,7 +129,7 @@ class Reporter:
             self._count(reply)
         for resolution in outcomes.resolutions:
             self._count(resolution.reply)
-        if self.lecture.enabled:
+        if self.explainer.enabled:
             self._explain(batch, outcomes)
         if self._events.has_subscribers or self._has_retained_event:
             self._has_retained_event = False
@@ -151,7 +151,7 @@ class Reporter:
             ),
         ):
             if text is not None:
-                self.lecture.step(text)
+                self.explainer.step(text)
 
     def _count(self, reply: Reply | Queued) -> None:
         """Update the counters. This is a hot path that runs for every command on every node."""

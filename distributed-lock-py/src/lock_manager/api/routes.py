@@ -114,20 +114,20 @@ class CommandResponder:
     Unlike a future, it responds in the same event loop iteration in which the reply is known.
     """
 
-    __slots__ = ("_call", "_pending", "_service", "_waiter_limit")
+    __slots__ = ("_pending", "_request", "_service", "_waiter_limit")
 
     def __init__(
-        self, service: LockService, call: Request, waiter_limit: WaiterLimit | None
+        self, service: LockService, request: Request, waiter_limit: WaiterLimit | None
     ) -> None:
         self._service = service
-        self._call = call
+        self._request = request
         self._waiter_limit = waiter_limit  # Set only if this request may wait for a lock.
         self._pending: PendingRequest | None = None
 
     def submit(self, command: Command) -> None:
         """Submit the command. Raise `NotLeaderError` or `ApiError` if it is not accepted."""
         self._pending = self._service.submit(command, self)
-        self._call.on_disconnect = self._on_disconnect
+        self._request.on_disconnect = self._on_disconnect
         if self._waiter_limit is not None:
             self._waiter_limit.waiting += 1
 
@@ -141,27 +141,27 @@ class CommandResponder:
 
     def done(self) -> bool:
         """Return whether the response was sent or the client has disconnected."""
-        return not self._call.is_open
+        return not self._request.is_open
 
     def set_result(self, reply: Reply, /) -> None:
         """Send the response for a reply."""
-        call, pending = self._call, self._pending
+        request, pending = self._request, self._pending
         self._release_waiter_slot()
         try:
             body = _encode(response_body(reply))
         except ApiError as error:
-            call.reject(error)
+            request.reject(error)
             return
         if pending is not None and pending.ticket and isinstance(reply, Acquired):
             # The client's host may have died while the request was waiting, so check that the grant
             # is delivered. A client that did not wait was alive a moment ago.
-            call.on_undelivered = self._abandon
-        call.respond(body)
+            request.on_undelivered = self._abandon
+        request.respond(body)
 
     def set_exception(self, error: Exception, /) -> None:
         """Send the response for an error."""
         self._release_waiter_slot()
-        respond_with_error(self._call, error)
+        respond_with_error(self._request, error)
 
     def _release_waiter_slot(self) -> None:
         if self._waiter_limit is not None:
@@ -182,12 +182,12 @@ class WaiterLimit:
         self.waiting = 0
 
 
-def respond_with_error(call: Request, error: BaseException) -> None:
+def respond_with_error(request: Request, error: BaseException) -> None:
     """Send the response for a `NotLeaderError` or `ApiError`, and re-raise any other error."""
     if isinstance(error, NotLeaderError):
-        call.reject(redirect_to_leader(call.target, error))
+        request.reject(redirect_to_leader(request.target, error))
     elif isinstance(error, ApiError):
-        call.reject(error)
+        request.reject(error)
     else:
         raise error
 
@@ -196,76 +196,80 @@ class Handlers:
     """The request handlers. At most `max_waiting` requests may wait for locks at a time."""
 
     def __init__(
-        self, service: LockService, max_waiting: int, neighbours: PeerProxy | None
+        self, service: LockService, max_waiting: int, peer_proxy: PeerProxy | None
     ) -> None:
         self._service = service
-        self._neighbours = neighbours
+        self._peer_proxy = peer_proxy
         self._waiter_limit = WaiterLimit(max_waiting)
-        self._sparing = RateLimitedLogger()
+        self._rate_limiter = RateLimitedLogger()
 
     # Writes
 
     def _submit(
-        self, call: Request, command: Command, waiter_limit: WaiterLimit | None = None
+        self, request: Request, command: Command, waiter_limit: WaiterLimit | None = None
     ) -> None:
         """Submit a command and respond with its reply."""
         try:
-            CommandResponder(self._service, call, waiter_limit).submit(command)
+            CommandResponder(self._service, request, waiter_limit).submit(command)
         except NotLeaderError as error:
-            respond_with_error(call, error)
+            respond_with_error(request, error)
 
-    def acquire(self, call: Request) -> None:
+    def acquire(self, request: Request) -> None:
         """Handle `POST /acquire`."""
-        command = acquire_command(json_body.decode(call.body, _acquire_decoder))
+        command = acquire_command(json_body.decode(request.body, _acquire_decoder))
         waiter_limit = self._waiter_limit if command.wait_ms else None
         if waiter_limit is not None and waiter_limit.waiting >= waiter_limit.limit:
             message = (
                 f"rejecting clients: {waiter_limit.limit} are already waiting,"
                 " which is the most that the file descriptor limit allows"
             )
-            if (text := self._sparing.filter(message, monotonic())) is not None:
+            if (text := self._rate_limiter.filter(message, monotonic())) is not None:
                 log.warning("%s", text)
             raise ApiError(503, "Too many clients are waiting", headers={"Retry-After": "1"})
-        self._submit(call, command, waiter_limit)
+        self._submit(request, command, waiter_limit)
 
-    def release(self, call: Request) -> None:
+    def release(self, request: Request) -> None:
         """Handle `POST /release`."""
-        self._submit(call, release_command(json_body.decode(call.body, _release_decoder)))
+        self._submit(request, release_command(json_body.decode(request.body, _release_decoder)))
 
-    def release_all(self, call: Request) -> None:
+    def release_all(self, request: Request) -> None:
         """Handle `POST /release_all`."""
-        body = json_body.decode(call.body, _release_all_decoder)
-        self._submit(call, ReleaseAll(check_name(body.client_id, "client_id")))
+        body = json_body.decode(request.body, _release_all_decoder)
+        self._submit(request, ReleaseAll(check_name(body.client_id, "client_id")))
 
-    def keepalive(self, call: Request) -> None:
+    def keepalive(self, request: Request) -> None:
         """Handle `POST /keepalive`."""
-        self._submit(call, keepalive_command(json_body.decode(call.body, _keepalive_decoder)))
+        self._submit(request, keepalive_command(json_body.decode(request.body, _keepalive_decoder)))
 
-    def force_release(self, call: Request) -> Any:
+    def force_release(self, request: Request) -> Any:
         """Handle `POST /admin/force_release`. Return a coroutine if the request is forwarded."""
-        body = json_body.decode(call.body, _force_release_decoder)
+        body = json_body.decode(request.body, _force_release_decoder)
         name = check_name(body.lock_name, "lock_name")
         try:
-            CommandResponder(self._service, call, None).submit(
+            CommandResponder(self._service, request, None).submit(
                 ForceRelease(name, body.reason, body.client_id or "")
             )
         except NotLeaderError as error:
-            if error.leader and self._neighbours and _parse_query(call, ForwardQuery).forward:
-                return self._neighbours.forward(call, error.leader + call.target.partition("?")[0])
-            respond_with_error(call, error)
+            if error.leader and self._peer_proxy and _parse_query(request, ForwardQuery).forward:
+                return self._peer_proxy.forward(
+                    request, error.leader + request.target.partition("?")[0]
+                )
+            respond_with_error(request, error)
         return None
 
     # Reads
 
-    def _respond_to_read(self, call: Request, consistency: str, view: Callable[[], object]) -> None:
+    def _respond_to_read(
+        self, request: Request, consistency: str, view: Callable[[], object]
+    ) -> None:
         """Respond with the result of `view` once the requested consistency is reached."""
         if consistency == "stale":
-            call.respond(_encode(view()))
+            request.respond(_encode(view()))
             return
         try:
             confirmed = self._service.confirm_read()
         except NotLeaderError as error:
-            respond_with_error(call, error)
+            respond_with_error(request, error)
             return
 
         def on_confirmed(future: asyncio.Future[None]) -> None:
@@ -273,16 +277,16 @@ class Handlers:
                 return
             error = future.exception()
             if error is None:
-                call.respond(_encode(view()))
+                request.respond(_encode(view()))
             else:
-                respond_with_error(call, error)
+                respond_with_error(request, error)
 
-        call.on_disconnect = confirmed.cancel
+        request.on_disconnect = confirmed.cancel
         confirmed.add_done_callback(on_confirmed)
 
     async def _respond_with_list(
         self,
-        call: Request,
+        request: Request,
         consistency: str,
         encode_chunks: Callable[[LockMachine, int], Iterator[bytes]],
     ) -> None:
@@ -291,65 +295,65 @@ class Handlers:
             if consistency == "linearizable":
                 await self._service.confirm_read()
         except NotLeaderError as error:
-            respond_with_error(call, error)
+            respond_with_error(request, error)
             return
-        call.respond(await join_chunks(encode_chunks(*self._service.view())))
+        request.respond(await join_chunks(encode_chunks(*self._service.view())))
 
-    def validate(self, call: Request) -> None:
+    def validate(self, request: Request) -> None:
         """Handle `GET /validate`."""
-        query = _parse_query(call, ValidateQuery)
+        query = _parse_query(request, ValidateQuery)
         valid = partial(self._service.validate, query.lock_name, query.fencing_token)
-        self._respond_to_read(call, "linearizable", lambda: {"valid": valid()})
+        self._respond_to_read(request, "linearizable", lambda: {"valid": valid()})
 
-    async def locks(self, call: Request) -> None:
+    async def locks(self, request: Request) -> None:
         """Handle `GET /locks`."""
-        query = _parse_query(call, LocksQuery)
+        query = _parse_query(request, LocksQuery)
         await self._respond_with_list(
-            call,
+            request,
             query.consistency,
             lambda machine, now_ms: listing.encode_locks(machine, now_ms, query.most, query.after),
         )
 
-    def lock(self, call: Request) -> Any:
+    def lock(self, request: Request) -> Any:
         """Handle `GET /locks/{lock_name}`. Return a coroutine if the lock is large."""
-        query = _parse_query(call, ConsistencyQuery) if "?" in call.target else _LINEARIZABLE
-        name = check_name(call.path_params["lock_name"], "lock_name")
+        query = _parse_query(request, ConsistencyQuery) if "?" in request.target else _LINEARIZABLE
+        name = check_name(request.path_params["lock_name"], "lock_name")
         if self._service.is_large(name):
             return self._respond_with_list(
-                call, query.consistency, partial(listing.encode_lock, lock_name=name)
+                request, query.consistency, partial(listing.encode_lock, lock_name=name)
             )
-        self._respond_to_read(call, query.consistency, partial(self._service.lock, name))
+        self._respond_to_read(request, query.consistency, partial(self._service.lock, name))
         return None
 
-    async def wait_graph(self, call: Request) -> None:
+    async def wait_graph(self, request: Request) -> None:
         """Handle `GET /wait-graph`."""
-        query = _parse_query(call, WaitGraphQuery)
+        query = _parse_query(request, WaitGraphQuery)
         await self._respond_with_list(
-            call,
+            request,
             query.consistency,
             lambda machine, _: listing.encode_wait_graph(machine, query.most),
         )
 
-    async def overview(self, call: Request) -> None:
+    async def overview(self, request: Request) -> None:
         """Handle `GET /overview`."""
-        query = _parse_query(call, OverviewQuery)
+        query = _parse_query(request, OverviewQuery)
         await self._respond_with_list(
-            call,
+            request,
             "stale",
             lambda machine, now_ms: encode_overview(machine, now_ms, query.most, query.search),
         )
 
     # Administration
 
-    async def transfer(self, call: Request) -> None:
+    async def transfer(self, request: Request) -> None:
         """Handle `POST /admin/transfer`."""
-        body = json_body.decode(call.body, _transfer_decoder)
+        body = json_body.decode(request.body, _transfer_decoder)
         leader_id = await self._service.admin.transfer(body.target)
-        call.respond(_encode({"status": "transferred", "leader_id": leader_id}))
+        request.respond(_encode({"status": "transferred", "leader_id": leader_id}))
 
-    async def members(self, call: Request) -> None:
+    async def members(self, request: Request) -> None:
         """Handle `POST /admin/members`."""
-        body = json_body.decode(call.body, _members_decoder)
+        body = json_body.decode(request.body, _members_decoder)
         admin = self._service.admin
         if body.action == "remove":
             status, position = "removed", await admin.remove(body.id)
@@ -358,23 +362,23 @@ class Handlers:
             raft_addr = _parse_field("raft_addr", parse_address, body.raft_addr)
             http_addr = _parse_field("http_addr", parse_address, body.http_addr)
             status, position = "added", await admin.add(name, str(raft_addr), str(http_addr))
-        call.respond(_encode({"status": status, "id": body.id, "position": position}))
+        request.respond(_encode({"status": status, "id": body.id, "position": position}))
 
-    async def recover(self, call: Request) -> None:
+    async def recover(self, request: Request) -> None:
         """Handle `POST /admin/recover`."""
         remaining = await self._service.admin.recover(
-            json_body.decode(call.body, _recover_decoder).lost
+            json_body.decode(request.body, _recover_decoder).lost
         )
-        call.respond(_encode({"status": "recovered", "members": remaining}))
+        request.respond(_encode({"status": "recovered", "members": remaining}))
 
 
 _LINEARIZABLE = ConsistencyQuery()
 
 
-def _parse_query(call: Request, struct: type[Q]) -> Q:
+def _parse_query(request: Request, struct: type[Q]) -> Q:
     """Parse the query string into `struct`. Raise `ApiError` (400) if it is invalid."""
     try:
-        return msgspec.convert(call.query(), struct, strict=False)
+        return msgspec.convert(request.query(), struct, strict=False)
     except msgspec.ValidationError as error:
         raise json_body.field_error(error, struct) from None
 
@@ -392,11 +396,11 @@ def _with_redirect(handler: Callable[[Request], Coroutine[Any, Any, None]]) -> H
     """Wrap an async handler so that `NotLeaderError` results in a redirect."""
 
     @wraps(handler)
-    async def handle(call: Request) -> None:
+    async def handle(request: Request) -> None:
         try:
-            await handler(call)
+            await handler(request)
         except NotLeaderError as error:
-            respond_with_error(call, error)
+            respond_with_error(request, error)
 
     return handle
 
@@ -414,10 +418,10 @@ def _responses(extra: dict[int, str]) -> dict[int, str]:
 
 
 def routes(
-    service: LockService, max_waiting: int, neighbours: PeerProxy | None = None
+    service: LockService, max_waiting: int, peer_proxy: PeerProxy | None = None
 ) -> tuple[Route, ...]:
     """Return the lock manager's routes. The server adds the routes common to all services."""
-    handlers = Handlers(service, max_waiting, neighbours)
+    handlers = Handlers(service, max_waiting, peer_proxy)
     return (
         Route(
             "POST",

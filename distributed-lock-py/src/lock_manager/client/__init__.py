@@ -35,14 +35,14 @@ from lock_manager.client.errors import (
     Refused,
     Unavailable,
 )
-from lock_manager.client.locks import Held, LockClient
+from lock_manager.client.locks import LockClient, LockHandle
 
 __all__ = [
     "DeadlockDetected",
-    "Held",
     "LeaseLost",
     "LockClient",
     "LockError",
+    "LockHandle",
     "LockHeld",
     "LockTimeout",
     "Refused",

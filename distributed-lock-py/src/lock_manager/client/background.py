@@ -29,18 +29,18 @@ death, and the child's cleanup would shut down the parent's TLS sessions.
 """
 
 
-_COUNTS_SLEEP: int | None = getattr(time, "CLOCK_BOOTTIME", None)
+_BOOTTIME_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", None)
 
 
-def seconds() -> float:
+def lease_time() -> float:
     """Return the time in seconds for measuring leases.
 
     Where the platform supports it, this clock keeps running while the system is suspended.
     """
-    return time.monotonic() if _COUNTS_SLEEP is None else time.clock_gettime(_COUNTS_SLEEP)
+    return time.monotonic() if _BOOTTIME_CLOCK is None else time.clock_gettime(_BOOTTIME_CLOCK)
 
 
-class Calls:
+class CallbackQueue:
     """A queue of callbacks that any thread can schedule on one event loop.
 
     Waking a thread costs more than most callbacks, so callbacks that are queued together share one
@@ -50,50 +50,50 @@ class Calls:
     def __init__(self, loop: asyncio.AbstractEventLoop, context: Context) -> None:
         self.loop = loop
         self._context = context
-        self._calls: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
-        self._on_their_way = False
+        self._callbacks: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        self._wakeup_pending = False
 
-    def call(self, function: Callable[..., object], *arguments: Any) -> None:
+    def call_soon(self, function: Callable[..., object], *args: Any) -> None:
         """Schedule a callback on the loop. Do nothing if the loop is closed."""
-        self._calls.append((function, arguments))
-        if not self._on_their_way:
-            self._on_their_way = True
-            self._go()
+        self._callbacks.append((function, args))
+        if not self._wakeup_pending:
+            self._wakeup_pending = True
+            self._wake_loop()
 
-    def _go(self) -> None:
+    def _wake_loop(self) -> None:
         try:
-            self.loop.call_soon_threadsafe(self._arrive, context=self._context)
+            self.loop.call_soon_threadsafe(self._run_callbacks, context=self._context)
         except RuntimeError:
             if not self.loop.is_closed():
                 raise
 
-    def _arrive(self) -> None:
-        self._on_their_way = False  # Clear the flag first, so that no new callback is missed.
+    def _run_callbacks(self) -> None:
+        self._wakeup_pending = False  # Clear the flag first, so that no new callback is missed.
         try:
-            while self._calls:
-                function, arguments = self._calls.popleft()
-                function(*arguments)
+            while self._callbacks:
+                function, args = self._callbacks.popleft()
+                function(*args)
         finally:
-            if self._calls:  # A callback raised. The loop logs it, and the rest must still run.
-                self._go()
+            if self._callbacks:  # A callback raised. The loop logs it, and the rest must still run.
+                self._wake_loop()
 
 
-class Background:
+class BackgroundLoop:
     """A daemon thread that runs an event loop until `stop` is called."""
 
     def __init__(self) -> None:
         self._loop = _new_loop()
-        self._calls = Calls(self._loop, Context())
+        self._callbacks = CallbackQueue(self._loop, Context())
         self._thread = threading.Thread(target=self._run, name="lock client", daemon=True)
         self._thread.start()
 
-    def seconds(self) -> float:
+    def now(self) -> float:
         """Return the current time on the lease clock."""
-        return seconds()
+        return lease_time()
 
-    def call(self, function: Callable[..., object], *arguments: Any) -> None:
+    def call_soon(self, function: Callable[..., object], *args: Any) -> None:
         """Schedule a callback from any thread. Do nothing if the loop has stopped."""
-        self._calls.call(function, *arguments)
+        self._callbacks.call_soon(function, *args)
 
     def stop(self) -> None:
         """Stop the loop and abandon its pending work. Call this from the loop itself."""
@@ -118,7 +118,7 @@ def _new_loop() -> asyncio.AbstractEventLoop:
     return asyncio.new_event_loop()
 
 
-class Program(Calls):
+class CallerLoop(CallbackQueue):
     """A callback queue for the event loop and context in which it is created."""
 
     def __init__(self) -> None:
@@ -127,13 +127,13 @@ class Program(Calls):
 
 def new_socket(address: tuple[Any, ...]) -> socket.socket:
     """Create a socket for a `getaddrinfo` result and add it to `SOCKETS`."""
-    made = socket.socket(*address[:3])
-    SOCKETS.add(made)
-    return made
+    sock = socket.socket(*address[:3])
+    SOCKETS.add(sock)
+    return sock
 
 
-def close_copied_sockets() -> None:
+def close_inherited_sockets() -> None:
     """Close the sockets that a forked child inherited, without shutting them down."""
-    for copied in list(SOCKETS):
-        copied.close()
+    for sock in list(SOCKETS):
+        sock.close()
     SOCKETS.clear()

@@ -27,14 +27,17 @@ from urllib.parse import urlsplit
 import msgspec
 
 from lock_manager.client.errors import Unavailable
-from lock_manager.client.pool import CONNECT_TIMEOUT_S, Answer, Exchange, Pool
+from lock_manager.client.pool import CONNECT_TIMEOUT_S, ConnectionPool, Exchange, Response
 
 BACKOFF_S = (0.02, 0.5)
-ANSWER_TIMEOUT_S = 5.0  # In addition to the time that the request may wait for a lock.
-ANOTHER_WAY_S = (1.0, 4.0)  # The first and the longest interval between resends.
-ROUNDS = 4  # Retrying a load balancer on a new connection may reach a different node.
-LAST_WORD_S = 0.05  # Extra time to find out whether the request was ever sent.
-SHUN_S = (1.0, 60.0)  # The first and the longest time for which an unreachable address is skipped.
+RESPONSE_TIMEOUT_S = 5.0  # In addition to the time that the request may wait for a lock.
+RESEND_INTERVAL_S = (1.0, 4.0)  # The first and the longest interval between resends.
+MAX_ROUNDS = 4  # Retrying a load balancer on a new connection may reach a different node.
+DEADLINE_GRACE_S = 0.05  # Extra time to find out whether the request was ever sent.
+AVOID_URL_S = (
+    1.0,
+    60.0,
+)  # The first and the longest time for which an unreachable address is skipped.
 
 
 class Reply(NamedTuple):
@@ -48,32 +51,32 @@ class Reply(NamedTuple):
 class _Request:
     """The state of one request across all attempts to send it."""
 
-    def __init__(self, path: str, body: dict[str, Any], began_s: float, limit_s: float) -> None:
+    def __init__(self, path: str, body: dict[str, Any], started_s: float, timeout_s: float) -> None:
         self.path = path
         self.body = msgspec.json.encode(body)
-        self.began_s = began_s
-        self.limit_s = limit_s  # For one response.
-        self.every_s = ANOTHER_WAY_S[1]  # The longest interval between resends.
+        self.started_s = started_s
+        self.timeout_s = timeout_s  # For one response.
+        self.max_interval_s = RESEND_INTERVAL_S[1]  # The longest interval between resends.
         self.definite = True  # Whether the request is known to have had no effect.
-        self.trouble = ""
+        self.last_error = ""
         # When each attempt started to contact its current node.
-        self.asked_s: dict[asyncio.Task[Any] | None, float] = {}
+        self.attempt_started_s: dict[asyncio.Task[Any] | None, float] = {}
 
-    def waits(self, attempt: asyncio.Task[Any], now_s: float) -> bool:
+    def is_awaiting_response(self, attempt: asyncio.Task[Any], now_s: float) -> bool:
         """Return whether the attempt must have connected by now and is awaiting a response."""
-        return now_s - self.asked_s.get(attempt, now_s) > CONNECT_TIMEOUT_S
+        return now_s - self.attempt_started_s.get(attempt, now_s) > CONNECT_TIMEOUT_S
 
-    def failed(self, url: str, why: object, *, definite: bool) -> None:
+    def record_failure(self, url: str, reason: object, *, definite: bool) -> None:
         self.definite = self.definite and definite
-        self.trouble = f" ({url}: {why})"
+        self.last_error = f" ({url}: {reason})"
 
-    def cut(self, lasted_s: float) -> None:
+    def record_disconnect(self, lasted_s: float) -> None:
         """Shorten the resend interval after a connection was closed while the request waited.
 
         If a proxy closes idle connections, the next one must be open before that happens again.
         """
-        if lasted_s >= ANOTHER_WAY_S[0]:
-            self.every_s = min(self.every_s, lasted_s / 2)
+        if lasted_s >= RESEND_INTERVAL_S[0]:
+            self.max_interval_s = min(self.max_interval_s, lasted_s / 2)
 
 
 class Cluster:
@@ -89,30 +92,30 @@ class Cluster:
     def __init__(
         self,
         urls: Sequence[str],
-        seconds: Callable[[], float],
+        clock: Callable[[], float],
         ssl: ssl.SSLContext | None,
         token: str | None,
     ) -> None:
-        self._given = tuple(dict.fromkeys(urls))
-        self._learned: list[str] = []
-        self._leader = self._given[0]  # The URL that last gave an authoritative reply.
-        self._shunned: dict[str, tuple[float, float]] = {}  # URL -> (end time, duration)
-        self._seconds = seconds
+        self._configured_urls = tuple(dict.fromkeys(urls))
+        self._discovered_urls: list[str] = []
+        self._leader = self._configured_urls[0]  # The URL that last gave an authoritative reply.
+        self._avoided: dict[str, tuple[float, float]] = {}  # URL -> (end time, duration)
+        self._clock = clock
         self._ssl = ssl
         self._token = token
-        self._pools: dict[str, Pool] = {}
-        self._meeting: asyncio.Task[None] | None = None
+        self._pools: dict[str, ConnectionPool] = {}
+        self._discovery_task: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
         """Stop discovering members and close the idle connections."""
-        if self._meeting is not None:
-            self._meeting.cancel()
-            await asyncio.gather(self._meeting, return_exceptions=True)
+        if self._discovery_task is not None:
+            self._discovery_task.cancel()
+            await asyncio.gather(self._discovery_task, return_exceptions=True)
         for pool in self._pools.values():
             pool.close()
         await asyncio.sleep(0)  # Let the transports finish closing.
 
-    async def ask(
+    async def request(
         self, path: str, body: dict[str, Any], *, persist_s: float, wait_s: float = 0.0
     ) -> Reply:
         """Send a POST request and retry it until there is an authoritative reply.
@@ -126,171 +129,194 @@ class Cluster:
         Raises:
             Unavailable: No node gave an authoritative reply in time.
         """
-        began_s = asyncio.get_running_loop().time()
-        request = _Request(path, body, began_s, wait_s + ANSWER_TIMEOUT_S)
-        begun = self._pool(self._leader).send_now("POST", path, request.body)
-        if begun is not None:  # Fast path: the last known leader responds promptly.
+        started_s = asyncio.get_running_loop().time()
+        request = _Request(path, body, started_s, wait_s + RESPONSE_TIMEOUT_S)
+        exchange_in_flight = self._pool(self._leader).send_now("POST", path, request.body)
+        if exchange_in_flight is not None:  # Fast path: the last known leader responds promptly.
             with suppress(OSError):
-                answer = await begun.answer(min(ANOTHER_WAY_S[0], wait_s + persist_s))
-                if answer is not None and (reply := self._reply(begun, answer)) is not None:
+                response = await exchange_in_flight.wait_for_response(
+                    min(RESEND_INTERVAL_S[0], wait_s + persist_s)
+                )
+                if (
+                    response is not None
+                    and (reply := self._to_reply(exchange_in_flight, response)) is not None
+                ):
                     return reply
-        return await self._insist(request, began_s + wait_s + persist_s, begun)
+        return await self._retry(request, started_s + wait_s + persist_s, exchange_in_flight)
 
-    async def _insist(self, request: _Request, deadline_s: float, begun: Exchange | None) -> Reply:
+    async def _retry(
+        self, request: _Request, deadline_s: float, exchange_in_flight: Exchange | None
+    ) -> Reply:
         """Keep sending a request, possibly on several connections at once, until the deadline.
 
         `exchange_in_flight` is the first attempt, if the fast path has already sent it.
         """
         loop = asyncio.get_running_loop()
         attempts: list[asyncio.Task[Reply | None]] = []  # Oldest first.
-        next_s = request.began_s
-        every_s, backoff_s = ANOTHER_WAY_S[0], BACKOFF_S[0]
-        if begun is not None:
-            attempts.append(asyncio.create_task(self._attempt(request, begun=begun)))
+        next_s = request.started_s
+        interval_s, backoff_s = RESEND_INTERVAL_S[0], BACKOFF_S[0]
+        if exchange_in_flight is not None:
+            attempts.append(
+                asyncio.create_task(self._attempt(request, exchange_in_flight=exchange_in_flight))
+            )
             # Disconnect even if the task is canceled before it starts.
-            attempts[0].add_done_callback(lambda _: begun.hang_up())
-            next_s += every_s
-            every_s *= 2
+            attempts[0].add_done_callback(lambda _: exchange_in_flight.disconnect())
+            next_s += interval_s
+            interval_s *= 2
         try:
             while (now_s := loop.time()) < deadline_s or (
-                attempts and request.definite and now_s < deadline_s + LAST_WORD_S
+                attempts and request.definite and now_s < deadline_s + DEADLINE_GRACE_S
             ):
                 if next_s <= now_s < deadline_s:
                     if not attempts:
-                        every_s = ANOTHER_WAY_S[0]
-                    if any(request.waits(later, now_s) for later in attempts[1:]):
-                        _drop(attempts)  # A newer attempt now keeps the queue position.
+                        interval_s = RESEND_INTERVAL_S[0]
+                    if any(request.is_awaiting_response(later, now_s) for later in attempts[1:]):
+                        _cancel_oldest(attempts)  # A newer attempt now keeps the queue position.
                         request.definite = False
-                    attempt = self._attempt(request, beside=bool(attempts))
+                    attempt = self._attempt(request, is_parallel=bool(attempts))
                     attempts.append(asyncio.create_task(attempt))
-                    next_s = now_s + min(every_s, request.every_s)
-                    every_s *= 2
-                over = now_s >= deadline_s
-                pause_s = (deadline_s + LAST_WORD_S if over else min(next_s, deadline_s)) - now_s
+                    next_s = now_s + min(interval_s, request.max_interval_s)
+                    interval_s *= 2
+                past_deadline = now_s >= deadline_s
+                pause_s = (
+                    deadline_s + DEADLINE_GRACE_S if past_deadline else min(next_s, deadline_s)
+                ) - now_s
                 if not attempts:
                     await asyncio.sleep(pause_s)
                     continue
                 done, _ = await asyncio.wait(
                     attempts, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED
                 )
-                for ended in [attempt for attempt in attempts if attempt in done]:
-                    attempts.remove(ended)
-                    if (reply := ended.result()) is not None:
+                for finished in [attempt for attempt in attempts if attempt in done]:
+                    attempts.remove(finished)
+                    if (reply := finished.result()) is not None:
                         return reply
                     jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter is not security sensitive
                     next_s = min(next_s, loop.time() + backoff_s * jitter)
                     backoff_s = min(backoff_s * 2, BACKOFF_S[1])
-            self._look_elsewhere(self._leader)
+            self._rotate_leader(self._leader)
             raise Unavailable(
-                f"no node responded to {request.path}{request.trouble}",
+                f"no node responded to {request.path}{request.last_error}",
                 definite=request.definite and not attempts,
             )
         finally:
             if attempts:
-                rest = set(attempts)
+                unfinished = set(attempts)
                 while attempts:
-                    _drop(attempts)
-                await asyncio.wait(rest)  # Wait until their connections are closed.
+                    _cancel_oldest(attempts)
+                await asyncio.wait(unfinished)  # Wait until their connections are closed.
 
     async def _attempt(
-        self, request: _Request, *, beside: bool = False, begun: Exchange | None = None
+        self,
+        request: _Request,
+        *,
+        is_parallel: bool = False,
+        exchange_in_flight: Exchange | None = None,
     ) -> Reply | None:
         """Try one node after another. Return `None` if none gives an authoritative reply.
 
         If `is_parallel` is set, an earlier attempt is still waiting, so first check whether the
         leader has changed. `exchange_in_flight` is a request already sent to the first node.
         """
-        leader = await self._who_leads() if beside else begun and begun.url
-        route = deque(url for url in (leader, self._leader, *self._given) if url)
-        asked: set[str] = set()
+        leader = (
+            await self._find_leader()
+            if is_parallel
+            else exchange_in_flight and exchange_in_flight.url
+        )
+        candidates = deque(url for url in (leader, self._leader, *self._configured_urls) if url)
+        tried: set[str] = set()
         redirecting: list[str] = []
         rounds = 0
         while True:
-            while route:
-                url = route.popleft()
-                if url in asked:
+            while candidates:
+                url = candidates.popleft()
+                if url in tried:
                     continue
-                asked.add(url)
-                reply = await self._ask_one(url, request, begun)
-                begun = None
+                tried.add(url)
+                reply = await self._try_node(url, request, exchange_in_flight)
+                exchange_in_flight = None
                 if isinstance(reply, Reply):
                     return reply
                 if reply is not None:
                     redirecting.append(url)
                     if self._may_try(reply):
-                        route.appendleft(reply)
+                        candidates.appendleft(reply)
             rounds += 1
-            if redirecting and rounds < ROUNDS:
-                asked.difference_update(redirecting)
-                route.extend(redirecting)
+            if redirecting and rounds < MAX_ROUNDS:
+                tried.difference_update(redirecting)
+                candidates.extend(redirecting)
                 redirecting.clear()
             elif rounds == 1:
-                route.extend(url for url in self._learned if self._may_try(url))
+                candidates.extend(url for url in self._discovered_urls if self._may_try(url))
             else:
                 return None
 
-    async def _ask_one(
-        self, url: str, request: _Request, begun: Exchange | None
+    async def _try_node(
+        self, url: str, request: _Request, exchange_in_flight: Exchange | None
     ) -> Reply | str | None:
         """Send a request to one node. Return its reply, a redirect URL, or `None` on failure."""
-        request.asked_s[asyncio.current_task()] = asyncio.get_running_loop().time()
+        request.attempt_started_s[asyncio.current_task()] = asyncio.get_running_loop().time()
         try:
-            exchange = begun or await self._pool(url).send("POST", request.path, request.body)
+            exchange = exchange_in_flight or await self._pool(url).send(
+                "POST", request.path, request.body
+            )
         except (OSError, ValueError) as error:
             # The request was never sent.
-            request.failed(url, str(error) or type(error).__name__, definite=True)
-            self._look_elsewhere(url)
+            request.record_failure(url, str(error) or type(error).__name__, definite=True)
+            self._rotate_leader(url)
             if isinstance(error, TimeoutError):
-                self._shun(url)
+                self._avoid(url)
             return None
         try:
-            answer = await exchange.answer(request.limit_s)
-            if answer is None:
-                exchange.hang_up()
-                raise TimeoutError(f"no response within {request.limit_s:g} s")
+            response = await exchange.wait_for_response(request.timeout_s)
+            if response is None:
+                exchange.disconnect()
+                raise TimeoutError(f"no response within {request.timeout_s:g} s")
         except OSError as error:
-            request.failed(url, error, definite=False)
-            request.cut(self._seconds() - exchange.sent_s)
-            self._look_elsewhere(url)
+            request.record_failure(url, error, definite=False)
+            request.record_disconnect(self._clock() - exchange.sent_s)
+            self._rotate_leader(url)
             return None
-        if (reply := self._reply(exchange, answer)) is not None:
+        if (reply := self._to_reply(exchange, response)) is not None:
             return reply
-        status, body, own = answer
-        self._retire(url)
+        status, body, from_lock_node = response
+        self._discard_pool(url)
         if status == 307 and isinstance(leader := body.get("leader"), str):
-            request.failed(url, f"redirects to {leader}", definite=True)
+            request.record_failure(url, f"redirects to {leader}", definite=True)
             return leader
         # The response is from a gateway, or from a node that cannot serve the request.
-        definite = own and body.get("definite") is not False
-        request.failed(url, f"{status} {body.get('error', '')}".strip(), definite=definite)
-        request.cut(self._seconds() - exchange.sent_s)
-        if not own:
-            self._shun(url)
+        definite = from_lock_node and body.get("definite") is not False
+        request.record_failure(url, f"{status} {body.get('error', '')}".strip(), definite=definite)
+        request.record_disconnect(self._clock() - exchange.sent_s)
+        if not from_lock_node:
+            self._avoid(url)
         return None
 
-    def _reply(self, exchange: Exchange, answer: Answer) -> Reply | None:
+    def _to_reply(self, exchange: Exchange, response: Response) -> Reply | None:
         """Convert a response to a `Reply`, or return `None` if it is not authoritative."""
         url = exchange.url
-        if not _is_definite(answer.status, answer.body, given=url in self._given):
+        if not _is_authoritative(
+            response.status, response.body, is_configured=url in self._configured_urls
+        ):
             return None
-        self._reached(url)
-        return Reply(answer.status, answer.body, exchange.sent_s)
+        self._record_leader(url)
+        return Reply(response.status, response.body, exchange.sent_s)
 
     # Leader discovery
 
-    def _reached(self, url: str) -> None:
+    def _record_leader(self, url: str) -> None:
         """Record that `url` gave an authoritative reply."""
         self._leader = url
-        self._shunned.pop(url, None)
-        if self._meeting is None:
-            self._meeting = asyncio.create_task(self._meet_the_others(url))
+        self._avoided.pop(url, None)
+        if self._discovery_task is None:
+            self._discovery_task = asyncio.create_task(self._discover_members(url))
 
-    def _look_elsewhere(self, url: str) -> None:
+    def _rotate_leader(self, url: str) -> None:
         """Start future requests at the next URL, unless a new leader was found meanwhile."""
         if self._leader == url:
-            urls = [*self._given, *filter(self._may_try, self._learned)]
-            at = urls.index(url) if url in urls else -1
-            self._leader = urls[(at + 1) % len(urls)]
+            urls = [*self._configured_urls, *filter(self._may_try, self._discovered_urls)]
+            index = urls.index(url) if url in urls else -1
+            self._leader = urls[(index + 1) % len(urls)]
 
     def _may_try(self, url: str) -> bool:
         """Return whether an address learned from a node should be tried.
@@ -298,23 +324,25 @@ class Cluster:
         The client never downgrades from TLS to plain HTTP. It also never follows a remote node to a
         loopback address, where a different cluster might be listening.
         """
-        if url in self._given:
+        if url in self._configured_urls:
             return True
-        until_s, _ = self._shunned.get(url, (0.0, 0.0))
-        secure = self._given[0].startswith("https:")
-        if self._seconds() < until_s or (secure and not url.startswith("https:")):
+        until_s, _ = self._avoided.get(url, (0.0, 0.0))
+        secure = self._configured_urls[0].startswith("https:")
+        if self._clock() < until_s or (secure and not url.startswith("https:")):
             return False
-        return not _is_here(url) or any(map(_is_here, self._given))
+        return not _is_local(url) or any(map(_is_local, self._configured_urls))
 
-    def _shun(self, url: str) -> None:
+    def _avoid(self, url: str) -> None:
         """Skip an unreachable URL for a while. Configured URLs are never skipped."""
-        _, before_s = self._shunned.get(url, (0.0, 0.0))
-        pause_s = min(max(before_s * 2, SHUN_S[0]), SHUN_S[1])
-        self._shunned[url] = (self._seconds() + pause_s, pause_s)
+        _, previous_s = self._avoided.get(url, (0.0, 0.0))
+        pause_s = min(max(previous_s * 2, AVOID_URL_S[0]), AVOID_URL_S[1])
+        self._avoided[url] = (self._clock() + pause_s, pause_s)
 
-    async def _who_leads(self) -> str | None:
+    async def _find_leader(self) -> str | None:
         """Ask the other nodes for the leader's URL. Return `None` if there is no usable one."""
-        others = sorted({*self._given, *filter(self._may_try, self._learned)} - {self._leader})
+        others = sorted(
+            {*self._configured_urls, *filter(self._may_try, self._discovered_urls)} - {self._leader}
+        )
         random.shuffle(others)
         for other in others:
             leader = (await self._status(other)).get("leader")
@@ -322,53 +350,53 @@ class Cluster:
                 return leader if self._may_try(leader) else None
         return None
 
-    async def _meet_the_others(self, url: str) -> None:
+    async def _discover_members(self, url: str) -> None:
         """Learn the addresses of all members, in case the configured nodes go down."""
         scheme = url.partition("://")[0]
         peers = (await self._status(url)).get("peers", ())
         if not peers:
-            self._meeting = None  # Try again after the next reply.
+            self._discovery_task = None  # Try again after the next reply.
         for peer in peers:
             other = f"{scheme}://{peer['http_addr']}"
-            if peer["http_addr"] and other not in (*self._given, *self._learned):
-                self._learned.append(other)
+            if peer["http_addr"] and other not in (*self._configured_urls, *self._discovered_urls):
+                self._discovered_urls.append(other)
 
     async def _status(self, url: str) -> dict[str, Any]:
         """Return a node's `/status`, or an empty dict if it does not respond."""
         with suppress(OSError, ValueError):
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 exchange = await self._pool(url).send("GET", "/status")
-                answer = await exchange.answer(CONNECT_TIMEOUT_S)
-                return answer.body if answer is not None else {}
+                response = await exchange.wait_for_response(CONNECT_TIMEOUT_S)
+                return response.body if response is not None else {}
         return {}
 
     # Connections
 
-    def _pool(self, url: str) -> Pool:
+    def _pool(self, url: str) -> ConnectionPool:
         pool = self._pools.get(url)
         if pool is None:
-            pool = self._pools[url] = Pool(url, self._seconds, self._ssl, self._token)
+            pool = self._pools[url] = ConnectionPool(url, self._clock, self._ssl, self._token)
         return pool
 
-    def _retire(self, url: str) -> None:
+    def _discard_pool(self, url: str) -> None:
         """Make the next request to `url` use a new connection. Requests in flight continue."""
         if url in self._pools:
             self._pools.pop(url).close()
 
 
-def _is_definite(status: int, body: dict[str, Any], *, given: bool) -> bool:
+def _is_authoritative(status: int, body: dict[str, Any], *, is_configured: bool) -> bool:
     """Return whether a response is a lock node's final decision on the request.
 
     Gateways also return JSON errors, and a discovered address may lead to an unrelated server.
     """
     if status == 200:
         return "status" in body
-    if status in (408, 429) or (status in (404, 405) and not given):
+    if status in (408, 429) or (status in (404, 405) and not is_configured):
         return False
     return 400 <= status < 500 and "error" in body
 
 
-def _is_here(url: str) -> bool:
+def _is_local(url: str) -> bool:
     """Return whether a URL refers to the local machine."""
     try:
         address = ip_address(urlsplit(url).hostname or "")
@@ -377,8 +405,8 @@ def _is_here(url: str) -> bool:
     return address.is_loopback or address.is_unspecified
 
 
-def _drop(attempts: list[asyncio.Task[Reply | None]]) -> None:
+def _cancel_oldest(attempts: list[asyncio.Task[Reply | None]]) -> None:
     """Cancel the oldest attempt and discard its result."""
     attempt = attempts.pop(0)
-    attempt.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    attempt.add_done_callback(lambda finished: finished.cancelled() or finished.exception())
     attempt.cancel()

@@ -77,7 +77,7 @@ class Unavailable(LockError):
         self.definite = definite
 
 
-def refuse(status: int, body: dict[str, Any]) -> Never:
+def raise_for_response(status: int, body: dict[str, Any]) -> Never:
     """Raise the exception that corresponds to an error response."""
     match body.get("status"):
         case "held":

@@ -10,19 +10,19 @@ from collections.abc import Sequence
 from weakref import WeakValueDictionary
 
 
-class Turn:
+class MutexGuard:
     """Ownership of one or more local mutexes."""
 
     def __init__(self) -> None:
         self.locks: list[asyncio.Lock] = []
 
-    def end(self) -> None:
+    def release(self) -> None:
         """Release the mutexes to their next waiters."""
         while self.locks:
             self.locks.pop().release()
 
 
-class Turns:
+class LocalMutexes:
     """A first-come, first-served mutex for each lock name."""
 
     def __init__(self) -> None:
@@ -33,14 +33,14 @@ class Turns:
         """Return whether no task holds or awaits any of these names."""
         return not any(name in self._locks for name in names)
 
-    async def take(self, names: Sequence[str], within_s: float) -> Turn:
+    async def acquire(self, names: Sequence[str], timeout_s: float) -> MutexGuard:
         """Acquire the mutexes for `names`, which must be sorted to avoid deadlocks.
 
         Raises:
             TimeoutError: They were not all available within `timeout_s`, which may be 0.
         """
-        until_s = asyncio.get_running_loop().time() + within_s
-        turn = Turn()
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
+        guard = MutexGuard()
         try:
             for name in names:
                 lock = self._locks.get(name)
@@ -48,10 +48,10 @@ class Turns:
                     lock = self._locks[name] = asyncio.Lock()
                     await lock.acquire()  # A new lock never blocks.
                 else:
-                    async with asyncio.timeout_at(until_s):
+                    async with asyncio.timeout_at(deadline_s):
                         await lock.acquire()
-                turn.locks.append(lock)
+                guard.locks.append(lock)
         except BaseException:
-            turn.end()
+            guard.release()
             raise
-        return turn
+        return guard

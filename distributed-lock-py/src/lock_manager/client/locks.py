@@ -16,12 +16,12 @@ from typing import Any, Self
 
 import msgspec
 
-from lock_manager.client.background import Background, close_copied_sockets
+from lock_manager.client.background import BackgroundLoop, close_inherited_sockets
 from lock_manager.client.errors import LeaseLost
-from lock_manager.client.session import RELEASE_PERSIST_S, Claim, Lease, Session, another
+from lock_manager.client.session import RELEASE_TIMEOUT_S, Claim, Lease, Session, derive_client_id
 
 
-class Held:
+class LockHandle:
     """A handle to one or more locks that the client holds.
 
     `LockClient.lock` and `LockClient.locks` yield a handle. Tests can also create one directly, in
@@ -44,7 +44,7 @@ class Held:
         self.ttl_ms = ttl_ms
         # LockClient sets these after the grant.
         self._lease: Lease | None = None
-        self._told: asyncio.Future[None] | None = None
+        self._lost_future: asyncio.Future[None] | None = None
 
     @property
     def lost(self) -> bool:
@@ -59,36 +59,36 @@ class Held:
 
         Use this to react to a loss from outside the `async with` block, which is itself canceled.
         """
-        await asyncio.wait((self._told or asyncio.Future(),))
+        await asyncio.wait((self._lost_future or asyncio.Future(),))
 
 
-class _Body:
+class _Block:
     """A running `async with` block, whose task is canceled if the lock is lost."""
 
     def __init__(self, session: Session, claim: Claim) -> None:
         self.session = session
         self.claim = claim
-        self.runs = True
+        self.is_running = True
         self._task = asyncio.current_task()
-        self._outer_cancels = self._task.cancelling() if self._task is not None else 0
+        self._initial_cancel_count = self._task.cancelling() if self._task is not None else 0
         self._cancelled = False
         claim.lost.add_done_callback(self._cancel)
 
     def _cancel(self, _: asyncio.Future[None]) -> None:
-        if self.runs and self._task is not None:
+        if self.is_running and self._task is not None:
             self._cancelled = True
             self._task.cancel()
 
-    def leave(self) -> bool:
+    def exit(self) -> bool:
         """Mark the block as finished. Return whether losing the lock alone canceled it."""
-        self.runs = False
+        self.is_running = False
         if not self._cancelled or self._task is None:
             return False
         self._cancelled = False
-        return self._task.uncancel() <= self._outer_cancels
+        return self._task.uncancel() <= self._initial_cancel_count
 
 
-_around: ContextVar[tuple[_Body, ...]] = ContextVar("blocks", default=())
+_enclosing_blocks: ContextVar[tuple[_Block, ...]] = ContextVar("blocks", default=())
 """The blocks that enclose the running code, including those of parent tasks."""
 
 
@@ -137,66 +137,72 @@ class LockClient:
         if token is not None and not (token.isascii() and token.isprintable() and token.strip()):
             raise ValueError("the token must be a non-empty string of printable ASCII characters")
         self._token = token
-        self._be_closed()
+        self._reset()
         _clients.add(self)
 
-    def _be_closed(self) -> None:
-        self._opening = threading.Lock()
-        self._users = 0
-        self._opens_when_used = False  # Set in a forked child if the client was open in the parent.
+    def _reset(self) -> None:
+        self._open_lock = threading.Lock()
+        self._open_count = 0
+        self._reopen_on_use = False  # Set in a forked child if the client was open in the parent.
         self._session: Session | None = None
-        self._closed: Session | None = None  # It may still be releasing locks.
+        self._previous_session: Session | None = None  # It may still be releasing locks.
 
-    def _forget(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Discard the parent's session in a forked child."""
         if self._session is not None:
-            self._session.forget()
-            _inherited.append(self._session)
-        was_open = self._session is not None or self._opens_when_used
-        self._be_closed()
-        self._opens_when_used = was_open
-        self._be_another()
+            self._session.detach_after_fork()
+            _inherited_sessions.append(self._session)
+        was_open = self._session is not None or self._reopen_on_use
+        self._reset()
+        self._reopen_on_use = was_open
+        self._change_id()
 
-    def _be_another(self) -> None:
+    def _change_id(self) -> None:
         """Switch to a new ID, so that in-flight requests with the old ID cannot interfere."""
-        self.client_id = another(self.client_id)
+        self.client_id = derive_client_id(self.client_id)
 
     def __reduce__(self) -> tuple[Callable[..., LockClient], tuple[object, ...]]:
-        return _copied, (self._urls, self.client_id, self._persist_s, self._ssl, self._token)
+        return _unpickle_client, (
+            self._urls,
+            self.client_id,
+            self._persist_s,
+            self._ssl,
+            self._token,
+        )
 
     async def __aenter__(self) -> Self:
-        with self._opening:
+        with self._open_lock:
             self._open()
         return self
 
     def _open(self) -> None:
         if self._session is None:
-            if self._closed is not None and self._closed.unsettled:
-                self._be_another()
+            if self._previous_session is not None and self._previous_session.unsettled:
+                self._change_id()
             self._session = Session(
-                Background(),
+                BackgroundLoop(),
                 self._urls,
                 client_id=self.client_id,
                 persist_s=self._persist_s,
                 ssl=self._ssl,
                 token=self._token,
             )
-        self._users += 1
-        self._opens_when_used = False
+        self._open_count += 1
+        self._reopen_on_use = False
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        with self._opening:
+        with self._open_lock:
             # A forked child may exit a block that its parent entered.
-            self._users = max(0, self._users - 1)
-            self._opens_when_used = False
-            if self._users or self._session is None:
+            self._open_count = max(0, self._open_count - 1)
+            self._reopen_on_use = False
+            if self._open_count or self._session is None:
                 return
-            session = self._closed = self._session
+            session = self._previous_session = self._session
             self._session = None
         await session.close()
 
@@ -209,7 +215,7 @@ class LockClient:
         limit: int | None = None,
         wait_ms: int = 10_000,
         ttl_ms: int | None = 10_000,
-    ) -> AbstractAsyncContextManager[Held]:
+    ) -> AbstractAsyncContextManager[LockHandle]:
         """Hold a lock for the duration of an `async with` block.
 
         The lease is renewed automatically. If the lock is lost anyway, the block is canceled and
@@ -236,9 +242,9 @@ class LockClient:
             Unavailable: No node responded in time.
             RuntimeError: The client is not open.
         """
-        ask: dict[str, Any] = {"lock_name": name, "lock_type": lock_type}
-        ask |= {k: v for k, v in (("permits", permits), ("limit", limit)) if v is not None}
-        return self._holding([ask], ask, wait_ms, ttl_ms)
+        fields: dict[str, Any] = {"lock_name": name, "lock_type": lock_type}
+        fields |= {k: v for k, v in (("permits", permits), ("limit", limit)) if v is not None}
+        return self._hold([fields], fields, wait_ms, ttl_ms)
 
     def locks(
         self,
@@ -246,7 +252,7 @@ class LockClient:
         *,
         wait_ms: int = 10_000,
         ttl_ms: int | None = 10_000,
-    ) -> AbstractAsyncContextManager[Held]:
+    ) -> AbstractAsyncContextManager[LockHandle]:
         """Hold several locks, acquired atomically, for the duration of an `async with` block.
 
         Args:
@@ -262,33 +268,39 @@ class LockClient:
             LockError: As described for `lock`.
             RuntimeError: The client is not open.
         """
-        wanted = [{"lock_name": ask} if isinstance(ask, str) else dict(ask) for ask in asks]
-        return self._holding(wanted, {"locks": wanted}, wait_ms, ttl_ms)
+        requests = [{"lock_name": item} if isinstance(item, str) else dict(item) for item in asks]
+        return self._hold(requests, {"locks": requests}, wait_ms, ttl_ms)
 
     @asynccontextmanager
-    async def _holding(
-        self, wanted: list[dict[str, Any]], ask: dict[str, Any], wait_ms: int, ttl_ms: int | None
-    ) -> AsyncIterator[Held]:
+    async def _hold(
+        self,
+        requests: list[dict[str, Any]],
+        fields: dict[str, Any],
+        wait_ms: int,
+        ttl_ms: int | None,
+    ) -> AsyncIterator[LockHandle]:
         if self._session is None:
-            with self._opening:
-                if self._opens_when_used:
+            with self._open_lock:
+                if self._reopen_on_use:
                     self._open()
         session = self._session
         if session is None:
             raise RuntimeError("this LockClient is not open: open it with `async with`")
-        around = [body for body in _around.get() if body.runs]
-        actors = [body.claim.actor for body in around if body.session is session]
+        enclosing = [block for block in _enclosing_blocks.get() if block.is_running]
+        actors = [block.claim.actor for block in enclosing if block.session is session]
         # Normalize the names as JSON encoding will, so that a UUID and its string are one lock.
-        names = tuple(sorted([msgspec.to_builtins(one["lock_name"]) for one in wanted]))
+        names = tuple(sorted([msgspec.to_builtins(request["lock_name"]) for request in requests]))
         claim = Claim(
             names,
-            ask,
+            fields,
             wait_ms,
             ttl_ms,
             actor=actors[0] if actors else session.actor,
-            shares=any(one.get("lock_type") in ("shared", "semaphore") for one in wanted),
-            holds_more=bool(around),
-            program=session.program(),
+            is_shareable=any(
+                request.get("lock_type") in ("shared", "semaphore") for request in requests
+            ),
+            holds_other_locks=bool(enclosing),
+            caller=session.caller_loop(),
         )
         session.begin(claim)
         try:
@@ -296,57 +308,57 @@ class LockClient:
         except asyncio.CancelledError:
             if claim.granted.done() and not claim.granted.cancelled():
                 claim.granted.exception()  # Mark any exception as retrieved.
-            await self._leave(session, claim)
+            await self._release(session, claim)
             raise
-        held, body = Held(names, lease.token, ttl_ms), _Body(session, claim)
-        held._lease, held._told = lease, claim.lost
-        _around.set((*around, body))
+        handle, block = LockHandle(names, lease.token, ttl_ms), _Block(session, claim)
+        handle._lease, handle._lost_future = lease, claim.lost
+        _enclosing_blocks.set((*enclosing, block))
         try:
-            if not held.lost:
-                yield held
+            if not handle.lost:
+                yield handle
         except asyncio.CancelledError:
-            if body.leave():
+            if block.exit():
                 raise LeaseLost(f"lost the lease on {', '.join(names)}") from None
             raise
         finally:
-            body.leave()
-            lost = held.lost
-            lease.over = True
+            block.exit()
+            lost = handle.lost
+            lease.block_ended = True
             if lost:
                 session.end(claim)
             else:
-                await self._leave(session, claim)
-        if held.lost:  # The block finished without being canceled.
+                await self._release(session, claim)
+        if handle.lost:  # The block finished without being canceled.
             raise LeaseLost(f"lost the lease on {', '.join(names)}")
 
     @staticmethod
-    async def _leave(session: Session, claim: Claim) -> None:
+    async def _release(session: Session, claim: Claim) -> None:
         """End a claim and wait for the release. After a timeout, it continues in the background."""
         session.end(claim)
-        await claim.wait_settled(within_s=RELEASE_PERSIST_S)
+        await claim.wait_settled(timeout_s=RELEASE_TIMEOUT_S)
 
 
 _clients: weakref.WeakSet[LockClient] = weakref.WeakSet()
-_inherited: list[Session] = []
+_inherited_sessions: list[Session] = []
 """The sessions that a forked child inherited.
 
 They stay referenced so that their finalizers do not run.
 """
 
 
-def _copied(
+def _unpickle_client(
     urls: Sequence[str], client_id: str, persist_s: float, ssl: Any, token: str | None
 ) -> LockClient:
     client = LockClient(urls, client_id=client_id, persist_s=persist_s, ssl=ssl, token=token)
-    client._be_another()
+    client._change_id()
     return client
 
 
-def _in_forked_process() -> None:
-    close_copied_sockets()
+def _after_fork_in_child() -> None:
+    close_inherited_sockets()
     for client in list(_clients):
-        client._forget()
+        client._reset_after_fork()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_in_forked_process)
+    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -23,7 +23,7 @@ from contextlib import suppress
 from itertools import count, groupby
 from typing import Any, NamedTuple, TypeVar
 
-from lock_manager.client.background import Background, Program
+from lock_manager.client.background import BackgroundLoop, CallerLoop
 from lock_manager.client.cluster import BACKOFF_S, Cluster, Reply
 from lock_manager.client.errors import (
     LeaseLost,
@@ -31,18 +31,18 @@ from lock_manager.client.errors import (
     LockHeld,
     LockTimeout,
     Unavailable,
-    refuse,
+    raise_for_response,
 )
-from lock_manager.client.local_mutex import Turn, Turns
+from lock_manager.client.local_mutex import LocalMutexes, MutexGuard
 
 KEEPALIVES_PER_LEASE = 3
 # The bounds on retrying one keepalive. The next one also covers leases granted in the meantime.
-KEEPALIVE_PERSIST_S = (0.05, 1.0)
+KEEPALIVE_TIMEOUT_S = (0.05, 1.0)
 # Even holds without a lease are checked this often, because an operator may release them.
-LOOK_AFTER_S = 10.0
-RELEASE_PERSIST_S = 5.0
-LOST_PERSIST_S = 0.5  # The time allowed on closing to release locks that are already lost.
-MOST_TOKENS = 500  # This keeps a keepalive below 1 MiB, even with the longest names.
+MAX_KEEPALIVE_INTERVAL_S = 10.0
+RELEASE_TIMEOUT_S = 5.0
+LOST_RELEASE_TIMEOUT_S = 0.5  # The time allowed on closing to release locks that are already lost.
+MAX_KEEPALIVE_TOKENS = 500  # This keeps a keepalive below 1 MiB, even with the longest names.
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -52,7 +52,7 @@ class Actor(NamedTuple):
     """A client ID, with the local mutexes that serialize the claims made under it."""
 
     client_id: str
-    turns: Turns
+    mutexes: LocalMutexes
 
 
 class Lease:
@@ -65,46 +65,48 @@ class Lease:
     def __init__(
         self,
         owner: str,
-        answer: Mapping[str, Any],
+        grant: Mapping[str, Any],
         ttl_ms: int | None,
-        seconds: Callable[[], float],
+        clock: Callable[[], float],
     ) -> None:
         self.owner = owner  # The client ID under which the locks are held.
-        self.token: int = answer["fencing_token"]
-        self.tokens = _tokens(answer)
-        self.length_s = math.inf if ttl_ms is None else ttl_ms / 1000
-        self.until_s = math.inf
-        self.keep_at_s = 0.0
-        self.over = False  # Once the block has ended, expiry no longer counts as a loss.
-        self._seconds = seconds
+        self.token: int = grant["fencing_token"]
+        self.tokens = _tokens_by_name(grant)
+        self.duration_s = math.inf if ttl_ms is None else ttl_ms / 1000
+        self.expires_s = math.inf
+        self.renew_at_s = 0.0
+        self.block_ended = False  # Once the block has ended, expiry no longer counts as a loss.
+        self._clock = clock
         self._lost = False
 
     @property
     def lost(self) -> bool:
         """Whether the lease has expired or was reported as lost."""
-        if self._seconds() >= self.until_s:
-            self.lose()  # A late keepalive response must not revive it.
+        if self._clock() >= self.expires_s:
+            self.mark_lost()  # A late keepalive response must not revive it.
         return self._lost
 
-    def lose(self) -> None:
+    def mark_lost(self) -> None:
         """Mark the lease as lost, unless the block has already ended."""
-        if not self.over:
+        if not self.block_ended:
             self._lost = True
 
-    def was_gone(self) -> None:
+    def mark_not_held(self) -> None:
         """Record that the release found no hold.
 
         If the lease had not expired, an operator must have released the lock without the block
         noticing, so this counts as a loss.
         """
-        if self._seconds() < self.until_s:
+        if self._clock() < self.expires_s:
             self._lost = True
 
-    def lasts(self, sent_s: float, remains_s: float) -> None:
+    def extend(self, sent_s: float, remaining_s: float) -> None:
         """Record that `remaining_s` was left on the lease at some time after `sent_s`."""
         if not self.lost:
-            self.until_s = sent_s + remains_s
-            self.keep_at_s = sent_s + min(self.length_s / KEEPALIVES_PER_LEASE, LOOK_AFTER_S)
+            self.expires_s = sent_s + remaining_s
+            self.renew_at_s = sent_s + min(
+                self.duration_s / KEEPALIVES_PER_LEASE, MAX_KEEPALIVE_INTERVAL_S
+            )
 
 
 class Claim:
@@ -116,48 +118,52 @@ class Claim:
     def __init__(
         self,
         names: tuple[str, ...],
-        ask: Mapping[str, Any],
+        fields: Mapping[str, Any],
         wait_ms: int,
         ttl_ms: int | None,
         *,
         actor: Actor,
-        shares: bool,
-        holds_more: bool,
-        program: Program,
+        is_shareable: bool,
+        holds_other_locks: bool,
+        caller: CallerLoop,
     ) -> None:
         self.names = names
-        self.ask = ask
+        self.fields = fields
         self.wait_ms = wait_ms
         self.ttl_ms = ttl_ms
         self.actor = actor
-        self.shares = shares  # Whether other tasks may hold one of its locks at the same time.
-        self.holds_more = holds_more  # Whether the caller holds a lock while it waits for this one.
+        self.is_shareable = (
+            is_shareable  # Whether other tasks may hold one of its locks at the same time.
+        )
+        self.holds_other_locks = (
+            holds_other_locks  # Whether the caller holds a lock while it waits for this one.
+        )
         loop = asyncio.get_running_loop()
         self.granted: asyncio.Future[Lease] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
         self.settled: asyncio.Future[None] = loop.create_future()
-        self._program = program
+        self._caller = caller
         # The remaining attributes belong to the background thread.
-        self.job: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[None] | None = None
         self.lease: Lease | None = None
         self.timer: asyncio.TimerHandle | None = None
-        self.enters = True
-        self.told_lost = False
-        self.given_up = False  # Set if the client closed before it could release the locks.
-        self.over = asyncio.Event()
+        self.is_acquiring = True
+        self.loss_reported = False
+        self.abandoned = False  # Set if the client closed before it could release the locks.
+        self.ended = asyncio.Event()
 
-    def tell(self, future: asyncio.Future[T], result: T) -> None:
+    def resolve(self, future: asyncio.Future[T], result: T) -> None:
         """Set the result of one of this claim's futures from the background thread."""
-        self._program.call(_resolve, future, result, None)
+        self._caller.call_soon(_resolve, future, result, None)
 
-    def refuse(self, error: Exception) -> None:
+    def fail(self, error: Exception) -> None:
         """Fail `granted` from the background thread."""
-        self._program.call(_resolve, self.granted, None, error)
+        self._caller.call_soon(_resolve, self.granted, None, error)
 
-    async def wait_settled(self, within_s: float) -> None:
+    async def wait_settled(self, timeout_s: float) -> None:
         """Wait on the caller's loop until the claim is settled or the timeout expires."""
         loop = asyncio.get_running_loop()
-        timer = loop.call_later(within_s, _resolve, self.settled, None, None)
+        timer = loop.call_later(timeout_s, _resolve, self.settled, None, None)
         try:
             await self.settled
         finally:
@@ -173,7 +179,7 @@ class Session:
 
     def __init__(
         self,
-        background: Background,
+        background: BackgroundLoop,
         urls: Sequence[str],
         *,
         client_id: str,
@@ -181,164 +187,166 @@ class Session:
         ssl: ssl.SSLContext | None,
         token: str | None,
     ) -> None:
-        self.actor = Actor(client_id, Turns())
+        self.actor = Actor(client_id, LocalMutexes())
         self.closed = False
         self.unsettled: set[Claim] = set()
         """The claims that may still have a request in flight, even after `close`."""
         self._background = background
-        self._cluster = Cluster(urls, background.seconds, ssl, token)
+        self._cluster = Cluster(urls, background.now, ssl, token)
         self._persist_s = persist_s
-        self._requests = count(1)
+        self._request_counter = count(1)
         self._id = secrets.token_hex(8)  # Makes request IDs unique across sessions.
         # An ordered set, so that simulations are deterministic.
         self._claims: dict[Claim, None] = {}
-        self._keeper: asyncio.Task[None] | None = None
-        self._keeps_at_s = math.inf
+        self._keepalive_task: asyncio.Task[None] | None = None
+        self._next_keepalive_s = math.inf
         self._new_lease = asyncio.Event()  # Set if a new lease needs an earlier keepalive.
         self._closing: asyncio.Task[None] | None = None
-        self._program: Program | None = None  # Cached for the most recent caller.
+        self._caller: CallerLoop | None = None  # Cached for the most recent caller.
 
     # Called on the application's event loops
 
-    def program(self) -> Program:
+    def caller_loop(self) -> CallerLoop:
         """Return a callback queue for the running event loop."""
-        program = self._program
-        if program is None or program.loop is not asyncio.get_running_loop():
-            program = self._program = Program()
-        return program
+        caller = self._caller
+        if caller is None or caller.loop is not asyncio.get_running_loop():
+            caller = self._caller = CallerLoop()
+        return caller
 
     def begin(self, claim: Claim) -> None:
         """Start acquiring the locks of a claim."""
         self.unsettled.add(claim)
-        self._background.call(self._begin, claim)
+        self._background.call_soon(self._begin, claim)
 
     def end(self, claim: Claim) -> None:
         """End a claim: abort its acquire, or release its locks if they were granted."""
-        self._background.call(self._end, claim)
+        self._background.call_soon(self._end, claim)
 
     async def close(self) -> None:
         """Notify the running blocks of their loss, release all locks and stop the thread."""
-        program = self.program()
+        caller = self.caller_loop()
         closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def begin() -> None:
             self._closing = asyncio.create_task(self._close())
-            self._closing.add_done_callback(lambda _: program.call(_resolve, closed, None, None))
+            self._closing.add_done_callback(
+                lambda _: caller.call_soon(_resolve, closed, None, None)
+            )
             self._closing.add_done_callback(lambda _: self._background.stop())
 
-        self._background.call(begin)
+        self._background.call_soon(begin)
         await closed
         self._background.join()
 
-    def forget(self) -> None:
+    def detach_after_fork(self) -> None:
         """Mark all leases as lost, because a forked child holds none of its parent's locks."""
         self.closed = True
         for claim in list(self._claims):
             if claim.lease is not None:
-                claim.lease.lose()
+                claim.lease.mark_lost()
 
     # The life cycle of a claim
 
     def _begin(self, claim: Claim) -> None:
         if self.closed:
-            claim.refuse(RuntimeError("this LockClient was closed"))
+            claim.fail(RuntimeError("this LockClient was closed"))
             self.unsettled.discard(claim)
-            claim.tell(claim.settled, None)
+            claim.resolve(claim.settled, None)
             return
         self._claims[claim] = None
-        claim.job = asyncio.create_task(self._serve(claim), name=f"lock {claim.names}")
-        claim.job.add_done_callback(lambda job: self._settled(claim, job))
+        claim.task = asyncio.create_task(self._run_claim(claim), name=f"lock {claim.names}")
+        claim.task.add_done_callback(lambda task: self._on_settled(claim, task))
 
-    def _settled(self, claim: Claim, job: asyncio.Task[None]) -> None:
+    def _on_settled(self, claim: Claim, task: asyncio.Task[None]) -> None:
         self._claims.pop(claim, None)
-        if not claim.given_up:
+        if not claim.abandoned:
             self.unsettled.discard(claim)
-        error = None if job.cancelled() else job.exception()
+        error = None if task.cancelled() else task.exception()
         # This is a bug in the client. Do not leave the caller waiting forever.
         if isinstance(error, Exception):
             log.error("unexpected error in the lock client", exc_info=error)
-            claim.refuse(error)
-            claim.tell(claim.lost, None)
-        claim.tell(claim.settled, None)
+            claim.fail(error)
+            claim.resolve(claim.lost, None)
+        claim.resolve(claim.settled, None)
 
     def _end(self, claim: Claim) -> None:
-        claim.over.set()
-        if claim.enters and claim.job is not None:
-            claim.enters = False
-            claim.job.cancel()
+        claim.ended.set()
+        if claim.is_acquiring and claim.task is not None:
+            claim.is_acquiring = False
+            claim.task.cancel()
 
-    async def _serve(self, claim: Claim) -> None:
-        began_s = self._background.seconds()
+    async def _run_claim(self, claim: Claim) -> None:
+        started_s = self._background.now()
         try:
-            turn = await self._turn(claim)
+            guard = await self._acquire_mutexes(claim)
             try:
-                waited_ms = int((self._background.seconds() - began_s) * 1000)
-                left_ms = max(claim.wait_ms and 1, claim.wait_ms - waited_ms)
-                lease = await self._acquire(claim, left_ms)
-                self._hold(claim, lease)
-                claim.tell(claim.granted, lease)
-                await claim.over.wait()
-                self._let_go(claim)
-                if not await self._give_back(lease.owner, lease.tokens):
-                    lease.was_gone()
+                waited_ms = int((self._background.now() - started_s) * 1000)
+                remaining_wait_ms = max(claim.wait_ms and 1, claim.wait_ms - waited_ms)
+                lease = await self._acquire(claim, remaining_wait_ms)
+                self._track_lease(claim, lease)
+                claim.resolve(claim.granted, lease)
+                await claim.ended.wait()
+                self._untrack_lease(claim)
+                if not await self._release_tokens(lease.owner, lease.tokens):
+                    lease.mark_not_held()
             finally:
-                turn.end()
+                guard.release()
         except LockError as error:
-            claim.refuse(error)
+            claim.fail(error)
 
-    async def _turn(self, claim: Claim) -> Turn:
+    async def _acquire_mutexes(self, claim: Claim) -> MutexGuard:
         """Take the local mutexes for a claim, or switch a shareable claim to a new client ID."""
-        if claim.shares and not claim.actor.turns.are_free(claim.names):
-            claim.actor = Actor(another(self.actor.client_id), Turns())
+        if claim.is_shareable and not claim.actor.mutexes.are_free(claim.names):
+            claim.actor = Actor(derive_client_id(self.actor.client_id), LocalMutexes())
         try:
-            return await claim.actor.turns.take(claim.names, claim.wait_ms / 1000)
+            return await claim.actor.mutexes.acquire(claim.names, claim.wait_ms / 1000)
         except TimeoutError:
             if not claim.wait_ms:
                 raise LockHeld([]) from None
             raise LockTimeout(f"another task of this client holds {claim.names}") from None
 
-    def _new_id(self) -> str:
+    def _new_request_id(self) -> str:
         """Return a new request ID, which all retries of the request must use."""
-        return f"{self._id}.{next(self._requests)}"
+        return f"{self._id}.{next(self._request_counter)}"
 
     async def _acquire(self, claim: Claim, wait_ms: int) -> Lease:
-        began_s = self._background.seconds()
+        started_s = self._background.now()
         acquire = {
-            **claim.ask,
+            **claim.fields,
             "client_id": claim.actor.client_id,
-            "request_id": self._new_id(),
+            "request_id": self._new_request_id(),
             "wait_ms": wait_ms,
         }
         if claim.ttl_ms is not None:
             acquire["ttl_ms"] = claim.ttl_ms
         try:
-            reply = await self._cluster.ask(
+            reply = await self._cluster.request(
                 "/acquire", acquire, wait_s=wait_ms / 1000, persist_s=self._persist_s
             )
             lease = await self._begin_lease(claim, reply) if reply.status == 200 else None
         except asyncio.CancelledError:
-            await self._undo(claim.names, acquire)
+            await self._abort_acquire(claim.names, acquire)
             raise
         except Unavailable as error:
-            claim.enters = False
-            claim.refuse(error)  # Report it now, because aborting may take a long time.
+            claim.is_acquiring = False
+            claim.fail(error)  # Report it now, because aborting may take a long time.
             if not error.definite:
-                await self._undo(claim.names, acquire)
+                await self._abort_acquire(claim.names, acquire)
             raise
-        if reply.body.get("status") == "deadlock" and not claim.holds_more:
+        if reply.body.get("status") == "deadlock" and not claim.holds_other_locks:
             # The cluster treats all tasks of a client as one actor. This task holds no locks, so
             # the cycle involves locks of other tasks and is not a real deadlock. Retry under a
             # separate client ID.
-            claim.actor = Actor(another(self.actor.client_id), claim.actor.turns)
-            claim.holds_more = True
-            waited_ms = (self._background.seconds() - began_s) * 1000
+            claim.actor = Actor(derive_client_id(self.actor.client_id), claim.actor.mutexes)
+            claim.holds_other_locks = True
+            waited_ms = (self._background.now() - started_s) * 1000
             return await self._acquire(claim, max(1, wait_ms - int(waited_ms)))
-        claim.enters = False
+        claim.is_acquiring = False
         if lease is None:
-            await self._give_back_rest(claim.names, acquire, reply)
-            refuse(reply.status, reply.body)
+            await self._release_remaining(claim.names, acquire, reply)
+            raise_for_response(reply.status, reply.body)
         if lease.lost:
-            await self._give_back(lease.owner, lease.tokens)
+            await self._release_tokens(lease.owner, lease.tokens)
             raise LeaseLost(f"lost the lease on {', '.join(claim.names)}")
         return lease
 
@@ -349,42 +357,42 @@ class Session:
         that bound is too loose to be useful, so the lease is renewed first. If the renewal fails,
         the lease is marked as lost.
         """
-        seconds = self._background.seconds
-        lease = Lease(claim.actor.client_id, reply.body, claim.ttl_ms, seconds)
-        remains_ms = reply.body["expires_in_ms"]
-        remains_s = math.inf if remains_ms is None else remains_ms / 1000
-        if seconds() - reply.sent_s < remains_s / 2:
-            lease.lasts(reply.sent_s, remains_s)
+        clock = self._background.now
+        lease = Lease(claim.actor.client_id, reply.body, claim.ttl_ms, clock)
+        remaining_ms = reply.body["expires_in_ms"]
+        remaining_s = math.inf if remaining_ms is None else remaining_ms / 1000
+        if clock() - reply.sent_s < remaining_s / 2:
+            lease.extend(reply.sent_s, remaining_s)
             return lease
         try:
-            await self._keep([lease], persist_s=min(lease.length_s, self._persist_s))
+            await self._renew([lease], persist_s=min(lease.duration_s, self._persist_s))
         except LockError as error:
             log.warning("keepalive failed: %s", error)
-            lease.lose()
+            lease.mark_lost()
         return lease
 
     # Releasing
 
-    async def _give_back(self, owner: str, tokens: Mapping[str, int]) -> bool:
+    async def _release_tokens(self, owner: str, tokens: Mapping[str, int]) -> bool:
         """Release the given holds, and return whether all of them still existed.
 
         Each release includes its fencing token, so a delayed one cannot release a newer hold.
         """
-        held = True
+        all_held = True
         for name, token in tokens.items():
             reply = await self._release(owner, name, fencing_token=token)
-            held = held and reply.status != 409
-        return held
+            all_held = all_held and reply.status != 409
+        return all_held
 
-    async def _give_back_rest(
-        self, names: tuple[str, ...], acquire: Mapping[str, Any], refusal: Reply
+    async def _release_remaining(
+        self, names: tuple[str, ...], acquire: Mapping[str, Any], rejection: Reply
     ) -> None:
         """Release the rest of a multi-lock grant if part of it was lost before it was delivered."""
-        if refusal.body.get("status") == "lost":
-            for name in sorted(set(names).difference(refusal.body.get("lost", ()))):
+        if rejection.body.get("status") == "lost":
+            for name in sorted(set(names).difference(rejection.body.get("lost", ()))):
                 await self._release(acquire["client_id"], name)
 
-    async def _undo(self, names: tuple[str, ...], acquire: dict[str, Any]) -> None:
+    async def _abort_acquire(self, names: tuple[str, ...], acquire: dict[str, Any]) -> None:
         """Abort an acquire whose outcome is unknown.
 
         A release with the acquire's own request ID consumes that ID, so any copy of the acquire
@@ -393,29 +401,33 @@ class Session:
         closed, or it has a result. Resend it to get that result, and release whatever was granted.
         """
         owner, request_id = acquire["client_id"], acquire["request_id"]
-        patience_s = BACKOFF_S[0]
+        timeout_s = BACKOFF_S[0]
         while (reply := await self._release(owner, names[0], request_id)).status == 422:
             try:
-                answer = await self._cluster.ask("/acquire", acquire, persist_s=patience_s)
+                acquire_reply = await self._cluster.request(
+                    "/acquire", acquire, persist_s=timeout_s
+                )
             except Unavailable:
-                patience_s = min(patience_s * 2, BACKOFF_S[1])
+                timeout_s = min(timeout_s * 2, BACKOFF_S[1])
                 continue
-            if answer.status == 200:
-                await self._give_back(owner, _tokens(answer.body))
-            await self._give_back_rest(names, acquire, answer)
+            if acquire_reply.status == 200:
+                await self._release_tokens(owner, _tokens_by_name(acquire_reply.body))
+            await self._release_remaining(names, acquire, acquire_reply)
             return
         # The acquire succeeded so long ago that its request ID has expired.
         if reply.status == 200:
             for name in names[1:]:
                 await self._release(owner, name)
 
-    async def _release(self, owner: str, name: str, request_id: str = "", **more: int) -> Reply:
+    async def _release(self, owner: str, name: str, request_id: str = "", **extra: int) -> Reply:
         """Release a lock, and retry for as long as the outcome is unknown."""
-        request_id = request_id or self._new_id()
-        release = {"lock_name": name, "client_id": owner, "request_id": request_id, **more}
+        request_id = request_id or self._new_request_id()
+        release = {"lock_name": name, "client_id": owner, "request_id": request_id, **extra}
         while True:
             try:
-                reply = await self._cluster.ask("/release", release, persist_s=RELEASE_PERSIST_S)
+                reply = await self._cluster.request(
+                    "/release", release, persist_s=RELEASE_TIMEOUT_S
+                )
             except Unavailable as error:
                 log.warning("could not release %s, retrying: %s", name, error)
                 continue
@@ -425,27 +437,27 @@ class Session:
 
     # Leases
 
-    def _hold(self, claim: Claim, lease: Lease) -> None:
+    def _track_lease(self, claim: Claim, lease: Lease) -> None:
         """Start renewing a lease and watching for its loss."""
         claim.lease = lease
-        self._look_at(claim, lease)
-        if lease.keep_at_s < self._keeps_at_s:
+        self._check_lease(claim, lease)
+        if lease.renew_at_s < self._next_keepalive_s:
             self._new_lease.set()
-        if self._keeper is None:
-            self._keeper = asyncio.create_task(self._keep_alive(), name="lock keepalive")
+        if self._keepalive_task is None:
+            self._keepalive_task = asyncio.create_task(self._keep_alive(), name="lock keepalive")
 
-    def _look_at(self, claim: Claim, lease: Lease) -> None:
+    def _check_lease(self, claim: Claim, lease: Lease) -> None:
         """Report the lease if it is lost, or else check it again at its expiry time."""
         if lease.lost:
-            self._let_go(claim)
-            claim.told_lost = True
-            claim.tell(claim.lost, None)
-        elif lease.until_s < math.inf:
-            left_s = max(lease.until_s - self._background.seconds(), 0.001)
+            self._untrack_lease(claim)
+            claim.loss_reported = True
+            claim.resolve(claim.lost, None)
+        elif lease.expires_s < math.inf:
+            remaining_s = max(lease.expires_s - self._background.now(), 0.001)
             loop = asyncio.get_running_loop()
-            claim.timer = loop.call_later(left_s, self._look_at, claim, lease)
+            claim.timer = loop.call_later(remaining_s, self._check_lease, claim, lease)
 
-    def _let_go(self, claim: Claim) -> None:
+    def _untrack_lease(self, claim: Claim) -> None:
         claim.lease = None
         if claim.timer is not None:
             claim.timer.cancel()
@@ -453,22 +465,22 @@ class Session:
     async def _keep_alive(self) -> None:
         """Renew all leases together whenever the earliest one is due."""
         while True:
-            held = [claim.lease for claim in self._claims if claim.lease is not None]
-            self._keeps_at_s = min((lease.keep_at_s for lease in held), default=math.inf)
-            pause_s = self._keeps_at_s - self._background.seconds()
+            leases = [claim.lease for claim in self._claims if claim.lease is not None]
+            self._next_keepalive_s = min((lease.renew_at_s for lease in leases), default=math.inf)
+            pause_s = self._next_keepalive_s - self._background.now()
             if pause_s > 0:
                 self._new_lease.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(None if pause_s == math.inf else pause_s):
                         await self._new_lease.wait()
                 continue
-            least_s, most_s = KEEPALIVE_PERSIST_S
-            part_s = min(lease.length_s for lease in held) / KEEPALIVES_PER_LEASE
-            persist_s = min(max(part_s, least_s), most_s)
+            min_timeout_s, max_timeout_s = KEEPALIVE_TIMEOUT_S
+            interval_s = min(lease.duration_s for lease in leases) / KEEPALIVES_PER_LEASE
+            persist_s = min(max(interval_s, min_timeout_s), max_timeout_s)
             try:
                 async with asyncio.TaskGroup() as keepalives:
-                    for some in _in_groups(held):
-                        keepalives.create_task(self._keep(some, persist_s=persist_s))
+                    for group in _keepalive_groups(leases):
+                        keepalives.create_task(self._renew(group, persist_s=persist_s))
             except* Unavailable as errors:  # Retry immediately, because the leases are running out.
                 log.warning("keepalive failed: %s", errors.exceptions[0])
             except* LockError as errors:
@@ -476,9 +488,9 @@ class Session:
                 await asyncio.sleep(BACKOFF_S[1])
             for claim in self._claims:
                 if claim.lease is not None and claim.lease.lost:
-                    self._look_at(claim, claim.lease)
+                    self._check_lease(claim, claim.lease)
 
-    async def _keep(self, leases: Sequence[Lease], *, persist_s: float) -> None:
+    async def _renew(self, leases: Sequence[Lease], *, persist_s: float) -> None:
         """Renew leases that have the same owner, and mark those that were lost.
 
         The request lists the fencing tokens. The response therefore concerns exactly these holds,
@@ -486,50 +498,50 @@ class Session:
         """
         tokens = {name: token for lease in leases for name, token in lease.tokens.items()}
         keepalive = {"client_id": leases[0].owner}
-        reply = await self._cluster.ask(
+        reply = await self._cluster.request(
             "/keepalive", {**keepalive, "fencing_tokens": tokens}, persist_s=persist_s
         )
         if reply.status == 400:  # Nodes of the first release reject fencing_tokens.
-            reply = await self._cluster.ask("/keepalive", keepalive, persist_s=persist_s)
+            reply = await self._cluster.request("/keepalive", keepalive, persist_s=persist_s)
         if reply.status not in (200, 409):
-            refuse(reply.status, reply.body)
+            raise_for_response(reply.status, reply.body)
         lost = set(reply.body.get("lost", ()))
         for lease in leases:
             if lost.intersection(lease.tokens):
-                lease.lose()
+                lease.mark_lost()
             else:
-                lease.lasts(reply.sent_s, lease.length_s)
+                lease.extend(reply.sent_s, lease.duration_s)
 
     # Closing
 
     async def _close(self) -> None:
         self.closed = True
-        lost = all(claim.told_lost for claim in self._claims)
+        all_lost = all(claim.loss_reported for claim in self._claims)
         for claim in list(self._claims):
-            if claim.enters:
-                claim.refuse(RuntimeError("this LockClient was closed"))
+            if claim.is_acquiring:
+                claim.fail(RuntimeError("this LockClient was closed"))
                 self._end(claim)
             if claim.lease is not None:  # The lease will no longer be renewed.
-                claim.lease.lose()
-                self._look_at(claim, claim.lease)
-        jobs = [claim.job for claim in self._claims if claim.job is not None]
-        if jobs:
-            _, late = await asyncio.wait(
-                jobs, timeout=LOST_PERSIST_S if lost else RELEASE_PERSIST_S
+                claim.lease.mark_lost()
+                self._check_lease(claim, claim.lease)
+        tasks = [claim.task for claim in self._claims if claim.task is not None]
+        if tasks:
+            _, unfinished = await asyncio.wait(
+                tasks, timeout=LOST_RELEASE_TIMEOUT_S if all_lost else RELEASE_TIMEOUT_S
             )
             for claim in self._claims:
-                claim.given_up = claim.job in late
-            for job in [job for job in jobs if job in late]:
+                claim.abandoned = claim.task in unfinished
+            for task in [task for task in tasks if task in unfinished]:
                 log.warning(
                     "could not release %s before closing; it stays held until its lease, if "
                     "any, expires",
-                    job.get_name(),
+                    task.get_name(),
                 )
-                job.cancel()
-            await asyncio.wait(jobs)
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.gather(self._keeper, return_exceptions=True)
+                task.cancel()
+            await asyncio.wait(tasks)
+        if self._keepalive_task is not None:
+            self._keepalive_task.cancel()
+            await asyncio.gather(self._keepalive_task, return_exceptions=True)
         await self._cluster.close()
 
 
@@ -541,27 +553,27 @@ def _resolve(future: asyncio.Future[T], result: T, error: Exception | None) -> N
             future.set_result(result)
 
 
-def _tokens(answer: Mapping[str, Any]) -> dict[str, int]:
+def _tokens_by_name(body: Mapping[str, Any]) -> dict[str, int]:
     """Return the fencing tokens in an acquire response, by lock name."""
-    return {one["lock_name"]: one["fencing_token"] for one in answer.get("locks", (answer,))}
+    return {grant["lock_name"]: grant["fencing_token"] for grant in body.get("locks", (body,))}
 
 
-def _in_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:
+def _keepalive_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:
     """Split leases into groups that have one owner and fit in one keepalive."""
-    owned = sorted(leases, key=lambda lease: lease.owner)
-    for _, all_of_one in groupby(owned, lambda lease: lease.owner):
+    by_owner = sorted(leases, key=lambda lease: lease.owner)
+    for _, owner_leases in groupby(by_owner, lambda lease: lease.owner):
         group: list[Lease] = []
-        named = 0
-        for lease in all_of_one:
-            if named + len(lease.tokens) > MOST_TOKENS:
+        token_count = 0
+        for lease in owner_leases:
+            if token_count + len(lease.tokens) > MAX_KEEPALIVE_TOKENS:
                 yield group
-                group, named = [], 0
+                group, token_count = [], 0
             group.append(lease)
-            named += len(lease.tokens)
+            token_count += len(lease.tokens)
         yield group
 
 
-def another(client_id: str) -> str:
+def derive_client_id(client_id: str) -> str:
     """Return a new client ID with `client_id` as its prefix, within the length limit."""
     name = client_id.encode()[:200].decode(errors="ignore")
     return f"{name}.{secrets.token_hex(4)}"

@@ -61,9 +61,9 @@ from lock_manager.core.raft import (
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
-from lock_manager.storage import Store, StoreFailed
-from lock_manager.storage.snapshots import Snapshots
-from lock_manager.transport.peers import Peers
+from lock_manager.storage import Store, StoreFailedError
+from lock_manager.storage.snapshots import SnapshotManager
+from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_manager.vendor.nodekit.observability.logs import LECTURE, RateLimitedLogger
@@ -128,7 +128,7 @@ class LockNode:
         self._reads = PendingReads()
         self._started_term = 0  # The last term in which this node was the leader.
         self._last_stamp_ms = 0  # The cluster time of the last batch that this node proposed.
-        self._snapshots = Snapshots(self._loop, self._on_snapshot_encoded)
+        self._snapshots = SnapshotManager(self._loop, self._on_snapshot_encoded)
         self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
@@ -147,14 +147,14 @@ class LockNode:
             self._no_leader_reason,
             lambda: self.links.connected if self.links is not None else frozenset(),
         )
-        self._sparing = RateLimitedLogger()
-        self.links: Peers | None = None
+        self._rate_limiter = RateLimitedLogger()
+        self.links: PeerTransport | None = None
 
     @property
     def _is_leader(self) -> bool:
         return self._core.role is Role.LEADER
 
-    def start(self, links: Peers) -> None:
+    def start(self, links: PeerTransport) -> None:
         """Start the store's writer, connect to the peers and begin to participate in Raft."""
         self.links = links
         self._store.start(self._on_persisted, self._on_store_failed, self._on_disk_full)
@@ -162,7 +162,7 @@ class LockNode:
         self._wake()
         if self._config.classroom:
             reporter, heartbeat_ms = self._reporter, self._config.heartbeat_ms
-            trace = TimerTrace(self._core, heartbeat_ms, reporter.name, reporter.lecture.step)
+            trace = TimerTrace(self._core, heartbeat_ms, reporter.name, reporter.explainer.step)
             self._trace_timers(trace)
 
     def _trace_timers(self, trace: TimerTrace) -> None:
@@ -205,7 +205,7 @@ class LockNode:
     def on_missing(self) -> None:
         """Log which peers are unreachable and why, at most once per minute."""
         missing = self.links.missing if self.links is not None else {}
-        if missing and self._sparing.filter(str(list(missing)), self._loop.time()) is not None:
+        if missing and self._rate_limiter.filter(str(list(missing)), self._loop.time()) is not None:
             log.warning("%s", no_leader_reason(self._core, self._directory, missing))
 
     def on_broken(self, position: int) -> None:
@@ -217,7 +217,7 @@ class LockNode:
         self._core.persisted(seq, self._now_ms())
         self._flush()
 
-    def _on_store_failed(self, error: StoreFailed) -> None:
+    def _on_store_failed(self, error: StoreFailedError) -> None:
         self.halt(f"the store failed, so writes are no longer durable: {error}")
 
     def _on_disk_full(self, full: bool) -> None:
@@ -299,10 +299,10 @@ class LockNode:
             log.exception("unexpected error: this is a bug, or this version cannot read the log")
             self.halt(f"cannot continue after {type(error).__name__}: {error}")
 
-    def _process_effects(self, links: Peers) -> None:
+    def _process_effects(self, links: PeerTransport) -> None:
         core = self._core
         deadline_s = perf_counter() + CATCH_UP_BUDGET_S
-        if self._unapplied or self._snapshots.reading:
+        if self._unapplied or self._snapshots.is_reading:
             self._catch_up(deadline_s)
             self._reads.serve(self._applied)
             self._snapshot_if_needed()
@@ -312,7 +312,7 @@ class LockNode:
             effects = core.drain()
             links.send(effects.messages)
             if effects.persist is not None:
-                self._store.submit(effects.persist, leading=self._is_leader)
+                self._store.submit(effects.persist, is_leader=self._is_leader)
             if effects.restore is not None:
                 self._restore(effects.restore.index, effects.restore.data)
             for notification in effects.notifications:
@@ -417,7 +417,7 @@ class LockNode:
 
     def _restore(self, index: int, data: bytes) -> None:
         """Start restoring a snapshot. The current machine stays in place until that is done."""
-        self._snapshots.read(index, data)
+        self._snapshots.start_reading(index, data)
         self._unapplied.clear()
 
     def _catch_up(self, deadline_s: float) -> None:
@@ -428,11 +428,11 @@ class LockNode:
         Raises:
             SnapshotError: This version cannot read the snapshot. The node then halts.
         """
-        while self._unapplied or self._snapshots.reading:
-            if not self._snapshots.reading:
+        while self._unapplied or self._snapshots.is_reading:
+            if not self._snapshots.is_reading:
                 self._apply(self._unapplied.popleft())
-            elif (restored := self._snapshots.read_some()) is not None:
-                self._snapshots.scrap(self._machine)
+            elif (restored := self._snapshots.read_step()) is not None:
+                self._snapshots.dispose(self._machine)
                 self._applied, self._machine = restored
                 self._clock.advance_to(self._machine.now_ms)
             if perf_counter() > deadline_s:
@@ -442,8 +442,11 @@ class LockNode:
     def _snapshot_if_needed(self) -> None:
         """Start a snapshot if enough entries have been applied since the last one."""
         entries_since_snapshot = self._applied - self._core.snapshot_index
-        if entries_since_snapshot >= self._config.snapshot_entries and not self._snapshots.writing:
-            self._snapshots.write(self._machine)
+        if (
+            entries_since_snapshot >= self._config.snapshot_entries
+            and not self._snapshots.is_writing
+        ):
+            self._snapshots.start_writing(self._machine)
 
     def _on_snapshot_encoded(self, index: int, data: bytes) -> None:
         keep = self._config.snapshot_entries // KEPT_ENTRIES_DIVISOR
@@ -609,14 +612,14 @@ class LockNode:
         metrics.locks = len(self._machine.table.locks)
         metrics.waiters = len(self._machine.table.waiters)
         if self.links is not None:
-            self.links.measure(metrics)
+            self.links.update_metrics(metrics)
         return metrics
 
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node is not ready, or `None` if it is ready."""
         if self._stopping:
             return "The node is stopping"
-        if self._snapshots.reading:
+        if self._snapshots.is_reading:
             return "The node is reading a snapshot"
         if self._disk_full and self._is_leader:
             return "Disk full"

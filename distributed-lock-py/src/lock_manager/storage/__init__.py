@@ -12,8 +12,8 @@ After a write fails, the store writes nothing more and reports no further succes
 then halt.
 """
 
-from lock_manager.storage.errors import CorruptStore, StoreError, StoreFailed
+from lock_manager.storage.errors import CorruptStoreError, StoreError, StoreFailedError
 from lock_manager.storage.identity import Owner
 from lock_manager.storage.store import Store
 
-__all__ = ["CorruptStore", "Owner", "Store", "StoreError", "StoreFailed"]
+__all__ = ["CorruptStoreError", "Owner", "Store", "StoreError", "StoreFailedError"]

@@ -20,57 +20,59 @@ if sys.platform != "win32":
     import resource
 
 # The disk counts as full below this much free space, or below 1/16 of a small disk.
-LOW_BYTES = 32 << 20
-LOW_ONE_IN = 16
-AGAIN = 3  # A full disk counts as recovered only at this multiple of the threshold.
-RESERVE_ONE_IN = 4  # The reserve is one quarter of the threshold.
-START_BYTES = 128 << 10
+LOW_SPACE_BYTES = 32 << 20
+LOW_SPACE_DIVISOR = 16
+RECOVERY_FACTOR = 3  # A full disk counts as recovered only at this multiple of the threshold.
+RESERVE_DIVISOR = 4  # The reserve is one quarter of the threshold.
+STARTUP_BYTES = 128 << 10
 _FRAME_BYTES = 4096 + 24  # The size of one WAL frame.
 
 
-class NoRoom(Exception):
+class DiskFullError(Exception):
     """A transaction was rolled back for lack of disk space, and can be retried."""
 
 
-class Room:
+class DiskReserve:
     """The free space and the reserve file of the disk that holds `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.is_full = False
         self._directory = directory
-        self._reserve = directory / "reserve"
+        self._reserve_file = directory / "reserve"
 
-    def look(self) -> bool:
+    def check(self) -> bool:
         """Return whether the disk is full, and refill the reserve if it is not.
 
         Raises:
             OSError: The disk cannot be queried or the reserve cannot be written.
         """
         usage = shutil.disk_usage(self._directory)
-        low = min(LOW_BYTES, usage.total // LOW_ONE_IN)
+        threshold = min(LOW_SPACE_BYTES, usage.total // LOW_SPACE_DIVISOR)
         # Use a local variable, because the writer thread may set is_full concurrently.
-        full = self.is_full = usage.free < (low * AGAIN if self.is_full else low)
-        if not full and self._kept_bytes() < low // RESERVE_ONE_IN:
-            _allocate(self._reserve, low // RESERVE_ONE_IN)
+        full = self.is_full = usage.free < (
+            threshold * RECOVERY_FACTOR if self.is_full else threshold
+        )
+        if not full and self._reserved_bytes() < threshold // RESERVE_DIVISOR:
+            _allocate(self._reserve_file, threshold // RESERVE_DIVISOR)
         return full
 
-    def give(self, size: int) -> bool:
+    def release(self, size: int) -> bool:
         """Free up to `size` bytes of the reserve. Return false if it was already empty."""
         self.is_full = True
         try:
-            kept = self._kept_bytes()
-            os.truncate(self._reserve, max(0, kept - size))
+            reserved = self._reserved_bytes()
+            os.truncate(self._reserve_file, max(0, reserved - size))
         except OSError:
             return False
-        return kept > 0
+        return reserved > 0
 
-    def give_to_start(self) -> None:
+    def release_for_startup(self) -> None:
         """Free the small amount of space that SQLite needs even to read, if necessary."""
-        if shutil.disk_usage(self._directory).free < START_BYTES:
-            self.give(START_BYTES)
+        if shutil.disk_usage(self._directory).free < STARTUP_BYTES:
+            self.release(STARTUP_BYTES)
 
-    def _kept_bytes(self) -> int:
-        return self._reserve.stat().st_size if self._reserve.exists() else 0
+    def _reserved_bytes(self) -> int:
+        return self._reserve_file.stat().st_size if self._reserve_file.exists() else 0
 
 
 def _allocate(path: Path, size: int) -> None:
@@ -81,7 +83,7 @@ def _allocate(path: Path, size: int) -> None:
             file.write(bytes(size))
 
 
-def lacks_room(error: sqlite3.Error, file: Path) -> bool:
+def is_out_of_space(error: sqlite3.Error, file: Path) -> bool:
     """Return whether a write to the database `file` failed for lack of space.
 
     This includes reaching `RLIMIT_FSIZE`, which SQLite reports as a generic I/O error.
@@ -94,5 +96,5 @@ def lacks_room(error: sqlite3.Error, file: Path) -> bool:
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
     if limit == resource.RLIM_INFINITY:
         return False
-    sizes = [one.stat().st_size for one in (file, Path(f"{file}-wal")) if one.exists()]
+    sizes = [path.stat().st_size for path in (file, Path(f"{file}-wal")) if path.exists()]
     return max(sizes, default=0) + _FRAME_BYTES > limit

@@ -11,7 +11,7 @@ class StoreError(Exception):
     """The data directory cannot be used. The message names the directory and the cause."""
 
 
-class CorruptStore(StoreError):
+class CorruptStoreError(StoreError):
     """The stored data differs from what was written.
 
     The node must not start, because it may have acknowledged data that it no longer has. To repair
@@ -19,7 +19,7 @@ class CorruptStore(StoreError):
     """
 
 
-class StoreFailed(StoreError):
+class StoreFailedError(StoreError):
     """A write or an fsync failed while the node was running.
 
     The write is never retried. After a failed fsync, the kernel may drop the dirty pages and report

@@ -14,14 +14,14 @@ import struct
 import zlib
 from pathlib import Path
 
-from lock_manager.storage.errors import CorruptStore
+from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.vendor.nodekit.system import files
 
 FILE_NAME = "commits"
 _RECORD = struct.Struct(">QI")  # The count, and the CRC-32 of its eight bytes.
 
 
-class HighWater:
+class CommitCounter:
     """The open commit count file. Only the thread that is currently committing may use it."""
 
     def __init__(self, path: Path) -> None:
@@ -34,32 +34,32 @@ class HighWater:
         try:
             self._file = file.open("r+b", buffering=0)
         except FileNotFoundError:
-            raise CorruptStore(f"the accompanying file {FILE_NAME!r} is missing") from None
-        commits = acknowledged(path)
+            raise CorruptStoreError(f"the accompanying file {FILE_NAME!r} is missing") from None
+        commits = read_commit_count(path)
         if commits is None:
             self._file.close()
-            raise CorruptStore(f"the accompanying file {FILE_NAME!r} is damaged")
+            raise CorruptStoreError(f"the accompanying file {FILE_NAME!r} is damaged")
         self.commits = commits
 
     @staticmethod
     def create(path: Path) -> None:
         """Durably create the file with a count of zero."""
         with (path / FILE_NAME).open("wb") as file:
-            file.write(_record(0))
+            file.write(_encode_record(0))
             file.flush()
             files.sync(file.fileno())
 
-    def reached(self, commits: int) -> None:
+    def record(self, commits: int) -> None:
         """Record that the commit with this number is synced."""
         self._file.seek(0)
-        self._file.write(_record(commits))
+        self._file.write(_encode_record(commits))
 
     def close(self) -> None:
         """Close the file."""
         self._file.close()
 
 
-def acknowledged(path: Path) -> int | None:
+def read_commit_count(path: Path) -> int | None:
     """Return the count stored in the directory `path`, or `None` if it cannot be read."""
     try:
         raw = (path / FILE_NAME).read_bytes()
@@ -71,6 +71,6 @@ def acknowledged(path: Path) -> int | None:
     return commits
 
 
-def _record(commits: int) -> bytes:
+def _encode_record(commits: int) -> bytes:
     number = commits.to_bytes(8, "big")
     return _RECORD.pack(commits, zlib.crc32(number))

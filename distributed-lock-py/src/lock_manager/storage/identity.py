@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from lock_manager.storage.high_water import acknowledged
+from lock_manager.storage.high_water import read_commit_count
 
 SERVICE = "lock_manager"
 
@@ -42,7 +42,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     # Whether the node's addresses have changed since it first joined the cluster.
     moved: bool = False
 
-    def refusal(self, path: Path, owner: Owner) -> str | None:
+    def check_owner(self, path: Path, owner: Owner) -> str | None:
         """Return why `owner` may not use the directory at `path`, or `None` if it may.
 
         A node may change its addresses at any time. It may change its position only before its
@@ -50,10 +50,14 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         """
         if self.service != SERVICE:
             return f"belongs to the service {self.service}"
-        moved = self.owner.position != owner.position and acknowledged(path) != 0
-        return self.belongs(owner) if moved or self.owner.node_id != owner.node_id else None
+        position_changed = self.owner.position != owner.position and read_commit_count(path) != 0
+        return (
+            self.mismatch_message(owner)
+            if position_changed or self.owner.node_id != owner.node_id
+            else None
+        )
 
-    def belongs(self, owner: Owner) -> str:
+    def mismatch_message(self, owner: Owner) -> str:
         """Return the error message for a directory that belongs to a node other than `owner`."""
         return (
             f"belongs to node {self.owner.node_id!r} at position {self.owner.position} of --peers, "

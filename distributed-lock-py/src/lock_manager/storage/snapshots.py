@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.snapshot import SnapshotReader, SnapshotWriter, dispose
 
-PAUSE_S = 0.002  # The pause between steps, which gives requests priority.
+STEP_PAUSE_S = 0.002  # The pause between steps, which gives requests priority.
 
 
-class Snapshots:
+class SnapshotManager:
     """A scheduler that runs at most one snapshot writer and one snapshot reader.
 
     Starting a new one replaces the previous one. `on_encoded(index, data)` is called for each
@@ -22,29 +22,29 @@ class Snapshots:
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, taken: Callable[[int, bytes], None]
+        self, loop: asyncio.AbstractEventLoop, on_encoded: Callable[[int, bytes], None]
     ) -> None:
         self._loop = loop
-        self._taken = taken
+        self._on_encoded = on_encoded
         self._writer: SnapshotWriter | None = None
         self._reader: SnapshotReader | None = None
         self._index = 0  # The index of the snapshot that is being read.
 
     @property
-    def writing(self) -> bool:
+    def is_writing(self) -> bool:
         """Whether a snapshot is being encoded."""
         return self._writer is not None
 
     @property
-    def reading(self) -> bool:
+    def is_reading(self) -> bool:
         """Whether a snapshot is being decoded."""
         return self._reader is not None
 
-    def write(self, machine: LockMachine) -> None:
+    def start_writing(self, machine: LockMachine) -> None:
         """Start encoding a snapshot of the machine's current state."""
         self.stop_writing()
         self._writer = SnapshotWriter(machine)
-        self._loop.call_soon(self._write_some, self._writer)
+        self._loop.call_soon(self._write_step, self._writer)
 
     def stop_writing(self) -> None:
         """Abandon the snapshot that is being encoded, if any."""
@@ -52,22 +52,22 @@ class Snapshots:
             self._writer.close()
             self._writer = None
 
-    def _write_some(self, writer: SnapshotWriter) -> None:
+    def _write_step(self, writer: SnapshotWriter) -> None:
         if self._writer is not writer:
             return
         if writer.step():
-            self._loop.call_later(PAUSE_S, self._write_some, writer)
+            self._loop.call_later(STEP_PAUSE_S, self._write_step, writer)
             return
         # Joining the parts is slow, but bytes.join releases the GIL, so a thread can do it.
         joined = self._loop.run_in_executor(None, b"".join, writer.parts())
-        joined.add_done_callback(lambda done: self._written(writer, done.result()))
+        joined.add_done_callback(lambda done: self._finish_writing(writer, done.result()))
 
-    def _written(self, writer: SnapshotWriter, data: bytes) -> None:
+    def _finish_writing(self, writer: SnapshotWriter, data: bytes) -> None:
         if self._writer is writer:
             self._writer = None
-            self._taken(writer.index, data)
+            self._on_encoded(writer.index, data)
 
-    def read(self, index: int, data: bytes) -> None:
+    def start_reading(self, index: int, data: bytes) -> None:
         """Start decoding the snapshot taken at `index`.
 
         Any snapshot being encoded is abandoned, because its machine is about to be replaced.
@@ -75,7 +75,7 @@ class Snapshots:
         self.stop_writing()
         self._index, self._reader = index, SnapshotReader(data)
 
-    def read_some(self) -> tuple[int, LockMachine] | None:
+    def read_step(self) -> tuple[int, LockMachine] | None:
         """Decode one step. After the last step, return the index and the restored machine.
 
         Raises:
@@ -87,11 +87,11 @@ class Snapshots:
         self._reader = None
         return self._index, reader.machine
 
-    def scrap(self, machine: LockMachine) -> None:
+    def dispose(self, machine: LockMachine) -> None:
         """Free a discarded machine in small steps."""
-        self._scrap_some(dispose(machine))
+        self._dispose_step(dispose(machine))
 
-    def _scrap_some(self, steps: Iterator[None]) -> None:
+    def _dispose_step(self, steps: Iterator[None]) -> None:
         for _ in steps:
-            self._loop.call_later(PAUSE_S, self._scrap_some, steps)
+            self._loop.call_later(STEP_PAUSE_S, self._dispose_step, steps)
             return

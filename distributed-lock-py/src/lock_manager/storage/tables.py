@@ -27,7 +27,7 @@ from lock_manager.core.raft import (
     RestoredState,
     Snapshot,
 )
-from lock_manager.storage.errors import CorruptStore
+from lock_manager.storage.errors import CorruptStoreError
 
 SNAPSHOT_CHUNK_BYTES = 1 << 20
 
@@ -66,7 +66,7 @@ def entry_checksum(index: int, term: int, kind: int, payload: bytes, commits: in
     return zlib.crc32(payload, zlib.crc32(b"%d %d %d %d" % (index, term, kind, commits)))
 
 
-class Extent:
+class StoreState:
     """The bounds of the stored log, the hard state and the commit count.
 
     This is an in-memory copy of the `state` row, updated with any entries appended since.
@@ -82,9 +82,9 @@ class Extent:
         self.first_index = first_index
         self.last_index = last_index  # Equals first_index - 1 if there are no entries.
 
-    def copy(self) -> Extent:
+    def copy(self) -> StoreState:
         """Return a copy, which can be restored after a rollback."""
-        return Extent(self.hard_state, self.first_index, self.last_index, self.commits)
+        return StoreState(self.hard_state, self.first_index, self.last_index, self.commits)
 
     def save(self, connection: sqlite3.Connection) -> None:
         """Count the caller's transaction as a commit, and write the `state` row in it."""
@@ -109,39 +109,39 @@ def create(connection: sqlite3.Connection, store_id: str) -> None:
         "INSERT INTO identity VALUES ('store_id', ?, ?)",
         (store_id, checksum("store_id", store_id)),
     )
-    Extent(HardState(), 1, 0, 0).save(connection)
+    StoreState(HardState(), 1, 0, 0).save(connection)
 
 
-def apply(connection: sqlite3.Connection, extent: Extent, write: Persist) -> None:
+def apply(connection: sqlite3.Connection, state: StoreState, write: Persist) -> None:
     """Apply one write in the caller's transaction. The caller must then save `state`."""
     if write.hard_state is not None:
-        extent.hard_state = write.hard_state
+        state.hard_state = write.hard_state
     if write.snapshot is not None:
         for _ in snapshot_steps(connection, write.snapshot):
             pass
-    if write.truncate_from is not None and write.truncate_from <= extent.last_index:
+    if write.truncate_from is not None and write.truncate_from <= state.last_index:
         connection.execute("DELETE FROM entries WHERE log_index >= ?", (write.truncate_from,))
-        extent.last_index = write.truncate_from - 1
+        state.last_index = write.truncate_from - 1
     if write.compact_to is not None:
-        compact(connection, extent, write.compact_to)
+        compact(connection, state, write.compact_to)
     if write.entries:
-        if write.entries[0].index != extent.last_index + 1:
-            raise ValueError(f"entry {write.entries[0].index} does not follow {extent.last_index}")
-        commits = extent.commits + 1
-        connection.executemany(APPEND, [_row(entry, commits) for entry in write.entries])
-        extent.last_index = write.entries[-1].index
+        if write.entries[0].index != state.last_index + 1:
+            raise ValueError(f"entry {write.entries[0].index} does not follow {state.last_index}")
+        commits = state.commits + 1
+        connection.executemany(INSERT_ENTRY, [_row(entry, commits) for entry in write.entries])
+        state.last_index = write.entries[-1].index
 
 
-APPEND = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)"
+INSERT_ENTRY = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)"
 
 
-def append(connection: sqlite3.Connection, extent: Extent, entry: LogEntry) -> None:
+def append(connection: sqlite3.Connection, state: StoreState, entry: LogEntry) -> None:
     """Append one entry in its own transaction. No other transaction may be open."""
-    if entry.index != extent.last_index + 1:
-        raise ValueError(f"entry {entry.index} does not follow {extent.last_index}")
-    connection.execute(APPEND, _row(entry, extent.commits + 1))
-    extent.commits += 1
-    extent.last_index = entry.index
+    if entry.index != state.last_index + 1:
+        raise ValueError(f"entry {entry.index} does not follow {state.last_index}")
+    connection.execute(INSERT_ENTRY, _row(entry, state.commits + 1))
+    state.commits += 1
+    state.last_index = entry.index
 
 
 def _row(entry: LogEntry, commits: int) -> tuple[int, int, int, bytes, int, int]:
@@ -149,12 +149,12 @@ def _row(entry: LogEntry, commits: int) -> tuple[int, int, int, bytes, int, int]
     return index, term, kind, payload, commits, entry_checksum(index, term, kind, payload, commits)
 
 
-def compact(connection: sqlite3.Connection, extent: Extent, index: int) -> None:
+def compact(connection: sqlite3.Connection, state: StoreState, index: int) -> None:
     """Delete the entries up to and including `index`."""
-    if index >= extent.first_index:
+    if index >= state.first_index:
         connection.execute("DELETE FROM entries WHERE log_index <= ?", (index,))
-        extent.first_index = index + 1
-        extent.last_index = max(extent.last_index, index)
+        state.first_index = index + 1
+        state.last_index = max(state.last_index, index)
 
 
 def snapshot_steps(connection: sqlite3.Connection, snapshot: Snapshot) -> Iterator[None]:
@@ -198,49 +198,47 @@ def bind_peer(connection: sqlite3.Connection, peer: PeerIdentity) -> None:
 # Loading
 
 
-def load(connection: sqlite3.Connection) -> tuple[RestoredState, Extent]:
+def load(connection: sqlite3.Connection) -> tuple[RestoredState, StoreState]:
     """Load and verify the Raft state. Raise `CorruptStoreError` if any row is invalid."""
     states = connection.execute(
         "SELECT term, voted_for, first_index, last_index, commits, crc FROM state"
     ).fetchall()
     if len(states) != 1:
-        raise CorruptStore("the state row is missing")
-    _check(states[0], "the state row")
+        raise CorruptStoreError("the state row is missing")
+    _verify_row(states[0], "the state row")
     term, voted_for, first_index, last_index, commits, _ = states[0]
-    extent = Extent(HardState(term, voted_for), first_index, last_index, commits)
+    state = StoreState(HardState(term, voted_for), first_index, last_index, commits)
     snapshot = _load_snapshot(connection)
-    entries = _load_entries(connection, extent)
+    entries = _load_entries(connection, state)
     if first_index > snapshot.index + 1:
-        raise CorruptStore(
+        raise CorruptStoreError(
             f"the log begins at {first_index}, the snapshot ends at {snapshot.index}"
         )
-    restored = RestoredState(
-        hard_state=extent.hard_state, snapshot=snapshot, entries=tuple(entries)
-    )
-    return restored, extent
+    restored = RestoredState(hard_state=state.hard_state, snapshot=snapshot, entries=tuple(entries))
+    return restored, state
 
 
 def load_store_id(connection: sqlite3.Connection) -> str:
     """Load and verify the store's ID."""
     rows = connection.execute("SELECT key, value, crc FROM identity").fetchall()
     for row in rows:
-        _check(row, "the identity row")
+        _verify_row(row, "the identity row")
         if row[0] == "store_id":
             return str(row[1])
-    raise CorruptStore("the identity row is missing")
+    raise CorruptStoreError("the identity row is missing")
 
 
 def load_peers(connection: sqlite3.Connection) -> list[PeerIdentity]:
     """Load and verify the identities of the peers."""
     rows = connection.execute("SELECT position, node_id, store_id, crc FROM peers").fetchall()
     for row in rows:
-        _check(row, "a peer's row")
+        _verify_row(row, "a peer's row")
     return [PeerIdentity(*row[:-1]) for row in rows]
 
 
-def _check(row: tuple[int | str | bytes | None, ...], what: str) -> None:
+def _verify_row(row: tuple[int | str | bytes | None, ...], description: str) -> None:
     if row[-1] != checksum(*row[:-1]):
-        raise CorruptStore(f"{what} does not match its checksum")
+        raise CorruptStoreError(f"{description} does not match its checksum")
 
 
 def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
@@ -249,7 +247,7 @@ def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
     ).fetchall()
     if not rows:
         return Snapshot()
-    _check(rows[0], "the snapshot's row")
+    _verify_row(rows[0], "the snapshot's row")
     index, term, raw_configuration, count, _ = rows[0]
     chunks = connection.execute(
         "SELECT log_index, number, data, crc FROM snapshot_chunks WHERE log_index = ?"
@@ -257,40 +255,40 @@ def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
         (index,),
     ).fetchall()
     if [chunk[1] for chunk in chunks] != list(range(count)):
-        raise CorruptStore("a part of the snapshot is missing")
+        raise CorruptStoreError("a part of the snapshot is missing")
     for chunk in chunks:
-        _check(chunk, f"part {chunk[1]} of the snapshot")
+        _verify_row(chunk, f"part {chunk[1]} of the snapshot")
     try:
         configuration = msgspec.msgpack.decode(raw_configuration, type=Configuration)
     except msgspec.DecodeError as error:
-        raise CorruptStore(f"the snapshot's configuration is not readable: {error}") from error
+        raise CorruptStoreError(f"the snapshot's configuration is not readable: {error}") from error
     return Snapshot(index, term, configuration, b"".join(chunk[2] for chunk in chunks))
 
 
-def _load_entries(connection: sqlite3.Connection, extent: Extent) -> list[LogEntry]:
+def _load_entries(connection: sqlite3.Connection, state: StoreState) -> list[LogEntry]:
     """Load and verify the log, and update `state` with any singly appended entries."""
     rows: Iterable[tuple[Any, ...]] = connection.execute(
         "SELECT log_index, term, kind, payload, commits, crc FROM entries ORDER BY log_index"
     )
     entries: list[LogEntry] = []
-    expected, last_term = extent.first_index, 0
+    expected, last_term = state.first_index, 0
     for index, term, kind, payload, commits, crc in rows:
         if index != expected:
-            raise CorruptStore(f"entry {expected} is missing")
-        blob = isinstance(payload, bytes)
-        if not blob or crc != entry_checksum(index, term, kind, payload, commits):
-            raise CorruptStore(f"entry {index} does not match its checksum")
+            raise CorruptStoreError(f"entry {expected} is missing")
+        is_blob = isinstance(payload, bytes)
+        if not is_blob or crc != entry_checksum(index, term, kind, payload, commits):
+            raise CorruptStoreError(f"entry {index} does not match its checksum")
         if term < last_term:
-            raise CorruptStore(f"entry {index} has a lower term than the one before it")
-        if index > extent.last_index:  # Appended after the state row was last written.
-            extent.commits += 1
-            extent.last_index = index
-            if commits != extent.commits:
-                raise CorruptStore(
-                    f"entry {index} has commit number {commits}, expected {extent.commits}"
+            raise CorruptStoreError(f"entry {index} has a lower term than the one before it")
+        if index > state.last_index:  # Appended after the state row was last written.
+            state.commits += 1
+            state.last_index = index
+            if commits != state.commits:
+                raise CorruptStoreError(
+                    f"entry {index} has commit number {commits}, expected {state.commits}"
                 )
         entries.append(LogEntry(index, term, EntryKind(kind), payload))
         expected, last_term = index + 1, term
-    if expected != extent.last_index + 1:
-        raise CorruptStore(f"entry {expected} is missing")
+    if expected != state.last_index + 1:
+        raise CorruptStoreError(f"entry {expected} is missing")
     return entries

@@ -23,14 +23,14 @@ from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, PeerLin
 log = logging.getLogger(__name__)
 
 LINK_PATH = "/raft/link"
-FAREWELL_S = 5.0
-MISSED_S = 3.0  # A peer that is unreachable for this long is reported in the log.
-LOOK_S = 1.0
+REMOVED_PEER_GRACE_S = 5.0
+UNREACHABLE_REPORT_DELAY_S = 3.0  # A peer that is unreachable for this long is reported in the log.
+CHECK_INTERVAL_S = 1.0
 
-Between = Link[int, Hello, Message]
+RaftLink = Link[int, Hello, Message]
 
 
-class Peers:
+class PeerTransport:
     """The peer connections of one node. All methods and callbacks run on its event loop.
 
     Args:
@@ -65,8 +65,8 @@ class Peers:
         self._secret = secret
         self._loop = asyncio.get_running_loop()
         self._urls: dict[int, tuple[str, ...]] = {}
-        self._leaving: dict[int, asyncio.TimerHandle] = {}
-        self._missed_since_s: dict[int, float] = {}
+        self._removal_timers: dict[int, asyncio.TimerHandle] = {}
+        self._unreachable_since_s: dict[int, float] = {}
         self._stopped = False
         self._links: PeerLinks[int, Hello, Message] = PeerLinks(
             "lock_manager",
@@ -81,7 +81,7 @@ class Peers:
             client_ssl=client_ssl,
             slow_motion=slow_motion,
         )
-        self._timer = self._loop.call_later(LOOK_S, self._look)
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
 
     # Sending
 
@@ -102,16 +102,18 @@ class Peers:
         """
         if self._stopped:
             return
-        for position in set(self._urls) - set(addresses) - set(self._leaving):
-            self._leaving[position] = self._loop.call_later(FAREWELL_S, self._part, position)
-        for position in set(self._leaving) & set(addresses):
-            self._leaving.pop(position).cancel()
-        for position, places in addresses.items():
-            self._urls[position] = tuple(f"{self._scheme}://{place}" for place in places)
+        for position in set(self._urls) - set(addresses) - set(self._removal_timers):
+            self._removal_timers[position] = self._loop.call_later(
+                REMOVED_PEER_GRACE_S, self._disconnect_removed, position
+            )
+        for position in set(self._removal_timers) & set(addresses):
+            self._removal_timers.pop(position).cancel()
+        for position, candidates in addresses.items():
+            self._urls[position] = tuple(f"{self._scheme}://{address}" for address in candidates)
         self._links.connect(self._urls)
 
-    def _part(self, position: int) -> None:
-        del self._leaving[position], self._urls[position]
+    def _disconnect_removed(self, position: int) -> None:
+        del self._removal_timers[position], self._urls[position]
         self._links.connect(self._urls)
 
     @property
@@ -123,22 +125,25 @@ class Peers:
     def missing(self) -> dict[int, str]:
         """The address and connection error of each peer whose outgoing link is down."""
         return {
-            position: f"{self._links.current_urls[position].partition('://')[2]} ({why})"
-            for position, why in sorted(self._links.missing.items())
-            if position not in self._leaving
+            position: f"{self._links.current_urls[position].partition('://')[2]} ({reason})"
+            for position, reason in sorted(self._links.missing.items())
+            if position not in self._removal_timers
         }
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(LOOK_S, self._look)
+    def _check_unreachable(self) -> None:
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
         now_s = self._loop.time()
         missing = self.missing
-        self._missed_since_s = {
-            position: self._missed_since_s.get(position, now_s) for position in missing
+        self._unreachable_since_s = {
+            position: self._unreachable_since_s.get(position, now_s) for position in missing
         }
-        if any(now_s - since_s >= MISSED_S for since_s in self._missed_since_s.values()):
+        if any(
+            now_s - since_s >= UNREACHABLE_REPORT_DELAY_S
+            for since_s in self._unreachable_since_s.values()
+        ):
             self._on_missing()
 
-    def measure(self, metrics: Metrics) -> None:
+    def update_metrics(self, metrics: Metrics) -> None:
         """Copy the link counters to `metrics`."""
         metrics.peers_connected = len(self._links.outgoing)
         metrics.peer_frames_sent = self._links.frames_sent
@@ -149,7 +154,7 @@ class Peers:
         """Send the queued messages on connected links, and then close all links."""
         self._stopped = True
         self._timer.cancel()
-        for timer in self._leaving.values():
+        for timer in self._removal_timers.values():
             timer.cancel()
         await self._links.stop()
 
@@ -161,7 +166,7 @@ class Peers:
             raise ApiError(403, "Cluster secret required")  # The caller is not a peer.
         return await self._links.accept(request)
 
-    def _on_batch(self, link: Between, messages: Sequence[Message]) -> None:
+    def _on_batch(self, link: RaftLink, messages: Sequence[Message]) -> None:
         """Pass on a peer's messages, or close the link if any has a wrong sender or recipient."""
         for message in messages:
             if message.sender != link.key or message.to != self._me.position:
@@ -175,6 +180,6 @@ class Peers:
                 return
         self._on_messages(link.key, messages)
 
-    def _on_down(self, link: Between) -> None:
+    def _on_down(self, link: RaftLink) -> None:
         if not self._stopped:
             self._on_broken(link.key)

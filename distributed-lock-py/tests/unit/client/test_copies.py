@@ -10,7 +10,14 @@ from typing import Any
 import pytest
 
 from lock_manager import blocking
-from lock_manager.client import DeadlockDetected, Held, LockClient, LockHeld, Refused, Unavailable
+from lock_manager.client import (
+    DeadlockDetected,
+    LockClient,
+    LockHandle,
+    LockHeld,
+    Refused,
+    Unavailable,
+)
 
 URL = "http://127.0.0.1:1"
 
@@ -64,5 +71,5 @@ def test_an_error_comes_back_whole_from_a_process_pool(error: Exception) -> None
 
 
 def test_a_programs_own_tests_can_make_a_hold() -> None:
-    held = Held(("jobs",), token=7, ttl_ms=None)
+    held = LockHandle(("jobs",), token=7, ttl_ms=None)
     assert (held.names, held.fencing_token, held.lost) == (("jobs",), 7, False)

@@ -8,19 +8,19 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from lock_manager.client.local_mutex import Turns
+from lock_manager.client.local_mutex import LocalMutexes
 
 
 @asynccontextmanager
-async def taken(turns: Turns, names: str, within_s: float) -> AsyncIterator[None]:
-    turn = await turns.take(names, within_s)
+async def taken(turns: LocalMutexes, names: str, within_s: float) -> AsyncIterator[None]:
+    turn = await turns.acquire(names, within_s)
     try:
         yield
     finally:
-        turn.end()
+        turn.release()
 
 
-async def enter(turns: Turns, order: list[str], who: str, names: str = "a") -> None:
+async def enter(turns: LocalMutexes, order: list[str], who: str, names: str = "a") -> None:
     async with taken(turns, names, 10):
         order.append(f"{who} in")
         await asyncio.sleep(0)
@@ -28,7 +28,7 @@ async def enter(turns: Turns, order: list[str], who: str, names: str = "a") -> N
 
 
 async def test_who_comes_between_a_release_and_the_next_ones_waking_waits_behind_it() -> None:
-    turns, order = Turns(), list[str]()
+    turns, order = LocalMutexes(), list[str]()
     async with taken(turns, "a", 10):
         waits = asyncio.create_task(enter(turns, order, "first"))
         await asyncio.sleep(0)
@@ -38,7 +38,7 @@ async def test_who_comes_between_a_release_and_the_next_ones_waking_waits_behind
 
 
 async def test_who_is_cancelled_when_woken_passes_the_turn_on() -> None:
-    turns, order = Turns(), list[str]()
+    turns, order = LocalMutexes(), list[str]()
     async with taken(turns, "a", 10):
         cancelled = asyncio.create_task(enter(turns, order, "cancelled"))
         waits = asyncio.create_task(enter(turns, order, "next"))
@@ -49,7 +49,7 @@ async def test_who_is_cancelled_when_woken_passes_the_turn_on() -> None:
 
 
 async def test_a_try_does_not_wait_not_even_for_a_turn_that_is_being_handed_over() -> None:
-    turns, order = Turns(), list[str]()
+    turns, order = LocalMutexes(), list[str]()
     async with taken(turns, "ab", 0):
         waits = asyncio.create_task(enter(turns, order, "first", "b"))
         await asyncio.sleep(0)

@@ -40,7 +40,7 @@ from lock_manager.core.raft import (
 )
 from lock_manager.metrics import Metrics
 from lock_manager.node.node import LockNode
-from lock_manager.storage import Owner, Store, StoreFailed
+from lock_manager.storage import Owner, Store, StoreFailedError
 from lock_manager.vendor.nodekit.http.events import EventHub
 
 OWNER = Owner("node1", 1, "127.0.0.1:7000", "127.0.0.1:8000")
@@ -196,7 +196,7 @@ async def test_nothing_is_acknowledged_after_a_failed_write(alone: Alone) -> Non
     await alone.leads()
     asked = asyncio.create_task(execute(alone.node, acquire("ann")))
     await asyncio.sleep(0)
-    alone.node._on_store_failed(StoreFailed("disk on fire"))
+    alone.node._on_store_failed(StoreFailedError("disk on fire"))
     with pytest.raises((NotLeaderError, ApiError)) as refused:
         await asked
     assert getattr(refused.value, "status", 503) == 503

@@ -26,7 +26,7 @@ from lock_manager.core.raft import (
     RestoredState,
     Snapshot,
 )
-from lock_manager.storage import CorruptStore, Store
+from lock_manager.storage import CorruptStoreError, Store
 from lock_support.store_samples import MEMBERS, OWNER, entry
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
@@ -101,7 +101,7 @@ def start(path: Path, **files: bytes) -> RestoredState | None:
             (damaged / name).write_bytes(content)
         try:
             store = Store.open(damaged, OWNER)
-        except CorruptStore as error:
+        except CorruptStoreError as error:
             refusal = str(error)
         else:
             asyncio.run(store.close())

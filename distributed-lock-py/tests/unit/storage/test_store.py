@@ -24,10 +24,10 @@ from lock_manager.core.raft import (
     RestoredState,
     Snapshot,
 )
-from lock_manager.storage import CorruptStore, Store, StoreError, StoreFailed
+from lock_manager.storage import CorruptStoreError, Store, StoreError, StoreFailedError
 from lock_manager.storage import store as storing
-from lock_manager.storage.disk_reserve import NoRoom
-from lock_manager.storage.high_water import HighWater
+from lock_manager.storage.disk_reserve import DiskFullError
+from lock_manager.storage.high_water import CommitCounter
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_support.store_samples import MEMBERS, OWNER, entry
 
@@ -41,7 +41,7 @@ async def write(store: Store, writes: Iterable[Persist]) -> None:
         if seq == last and not finished.done():
             finished.set_result(None)
 
-    def failed(error: StoreFailed) -> None:
+    def failed(error: StoreFailedError) -> None:
         if not finished.done():
             finished.set_exception(error)
 
@@ -111,13 +111,13 @@ async def test_a_snapshot_reaches_the_disk_in_steps_that_nobody_waits_for(tmp_pa
     entries = tuple(entry(i, 1) for i in range(1, 21))
     store._commit([Persist(seq=1, hard_state=HardState(1, 1), entries=entries)])
     store._commit([Persist(seq=2, snapshot=Snapshot(5, 1, MEMBERS, b"old"), compact_to=5)])
-    while store._saving is not None:
+    while store._snapshot_job is not None:
         store._commit([])
     big = Snapshot(15, 1, MEMBERS, os.urandom(5 << 20))
     seen = []
     step = 0
     store._commit([Persist(seq=3, snapshot=big, compact_to=15, entries=(entry(21, 1),))])
-    while store._saving is not None:
+    while store._snapshot_job is not None:
         step += 1
         # Others' writes go on meanwhile; whenever the power fails, the old or the new one is whole.
         store._commit([Persist(seq=3 + step, entries=(entry(21 + step, 1),))])
@@ -177,7 +177,7 @@ async def test_a_slow_disk_is_the_threads_affair_and_the_order_stays(
         return commit(batch)
 
     monkeypatch.setattr(store, "_commit", slowly)
-    monkeypatch.setattr(storing, "PATIENCE_LEADING_S", 0.002)
+    monkeypatch.setattr(storing, "LEADER_SLOW_COMMIT_S", 0.002)
     store.start(done.put_nowait, pytest.fail)
     seq = 0
 
@@ -185,20 +185,20 @@ async def test_a_slow_disk_is_the_threads_affair_and_the_order_stays(
         nonlocal seq
         for _ in range(count):
             seq += 1
-            store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), leading=True)
+            store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_leader=True)
             while await asyncio.wait_for(done.get(), 20) < seq:
                 pass
 
     slow = True
-    await write_some(storing.THREAD_DOES // 2)
+    await write_some(storing.THREAD_COMMITS_WHEN_SLOW // 2)
     assert not all(by_the_loop)
     slow = False
     del by_the_loop[:]
-    await write_some(storing.THREAD_DOES * 2)
+    await write_some(storing.THREAD_COMMITS_WHEN_SLOW * 2)
     assert any(by_the_loop)  # it tried again, and stayed if the disk is quick enough
     for _ in range(500):  # many at once, by whoever
         seq += 1
-        store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), leading=True)
+        store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_leader=True)
     told = [0]
     while told[-1] < seq:
         told.append(await asyncio.wait_for(done.get(), 20))
@@ -250,7 +250,7 @@ async def test_a_failed_commit_is_reported_once_and_nothing_is_written_after_it(
     store.submit(write)
     async with asyncio.timeout(20):
         await first.wait()
-    assert isinstance(told[0], StoreFailed)
+    assert isinstance(told[0], StoreFailedError)
     # Nothing is wrong with these: one for the loop, two for the thread.
     store.submit(Persist(seq=2, hard_state=HardState(7, 1)))
     store.submit(Persist(seq=3, hard_state=HardState(8, 1), snapshot=Snapshot(1, 1, MEMBERS, b"")))
@@ -285,10 +285,10 @@ async def test_a_directory_has_one_owner_and_one_user(tmp_path: Path) -> None:
 async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storing, "LOOK_S", 0.01)
+    monkeypatch.setattr(storing, "SPACE_CHECK_INTERVAL_S", 0.01)
     store = Store.open(tmp_path, OWNER)
     done: list[int] = []
-    failed: list[StoreFailed] = []
+    failed: list[StoreFailedError] = []
     full: list[bool] = []
     store.start(done.append, failed.append, full.append)
     pages = store._connection.execute("PRAGMA page_count").fetchone()[0]
@@ -333,14 +333,14 @@ async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
 async def test_a_write_without_room_gets_a_checkpoint_and_then_a_little_of_the_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storing, "LOOK_S", 3600)
+    monkeypatch.setattr(storing, "SPACE_CHECK_INTERVAL_S", 3600)
     store = Store.open(tmp_path, OWNER)
     reserve, commit = tmp_path / "reserve", store._commit
     kept: list[int] = []  # at each checkpoint
 
     def needs_room(batch: list[Persist]) -> int:
         if len(set(kept)) < 2:
-            raise NoRoom
+            raise DiskFullError
         return commit(batch)
 
     monkeypatch.setattr(store, "_commit", needs_room)
@@ -358,7 +358,7 @@ def test_a_store_that_has_no_room_to_open_is_not_called_corrupt(
     monkeypatch.setattr(storing, "_connect", Mock(side_effect=error))
     with pytest.raises(StoreError, match="is the disk full") as refusal:
         Store.open(tmp_path, OWNER)
-    assert not isinstance(refusal.value, CorruptStore)
+    assert not isinstance(refusal.value, CorruptStoreError)
 
 
 async def test_a_node_may_move_and_knows_that_it_did(tmp_path: Path) -> None:
@@ -381,7 +381,7 @@ async def test_flags_can_be_corrected_while_a_node_took_part_in_nothing(tmp_path
     await write(store, sample_writes())
     await store.close()
     # After a power cut the number of commits may say too little: the store itself knows.
-    HighWater.create(tmp_path)
+    CommitCounter.create(tmp_path)
     with pytest.raises(ConfigError, match="at position 3"):
         Store.open(tmp_path, OWNER)
 
@@ -389,10 +389,10 @@ async def test_flags_can_be_corrected_while_a_node_took_part_in_nothing(tmp_path
 def test_a_store_that_vanished_is_a_loss_and_not_a_fresh_start(tmp_path: Path) -> None:
     asyncio.run(Store.open(tmp_path, OWNER).close())
     (tmp_path / "raft.sqlite3").rename(tmp_path / "elsewhere")
-    with pytest.raises(CorruptStore, match="missing"):
+    with pytest.raises(CorruptStoreError, match="missing"):
         Store.open(tmp_path, OWNER)
     (tmp_path / "raft.sqlite3").touch()
-    with pytest.raises(CorruptStore):
+    with pytest.raises(CorruptStoreError):
         Store.open(tmp_path, OWNER)
 
 
@@ -441,7 +441,7 @@ def outcome(path: Path) -> RestoredState | None:
     """What a start makes of the directory: its state, or None for a clear refusal."""
     try:
         store = Store.open(path, OWNER)
-    except CorruptStore as error:
+    except CorruptStoreError as error:
         message = str(error)
     else:
         asyncio.run(store.close())

@@ -13,7 +13,7 @@ from lock_manager.core.peer_registry import PROTOCOL, Hello
 from lock_manager.core.raft import AppendEntries, EntryKind, LogEntry, Message
 from lock_manager.metrics import Metrics
 from lock_manager.transport import peers as module
-from lock_manager.transport.peers import LINK_PATH, Peers
+from lock_manager.transport.peers import LINK_PATH, PeerTransport
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
@@ -39,7 +39,7 @@ class End:
         self.received: list[Message] = []
         self.broken: list[int] = []
         self.missed: list[dict[int, str]] = []
-        self.peers = Peers(
+        self.peers = PeerTransport(
             Hello(
                 protocol=PROTOCOL,
                 position=position,
@@ -83,7 +83,7 @@ async def test_messages_arrive_in_order_and_only_from_who_may_say_them() -> None
 
 
 async def test_a_removed_member_is_heard_out_and_then_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "FAREWELL_S", 0.1)
+    monkeypatch.setattr(module, "REMOVED_PEER_GRACE_S", 0.1)
     one, two = End(1), End(2)
     async with one.serving(), two.serving():
         one.peers.connect({2: (two.address,)})
@@ -96,8 +96,8 @@ async def test_a_removed_member_is_heard_out_and_then_left(monkeypatch: pytest.M
 
 
 async def test_who_cannot_be_reached_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "LOOK_S", 0.01)
-    monkeypatch.setattr(module, "MISSED_S", 0.05)
+    monkeypatch.setattr(module, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(module, "UNREACHABLE_REPORT_DELAY_S", 0.05)
     one = End(1)
     async with one.serving():
         one.peers.connect({2: ("127.0.0.1:1",)})
