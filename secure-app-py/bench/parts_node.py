@@ -1,14 +1,17 @@
-"""A node with one of its parts switched off, to see what the part costs. For the bench only: the
-product has no such switch.
+"""A store node with one component disabled, for measuring that component's effect.
 
-python parts_node.py audit|encryption|authorisation|tally|cache|replication FLAGS…
-                     front|batching|loop FLAGS…   (what makes it quicker)
+    python parts_node.py PART FLAGS...
+
+Disabling audit, encryption, authorisation, tally (the integrity summary), cache or replication
+shows the cost of that feature. Disabling front (the HTTP fast path), batching or loop (commits on
+the event loop) shows the benefit of that optimization. The product has no such switches.
 """
 
 from __future__ import annotations
 
 import sys
 from typing import Any
+from unittest.mock import patch
 
 import import_paths  # noqa: F401
 
@@ -19,59 +22,64 @@ from secure_store.storage.connection import Connection
 from secure_store.storage.keyring import OVERHEAD_BYTES, Keyring
 from secure_store.storage.view import StoreView
 from secure_store.storage.writer import Writer
-from secure_store.vendor.nodekit.http import server as front
+from secure_store.vendor.nodekit.http import server as http_server
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
 
 
-def nothing(*_: Any, **__: Any) -> None:
+def _do_nothing(*_: Any, **__: Any) -> None:
     return None
 
 
-def switch_off(part: str) -> None:
-    """Replace the part's methods by ones that do nothing."""
-    target: Any
+def _replace(target: object, **functions: Any) -> None:
+    """Replace functions of a class or module. Raise `AttributeError` if one does not exist."""
+    patch.multiple(target, **functions).start()
+
+
+def disable(part: str) -> None:
+    """Replace the methods of a component with stubs."""
     match part:
         case "audit":
-            target = AuditLog
-            target.note = target.note_read = target.written = nothing
+            _replace(
+                AuditLog, append=_do_nothing, append_read=_do_nothing, wait_written=_do_nothing
+            )
         case "encryption":
-            target = Keyring
-            target.seal = lambda _self, _name, plain: bytes(OVERHEAD_BYTES) + plain
-            target.open = lambda _self, _name, sealed: sealed[OVERHEAD_BYTES:]
+            _replace(
+                Keyring,
+                encrypt=lambda _self, _aad, plaintext: bytes(OVERHEAD_BYTES) + plaintext,
+                decrypt=lambda _self, _aad, ciphertext: ciphertext[OVERHEAD_BYTES:],
+            )
         case "authorisation":
-            everybody: list[Any] = []
+            real_authenticate = Node.authenticate
+            principals: list[Any] = []
 
-            def authenticate(self: Any, token: str) -> Any:
-                if not everybody:
-                    everybody.append(real(self, token))
-                return everybody[0]
+            def authenticate_once(self: Any, token: str) -> Any:
+                if not principals:
+                    principals.append(real_authenticate(self, token))
+                return principals[0]
 
-            target = Node
-            real = target.authenticate
-            target.authenticate = authenticate
-            target.allows = lambda *_: True
+            _replace(Node, authenticate=authenticate_once, allows=lambda *_: True)
         case "cache":
-            target = StoreView
-            target._add_to_cache = nothing
+            _replace(StoreView, _add_to_cache=_do_nothing)
         case "tally":
-            target = Connection
-            target.track_insert = target.track_delete = target.track_log_change = nothing
-            target.commit = lambda self: self.db.execute("COMMIT")
-        case "front":  # everything is aiohttp's to read
-            target = front
-            target.read_head = nothing
+            _replace(
+                Connection,
+                track_insert=_do_nothing,
+                track_delete=_do_nothing,
+                track_log_change=_do_nothing,
+                commit=lambda self: self.db.execute("COMMIT"),
+            )
+        case "front":
+            _replace(http_server, parse_head=_do_nothing)  # aiohttp then parses every request.
         case "batching":
-            target = BatchScheduler
-            target.begin = lambda self: self._loop.call_soon(self._release)
+            _replace(BatchScheduler, begin=lambda self: self._loop.call_soon(self._release))
         case "loop":
-            target = Writer
-            target._can_commit_inline = lambda *_: False
+            _replace(Writer, _can_commit_inline=lambda *_: False)
         case "replication":
-            pass  # it is started without a replica
+            pass  # The benchmark starts this node without a replica.
         case _:
-            raise SystemExit(f"no such part: {part}")
+            raise SystemExit(f"unknown part: {part}")
 
 
 if __name__ == "__main__":
-    switch_off(sys.argv[1])
+    disable(sys.argv[1])
     sys.exit(server.main(sys.argv[2:]))
