@@ -31,11 +31,8 @@ from .routes import Permission
 UNAUTHORIZED = "Authorization token required or invalid"
 FORBIDDEN = "Insufficient permissions"
 _SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
-_PERMISSIONS: tuple[Permission, ...] = (
-    "read",
-    "write",
-    "admin",
-)  # Each includes the ones before it.
+# Each permission includes the ones before it.
+_PERMISSIONS: tuple[Permission, ...] = ("read", "write", "admin")
 
 
 class Origins:

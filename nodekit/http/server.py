@@ -67,9 +67,8 @@ class HttpServer:
         # All transports, including aiohttp's. Each maps to its number of unsent bytes (-1 if it is
         # closing) and the time when that number last changed.
         self.transports: dict[asyncio.Transport, tuple[int, float]] = {}
-        self.idle_aiohttp_transports: dict[
-            asyncio.Transport, None
-        ] = {}  # An ordered set, oldest first.
+        # An ordered set, oldest first.
+        self.idle_aiohttp_transports: dict[asyncio.Transport, None] = {}
         self.is_stopping = False
         self.unconfirmed = UnconfirmedResponses()
         self._name = name
@@ -148,7 +147,7 @@ class HttpServer:
     def register(self, connection: Connection, transport: asyncio.Transport) -> bool:
         """Track a new connection.
 
-        Return False if the limit is reached and no connection is idle.
+        The result is False if the limit is reached and no connection is idle.
         """
         if len(self.transports) >= self.max_connections and not self._evict_idle():
             self._warn(f"rejected a connection: {_LIMIT_REACHED}")
@@ -205,9 +204,8 @@ class HttpServer:
         This closes a sixteenth of the idle connections at once, so that the server does not have to
         sort them for every new connection.
         """
-        idle_transports = list(self.idle_aiohttp_transports)[
-            : 1 + len(self.idle_aiohttp_transports) // 16
-        ]
+        count = 1 + len(self.idle_aiohttp_transports) // 16
+        idle_transports = list(self.idle_aiohttp_transports)[:count]
         for transport in idle_transports:
             del self.idle_aiohttp_transports[transport]
             self.transports.pop(transport, None)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodekit.formats import encoding as text
+from nodekit.formats import encoding
 
 SECRET = "rahasia-klaster-é"
 ENCODED_SECRETS = {
@@ -27,40 +27,40 @@ ENCODED_SECRETS = {
 def test_secret_is_read_from_any_encoding(content: bytes, tmp_path: Path) -> None:
     file = tmp_path / "secret.txt"
     file.write_bytes(content)
-    assert text.read_stripped(file) == SECRET
+    assert encoding.read_stripped(file) == SECRET
 
 
 def test_crlf_is_normalized_and_blank_lines_are_kept(tmp_path: Path) -> None:
     file = tmp_path / "lines.txt"
     file.write_bytes(b"one\r\n\r\ntwo\r\n")
-    assert text.read(file) == "one\n\ntwo\n"
+    assert encoding.read(file) == "one\n\ntwo\n"
 
 
 def test_legacy_code_page_is_rejected_with_position(tmp_path: Path) -> None:
     file = tmp_path / "secret.txt"
     file.write_bytes("one\ncafé".encode("cp1252"))
     with pytest.raises(
-        text.TextError, match=r"secret\.txt is not UTF-8 \(0xE9 at byte 7, line 2\)"
+        encoding.TextError, match=r"secret\.txt is not UTF-8 \(0xE9 at byte 7, line 2\)"
     ):
-        text.read(file)
+        encoding.read(file)
 
 
 def test_truncated_utf_16_is_rejected() -> None:
-    with pytest.raises(text.TextError, match="not valid UTF-16-LE"):
-        text.decode(codecs.BOM_UTF16_LE + b"a\x00b")
+    with pytest.raises(encoding.TextError, match="not valid UTF-16-LE"):
+        encoding.decode(codecs.BOM_UTF16_LE + b"a\x00b")
 
 
 @pytest.mark.parametrize("json", ['{"a":"é"}', "1", '"x"', "[]", " {}"])
 def test_json_is_converted_to_utf_8(json: str) -> None:
     plain = json.encode()
-    assert text.to_utf8(plain) is plain
-    assert text.to_utf8(codecs.BOM_UTF8 + plain) == plain
+    assert encoding.to_utf8(plain) is plain
+    assert encoding.to_utf8(codecs.BOM_UTF8 + plain) == plain
     for codec in ("utf-16", "utf-16-le", "utf-16-be", "utf-32"):
-        assert text.to_utf8(json.encode(codec)) == plain
+        assert encoding.to_utf8(json.encode(codec)) == plain
 
 
 def test_empty_input_is_valid(tmp_path: Path) -> None:
     file = tmp_path / "empty"
     file.write_bytes(codecs.BOM_UTF8)
-    assert text.read_stripped(file) == ""
-    assert text.to_utf8(b"") == b""
+    assert encoding.read_stripped(file) == ""
+    assert encoding.to_utf8(b"") == b""

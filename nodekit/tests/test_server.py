@@ -314,9 +314,9 @@ async def test_timeouts_close_slow_idle_and_non_reading_clients() -> None:
             await asyncio.open_connection("127.0.0.1", port) for _ in range(4)
         ]
         slow[1].write(b"GET /read")
-        not_reading[1].write(get(b"/slow?deaf"))
+        not_reading[1].write(get(b"/slow?not-reading"))
         await until(lambda: node.pending)
-        waiting[1].write(get(b"/slow?patient"))
+        waiting[1].write(get(b"/slow?waiting"))
         await until(
             lambda: len(node.pending) == 2 and sum(c.is_idle for c in server.connections) == 1
         )

@@ -143,8 +143,8 @@ class Raft:
             if effects.persist is not None:
                 encode(effects.persist)
                 node.persisted(effects.persist.seq, self.now_ms)
-        if node.handed_out - node.snapshot_index >= 1_000:
-            node.snapshot_taken(node.handed_out, b"", 100)
+        if node.delivered_index - node.snapshot_index >= 1_000:
+            node.snapshot_taken(node.delivered_index, b"", 100)
 
     def run(self) -> None:
         """Deliver messages until none are left."""
@@ -160,7 +160,7 @@ class Raft:
         assert isinstance(accepted, raft.Accepted)
         self.flush(1)
         self.run()
-        assert self.nodes[1].handed_out >= accepted.last_index
+        assert self.nodes[1].delivered_index >= accepted.last_index
 
     def produce(self, count: int) -> int:
         """Store `count` messages and return the first sequence number."""

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import import_paths  # noqa: F401
 import systems
-from run import closed_loop, cpu_s, fill, median
-from systems import QueueCluster, Session
+from run import closed_loop, fill, median
+from systems import QueueCluster, Session, cpu_s
 
 from testkit.bench.event_loop import run_with_uvloop
 

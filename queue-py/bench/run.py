@@ -29,6 +29,7 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import import_paths  # noqa: F401
@@ -128,8 +129,8 @@ class Bench:
                 if size == 4096 and clients == 1:
                     continue
                 await self.run_rounds(
-                    lambda s, n=clients, b=batch, z=size: self._produce(s, n, b, z)
-                )  # type: ignore[misc]
+                    partial(self._produce, clients=clients, batch=batch, size=size)
+                )
 
     async def _produce(self, system: System, clients: int, batch: int, size: int) -> None:
         body = b"x" * size
