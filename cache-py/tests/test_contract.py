@@ -1,4 +1,4 @@
-"""The common contract, checked from outside on the real main.py (testkit.contract)."""
+"""The HTTP and startup contract that all services share, checked against the real `main.py`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SERVICE = contract.Service(
     strings=("key",),
     get="/read?key=contract",
     skip=("/admin/join", "/admin/leave"),
-    link_path=None,  # nodekit's own, and tested there
+    link_path=None,  # nodekit's tests cover the peer endpoint.
 )
 
 

@@ -1,8 +1,9 @@
-"""When are two worlds the same? When they differ only in names that nobody can tell apart.
+"""Canonical fingerprints of model states, so that equivalent states are explored only once.
 
-Numbers, request ids, operation ids and tokens are only ever compared within their own space (a
-home's, a node's), so only their rank counts. Points in time count by their distance from now. Nodes
-that play the same part may change places: the smallest of the permuted pictures stands for all.
+Sequence numbers, request IDs, operation IDs and tokens are only compared with others of the same
+kind from the same node, so each is replaced by its rank. Times are made relative to the current
+time. Nodes with the same role are interchangeable, so the caller takes the smallest fingerprint
+over their permutations.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import GetM, GetS, Renew, RenewAck
 from mesi_cache.core.sequence import EPOCH_SHIFT
 
-# Spaces of names: 4 bits of kind and 4 of node above everything that a name can be.
+# An identifier is tagged with 4 bits for its kind and 4 bits for its node, above its own bits.
 _SPACE, _NODE = 72, 68
 _NUMBER, _REQUEST, _OPERATION, _TOKEN = 1, 2, 3, 4
-_EPOCH = EPOCH_SHIFT  # names of different lives are never equal in rank
+_EPOCH = EPOCH_SHIFT  # Identifiers from different epochs are ranked separately.
 
 Flat = list[Any]
 
 
 class Picture:
-    """One machine (or the letters) as a flat list, under one renaming of the nodes."""
+    """A builder that flattens one machine or message into a list, under a renaming of nodes."""
 
     def __init__(self, names: list[str], renamed: dict[str, str], now_ms: float) -> None:
         self.out: Flat = []
@@ -36,7 +37,7 @@ class Picture:
         self._place = {name: place for place, name in enumerate(names)}
         self._now_ms = now_ms
 
-    # --- names ----------------------------------------------------------------------------------
+    # --- Identifiers and times ---
 
     def _in(self, kind: int, node: str, name: float) -> Any:
         if not name or name == float("inf"):
@@ -44,19 +45,19 @@ class Picture:
         return kind << _SPACE | self._place[self._as[node]] << _NODE | int(name)
 
     def _ms(self, at_ms: float) -> float:
-        """A point in time: how far ahead it is; one that is over is over."""
+        """Return the time until `at_ms`. All times in the past are equivalent."""
         return at_ms - self._now_ms if at_ms > self._now_ms else -1.0
 
     def _since(self, at_ms: float) -> float:
         return at_ms - self._now_ms
 
     def _rest(self, thing: Any, known: frozenset[str]) -> None:
-        """Fields that came into being after this page was written: as they are."""
+        """Append any fields that are not in `known`, without normalizing them."""
         for name in type(thing).__slots__:
             if name not in known:
                 self.out.append(repr(getattr(thing, name)))
 
-    # --- a machine --------------------------------------------------------------------------------
+    # --- Machine and cache ---
 
     def machine(self, machine: Machine) -> Flat:
         me, cache, home = machine.settings.me, machine.cache, machine.directory
@@ -157,7 +158,7 @@ class Picture:
             self.out += [self._in(_REQUEST, me, request), self._since(sent_ms)]
         self.out += ["waiting", *session.waiting]
 
-    # --- a home --------------------------------------------------------------------------------
+    # --- Directory ---
 
     def _home(self, me: str, home: Any) -> None:
         self.out += ["home", self._ms(home.grants_from_ms)]
@@ -234,16 +235,16 @@ class Picture:
             for operation_id, outcome in sorted(applied._outcomes[source].items()):
                 self.out += [self._in(_OPERATION, source, operation_id), repr(outcome)]
 
-    # --- messages ------------------------------------------------------------------------------
+    # --- Messages ---
 
     def letter(self, home: str, source: str, target: str, life: int, message: Any) -> Flat:
-        """`home` is that of the message's key."""
+        """Flatten a message in flight. `home` is the home of the message's key."""
         self.out += [self._as[source], self._as[target], life]
         self._message(source, target, message, home)
         return self.out
 
     def _message(self, source: str, target: str, message: Any, home: str = "") -> None:
-        """A field means the same in every message that has it."""
+        """Flatten a message. A field name has the same meaning in all message types."""
         home = home or source
         cache = target if home == source else source
         if isinstance(message, GetS | GetM | Renew):
@@ -261,7 +262,7 @@ class Picture:
                 case "operation_id" | "floor":
                     self.out.append(self._in(_OPERATION, cache, value))
                 case "origin":
-                    pass  # only for people
+                    pass  # Used only for logging.
                 case "pending":
                     for pending in value:
                         self._message(home, cache, pending, home)
@@ -276,7 +277,7 @@ _ASKED = frozenset(QueuedRequest.__slots__)
 
 
 def _matters(line: Line, event: Event, ref: int) -> bool:
-    """Would this timer still do something?"""
+    """Return whether this resend timer would still have an effect."""
     match event:
         case Event.LOAD:
             return line.request is not None and line.request.id == ref
@@ -287,7 +288,7 @@ def _matters(line: Line, event: Event, ref: int) -> bool:
 
 
 def ranked(machines: Iterable[Flat], letters: Iterable[Flat], more: Flat) -> int:
-    """One world's mark: names by their rank in their space, letters as a set."""
+    """Hash a state, with identifiers replaced by their ranks and message order ignored."""
     machines, letters = list(machines), list(letters)
     first = 1 << _SPACE
     names = {

@@ -1,4 +1,4 @@
-"""Nodes inside the test's own process, linked to each other over loopback."""
+"""Helpers that run embedded nodes in the test process, connected over loopback."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def free_ports(count: int) -> list[int]:
 
 @asynccontextmanager
 async def nodes(count: int, root: Path, **flags: object) -> AsyncIterator[list[CacheNode]]:
-    """`count` nodes that reach each other."""
+    """Start a cluster of `count` nodes and wait until they are all connected."""
     addrs = [f"127.0.0.1:{port}" for port in free_ports(count)]
     peers = [f"http://{addr}" for addr in addrs]
     async with AsyncExitStack() as stack:
@@ -28,7 +28,9 @@ async def nodes(count: int, root: Path, **flags: object) -> AsyncIterator[list[C
             )
             for number, addr in enumerate(addrs)
         ]
-        await until(lambda: all(_linked(node, count - 1) for node in started), "all are linked")
+        await until(
+            lambda: all(_linked(node, count - 1) for node in started), "all nodes are connected"
+        )
         yield started
 
 
@@ -38,24 +40,25 @@ def _linked(node: CacheNode, others: int) -> bool:
 
 
 async def until(condition: Callable[[], bool], what: str, timeout_s: float = 20.0) -> None:
+    """Poll until `condition` is true, or fail after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
+        assert time.monotonic() < deadline, f"timed out after {timeout_s} s waiting until {what}"
         await asyncio.sleep(0.01)
 
 
 async def until_it(condition: Callable[[], Awaitable[bool]], what: str) -> None:
-    """`until` for what has to be asked for."""
+    """Like `until`, for an asynchronous condition."""
     deadline = time.monotonic() + 20
     while True:
         if await condition():
             return
-        assert time.monotonic() < deadline, f"not within 20 s: {what}"
+        assert time.monotonic() < deadline, f"timed out after 20 s waiting until {what}"
         await asyncio.sleep(0.01)
 
 
 def key_at(nodes: list[CacheNode], home: int, prefix: str = "k") -> str:
-    """A key whose home is node `home`."""
+    """Return a key whose home is `nodes[home]`."""
     node = nodes[0]._member.node
     assert node is not None
     placement = node.machine.placement

@@ -1,4 +1,4 @@
-"""An origin in a dict that can be away, slow, full, read-only, or bad for single keys."""
+"""An in-memory `Origin` with switches for each kind of failure."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from mesi_cache.storage.store import StoreUnavailableError
 
 
 class FakeOrigin:
-    """What a store elsewhere may do to us, one attribute each."""
+    """A dict-backed origin. Tests set its attributes to simulate failures and capabilities."""
 
     def __init__(self, values: dict[str, bytes] | None = None) -> None:
         self.values = values or {}
-        self.left_ms: dict[str, int] | None = None  # a store that knows deadlines has a dict here
+        self.left_ms: dict[str, int] | None = None  # Set to a dict to support expiry.
         self.away = False
         self.read_only = False
-        self.bad: set[str] = set()  # keys that cannot be written
-        self.slow = False  # what is written takes effect when `arrive` is called, unanswered
+        self.bad: set[str] = set()  # Writes to these keys fail.
+        self.slow = False  # Writes time out, and take effect at `apply_delayed`.
         self.late: list[OriginWrite] = []
-        self.homes: set[str] | None = None  # a store that remembers who was there has a set here
+        self.homes: set[str] | None = None  # Set to a set to support registration.
         self.warnings: Sequence[str] = ()
         self.loss_window_ms = 0.0
         self.marked = 0
@@ -73,7 +73,7 @@ class FakeOrigin:
             return WriteRejectedError("405")
         if self.slow:
             self.late.append(change)
-            return StoreUnavailableError("no answer")
+            return StoreUnavailableError("timed out")
         self._change(change)
         return None
 
@@ -88,7 +88,7 @@ class FakeOrigin:
             self.left_ms[change.key] = change.ttl_ms
 
     def arrive(self) -> None:
-        """What was thought to have failed happens after all."""
+        """Apply the writes that were reported as timed out."""
         for change in self.late:
             self._change(change)
         self.late.clear()

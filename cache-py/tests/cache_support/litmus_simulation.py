@@ -1,8 +1,8 @@
-"""A litmus table: a few machines, a few clients, a network that shuffles. Lean, because a verdict
-needs tens of thousands of runs: no disks, no faults but those of the network.
+"""A lightweight simulation for litmus tests.
 
-`WatchedTable` plays the same runs and says what they met: a verdict counts only if the seeds really
-lead to other orders, evictions, lost messages and leases that run out.
+A meaningful result needs tens of thousands of runs, so this simulation has no disks and injects
+only network faults. `InstrumentedRun` also records what happened in a run, so that tests can verify
+that the seeds produce different orders, evictions, lost messages and expired leases.
 """
 
 from __future__ import annotations
@@ -23,19 +23,20 @@ from mesi_cache.core.step import Found, Step, Unavailable
 
 Test = dict[str, Any]
 GIVE_UP_MS = 60_000.0
-# How the seed may set the table: (slots, lease, how long a slow message takes, chances).
+# The seed selects one profile: (capacity, lease, maximum delay of a slow message, probability of a
+# slow message, probability of a loss).
 _MOODS = (
-    (8, 2_000, 3.0, 0.1, 0.0),  # quiet
-    (8, 2_000, 20.0, 0.3, 0.0),  # much reordering
-    (1, 2_000, 3.0, 0.1, 0.0),  # every second access evicts
-    (2, 2_000, 20.0, 0.2, 0.01),  # losses and repetitions
-    (8, 50, 50.0, 0.2, 0.0),  # leases run out under way
-    (8, 50, 3.0, 0.1, 0.0),  # one direction of one link is cut for longer than a lease
+    (8, 2_000, 3.0, 0.1, 0.0),  # Calm network.
+    (8, 2_000, 20.0, 0.3, 0.0),  # Heavy reordering.
+    (1, 2_000, 3.0, 0.1, 0.0),  # Frequent evictions.
+    (2, 2_000, 20.0, 0.2, 0.01),  # Lost and duplicated messages.
+    (8, 50, 50.0, 0.2, 0.0),  # Leases expire while grants are in flight.
+    (8, 50, 3.0, 0.1, 0.0),  # A one-way partition that outlasts a lease.
 )
 _CUT_MS = 80.0
-_CROWD = " crowd"  # a key that only takes up room
+_CROWD = " crowd"  # Read only to cause evictions.
 _MOST_NODES = 8
-_SUFFIXES = 97  # prime to the number of moods, so that each meets all
+_SUFFIXES = 97  # Coprime to the number of profiles, so that all pairs occur.
 
 
 @lru_cache
@@ -44,22 +45,22 @@ def _placement(nodes: int) -> Placement:
 
 
 class Inconclusive(Exception):
-    """A client was told 503: this run proves nothing."""
+    """A client received a 503, so the run proves nothing."""
 
 
 class Table:
-    """One run of one test: the same events in the same order for the same seed."""
+    """One run of one litmus test. The seed determines all events and their order."""
 
     def __init__(self, test: Test, seed: int) -> None:
         self.rng = Random(seed)
         slots, lease_ms, self._slow_ms, self._slow, self._lose = _MOODS[seed % len(_MOODS)]
         self._threads: list[list[list[Any]]] = test["threads"]
         self._forbidden: dict[str, int] = test["forbidden"]
-        # Three nodes, on which more threads go round, or a node for each of them.
+        # Usually each thread has its own node, but sometimes more threads share three nodes.
         crowded = len(self._threads) > 3 and self.rng.random() < 0.3
         placement = _placement(3 if crowded else min(_MOST_NODES, max(3, len(self._threads))))
         names = placement.members
-        # A suffix drawn by the seed spreads the keys over other homes.
+        # The suffix moves the keys to different homes for different seeds.
         self._suffix = f".{seed % _SUFFIXES}"
         self.keys = {op[1] for thread in self._threads for op in thread}
         self.now_ms = 1_000.0
@@ -73,7 +74,7 @@ class Table:
             machine.incarnations.update(dict.fromkeys(names, 1))
         self._crowded = slots < 8
         self._memory = {key + self._suffix: Record(b"0", 1) for key in (*self.keys, _CROWD)}
-        # Looking at the clock now and then is what a timer comes to, and costs less.
+        # Periodic ticks are cheaper than exact timers and have the same effect.
         self._tick_ms = lease_ms / 2.5 if lease_ms < 1_000 else 40.0
         for name in names:
             self._at(self.rng.random() * self._tick_ms, self._tick, name)
@@ -86,9 +87,9 @@ class Table:
         self.registers: dict[str, int] = {}
 
     def play(self) -> dict[str, int]:
-        """Registers, and the final values of the keys that `forbidden` names."""
+        """Run the test. Return the registers and the final values of the keys in `forbidden`."""
         rng, names = self.rng, list(self.machines)
-        # Somebody may hold a copy from before: old copies are what goes wrong.
+        # Warm up some caches, because violations are caused by stale copies.
         for key in sorted(self.keys):
             for name in names:
                 if rng.random() < 0.3:
@@ -96,7 +97,7 @@ class Table:
         if rng.random() < 0.7:
             self._run(lambda: not self._waiting)
         self._began_ms, self._healed_ms = self.now_ms, self.now_ms + _CUT_MS
-        # Behind a cut a write takes a lease; the others must still be there by then.
+        # During a partition a write takes a whole lease, so spread the threads to overlap it.
         spread_ms = _CUT_MS if self._cut[0] else 3.0
         first = rng.randrange(len(names))
         for number, thread in enumerate(self._threads):
@@ -114,10 +115,10 @@ class Table:
         self._run(lambda: len(final) == len(asked))
         return {**self.registers, **final}
 
-    # --- clients ------------------------------------------------------------------------------
+    # --- Clients ---
 
     def _next(self, name: str, thread: Any) -> None:
-        """The thread's next operation; it waits for the answer."""
+        """Start the thread's next operation, which schedules the following one when it ends."""
         operation = next(thread, None)
         if operation is None:
             self._left -= 1
@@ -150,7 +151,7 @@ class Table:
         self._waiting[name, token] = (None, None, then)
         self._carry_out(name, step)
 
-    # --- the world ----------------------------------------------------------------------------
+    # --- Event loop and network ---
 
     def _at(self, delay_ms: float, action: Any, *arguments: Any) -> None:
         self._number += 1
@@ -162,7 +163,7 @@ class Table:
             self.now_ms, _, action, arguments = pop(events)
             action(*arguments)
             if self.now_ms > GIVE_UP_MS:
-                raise AssertionError("nobody makes progress")
+                raise AssertionError("the run made no progress")
 
     def _arrive(self, name: str, source: str, message: Message) -> None:
         step = Step(self.now_ms, 0.0)
@@ -218,7 +219,7 @@ class Table:
 
 
 class WatchedTable(Table):
-    """Counts what happens, and sums up the order of events in `order` (a checksum)."""
+    """A run that counts events, and computes a checksum of their order in `order`."""
 
     def __init__(self, test: Test, seed: int) -> None:
         self.order = 0

@@ -1,4 +1,4 @@
-"""Clients on all nodes whose calls become a history, and the faults under which they go on."""
+"""A client workload that records a history, and the faults to inject while it runs."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from testkit.checkers import linearizable
 from testkit.cluster import Cluster, HttpClient, Reply
 from testkit.cluster.http import Outcome
 
-KEYS = 10  # with homes on every node
+KEYS = 10  # Enough for every node to be the home of some.
 CLIENTS = 6
-MAX_UNKNOWN = 5  # changes of one key: each doubles the orders that the checker has to try
-PATIENT_S, HASTY_S = 8.0, 0.3  # most of the clients do not wait for an answer that is slow
-HOLD_S = LEASE_MS / 1000 + 0.2  # longer than a lease: what is tested is that time has passed
-BUSY_S = 120.0  # how long a node may take to start where others use the processor
+MAX_UNKNOWN = 5  # Unknown outcomes per key. Each doubles the checker's work.
+PATIENT_S, HASTY_S = 8.0, 0.3  # Most clients use the short one.
+HOLD_S = LEASE_MS / 1000 + 0.2  # Long enough for a lease to expire.
+BUSY_S = 120.0  # Generous, because the machine may be busy.
 
 
 async def ask(
     http: HttpClient, path: str, body: object, name: str | None, limit_s: float
 ) -> Outcome:
-    """POST, under an Idempotency-Key if there is one."""
+    """Send a POST request, with `name` as its idempotency key if it is given."""
     return await http.request(
         "POST",
         path,
@@ -36,7 +36,7 @@ async def ask(
 
 
 class Load:
-    """Each client goes on at the next node after a few calls, or when it is not answered."""
+    """Concurrent clients. Each switches to the next node after a few requests or a failure."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.recorder = Recorder()
@@ -45,14 +45,15 @@ class Load:
         self._seed = seed
         self._keys = [
             f"{seed}-h{number}" for number in range(KEYS)
-        ]  # a history begins with nothing
-        self._retired: list[str] = []  # these are only read
+        ]  # Fresh keys, because the checker assumes that they start absent.
+        self._retired: list[str] = []  # Keys that are no longer written.
         self._stop = False
         self._names = 0
-        self._versions: dict[str, int] = {}  # as somebody last heard, for compare-and-set
+        self._versions: dict[str, int] = {}  # The last version seen, for compare-and-set.
         self._answered: list[tuple[str, dict[str, Any], str, tuple[int, Any]]] = []
 
     async def client(self, number: int) -> None:
+        """Run one client until `stop` is called."""
         rng = random.Random(f"{self._seed} {number}")
         me, at = f"c{number}", number % self._cluster.size
         while not self._stop:
@@ -66,7 +67,7 @@ class Load:
             at = (at + 1) % self._cluster.size
 
     def _key(self, rng: random.Random) -> str:
-        """A key to change. However long a fault lasts, its history can still be judged."""
+        """Choose a key to write. Retire keys with too many unknown outcomes to be checked."""
         place = rng.randrange(KEYS)
         if self.recorder.unknown[self._keys[place]] >= MAX_UNKNOWN:
             self._retired.append(self._keys[place])
@@ -108,7 +109,7 @@ class Load:
         rng: random.Random,
         limit_s: float,
     ) -> Reply | None:
-        """Half of these have a name, under which the next node is asked if this one fails."""
+        """Send a write. Half of them have an idempotency key and are retried on other nodes."""
         call = self.recorder.begin(me, path, body)
         self._names += 1
         name = f"{self._seed}-{self._names}" if rng.random() < 0.5 else None
@@ -132,7 +133,7 @@ class Load:
     async def _same_answer(
         self, http: HttpClient, rng: random.Random, limit_s: float
     ) -> Reply | None:
-        """A named change is asked for again long after it was answered."""
+        """Repeat an earlier idempotent write, and assert that the response is the same."""
         if not self._answered:
             return None
         path, body, name, first = rng.choice(self._answered)
@@ -144,13 +145,13 @@ class Load:
         return reply
 
     async def more(self, count: int) -> None:
-        """So many more calls are begun."""
+        """Wait until `count` more requests have started."""
         goal = len(self.recorder.history) + count
 
         async def reached() -> bool:
             return len(self.recorder.history) >= goal
 
-        await until(reached, "the load goes on", BUSY_S)
+        await until(reached, "the workload makes progress", BUSY_S)
 
     def end(self) -> None:
         self._stop = True
@@ -160,10 +161,10 @@ class Load:
 async def load_on(
     cluster: Cluster, seed: int, *, undecided: Callable[[str], None] | None = None
 ) -> AsyncIterator[Load]:
-    """The load runs inside; what it has seen must be linearizable, key by key.
+    """Run the workload inside the context, and then check that its history is linearizable.
 
-    `undecided` is told if so many changes of a key have an unknown outcome that the checker cannot
-    try all orders; without it that is an error as well.
+    A history with too many unknown outcomes cannot be checked. That is an error unless
+    `on_undecided` is given, in which case it is called with a description.
     """
     load = Load(cluster, seed)
     async with asyncio.TaskGroup() as group:
@@ -179,14 +180,14 @@ async def load_on(
         verdict.require()
 
 
-# --- faults: each holds while its context is open ---------------------------------------------
+# --- Faults, each of which lasts while its context is open ---
 
 Fault = AbstractAsyncContextManager[None]
 
 
 @asynccontextmanager
 async def paused(cluster: Cluster, node: int) -> AsyncIterator[None]:
-    """SIGSTOP for longer than a lease: it must come back without an old value."""
+    """Pause a node with SIGSTOP."""
     cluster.pause(node)
     try:
         yield
@@ -196,8 +197,7 @@ async def paused(cluster: Cluster, node: int) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def isolated(cluster: Cluster, node: int) -> AsyncIterator[None]:
-    """A node whose links are silent both ways, while clients still reach it. What was sent
-    meanwhile arrives late."""
+    """Silently hold all peer traffic of a node and deliver it later. Clients are unaffected."""
     for other in range(cluster.size):
         if other != node:
             cluster.blackhole(node, other)
@@ -209,7 +209,7 @@ async def isolated(cluster: Cluster, node: int) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def cut_one_way(cluster: Cluster, node: int) -> AsyncIterator[None]:
-    """What `node` sends no longer reaches the next one: reset and refused."""
+    """Reset and refuse connections from `node` to the next node."""
     cluster.cut(node, (node + 1) % cluster.size, one_way=True)
     try:
         yield
@@ -219,7 +219,7 @@ async def cut_one_way(cluster: Cluster, node: int) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def silent_one_way(cluster: Cluster, node: int) -> AsyncIterator[None]:
-    """What `node` sends to the next one is swallowed until later, while answers come in."""
+    """Silently hold the traffic from `node` to the next node, but not in the other direction."""
     cluster.blackhole(node, (node + 1) % cluster.size, one_way=True)
     try:
         yield
@@ -229,7 +229,7 @@ async def silent_one_way(cluster: Cluster, node: int) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def killed(cluster: Cluster, node: int) -> AsyncIterator[None]:
-    """kill -9 of a node that is home of some keys and owner of others."""
+    """Kill a node with SIGKILL, and restart it afterward."""
     cluster.kill(node)
     try:
         yield
@@ -239,7 +239,7 @@ async def killed(cluster: Cluster, node: int) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def restarted(cluster: Cluster, node: int) -> AsyncIterator[None]:
-    """SIGTERM: it gives its lines back, and comes again."""
+    """Stop a node gracefully with SIGTERM, and restart it afterward."""
     await cluster.nodes[node].terminate(BUSY_S)
     try:
         yield
@@ -248,7 +248,7 @@ async def restarted(cluster: Cluster, node: int) -> AsyncIterator[None]:
 
 
 async def all_killed(cluster: Cluster) -> None:
-    """kill -9 of all of them at the same moment."""
+    """Kill all nodes at the same moment, and restart them."""
     cluster.power_cut()
     await cluster.start_all(BUSY_S)
 

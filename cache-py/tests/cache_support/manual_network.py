@@ -1,4 +1,4 @@
-"""Machines on a table: the test decides which message arrives when."""
+"""A cluster of core machines in which the test controls the delivery of every message."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ LEASE_MS = 1_000
 
 
 class LittleNet:
-    """`wires[a, b]` holds what a has sent to b and what has not arrived yet, oldest first."""
+    """Machines connected by queues.
+
+    `in_flight[a, b]` holds the undelivered messages from a to b, oldest first. Messages to self and
+    loads from main memory complete immediately.
+    """
 
     def __init__(
         self, *names: str, capacity: int = 4, policy: Policy = "lru", capacity_bytes: int = 1 << 62
@@ -30,13 +34,13 @@ class LittleNet:
         self.wires: dict[tuple[str, str], list[Message]] = {}
         self.answers: dict[tuple[str, int], Response] = {}
         self.notes: dict[str, list[Transition]] = {name: [] for name in names}
-        self.store_fails = ""  # why main memory cannot be read
+        self.store_fails = ""  # If set, loads fail with this reason.
         for name in names:
             self.start(name, 1)
         self.introduce()
 
     def start(self, name: str, epoch: int) -> Machine:
-        """A new life of `name`, with what its log remembers."""
+        """Start a new incarnation of `name`, restoring the outcomes from its log."""
         rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in self.log[name] if x.source]
         retries = [
             (x.once.name, x.once.fingerprint, x.once_until_ms, x.outcome)
@@ -64,13 +68,13 @@ class LittleNet:
         return machine
 
     def introduce(self) -> None:
-        """Everybody knows which life everybody is in."""
+        """Make every machine aware of the current incarnation of every other one."""
         for machine in self.machines.values():
             for name, other in self.machines.items():
                 machine.incarnations[name] = other.epoch
 
     def key_of(self, home: str, number: int = 0) -> str:
-        """The `number`th key whose home is `home`."""
+        """Return the key at index `number` among those whose home is `home`."""
         placement = self.machines[self.names[0]].placement
         keys = (f"k{i}" for i in range(10_000))
         return [key for key in (next(keys) for _ in range(200)) if placement.home(key) == home][
@@ -83,7 +87,7 @@ class LittleNet:
     def ask(
         self, name: str, key: str, operation: Operation | None = None, once: str = ""
     ) -> tuple[str, int]:
-        """A client's call; its answer appears in `answers` under what this returns."""
+        """Start a client call. Return the key under which `responses` will hold its response."""
         step = self.step()
         named = IdempotencyKey.for_operation(once, key, operation) if once and operation else None
         token = self.machines[name].cache.submit(step, key, operation, named)
@@ -91,6 +95,7 @@ class LittleNet:
         return name, token
 
     def execute(self, name: str, step: Step) -> None:
+        """Execute the effects of a step of machine `name`."""
         for logged in step.log:
             self.log[name].append(logged)
             if logged.record is not None:
@@ -104,7 +109,7 @@ class LittleNet:
             else:
                 self.wires.setdefault((name, target), []).append(message)
         for token, answer in step.responses:
-            assert (name, token) not in self.answers, "answered twice"
+            assert (name, token) not in self.answers, "duplicate response"
             self.answers[name, token] = answer
         for key in step.load:
             after = self.step()
@@ -115,7 +120,7 @@ class LittleNet:
             self.execute(name, after)
 
     def deliver(self, source: str, target: str, kind: type | None = None) -> Message:
-        """The oldest message (of `kind`) on its way arrives."""
+        """Deliver and return the oldest message in flight, or the oldest of type `kind`."""
         wire = self.wires[source, target]
         at = next(i for i, m in enumerate(wire) if kind is None or isinstance(m, kind))
         message = wire.pop(at)
@@ -128,7 +133,7 @@ class LittleNet:
         self.execute(target, step)
 
     def flow(self) -> None:
-        """Everything on its way arrives, until nothing is."""
+        """Deliver messages until none is in flight."""
         while any(self.wires.values()):
             for (source, target), wire in list(self.wires.items()):
                 if wire:
@@ -138,7 +143,7 @@ class LittleNet:
         self.wires.clear()
 
     def pass_time(self, ms: float) -> None:
-        """Time goes on; everybody does what is due, and nothing arrives."""
+        """Advance the clocks and run all timers, without delivering any message."""
         end_ms = self.now_ms + ms
         while self.now_ms < end_ms:
             self.now_ms = min(end_ms, self.now_ms + 50)

@@ -1,6 +1,6 @@
-"""The small clusters that are explored: two and three nodes, one and two keys, every mishap.
+"""The cases for the model checker: two or three nodes, one or two keys, and various faults.
 
-`python model_cases.py [NAME…] [--worlds N] [--all]` explores and prints how many worlds there are.
+Run `tests/model/run.py` to explore them and print the number of states.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Cas, Delete, Incr, Write
 
 Asks = list[Ask]
-RESENT, LAPSED, OVER = 720, 975, 1100  # see Budget
+RESENT, LAPSED, OVER = 720, 975, 1100  # Clock jumps. See FaultBudget.
 
 
 def _key(home: str, *names: str) -> str:
@@ -23,7 +23,7 @@ X3, Y3 = (_key(home, "a", "b", "c") for home in "ab")
 ONE, TWO, READ = Write(b"1"), Write(b"2"), None
 MORE = Incr(1)
 NAMED = Named("mine", Incr(1))
-NAMED_CAS = Named("mine", Cas(1, b"9"))  # with or without effect, by what has come before
+NAMED_CAS = Named("mine", Cas(1, b"9"))  # Has an effect only in some orders.
 
 
 def two_nodes(a: Asks, b: Asks) -> dict[str, Script]:
@@ -31,73 +31,73 @@ def two_nodes(a: Asks, b: Asks) -> dict[str, Script]:
 
 
 def three_nodes(a: Asks, b: Asks, c: Asks) -> dict[str, Script]:
-    """The key's home is a."""
+    """Return scripts for three nodes that all access one key, whose home is a."""
     return {"a": [(X3, o) for o in a], "b": [(X3, o) for o in b], "c": [(X3, o) for o in c]}
 
 
-# Those that the suite explores to the end at every run.
+# The test suite explores these cases completely.
 SMALL: dict[str, Case] = {
-    "two writers who read back": Case(two_nodes([ONE, READ], [TWO, READ])),
+    "two writers that read back": Case(two_nodes([ONE, READ], [TWO, READ])),
     "a write, a read and an eviction": Case(two_nodes([ONE, READ], [READ, TWO]), Budget(evict=1)),
     "a delete, a compare-and-set and a read": Case(
         two_nodes([ONE, Delete()], [Cas(1, b"2"), READ])
     ),
-    "a repeated message": Case(two_nodes([ONE], [TWO, READ]), Budget(repeat=1, evict=1)),
-    "a lost message and time": Case(
+    "a duplicated message": Case(two_nodes([ONE], [TWO, READ]), Budget(repeat=1, evict=1)),
+    "a lost message and a timeout": Case(
         two_nodes([], [MORE, READ]), Budget(drop=1, time=(RESENT, OVER)), most_letters=3
     ),
     "a crash of home or owner": Case(
         two_nodes([], [MORE, MORE]), Budget(crash=1, time=(OVER,)), most_letters=3
     ),
-    "leases that lapse": Case(
+    "leases that expire": Case(
         two_nodes([MORE], [READ]), Budget(time=(LAPSED, OVER)), most_letters=3
     ),
-    "two keys, each written here and read there": Case(
+    "two keys, each written on one node and read on the other": Case(
         {"a": [(X2, ONE), (Y2, READ)], "b": [(Y2, ONE), (X2, READ)]}
     ),
     "three nodes, two that write": Case(
         three_nodes([], [MORE, READ], [MORE, READ]), alike=("b", "c")
     ),
-    "three nodes, a change under two readers": Case(
+    "three nodes, a write with two readers": Case(
         three_nodes([MORE], [READ], [READ]), Budget(evict=1), alike=("b", "c"), most_letters=3
     ),
     "three nodes, two keys": Case(
         {"a": [(Y3, READ)], "b": [(X3, ONE)], "c": [(X3, READ), (Y3, ONE)]}, most_letters=3
     ),
-    "a named change, asked for again on the other node": Case(
+    "an idempotent write retried on the other node": Case(
         two_nodes([NAMED], [NAMED]), Budget(drop=1, crash=1, time=(OVER,)), most_letters=3
     ),
     "a node joins, and the first leaves": Case(
         {"a": [(X2, MORE)], "b": []}, joins="b", leaves="a", most_letters=5
     ),
-    "a named change without effect": Case(
+    "an idempotent write without effect": Case(
         two_nodes([ONE, NAMED_CAS], [NAMED_CAS]), Budget(crash=1, time=(OVER,)), most_letters=3
     ),
 }
-# Those that take minutes.
+# These cases take minutes to explore completely.
 LARGE: dict[str, Case] = {
     "a node joins, and writes": Case({"a": [], "b": [(X2, MORE)]}, joins="b", most_letters=6),
     "a node joins, both write": Case(
         {"a": [(X2, MORE)], "b": [(X2, MORE)]}, joins="b", most_letters=5
     ),
-    "a node joins, and one dies": Case(
+    "a node joins, and one crashes": Case(
         {"a": [(X2, MORE)], "b": []}, Budget(crash=1, time=(OVER,)), joins="b", most_letters=5
     ),
-    "a node joins, and its share is written meanwhile": Case(
+    "a node joins while one of its keys is written": Case(
         {"a": [(X2, ONE)], "b": []}, joins="b", most_letters=6
     ),
-    "three nodes, a named change, a crash": Case(
+    "three nodes, an idempotent write, a crash": Case(
         three_nodes([ONE], [NAMED_CAS], [NAMED_CAS]),
         Budget(crash=1, drop=1, time=(OVER,)),
         alike=("b", "c"),
         most_letters=3,
     ),
-    "a named change, whatever happens": Case(
+    "an idempotent write under all faults": Case(
         two_nodes([NAMED], [MORE, NAMED]),
         Budget(drop=1, crash=1, evict=1, time=(OVER,)),
         most_letters=3,
     ),
-    "three nodes that read and change": Case(
+    "three nodes that read and write": Case(
         three_nodes([READ], [MORE, READ], [MORE, READ]), alike=("b", "c"), most_letters=5
     ),
     "a lost message between readers": Case(
@@ -114,7 +114,7 @@ LARGE: dict[str, Case] = {
         alike=("b", "c"),
         most_letters=3,
     ),
-    "three nodes, somebody sleeps": Case(
+    "three nodes, one paused": Case(
         three_nodes([], [MORE, READ], [READ, MORE]),
         Budget(drop=1, sleep=1, time=(LAPSED, OVER)),
         most_letters=3,

@@ -1,10 +1,12 @@
-"""Breadth-first search over the pure core: every order in which messages can arrive.
+"""A model checker that explores every order of message delivery on the real core.
 
-A world is two or three machines, the messages on their way, what the clients have yet to ask, and a
-budget of mishaps. From each world every possible move is made; worlds that are the same (see
-canonical.py) are looked at once. Self-addressed messages and store reads happen at once, as in
-node.py. Where no move is left, time goes on by itself, nothing is lost any more, and everybody who
-still waits must be answered: nothing is stuck, whatever went wrong before.
+A *world* is one global state: two or three machines, the messages in flight, the clients' remaining
+operations and a budget of faults. The search is breadth-first and makes every possible move from
+each world. Equivalent worlds (see `canonical.py`) are visited once. Messages to self and loads from
+main memory complete immediately.
+
+When a world has no moves left, the checker advances time without further faults and asserts that
+every waiting client gets a response. This detects deadlocks.
 """
 
 from __future__ import annotations
@@ -36,51 +38,54 @@ from mesi_cache.core.step import Found, LogEntry, Missing, Step, Unavailable, Wr
 
 LEASE_MS = 1_000
 RESEND_MS = 700
-LONG_ENOUGH = 40  # jumps of time after which everybody must have his answer
+LONG_ENOUGH = 40  # Clock jumps within which every call must complete.
 
-Letter = tuple[str, str, int, Message]  # from, to, the sender's life, what
+Letter = tuple[str, str, int, Message]  # Source, target, the source's incarnation, message.
 Move = tuple[str, Any]
 
 
 @dataclass(frozen=True)
 class Named:
-    """An operation with an Idempotency-Key: who asks for it again must hear the same."""
+    """An operation with an idempotency key. Every retry must get the same outcome."""
 
     name: str
     operation: Operation
 
 
-Ask = Operation | Named | None  # None: a read
+Ask = Operation | Named | None  # None is a read.
 Script = Sequence[tuple[str, Ask]]
 
 
 @dataclass(frozen=True)
 class Budget:
-    """How often each mishap may still happen. `time` lists jumps, in the order in which they come:
-    720 is past every resend, 975 past the cache's part of a lease, 1100 past all of it."""
+    """How many more faults of each kind may occur.
+
+    `time` lists clock jumps in milliseconds, in order. 720 triggers all resends, 975 expires a
+    lease at the cache only, and 1100 expires it at the home too.
+    """
 
     drop: int = 0
     repeat: int = 0
     crash: int = 0
     evict: int = 0
-    sleep: int = 0  # a node does not notice a jump of time
+    sleep: int = 0  # A node's timers do not run during a clock jump.
     time: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
 class Case:
-    """What is explored: who asks for what, what may go wrong, how much may be on its way."""
+    """A model to explore: each node's operations, the faults and the bounds."""
 
     scripts: Mapping[str, Script]
     budget: Budget = Budget()
     most_letters: int = 4
     capacity: int = 1
-    alike: tuple[str, ...] = ()  # nodes that play the same part
-    joins: str = ""  # is no member at first, and wants to be one
-    leaves: str = ""  # wants to be none any more, after that
+    alike: tuple[str, ...] = ()  # Nodes that have the same role.
+    joins: str = ""  # A node that starts outside the cluster and joins it.
+    leaves: str = ""  # A node that leaves after that.
 
     def first_members(self, name: str) -> Members:
-        """The list that `name` begins with."""
+        """Return the member list that `name` starts with."""
         if name == self.joins:
             return Members(0, ((name, name),))
         return initial_members(tuple(each for each in self.scripts if each != self.joins))
@@ -89,7 +94,7 @@ class Case:
         return _placement(tuple(self.scripts))
 
     def renamings(self) -> list[dict[str, str]]:
-        """Every way in which nodes that are alike may change places."""
+        """Return every permutation of the symmetric nodes."""
         return [
             {name: name for name in self.scripts} | dict(zip(self.alike, order, strict=True))
             for order in permutations(self.alike)
@@ -98,21 +103,23 @@ class Case:
 
 @dataclass
 class World:
+    """One global state of the model."""
+
     case: Case
     budget: Budget
     now_ms: float = 1_000.0
-    asked_of: dict[str, int] = field(default_factory=dict)  # how much of each script is begun
+    asked_of: dict[str, int] = field(default_factory=dict)  # Operations started per node.
     packed: dict[str, bytes] = field(default_factory=dict)
     letters: list[Letter] = field(default_factory=list)
     memory: dict[str, dict[str, Record]] = field(default_factory=dict)
     logs: dict[str, list[LogEntry]] = field(default_factory=dict)
-    # (node, token) -> the key, the version that was acknowledged when the call was made, its name
+    # (node, token) -> (key, version acknowledged when the call started, idempotency key).
     waiting: dict[tuple[str, int], tuple[str, int, str]] = field(default_factory=dict)
-    told: dict[str, Outcome] = field(default_factory=dict)  # name -> what its first asker heard
+    told: dict[str, Outcome] = field(default_factory=dict)  # By idempotency key.
     acknowledged: dict[str, int] = field(default_factory=dict)
-    members: dict[str, Members] = field(default_factory=dict)  # as each has them on its disk
-    taken: dict[str, tuple[str, ...]] = field(default_factory=dict)  # who has handed over all there
-    wishes: tuple[str, ...] = ()  # members-to-be, and members that want to leave
+    members: dict[str, Members] = field(default_factory=dict)  # Each node's durable list.
+    taken: dict[str, tuple[str, ...]] = field(default_factory=dict)  # Completed handovers.
+    wishes: tuple[str, ...] = ()  # Nodes that still have to join or leave.
     machines: dict[str, Machine] = field(default_factory=dict, repr=False)
 
     @classmethod
@@ -127,17 +134,17 @@ class World:
         return world
 
     def pack(self) -> World:
-        """As it lies in the queue."""
+        """Pickle the machines, so that the world takes little memory in the queue."""
         for name, machine in self.machines.items():
             self.packed.setdefault(name, pickle.dumps(machine, pickle.HIGHEST_PROTOCOL))
         self.machines = {}
         return self
 
     def unpacked(self) -> dict[str, Machine]:
-        return {name: pickle.loads(packed) for name, packed in self.packed.items()}  # noqa: S301 - our own bytes
+        return {name: pickle.loads(packed) for name, packed in self.packed.items()}  # noqa: S301 - trusted data
 
     def fork(self, machines: dict[str, Machine]) -> World:
-        """The same world for one move. Machines that the move does not touch are shared."""
+        """Return a copy for one move. Machines are shared until the move modifies them."""
         return replace(
             self,
             asked_of=dict(self.asked_of),
@@ -172,15 +179,16 @@ class World:
         )
 
     def _own(self, name: str) -> Machine:
-        """`name`'s machine, to be changed by this move."""
+        """Return a private copy of a machine, which this move may modify."""
         packed = self.packed.pop(name, None)
         if packed is not None:
             self.machines[name] = pickle.loads(packed)  # noqa: S301 - our own bytes
         return self.machines[name]
 
-    # --- moves --------------------------------------------------------------------------------
+    # --- Moves ---
 
     def moves(self) -> list[Move]:
+        """Return all moves that are possible in this world."""
         budget = self.budget
         moves: list[Move] = [
             ("ask", name)
@@ -193,7 +201,7 @@ class World:
         for at, letter in enumerate(self.letters):
             text = repr(letter)
             if text in seen:
-                continue  # a second copy of the same letter
+                continue  # A duplicate leads to the same worlds.
             seen.add(text)
             moves.append(("deliver", at))
             if budget.drop:
@@ -283,7 +291,9 @@ class World:
         if operation is None:
             line = machine.cache.lookup(key, self.now_ms)
             if line is not None:
-                assert line.record.version >= floor, f"a hit showed {line.record.version} < {floor}"
+                assert line.record.version >= floor, (
+                    f"a hit returned version {line.record.version} < {floor}"
+                )
                 return
         step = self._step()
         token = machine.cache.submit(step, key, operation, once)
@@ -298,7 +308,7 @@ class World:
         for logged in step.log:
             if logged.record is not None and logged.once is not None:
                 done = [x.once.name for x in self.logs[name] if x.record and x.once]
-                assert logged.once.name not in done, f"{logged.once.name} is done twice"
+                assert logged.once.name not in done, f"{logged.once.name} was applied twice"
             self.logs[name].append(logged)
             if logged.record is not None:
                 self.memory[name][logged.key] = logged.record
@@ -325,7 +335,7 @@ class World:
         if step.adopt is not None and step.adopt.version > self.members[name].version:
             self._adopt(name, step.adopt)
 
-    # --- members that change ------------------------------------------------------------------
+    # --- Membership changes ---
 
     def _adopt(self, name: str, members: Members) -> None:
         machine, old = self.machines[name], self.members[name]
@@ -341,11 +351,11 @@ class World:
         machine.adopt(step, members, epoch)
         self._carry_out(name, step)
         step = self._step()
-        machine.tick(step)  # it is due at once
+        machine.tick(step)  # The handover timer is due immediately.
         self._carry_out(name, step)
 
     def _handed_over(self, name: str, target: str, ask: RecordRequest | PageRequest) -> Message:
-        """Pages of one key."""
+        """Respond to a handover request, with one key per page."""
         if isinstance(ask, RecordRequest):
             return RecordResponse(ask.version, ask.key, self.memory[name].get(ask.key))
         home = self.machines[name].placement.home
@@ -355,21 +365,23 @@ class World:
 
     def _take_over(self, name: str, source: str, page: PageResponse) -> None:
         for key, record in pickle.loads(page.rows):  # noqa: S301 - our own bytes
-            self.memory[name].setdefault(key, record)  # else it was asked for and changed here
+            self.memory[name].setdefault(key, record)  # A local record is newer.
         if page.next is None:
             self.taken[name] = (*self.taken[name], source)
         step = self._step()
         self.machines[name].page_stored(step, source, page)
         self._carry_out(name, step)
 
-    # --- what must be true --------------------------------------------------------------------
+    # --- Checks ---
 
     def _check_answer(self, name: str, token: int, answer: Any) -> None:
-        """No read shows less than what was acknowledged when it was asked."""
+        """Assert that a response is not older than what was acknowledged before its call."""
         key, floor, named = self.waiting.pop((name, token))
         match answer:
             case Found(version=version):
-                assert version >= floor, f"{name} read version {version}, {floor} was acknowledged"
+                assert version >= floor, (
+                    f"{name} read version {version} after {floor} was acknowledged"
+                )
                 seen = version
             case WriteResult(outcome):
                 seen = outcome.version
@@ -378,28 +390,30 @@ class World:
             case Missing():
                 records = [memory[key] for memory in self.memory.values() if key in memory]
                 deleted = any(r.value is None and r.version > floor for r in records)
-                assert deleted or not floor, f"{name} found nothing, {floor} was acknowledged"
+                assert deleted or not floor, (
+                    f"{name} found no value after version {floor} was acknowledged"
+                )
                 seen = 0
             case Unavailable():
                 return
-        # What somebody was told is in its home's log, whatever dies now.
+        # Any version that a client has seen must be in the home's log.
         homes = [self.case.placement().home(key)] if not self.case.joins else self.memory
         logged = max(
             (self.memory[home][key].version for home in homes if key in self.memory[home]),
             default=0,
         )
-        assert seen <= logged, f"{name} was told {seen}: not logged"
+        assert seen <= logged, f"{name} returned version {seen}, which is not logged"
         self.acknowledged[key] = max(seen, self.acknowledged.get(key, 0))
 
     def check(self) -> None:
         for name, machine in self.machines.items():
             if name not in self.packed:
                 check_machine(machine)
-                assert machine.counts.ignored == 0, "a message that no table foresees"
+                assert machine.counts.ignored == 0, "an event is missing from the tables"
         check_cluster([(machine, self.now_ms) for machine in self.machines.values()])
 
     def settle(self) -> None:
-        """From here on nothing goes wrong: everybody who waits is answered."""
+        """Run without further faults, and assert that every waiting call completes."""
         for _ in range(LONG_ENOUGH):
             while self.letters:
                 self._deliver(0)
@@ -407,12 +421,12 @@ class World:
             if not self.waiting:
                 return
             self._pass(RESEND_MS + 20)
-        raise AssertionError(f"deadlock: {list(self.waiting)} wait for ever")
+        raise AssertionError(f"deadlock: {list(self.waiting)} never complete")
 
-    # --- sameness -----------------------------------------------------------------------------
+    # --- Equivalence ---
 
     def mark(self) -> int:
-        """The smallest of its pictures under all renamings of nodes that are alike."""
+        """Return the smallest fingerprint over all permutations of the symmetric nodes."""
         return min(self._mark(renamed) for renamed in self.case.renamings())
 
     def _mark(self, renamed: dict[str, str]) -> int:
@@ -456,7 +470,7 @@ def _placement(members: tuple[str, ...]) -> Placement:
     return _PLACEMENTS.setdefault(members, Placement(list(members)))
 
 
-# What never changes need not be packed with every machine.
+# Pickle immutable objects by reference, to keep the machines small.
 copyreg.pickle(Placement, lambda p: (_placement, (tuple(p.members),)))
 copyreg.pickle(Settings, lambda s: (_settings, (s.me, s.capacity)))
 
@@ -466,7 +480,7 @@ class Explored:
     worlds: int = 0
     moves: int = 0
     quiet: int = 0
-    crowded: int = 0  # not followed: more letters than the bound
+    crowded: int = 0  # Worlds with too many messages in flight.
     deepest: int = 0
     complete: bool = False
 
@@ -474,7 +488,7 @@ class Explored:
         whole = "all" if self.complete else "the first"
         return (
             f"{whole} {self.worlds} worlds, {self.moves} moves, depth {self.deepest}, "
-            f"{self.quiet} ends, {self.crowded} beyond the bound"
+            f"{self.quiet} terminal, {self.crowded} pruned"
         )
 
 
@@ -482,9 +496,12 @@ Path = tuple[Any, ...] | None
 
 
 def explore(case: Case, *, most_worlds: int) -> Explored:
-    """Make every move from every world; raises AssertionError with the moves that led there.
+    """Explore up to `max_worlds` worlds of `case`.
 
-    Worlds with more than `case.most_letters` messages on their way are checked, not followed.
+    Worlds with more than `case.max_in_flight` messages are checked but not explored further.
+
+    Raises:
+        AssertionError: A check failed. The message lists the moves that led to the failure.
     """
     start = World.begin(case)
     seen = {start.mark()}

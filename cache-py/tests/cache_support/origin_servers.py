@@ -1,4 +1,4 @@
-"""Stores to talk to: a little HTTP origin in the test's process, and a real Redis."""
+"""Origins for tests: a small in-process HTTP origin and a real Redis server."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from testkit.cluster import free_port
 
 
 class HttpOriginServer:
-    """A little origin: a dict behind GET, PUT, DELETE. `trouble`: the status it answers with."""
+    """A dict that is served over HTTP. If `error_status` is set, every request gets it."""
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -54,7 +54,7 @@ async def http_origin() -> AsyncIterator[HttpOriginServer]:
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     assert site._server is not None
-    port = site._server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]  # asyncio's own
+    port = site._server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]  # an asyncio.Server
     server.url = f"http://127.0.0.1:{port}/base"
     yield server
     await runner.cleanup()
@@ -62,15 +62,16 @@ async def http_origin() -> AsyncIterator[HttpOriginServer]:
 
 REDIS = shutil.which("redis-server")
 needs_redis = pytest.mark.skipif(
-    REDIS is None or find_spec("redis") is None, reason="no redis-server (apt) or redis-py (pip)"
+    REDIS is None or find_spec("redis") is None, reason="requires redis-server and redis-py"
 )
 
 
 @asynccontextmanager
 async def redis_server(root: Path) -> AsyncIterator[int]:
+    """Run a Redis server without persistence, and yield its port."""
     assert REDIS is not None
     port = free_port()
-    process = subprocess.Popen(  # noqa: ASYNC220 - it takes a millisecond
+    process = subprocess.Popen(  # noqa: ASYNC220 - returns immediately
         [
             REDIS,
             "--port",
@@ -99,6 +100,7 @@ async def redis_server(root: Path) -> AsyncIterator[int]:
 
 
 async def redis_command(port: int, *words: str) -> bytes:
+    """Send one command and return the raw reply, or b"" if the connection fails."""
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
     except OSError:

@@ -1,4 +1,4 @@
-"""Real nodes, started as users start them, with a breakable link per ordered pair."""
+"""Helpers for tests that run real node processes, with a proxy on each peer connection."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ LEASE_MS = 500
 
 
 def argv(*extra: str) -> Callable[[NodeView], list[str]]:
+    """Return a function that builds a node's command line, with `extra` flags appended."""
+
     def command(view: NodeView) -> list[str]:
         members = [f"http://{view.real(other)}" for other in view.others()]
-        if view.index == 2:  # one that names itself as well, which is ignored
+        if view.index == 2:  # One node lists itself as a peer, which must be ignored.
             members.insert(1, f"http://{view.bind()}")
         dials = [f"--dial=http://{view.real(o)}=http://{view.dial(o)}" for o in view.others()]
         flags = [
@@ -38,18 +40,18 @@ def argv(*extra: str) -> Callable[[NodeView], list[str]]:
 
 
 async def until(condition: Callable[[], Awaitable[Any]], what: str, timeout_s: float = 60.0) -> Any:
-    """Poll until `condition` gives something true."""
+    """Poll until `condition` returns a true value, and return that value."""
     deadline = time.monotonic() + timeout_s
     while True:
         got = await condition()
         if got:
             return got
-        assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
+        assert time.monotonic() < deadline, f"timed out after {timeout_s} s waiting until {what}"
         await asyncio.sleep(0.02)
 
 
 async def linked(cluster: Cluster) -> None:
-    """All links are up."""
+    """Wait until every node is connected to all others."""
 
     async def up(index: int) -> bool:
         async with cluster.client(index) as client:
@@ -58,19 +60,19 @@ async def linked(cluster: Cluster) -> None:
             return len(peers) == cluster.size - 1
 
     for index in range(cluster.size):
-        await until(lambda i=index: up(i), f"node {index} has links to all others")
+        await until(lambda i=index: up(i), f"node {index} is connected to all peers")
 
 
 class Recorder:
-    """Clients whose calls and answers become a history."""
+    """A recorder of client requests and responses for the linearizability checker."""
 
     def __init__(self) -> None:
         self.history = History()
-        self.unknown = Counter[str]()  # by key: changes whose outcome nobody has heard
+        self.unknown = Counter[str]()  # Writes with an unknown outcome, by key.
         self._value = 0
 
     def fresh(self) -> int:
-        """A value that was never written before."""
+        """Return a value that has not been written before."""
         self._value += 1
         return self._value
 
@@ -99,7 +101,7 @@ class Recorder:
         return reply if isinstance(reply, Reply) else None
 
     def begin(self, me: str, path: str, body: dict[str, Any]) -> Operation:
-        """A change is asked for."""
+        """Record the start of a write."""
         key, kind = body["key"], path.removeprefix("/")
         match kind:
             case "write":
@@ -113,7 +115,7 @@ class Recorder:
                 return self.history.invoke(me, kind, key)
 
     def end(self, call: Operation, reply: Outcome, *, definite: bool) -> None:
-        """What became of it. `definite`: if it was not answered, it certainly did nothing."""
+        """Record the result of a write. `definite` means that a failure had no effect."""
         match reply:
             case Reply(status=200) if call.kind == "incr":
                 shown = {"value": reply.json["value"], "version": reply.json["version"]}

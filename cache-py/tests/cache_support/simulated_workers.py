@@ -1,10 +1,12 @@
-"""Processes that embed a cache node, on virtual time and a network in memory: everything of them
-runs as it is, but sockets and clocks.
+"""Simulated processes that embed a cache node.
 
-    def test_…(workers: Workers) -> None:
+The real node code runs unchanged, except that it uses virtual time and an in-memory network:
+
+    def test_example(workers: Workers) -> None:
         async def main(loop: StreamLoop) -> None:
-            one = await workers.start(CacheNode(addr="10.0.0.1:1"))     # a process of its own
-            await one.do(one.cache.set("k", 1))
+            worker = await workers.start(CacheNode(addr="10.0.0.1:1"))
+            await worker.call(worker.cache.set("k", 1))
+
         workers.run(main, seed=1)
 """
 
@@ -33,14 +35,14 @@ WALL_S = 1_700_000_000
 
 
 class Listening:
-    """The socket of a port that was taken and is not served yet."""
+    """A stand-in for a socket that is bound but not yet served."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._address = address
         self.waits = True
 
     def getsockname(self) -> tuple[str, int]:
-        """Asked for by who serves it from now on."""
+        """Return the address. The server calls this when it takes over the socket."""
         self.waits = False
         return self._address
 
@@ -49,7 +51,7 @@ class Listening:
 
 
 class Hosts:
-    """`host_loop.hosts`, which every process has for itself."""
+    """A replacement for `host_loop.running_members` with separate contents per process."""
 
     def __init__(self) -> None:
         self._of: dict[Process | None, set[Any]] = {}
@@ -65,19 +67,19 @@ class Hosts:
 
 
 class Worker:
-    """One process with its node."""
+    """One simulated process and its node."""
 
     def __init__(self, process: Process, cache: CacheNode) -> None:
         self.process = process
         self.cache = cache
 
     async def do(self, work: Coroutine[Any, Any, T]) -> T:
-        """Have it done in the process; hangs if that dies."""
+        """Run `coroutine` in this process. It never returns if the process is killed."""
         return await self.process.spawn(work)
 
 
 class Workers:
-    """All processes of a run, and what the kernel would keep for them."""
+    """All simulated processes of a run, and the ports and files that they hold."""
 
     def __init__(self, patches: pytest.MonkeyPatch) -> None:
         self._ports: dict[tuple[str, int], Listening] = {}
@@ -101,7 +103,7 @@ class Workers:
         return 1000 + (self._loop.time() if self._loop is not None else 0.0)
 
     def run(self, main: Callable[[StreamLoop], Coroutine[Any, Any, T]], seed: int) -> T:
-        """As `run_streaming`; what is left open at the end is closed."""
+        """Run `main` on virtual time, and then close any resources that are still open."""
 
         async def play(loop: StreamLoop) -> T:
             self._loop = loop
@@ -115,14 +117,14 @@ class Workers:
             self._ports.clear()
 
     async def start(self, cache: CacheNode, name: str = "worker") -> Worker:
-        """In a process of its own."""
+        """Start `cache` in a new simulated process."""
         assert self._loop is not None
         worker = Worker(self._loop.process(name), cache)
         await worker.do(cache.start())
         return worker
 
     def kill(self, worker: Worker) -> None:
-        """kill -9, and what the kernel does then."""
+        """Kill the process and release its resources, as the kernel would."""
         worker.process.kill()
         self._close(lambda process: process is worker.process)
 
@@ -148,16 +150,16 @@ class Workers:
 
 
 async def until(condition: Callable[[], bool], what: str, within_s: float = 60.0) -> None:
-    """Virtual seconds."""
+    """Poll until `condition` is true, or fail after `timeout_s` of virtual time."""
     loop = asyncio.get_running_loop()
     end = loop.time() + within_s
     while not condition():
-        assert loop.time() < end, f"not within {within_s} s: {what}"
+        assert loop.time() < end, f"timed out after {within_s} s waiting until {what}"
         await asyncio.sleep(0.01)
 
 
 def nodes(count: int, root: Path, **flags: object) -> list[CacheNode]:
-    """Members of one cluster, not started."""
+    """Create the nodes of one cluster without starting them."""
     addrs = [f"127.0.0.1:{number + 1}" for number in range(count)]
     urls = [f"http://{addr}" for addr in addrs]
     return [

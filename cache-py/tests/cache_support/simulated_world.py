@@ -1,4 +1,4 @@
-"""Three programs that embed a node, with clients, and what happens to them."""
+"""A simulation of three programs with embedded nodes, their clients and random faults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PLAYED_S = 9.0
 
 
 class World:
-    """Three workers, each with clients, and what happens to them."""
+    """Three workers with two clients each. The test sets `client` to the clients' behavior."""
 
     def __init__(
         self, workers: Workers, loop: StreamLoop, rng: Random, root: Path, *, faults: bool = True
@@ -47,7 +47,7 @@ class World:
         self.client: Callable[[CacheNode, str], Coroutine[Any, Any, None]]
 
     async def play(self) -> None:
-        """For PLAYED_S."""
+        """Inject random faults for `DURATION_S`, and raise any client's exception."""
         self._loop.net.delay_ms = (0.05, self.rng.choice((1, 30, 100)))
         self._running = [await self._start(number) for number in range(NODES)]
         while self._loop.time() < PLAYED_S:
@@ -78,7 +78,7 @@ class World:
     async def _client(self, cache: CacheNode, name: str) -> None:
         try:
             await self.client(cache, name)
-        except Exception as e:  # noqa: BLE001 - `play` raises it
+        except Exception as e:  # noqa: BLE001 - re-raised by `run`
             self._complaints.append(e)
 
     async def _kill(self, number: int) -> None:
@@ -87,7 +87,7 @@ class World:
         self._running[number] = await self._start(number)
 
     async def _pause(self, number: int) -> None:
-        """Or a call that blocks the event loop."""
+        """Pause a process, which also models a call that blocks its event loop."""
         process = self._running[number].process
         process.pause()
         await asyncio.sleep(self.rng.choice((0.05, 0.6, 3)))
@@ -117,7 +117,7 @@ class World:
 async def attempt(
     world: World, history: History, operation: Operation, call: Coroutine[Any, Any, Any]
 ) -> None:
-    """Note what becomes of a call that may be given up at any moment."""
+    """Await `call` with a random timeout, and record its result in `history`."""
     patience_s = world.rng.choice((None, None, 0.0005, 0.01, 1))
     try:
         async with asyncio.timeout(patience_s):

@@ -1,7 +1,7 @@
-"""Programs that embed a node, in a bad world: killed, paused, closed and replaced, their calls
-cancelled and timed out, connections cut in the middle. What they see is judged.
+"""Linearizability of embedded nodes under simulated faults.
 
-SIM_SEEDS=300 for more than the few seeds of every run.
+Processes are killed, paused and restarted, calls are canceled, and connections are cut. Set
+`SIM_SEEDS=300` to run more than the default number of seeds.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ KEYS = "abc"
 
 
 def versioned(world: World, history: History) -> Callable[[CacheNode, str], Any]:
-    """Clients that look at versions."""
+    """Return a client that writes, compares-and-sets, deletes and reads with versions."""
 
     async def read(cache: CacheNode, key: str) -> Any:
         entry = await cache.entry(key)
@@ -60,7 +60,7 @@ def versioned(world: World, history: History) -> Callable[[CacheNode, str], Any]
 
 
 def plain(world: World, history: History) -> Callable[[CacheNode, str], Any]:
-    """Clients that count and read, mostly hits."""
+    """Return a client that increments and reads, so that most reads are hits."""
 
     async def client(cache: CacheNode, name: str) -> None:
         rng = world.rng
@@ -106,5 +106,5 @@ def test_what_programs_see_of_a_key_has_an_order(
         assert verdict.valid, f"SEED {seed}: {verdict}"
         shutil.rmtree(tmp_path / str(seed))
     for what in wanted:
-        assert seen[what], f"no seed showed {what}"
+        assert seen[what], f"no seed covered {what}"
     assert seen["answered"] > 100 * len(numbers)

@@ -1,6 +1,9 @@
-"""Members that move, are replaced, lose their disks or began with a mistake: whole nodes with their
-links and files, on virtual time. (Under load, and on real processes: tests/cluster/test_members.py;
-every step with crashes: tests/sim.)"""
+"""Members that move, are replaced, lose their disks or are misconfigured.
+
+These tests run complete nodes, with connections and files, on virtual time. See
+`tests/cluster/test_members.py` for real processes under load, and `tests/sim` for crashes at every
+step of a change.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from testkit.sim.streams import StreamLoop
 
-KEYS = {f"k{number}": number for number in range(24)}  # at all homes
+KEYS = {f"k{number}": number for number in range(24)}  # Enough keys to cover every home.
 
 
 @pytest.fixture
@@ -38,7 +41,7 @@ def node(root: Path, who: str, port: int, *peers: int, **flags: object) -> Cache
 
 
 async def begin(workers: Workers, root: Path, count: int = 3) -> list[Worker]:
-    """Nodes a, b … on the ports 1, 2 …, with KEYS in them."""
+    """Start nodes a, b, ... on ports 1, 2, ..., and write `KEYS`."""
     ports = range(1, count + 1)
     found = [
         await workers.start(node(root, "abcdef"[port - 1], port, *ports), "abcdef"[port - 1])
@@ -51,7 +54,9 @@ async def begin(workers: Workers, root: Path, count: int = 3) -> list[Worker]:
 
 async def linked(*nodes: Worker) -> None:
     for each in nodes:
-        await until(lambda e=each: len(_status(e)["peers_connected"]) == len(nodes) - 1, "linked")  # type: ignore[misc]
+        await until(
+            lambda e=each: len(_status(e)["peers_connected"]) == len(nodes) - 1, "connected"
+        )  # type: ignore[misc]
 
 
 def _status(of: Worker) -> Mapping[str, Any]:
@@ -59,13 +64,13 @@ def _status(of: Worker) -> Mapping[str, Any]:
 
 
 async def settled(*nodes: Worker) -> None:
-    """They agree on who they are, and no change is under way."""
+    """Wait until the nodes have the same member list and no change is in progress."""
 
     def agreed() -> bool:
         lists = {_members(each) for each in nodes}
         return len(lists) == 1 and lists.pop()[1:] == (len(nodes), ())
 
-    await until(agreed, "the change is over")
+    await until(agreed, "the change is complete")
     await linked(*nodes)
 
 
@@ -76,7 +81,7 @@ def _members(of: Worker) -> tuple[int, int, tuple[str, ...]]:
 
 
 async def ask(by: Worker, port: int, path: str, **body: object) -> tuple[int, Any]:
-    """An operator's call."""
+    """Send an operator's request from `worker`'s process."""
 
     async def call() -> tuple[int, Any]:
         url = f"http://127.0.0.1:{port}{path}"
@@ -100,7 +105,7 @@ def test_members_that_move_are_found_one_by_one_and_all_at_once(
         await linked(a, b, c)
         await all_there(b)
         await all_there(a)
-        workers.kill(a)  # it was never told where b is now by flags: it remembers
+        workers.kill(a)  # a must find b's new address in members.json, not in its flags.
         a = await workers.start(node(tmp_path, "a", 1, 2, 3), "a")
         await linked(a, b, c)
         for each in (a, b, c):
@@ -112,7 +117,7 @@ def test_members_that_move_are_found_one_by_one_and_all_at_once(
         await linked(a, b, c)
         for each in (a, b, c):
             await all_there(each)
-        assert _members(a)[0] == 1  # nothing has changed its home
+        assert _members(a)[0] == 1  # The member list is unchanged.
 
     workers.run(main, seed=1)
 
@@ -125,7 +130,7 @@ def test_a_copy_of_a_members_data_is_not_that_member(workers: Workers, tmp_path:
         copy = await workers.start(node(tmp_path / "copy", "b", 9, 1), "copy")
         twin = copy.cache._member.node
         assert twin is not None
-        await until(lambda: "a copy of its data" in str(twin.not_ready_reason()), "it is told")
+        await until(lambda: "a copy of its data" in str(twin.not_ready_reason()), "it is rejected")
         mine = next(key for key in KEYS if _home(copy, key) == b.cache.url)
         with pytest.raises(CacheUnavailable, match="a copy of its data"):
             await copy.do(copy.cache.get(mine))
@@ -144,7 +149,7 @@ def test_a_member_that_is_gone_is_given_up_and_another_takes_its_place(
         home = c.cache._member.node.machine.placement.home
         gone = {key for key in KEYS if home(key) == c.cache.url}
         workers.kill(c)
-        await until(lambda: len(_status(a)["peers_connected"]) == 1, "its death is known")
+        await until(lambda: len(_status(a)["peers_connected"]) == 1, "c is disconnected")
         status, body = await ask(a, 1, "/admin/leave", addr="127.0.0.1:3")
         assert (status, body["error"]) == (409, "A member is absent")
         status, body = await ask(a, 2, "/admin/leave", addr="c", lost=True)
@@ -155,7 +160,7 @@ def test_a_member_that_is_gone_is_given_up_and_another_takes_its_place(
         left = {key: value for key, value in KEYS.items() if key not in gone}
         assert gone
         assert await d.do(d.cache.get_many(KEYS)) == left
-        assert await a.do(a.cache.set(min(gone), 1)) > 1_000_000  # no version comes again
+        assert await a.do(a.cache.set(min(gone), 1)) > 1_000_000  # No version is reused.
 
     workers.run(main, seed=3)
 
@@ -183,12 +188,12 @@ def test_no_timer_of_a_restarted_node_outlives_it(
     async def main(loop: StreamLoop) -> None:
         _, b, c = await begin(workers, tmp_path)
         if not leases_are_over:
-            workers.kill(c)  # nobody can say that it holds none
+            workers.kill(c)  # The recall cannot complete without c.
         workers.kill(b)
         b = await workers.start(node(tmp_path, "b", 2, 1, 3), "b")
         stopped = b.cache._member.require_node()
         if leases_are_over:
-            await until(lambda: not _not_ready(b), "its leases are over")
+            await until(lambda: not _not_ready(b), "its old leases have expired")
             await b.do(b.cache.get_many(KEYS))
         await b.do(b.cache.stop())
         late = Mock()
@@ -201,7 +206,7 @@ def test_no_timer_of_a_restarted_node_outlives_it(
 
 
 async def no_version_comes_again(by: Worker) -> None:
-    """KEYS were written once, and some of them are lost."""
+    """Assert that lost keys restart at a high version. All `KEYS` were written once before."""
     versions = {await by.do(by.cache.set(key, 0)) for key in KEYS}
     assert min(versions) == 2
     assert max(versions) > 1_000_000
@@ -224,7 +229,7 @@ def test_emptied_disks_are_noticed_also_when_they_come_back_first(
         back: list[Worker] = []
         for who, port in (("b", 2), ("c", 3), ("a", 1)):
             back.append(await workers.start(node(tmp_path, who, port, 1, 2, 3), who))
-            await until(lambda: not _not_ready(back[-1]), "it serves")
+            await until(lambda: not _not_ready(back[-1]), "it is ready")
         await no_version_comes_again(back[-1])
 
     workers.run(main, seed=9)
@@ -239,7 +244,7 @@ def test_an_emptied_disk_under_a_clock_that_is_behind_is_refused_and_says_why(
         shutil.rmtree(tmp_path / "b")
         workers.clock_behind_s = 7 * 3600
         b = await workers.start(node(tmp_path, "b", 2, 1), "b")
-        await until(lambda: "set the clock" in _not_ready(b), "it is told")
+        await until(lambda: "set the clock" in _not_ready(b), "it is rejected")
         assert not _not_ready(a)
         await b.do(b.cache.stop())
         workers.clock_behind_s = 0
@@ -324,7 +329,9 @@ def test_all_began_alone_by_mistake(workers: Workers, tmp_path: Path, written_to
             await alone.do(alone.cache.stop())
         a, b = [await workers.start(node(tmp_path, who, ports[who], 1, 2), who) for who in ports]
         if written_to == "ab":
-            await until(lambda: all("but one" in _not_ready(x) for x in (a, b)), "both say why")
+            await until(
+                lambda: all("except one" in _not_ready(x) for x in (a, b)), "both report it"
+            )
             workers.kill(a)
             shutil.rmtree(tmp_path / "a")
             a = await workers.start(node(tmp_path, "a", 1, 2), "a")
@@ -339,7 +346,7 @@ def test_an_orderly_stop_does_not_forget_the_leases_of_the_life_before(
 ) -> None:
     async def main(loop: StreamLoop) -> None:
         a, b = await begin(workers, tmp_path, 2)
-        workers.kill(a)  # for all that b knows it is cut off, with its copies
+        workers.kill(a)  # b cannot tell this from a partition in which a keeps its copies.
         workers.kill(b)
         b = await workers.start(node(tmp_path, "b", 2, 1), "b")
         await b.do(b.cache.stop())
@@ -405,7 +412,7 @@ def test_after_an_orderly_stop_that_leaves_no_copy_the_next_start_waits_for_no_l
         for who in "ab":
             started = msgspec.json.decode((tmp_path / who / "started.json").read_bytes())
             waits.append(started["longest_lease_ms"])
-        assert waits == [0, 2_000]  # b went first, while a held copies of its keys
+        assert waits == [0, 2_000]  # b stopped while a still held copies of its keys.
 
     workers.run(main, seed=8)
 

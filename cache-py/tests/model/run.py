@@ -18,7 +18,7 @@ from cache_support.model_checker import explore
 
 
 def _peak_mb() -> int:
-    """The largest this process has been; 0 where that is not told (Windows)."""
+    """Return the peak memory use of this process in MB, or 0 on Windows."""
     try:
         import resource
     except ImportError:
@@ -29,19 +29,19 @@ def _peak_mb() -> int:
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="*", help="cases (all the small ones)")
-    parser.add_argument("--worlds", type=int, default=1_000_000, help="at most (1,000,000)")
-    parser.add_argument("--all", action="store_true", help="the large ones as well")
+    parser.add_argument("names", nargs="*", help="cases to explore (default: all small ones)")
+    parser.add_argument("--worlds", type=int, default=1_000_000, help="maximum number of states")
+    parser.add_argument("--all", action="store_true", help="also explore the large cases")
     arguments = parser.parse_args(argv)
     cases = {**SMALL, **LARGE}
     names = arguments.names or list(cases if arguments.all else SMALL)
     if unknown := [name for name in names if name not in cases]:
-        parser.error(f"no such case: {unknown[0]!r}; there are: {', '.join(cases)}")
+        parser.error(f"unknown case {unknown[0]!r}; choose from: {', '.join(cases)}")
     for name in names:
         began = time.perf_counter()
         explored = explore(cases[name], most_worlds=arguments.worlds)
         took_s = time.perf_counter() - began
-        print(f"{name}: {explored} in {took_s:.1f} s, at most {_peak_mb()} MB", flush=True)
+        print(f"{name}: {explored} in {took_s:.1f} s, peak memory {_peak_mb()} MB", flush=True)
     return 0
 
 

@@ -1,7 +1,6 @@
-"""Every order of arrival, exhaustively, for small clusters: nothing stale, nothing stuck.
+"""Exhaustive model checking of small clusters for stale reads and deadlocks.
 
-`MODEL_WORLDS=1000000` explores the large cases to the end as well (minutes);
-`python cache-py/tests/cache_support/model_cases.py --all` prints how many worlds there are.
+Set `MODEL_WORLDS=1000000` to explore the large cases much further, which takes minutes.
 """
 
 from __future__ import annotations
@@ -39,7 +38,6 @@ def test_larger_cases_as_far_as_asked(name: str) -> None:
 
 
 def test_nodes_that_play_the_same_part_are_told_apart_only_when_asked_to() -> None:
-    """Without the reduction there are more worlds, up to twice as many, and all are good."""
     scripts = three_nodes([MORE], [READ], [READ])
     whole = explore(Case(scripts, most_letters=3), most_worlds=10_000)
     half = explore(Case(scripts, most_letters=3, alike=("b", "c")), most_worlds=10_000)
@@ -53,19 +51,19 @@ def _nothing(*_: Any) -> None:
 
 
 BUGS: dict[str, tuple[type, str, Callable[..., Any], Case]] = {
-    "a copy lives on after its lease": (
+    "a copy outlives its lease": (
         Line,
-        "alive",
+        "is_valid",
         lambda line, now_ms: now_ms < line.ttl_deadline_ms,
         Case(two_nodes([READ, MORE], [MORE, READ]), Budget(drop=1, time=(OVER,)), most_letters=3),
     ),
-    "what an invalidation killed is installed": (
+    "a dead grant is installed": (
         Requester,
-        "_do_kill",
+        "_do_record_invalidation",
         _nothing,
-        SMALL["two writers who read back"],
+        SMALL["two writers that read back"],
     ),
-    "nobody asks again": (
+    "messages are never resent": (
         CacheController,
         "_resend",
         _nothing,
@@ -80,7 +78,7 @@ def test_a_planted_bug_is_found_with_the_moves_that_lead_to_it(
 ) -> None:
     kind, name, wrong, case = BUGS[bug]
     monkeypatch.setattr(kind, name, wrong)
-    if name == "_do_kill":
+    if name == "_do_record_invalidation":
         monkeypatch.setitem(requester._ACTION_HANDLERS, Action.MARK_DEAD, wrong)
     with pytest.raises(AssertionError) as found:
         explore(case, most_worlds=20_000)

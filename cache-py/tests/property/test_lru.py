@@ -1,4 +1,4 @@
-"""Exact LRU against a naive model: a list that is searched."""
+"""The LRU policy compared with a naive list-based model."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_the_cache_holds_exactly_the_lines_that_a_naive_lru_holds(
 ) -> None:
     net = LittleNet("a", "b", capacity=capacity, capacity_bytes=capacity_bytes)
     cache = net.machines["b"].cache
-    naive: list[int] = []  # least recently used first
+    naive: list[int] = []  # Least recently used first.
     values: dict[int, bytes] = {}
     for number, (kind, key) in enumerate(calls):
         name = f"k{key}"

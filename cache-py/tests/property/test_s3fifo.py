@@ -1,4 +1,4 @@
-"""S3-FIFO against a naive model of lists that are searched, and against LRU on a Zipf trace."""
+"""S3-FIFO compared with a naive reference model, and with LRU on a Zipf trace."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from mesi_cache.core.records import Delete, Write
 
 
 class Naive:
-    """The paper's algorithm 1 as one would write it on a board."""
+    """A direct, list-based transcription of Algorithm 1 in the S3-FIFO paper."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
@@ -40,7 +40,7 @@ class Naive:
         self.ghost = [each for each in self.ghost if each != key]
 
     def lose(self, key: str) -> None:
-        """Somebody else's write takes it away."""
+        """Remove `key` as another node's write would."""
         if key in self.main:
             self.main.remove(key)
             self._remember(key)
@@ -115,7 +115,7 @@ def test_a_cache_under_s3fifo_keeps_its_capacity_and_its_values(
     for number, each in enumerate(keys):
         key = f"k{each}"
         if number % 7 == 6:
-            net.ask("a", key, Delete() if number % 2 else Write(b"0"))  # another node's change
+            net.ask("a", key, Delete() if number % 2 else Write(b"0"))  # Written by another node.
             net.flow()
             naive.lose(key)
         if cache.lookup(key, net.now_ms) is None:

@@ -1,11 +1,13 @@
-"""Litmus tests: outcomes that sequential consistency forbids must never be seen.
+"""Run litmus tests, which check that outcomes forbidden by sequential consistency never occur.
 
-`python litmus.py FILE.json… [--runs 10000] [--seed N] [--cluster]`
+Usage: python litmus.py FILE.json... [--runs 10000] [--seed N] [--cluster]
 
-Each test is played `--runs` times in the simulation, by seed: delays, reordering, losses,
-evictions, leases that run out. With --cluster, 200 times on three real processes instead. Prints
-`NAME ok` or `NAME FAILED seed N: what was seen`, then `N passed, M failed`; exit code 0 only if all
-passed, 2 for a file that is no litmus file. The format is in README.md beside this file.
+Each test runs `--runs` times in a simulation, whose seed determines the delays, reordering, losses,
+evictions and lease expiries. With `--cluster`, each test runs 200 times on three real processes.
+
+The output is `NAME ok` or `NAME FAILED seed N: OUTCOME` for each test, and then a summary. The exit
+status is 0 if all tests passed, 1 if any failed, and 2 for an invalid file. README.md in this
+directory describes the file format.
 """
 
 from __future__ import annotations
@@ -38,12 +40,12 @@ CLUSTER_RUNS = 200
 
 
 class BadFile(Exception):
-    """Not a litmus file; the text says where."""
+    """The file is not a valid litmus file."""
 
 
 @dataclass
 class Verdict:
-    """`seen` is empty if the forbidden outcome never was."""
+    """The result of one test. `violation` describes the forbidden outcome, if it occurred."""
 
     runs: int = 0
     inconclusive: int = 0
@@ -52,7 +54,7 @@ class Verdict:
 
 
 def load(path: str) -> list[Test]:
-    """The tests of one file; raises BadFile."""
+    """Read and validate the tests in one file, or raise `InvalidFileError`."""
     try:
         tests = json.loads(Path(path).read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError) as e:
@@ -69,10 +71,10 @@ def _check(path: str, test: Any) -> None:
         raise BadFile(f"{path}: a test needs name, threads and forbidden")
     name, threads, forbidden = test["name"], test["threads"], test["forbidden"]
     if not isinstance(name, str) or not name or not name.isprintable():
-        raise BadFile(f"{path}: a test's name is a printable text, not {name!r}")
+        raise BadFile(f"{path}: a test's name must be a printable string, not {name!r}")
     where = f"{path}: {name}"
     if not isinstance(threads, list) or not all(isinstance(thread, list) for thread in threads):
-        raise BadFile(f"{where}: threads is a list of lists")
+        raise BadFile(f"{where}: threads must be a list of lists")
     keys: set[str] = set()
     registers: set[str] = set()
     for operation in (operation for thread in threads for operation in thread):
@@ -87,11 +89,11 @@ def _check(path: str, test: Any) -> None:
                     f'{where}: expected ["w",key,integer] or ["r",key,register], not {operation!r}'
                 )
     if not isinstance(forbidden, dict) or not all(map(_is_value, forbidden.values())):
-        raise BadFile(f"{where}: forbidden gives an integer for each of its names")
+        raise BadFile(f"{where}: forbidden must map names to integers")
     if unknown := forbidden.keys() - keys - registers:
-        raise BadFile(f"{where}: forbidden names no register or key of the test: {sorted(unknown)}")
+        raise BadFile(f"{where}: unknown registers or keys in forbidden: {sorted(unknown)}")
     if both := forbidden.keys() & keys & registers:
-        raise BadFile(f"{where}: a key or a register? {sorted(both)}")
+        raise BadFile(f"{where}: used both as a key and as a register: {sorted(both)}")
 
 
 def _is_value(value: Any) -> bool:
@@ -99,7 +101,7 @@ def _is_value(value: Any) -> bool:
 
 
 def judge(test: Test, outcome: dict[str, int]) -> str:
-    """What was seen, if it is forbidden. Where nothing is, the test only has to come to an end."""
+    """Describe `outcome` if it is forbidden, or else return ""."""
     forbidden = test["forbidden"]
     if forbidden and all(outcome.get(name) == value for name, value in forbidden.items()):
         return " ".join(f"{name}={value}" for name, value in sorted(outcome.items()))
@@ -107,9 +109,9 @@ def judge(test: Test, outcome: dict[str, int]) -> str:
 
 
 def simulate(test: Test, seeds: range) -> Verdict:
-    """Play `test` for each seed; stops at the first forbidden outcome."""
+    """Run `test` with each seed, and stop at the first forbidden outcome."""
     verdict = Verdict()
-    gc.disable()  # a chunk leaves little behind, and looking for it all the time takes a tenth
+    gc.disable()  # One job creates little garbage, and automatic collection costs 10%.
     gc.collect()
     for seed in seeds:
         try:
@@ -129,7 +131,7 @@ def simulate(test: Test, seeds: range) -> Verdict:
 
 
 def watch(test: Test, seeds: range) -> tuple[set[int], Counter[str]]:
-    """The orders of events that these seeds lead to, and what they met."""
+    """Return the distinct event orders that `seeds` produce, and the event counts."""
     orders: set[int] = set()
     met: Counter[str] = Counter()
     for seed in seeds:
@@ -141,7 +143,7 @@ def watch(test: Test, seeds: range) -> tuple[set[int], Counter[str]]:
 
 
 def coverage(tests: list[Test], seeds: range) -> None:
-    """Print, for each test, how many orders of events these seeds lead to, and what they met."""
+    """Print the number of distinct event orders and the event counts of each test."""
     for test in tests:
         orders, met = watch(test, seeds)
         met = Counter({name: n for name, n in met.items() if n})
@@ -168,7 +170,7 @@ def _sum(parts: Iterable[Verdict]) -> Verdict:
     return total
 
 
-# --- on real processes --------------------------------------------------------------------------
+# --- Real processes ---
 
 
 async def on_processes(tests: list[Test], runs: int) -> list[Verdict]:
@@ -193,7 +195,7 @@ async def on_processes(tests: list[Test], runs: int) -> list[Verdict]:
 
 
 async def _play(cluster: Any, place: int, test: Test, runs: int) -> Verdict:
-    """Several runs side by side, each on keys of its own (`place` tells tests apart)."""
+    """Run one test with four concurrent workers. Each run uses its own keys."""
     verdict = Verdict()
     numbers = count()
     threads = test["threads"]
@@ -245,7 +247,7 @@ async def _once(
     try:
         for place, key in enumerate(keys):
             await write(clients[(number + place) % len(clients)], key, 0)
-            if number % 2:  # an old copy somewhere else
+            if number % 2:  # Leave a copy on another node, which could become stale.
                 await read(clients[(number + place + 1) % len(clients)], key)
         await asyncio.gather(*map(play, clients, test["threads"]))
         for key in keys:
@@ -258,12 +260,19 @@ async def _once(
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("files", nargs="+", metavar="FILE.json")
-    parser.add_argument("--runs", type=int, default=0, help="of each test (10000; cluster 200)")
     parser.add_argument(
-        "--seed", type=int, default=None, help="play only this one, or --runs from it on"
+        "--runs", type=int, default=0, help="runs per test (default: 10000, or 200 with --cluster)"
     )
-    parser.add_argument("--cluster", action="store_true", help="on three real processes")
-    parser.add_argument("--coverage", action="store_true", help="say what the seeds lead to")
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=None,
+        help="run only this seed, or --runs seeds starting from it",
+    )
+    parser.add_argument("--cluster", action="store_true", help="run on three real processes")
+    parser.add_argument(
+        "--coverage", action="store_true", help="print which events the seeds produce"
+    )
     args = parser.parse_args(argv)
     try:
         tests = [test for path in args.files for test in load(path)]
@@ -283,7 +292,7 @@ def main(argv: list[str]) -> int:
         if verdict.seen:
             print(f"{test['name']} FAILED seed {verdict.seed}: {verdict.seen}")
         elif verdict.runs == 0 or verdict.inconclusive > verdict.runs:
-            print(f"{test['name']} FAILED seed 0: {verdict.inconclusive} runs without an answer")
+            print(f"{test['name']} FAILED seed 0: {verdict.inconclusive} runs were inconclusive")
         else:
             print(f"{test['name']} ok")
             continue

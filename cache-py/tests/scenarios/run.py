@@ -1,9 +1,11 @@
-"""Scenarios from data files, played against the pure core: `python run.py FILE.json…`
+"""Run scenario files against the pure core.
 
-Prints `ID ok` or `ID FAILED at step N: why`, then `N passed, M failed`; exit code 0 only if all
-passed, 2 for a file that holds no scenarios. The format is in README.md beside this file.
+Usage: python run.py FILE.json... [--only ID] [--step | --html FILE]
 
-`--step` or `--html FILE` shows each message and what every node knows; `--only ID` picks one.
+The output is `ID ok` or `ID FAILED at step N: REASON` for each scenario, and then a summary. The
+exit status is 0 if all scenarios passed, 1 if any failed, and 2 for an invalid file. `--step` and
+`--html` show every message and the state of every node. README.md in this directory describes the
+file format.
 """
 
 from __future__ import annotations
@@ -27,11 +29,14 @@ Scenario = dict[str, Any]
 
 
 class BadFile(Exception):
-    """No file of scenarios; the text says where."""
+    """The file is not a valid scenario file."""
 
 
 class Player:
-    """One scenario under way. `AssertionError`: it did not come as it should."""
+    """An interpreter for one scenario. Step `x` is implemented by the method `_x`.
+
+    A failed expectation raises AssertionError.
+    """
 
     def __init__(self, scenario: Scenario, net: type[LittleNet] = LittleNet) -> None:
         config = scenario.get("config", {})
@@ -43,17 +48,17 @@ class Player:
         self._lives = dict.fromkeys(self._net.names, 1)
 
     def step(self, verb: str, *arguments: Any) -> None:
-        """Do one step, then look at every invariant."""
+        """Execute one step, and then check every invariant."""
         getattr(self, "_" + verb)(*arguments)
         for machine in self._net.machines.values():
             check_machine(machine)
-            assert machine.counts.ignored == 0, "a message that no table foresees"
+            assert machine.counts.ignored == 0, "an event is missing from the tables"
         check_cluster([(machine, self._net.now_ms) for machine in self._net.machines.values()])
 
     def _say(self, caption: str) -> None:
-        """A story's caption: nothing happens to the cluster."""
+        """Do nothing. Captions are used only by the visualizer."""
 
-    # --- what clients do ----------------------------------------------------------------------
+    # --- Client operations ---
 
     def _read(self, node: str, key: str, call: str) -> None:
         self._ask(node, key, None, call)
@@ -71,10 +76,10 @@ class Player:
         self._ask(node, key, Delete(), call)
 
     def _ask(self, node: str, key: str, operation: Operation | None, call: str) -> None:
-        assert call not in self._calls, f"{call} was asked before"
+        assert call not in self._calls, f"the call label {call} is already in use"
         self._calls[call] = self._net.ask(node, self._keys[key], operation)
 
-    # --- what happens to messages and nodes ---------------------------------------------------
+    # --- Network and node events ---
 
     def _deliver(self, source: str, target: str, kind: str = "") -> None:
         self._net.receive(source, target, self._take(source, target, kind))
@@ -98,7 +103,7 @@ class Player:
         self._net.execute(node, step)
 
     def _restart(self, node: str) -> None:
-        # Whoever asked its earlier life gets no answer any more; a new life counts from one again.
+        # Calls to the old incarnation never complete, and the new one reuses their tokens.
         self._calls = {call: who for call, who in self._calls.items() if who[0] != node}
         self._net.answers = {
             who: answer for who, answer in self._net.answers.items() if who[0] != node
@@ -111,9 +116,9 @@ class Player:
         for at, message in enumerate(wire):
             if kind in ("", type(message).__name__):
                 return wire.pop(at)
-        raise AssertionError(f"no {kind or 'message'} on its way from {source} to {target}: {wire}")
+        raise AssertionError(f"no {kind or 'message'} in flight from {source} to {target}: {wire}")
 
-    # --- what must be seen --------------------------------------------------------------------
+    # --- Assertions ---
 
     def _expect(self, states: dict[str, dict[str, str]]) -> None:
         for node, lines in states.items():
@@ -123,15 +128,15 @@ class Player:
 
     def _answered(self, call: str, expected: dict[str, Any]) -> None:
         answer = self._net.answers.get(self._calls[call])
-        assert answer is not None, f"{call} has no answer yet"
+        assert answer is not None, f"{call} has no response yet"
         told = in_words(answer)
         wrong = {name: told.get(name) for name in expected if told.get(name) != expected[name]}
-        assert not wrong, f"{call} was told {told}"
+        assert not wrong, f"{call} returned {told}"
 
     def _waiting(self, *calls: str) -> None:
         for call in calls:
             answer = self._net.answers.get(self._calls[call])
-            assert answer is None, f"{call} was told {answer}"
+            assert answer is None, f"{call} already returned {answer}"
 
     def _on_its_way(self, source: str, target: str, *kinds: str) -> None:
         wire = [type(m).__name__ for m in self._net.wires.get((source, target), [])]
@@ -146,7 +151,7 @@ class Player:
 
 
 def in_words(answer: Any) -> dict[str, Any]:
-    """An answer in the words of the scenarios."""
+    """Convert a response to the fields that an `answered` step can check."""
     match answer:
         case Found(value=value, version=version, state=state, hit=hit):
             return {"value": json.loads(value), "version": version, "state": state, "hit": hit}
@@ -164,7 +169,7 @@ VERBS = frozenset(name[1:] for name in vars(Player) if name.startswith("_") and 
 
 
 def load(path: str) -> list[Scenario]:
-    """The scenarios of one file; raises BadFile."""
+    """Read and validate the scenarios in one file, or raise `InvalidFileError`."""
     try:
         scenarios = json.loads(Path(path).read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError) as e:
@@ -181,7 +186,7 @@ def load(path: str) -> list[Scenario]:
 
 
 def play(scenario: Scenario, player_of: Callable[[Scenario], Player] = Player) -> str:
-    """What went wrong, and at which step; empty if nothing did."""
+    """Run a scenario. Return a description of the first failure, or "" if it passed."""
     player = player_of(scenario)
     for number, step in enumerate(scenario["steps"], 1):
         try:
@@ -193,7 +198,7 @@ def play(scenario: Scenario, player_of: Callable[[Scenario], Player] = Player) -
 
 
 def show(argv: list[str]) -> int:
-    """`--step` and `--html FILE`; only they need the test kit."""
+    """Run the visualizer for `--step` or `--html`. Only this function needs testkit."""
     sys.path.append(str(HERE.parents[2]))
     from testkit.visualize.scenarios import main as show_main
 

@@ -1,4 +1,4 @@
-"""Records a scenario for `--step` and `--html` (testkit/show)."""
+"""Recording of a scenario for the visualizer (`--step` and `--html`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
 
-# The other steps deliver, and each message tells of itself; or they only look.
+# The steps that produce a frame. Deliveries get one frame per message, and assertions get none.
 EVENTS = {
     "read": "a client of {} reads {}",
     "write": "a client of {} writes {} = {}",
@@ -25,14 +25,16 @@ EVENTS = {
     "incr": "a client of {0} adds {2} to {1}",
     "delete": "a client of {} deletes {}",
     "drop": "the network loses a message from {} to {}",
-    "duplicate": "the network doubles a message from {} to {}",
-    "pass": "{} ms pass, and nothing arrives",
+    "duplicate": "the network duplicates a message from {} to {}",
+    "pass": "{} ms pass without any delivery",
     "evict": "{} evicts its least recently used line",
     "restart": "{} crashes and restarts",
 }
 
 
 class WatchedNet(runner.LittleNet):
+    """A network that calls `received` after each delivery."""
+
     received: Callable[[str, str, Any], None]
 
     def receive(self, source: str, target: str, message: Any) -> None:
@@ -41,6 +43,8 @@ class WatchedNet(runner.LittleNet):
 
 
 class RecordedPlayer(runner.Player):
+    """A player that records a frame after each event."""
+
     def __init__(self, scenario: Any, recording: Recording) -> None:
         super().__init__(scenario, WatchedNet)
         self._net.received = self.received
@@ -77,7 +81,7 @@ class RecordedPlayer(runner.Player):
                 self.answered.add(call)
                 told = runner.in_words(net.answers[who])
                 answer = json.dumps({name: x for name, x in told.items() if x is not None})
-                self.recording.note(f"{who[0]} answers its client: {answer}")
+                self.recording.note(f"{who[0]} responds to its client: {answer}")
         flying = [(*link, message) for link, wire in net.wires.items() for message in wire]
         self.recording.in_flight({(b, Identity(m)): self.shown(a, b, m) for a, b, m in flying})
         self.recording.frame(event, self.rows(), minor=minor)
@@ -88,5 +92,6 @@ class RecordedPlayer(runner.Player):
 
 
 def record(scenario: Any, recording: Recording) -> str:
+    """Run `scenario` into `recording`. Return a description of any failure, or ""."""
     recording.legend = view.LEGEND
     return runner.play(scenario, lambda each: RecordedPlayer(each, recording))

@@ -1,4 +1,4 @@
-"""The litmus runner: forbidden outcomes are never seen, allowed ones are (or it sees nothing)."""
+"""Tests of the litmus runner, which must observe allowed outcomes and no forbidden ones."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_no_forbidden_outcome_is_seen_in_the_simulation() -> None:
 
 
 def test_outcomes_that_are_allowed_are_seen(tmp_path: Path) -> None:
-    """Else the verdicts above say nothing."""
+    """A runner that observed no outcomes at all would pass every litmus test."""
     tests = json.loads(CLASSIC.read_text(encoding="utf-8"))
     threads = {test["name"]: test["threads"] for test in tests}
     allowed = [
@@ -52,7 +52,7 @@ def test_outcomes_that_are_allowed_are_seen(tmp_path: Path) -> None:
     assert done.stdout.splitlines()[-1] == f"0 passed, {len(allowed)} failed", done.stdout
     first = done.stdout.splitlines()[0]
     seed = first.split("seed ")[1].split(":")[0]
-    again = run(path, "--seed", seed)  # a seed replays
+    again = run(path, "--seed", seed)  # The same seed reproduces the outcome.
     assert first in again.stdout.splitlines()
 
 
@@ -94,8 +94,8 @@ ODD = [
         "forbidden": {"a": 0},
     },
     {"name": "keys only", "threads": [[["w", "k 1/ü", -5]], []], "forbidden": {"k 1/ü": 0}},
-    {"name": "nothing", "threads": [[["w", "x", 1]], [["r", "x", "a"]]], "forbidden": {}},
-    {"name": "nobody", "threads": [], "forbidden": {}},
+    {"name": "nothing forbidden", "threads": [[["w", "x", 1]], [["r", "x", "a"]]], "forbidden": {}},
+    {"name": "no threads", "threads": [], "forbidden": {}},
 ]
 
 

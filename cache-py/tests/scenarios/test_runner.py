@@ -1,4 +1,4 @@
-"""The scenario runner: every script in this folder passes, and a wrong one is told apart."""
+"""Tests of the scenario runner and of the race scenarios."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The whole cluster in one process: `SimNode` drives the machine exactly as node.py does.
+"""A deterministic simulation of a whole cluster. `SimNode` drives the core as the real node does.
 
-Replay a seed: `make sim SERVICE=cache SEED=123`.
+To replay a seed, run `make sim SERVICE=cache SEED=123`.
 """
 
 from __future__ import annotations
@@ -55,16 +55,16 @@ from testkit.sim import (
 )
 
 NODES = ("a", "b", "c")
-KEYS = ("k3", "w", "k2")  # one key of each home
+KEYS = ("k3", "w", "k2")  # One key per home.
 LEASE_MS = 400
 FULL = "the disk is full"
-LAST_CALL_MS = 3_000  # then what is under way must come to its end
+LAST_CALL_MS = 3_000  # No call starts after this time, so that the rest can finish.
 _codec = msgspec.msgpack.Decoder(tuple[int, Message])
 _rows = msgspec.msgpack.Decoder(list[tuple[str, Record]])
 
 
 class RecordingTable(dict):  # type: ignore[type-arg]
-    """A transition table that counts which of its rows were taken."""
+    """A transition table that counts how often each row is used."""
 
     def __init__(self, prefix: str, rows: dict[Any, Any]) -> None:
         super().__init__(rows)
@@ -78,7 +78,7 @@ class RecordingTable(dict):  # type: ignore[type-arg]
 
 
 class SimNode:
-    """Persist, then send, then answer: the contract of `Step`, on a simulated disk."""
+    """A node that executes each `Step` with a simulated disk and network."""
 
     def __init__(self, host: Host, harness: CacheHarness) -> None:
         self.host = host
@@ -88,13 +88,14 @@ class SimNode:
         self._answers: dict[int, Any] = {}
         self._unsynced: deque[tuple[int, Step]] = deque()
         self._writes = 0
-        self._loading: set[str] = set()  # timers
+        self._loading: set[str] = set()  # Names of the timers that simulate store reads.
 
     @property
     def now_ms(self) -> float:
         return self.host.now_us() / 1000
 
     def start(self, disk: Disk) -> None:
+        """Recover from `disk` and create the machine."""
         epoch = max(disk.get("epoch", 0) + 1, self.harness.least_epoch())
         disk.put("epoch", epoch)
         members = disk.get("members", self.harness.first_list(self.host.name))
@@ -147,7 +148,7 @@ class SimNode:
             self._send(peer, Hello())
         self._arm()
 
-    # --- inputs -------------------------------------------------------------------------------
+    # --- Inputs ---
 
     def on_message(self, source: str, message: tuple[int, Message]) -> None:
         step = self._step()
@@ -163,7 +164,7 @@ class SimNode:
             key = name.removeprefix("load ")
             if self.host.rng.random() < 0.03:
                 self.host.cover("loads_failed")
-                self.machine.load_failed(step, key, "the store is away")
+                self.machine.load_failed(step, key, "the store is unavailable")
             elif key not in self._memory and self.machine.membership.old_home_of(key):
                 self.host.cover("fetched_from_the_old_home")
                 self.machine.fetch_from_old_home(step, key)
@@ -180,7 +181,7 @@ class SimNode:
             self._release(self._unsynced.popleft()[1])
 
     def reach(self, home: str, *, lost: bool) -> None:
-        """What the links say about `home`, whether or not it is so."""
+        """Report `home` as reachable or unreachable, regardless of the actual network."""
         assert self.machine is not None
         step = self._step()
         if lost:
@@ -190,18 +191,18 @@ class SimNode:
         self._carry_out(step)
 
     def fill(self, why: str) -> None:
-        """Its disk is full, or ("") has room again."""
+        """Reject writes with `reason`, or accept them again if it is empty."""
         assert self.machine is not None
         self.machine.directory.write_block_reason = why
 
     def ask(
         self, key: str, operation: Operation | None, reply: Any, once: IdempotencyKey | None = None
     ) -> None:
-        """A client's call, as the HTTP handlers make it."""
+        """Handle a client call as the HTTP handlers do."""
         assert self.machine is not None
         members = self.machine.membership.members
         if not members.version or self.host.name not in members.names:
-            reply.resolve(Unavailable(True, "no member"))
+            reply.resolve(Unavailable(True, "not a member"))
             return
         now_ms = self.now_ms
         line = self.machine.cache.lookup(key, now_ms) if operation is None else None
@@ -215,7 +216,7 @@ class SimNode:
         self._answers[self.machine.cache.submit(step, key, operation, once)] = reply
         self._carry_out(step)
 
-    # --- effects ------------------------------------------------------------------------------
+    # --- Effects ---
 
     def _step(self) -> Step:
         return Step(self.now_ms, self.host.wall_ms())
@@ -257,10 +258,10 @@ class SimNode:
             self._adopt(step.adopt)
         self._arm()
 
-    # --- members that change ------------------------------------------------------------------
+    # --- Membership changes ---
 
     def _keep_mine(self, placement: Placement) -> None:
-        """What was never ours, or no longer, goes: it may be old when the key comes back."""
+        """Delete the keys of other homes, which would be stale if they moved back."""
         me = self.host.name
         self._memory = {k: r for k, r in self._memory.items() if placement.home(k) == me}
 
@@ -282,7 +283,7 @@ class SimNode:
         disk.put("taken", ())
         disk.flush()
         self.host.cover("adopted")
-        if begins:  # what is being read may be old by then
+        if begins:  # Pending loads may return stale records.
             for name in self._loading:
                 self.host.cancel_timer(name)
             self._loading.clear()
@@ -291,7 +292,7 @@ class SimNode:
         self._carry_out(step)
 
     def _handed_over(self, target: str, ask: RecordRequest | PageRequest) -> Message:
-        """What main memory has of what was ours and is `target`'s now."""
+        """Respond to a handover request, with two keys per page."""
         assert self.machine is not None
         if isinstance(ask, RecordRequest):
             return RecordResponse(ask.version, ask.key, self._memory.get(ask.key))
@@ -303,7 +304,7 @@ class SimNode:
     def _take_over(self, source: str, page: PageResponse) -> None:
         assert self.machine is not None
         for key, record in _rows.decode(page.rows):
-            if key not in self._memory:  # else it was asked for and changed here
+            if key not in self._memory:  # A local record is newer.
                 self._memory[key] = record
                 self.host.disk.append(LogEntry(key, record))
                 self.host.cover("handed_over")
@@ -315,7 +316,7 @@ class SimNode:
         self._carry_out(step)
 
     def wish(self, kind: str, name: str) -> None:
-        """An operator's call."""
+        """Handle an operator's join or leave request."""
         assert self.machine is not None
         step = self._step()
         membership = self.machine.membership
@@ -343,9 +344,9 @@ class SimNode:
 
 
 class CacheHarness(Harness[SimNode]):
-    """Clients at random nodes, few keys, one or two slots a node: races are the normal case."""
+    """Clients on random nodes. Few keys and only one or two slots make races frequent."""
 
-    always = False  # fsync before anything leaves; else a plain write that survives kill -9
+    always = False  # If false, log writes survive kill -9 but not a power failure.
     ttl = False
     names: tuple[str, ...] = NODES
     keys: tuple[str, ...] = KEYS
@@ -378,7 +379,7 @@ class CacheHarness(Harness[SimNode]):
             self.world.spawn(self.killer())
 
     async def pessimist(self) -> None:
-        """Links break and come back: whoever needs that home is refused meanwhile."""
+        """Briefly report random homes as unreachable, so that calls to them fail fast."""
         world = self.world
         while not self._late():
             await world.sleep_ms(world.rng.uniform(100, 900))
@@ -388,7 +389,7 @@ class CacheHarness(Harness[SimNode]):
             world.submit(name, lambda node, home=home: node.reach(home, lost=False))  # type: ignore[misc]
 
     async def killer(self) -> None:
-        """kill -9, of one node or of all; what was written to the log stays."""
+        """Kill and restart one node or all nodes at random times. The logs survive."""
         world = self.world
         for _ in range(world.rng.randint(0, 3)):
             await world.sleep_ms(world.rng.uniform(50, 900))
@@ -401,6 +402,7 @@ class CacheHarness(Harness[SimNode]):
                 world.start(name)
 
     async def client(self, me: str) -> None:
+        """Issue random operations, and record them in the history."""
         world, rng = self.world, self.world.rng
         versions: dict[str, int] = {}
         named: list[tuple[str, Operation, IdempotencyKey, Outcome]] = []
@@ -417,12 +419,12 @@ class CacheHarness(Harness[SimNode]):
             for _ in range(2):
                 if once is None or isinstance(answer, WriteResult) or self._late():
                     break
-                # Whatever became of it: the same name again, of any node, counts once.
+                # A retry with the same idempotency key on any node must be applied at most once.
                 world.coverage.hit("asked_again")
                 refused = isinstance(answer, Unavailable) and answer.definite
                 again = await self._ask(rng.choice(self.names), key, operation, once)
                 if refused or isinstance(again, WriteResult):
-                    answer = again  # else the first may have happened, whatever this says
+                    answer = again  # Otherwise the first attempt's outcome is still unknown.
             self._note(key, operation, call, answer, versions)
             if once is not None and operation is not None and isinstance(answer, WriteResult):
                 named.append((key, operation, once, answer.outcome))
@@ -433,9 +435,9 @@ class CacheHarness(Harness[SimNode]):
     async def _same_answer(
         self, key: str, change: Operation, once: IdempotencyKey, first: Outcome
     ) -> None:
-        """A name has one answer, whatever was changed and whoever has died since."""
+        """Assert that a retry gets the original outcome, despite later writes and crashes."""
         again = await self._ask(self.world.rng.choice(self.names), key, change, once)
-        # After a restart a name's age is the wall clock's word, and that may be wrong here.
+        # After a restart, idempotency keys expire by the wall clock, which may have jumped.
         if isinstance(again, WriteResult) and not (self.ttl and self.world.coverage["kills"]):
             assert again.outcome == first, f"{once.name}: {first}, and then {again.outcome}"
             self.world.coverage.hit(f"same_answer_{first.status}")
@@ -521,43 +523,44 @@ class CacheHarness(Harness[SimNode]):
             assert node.machine is not None
             for name in node.machine.counts.__slots__:
                 self.world.coverage.hit("count " + name, getattr(node.machine.counts, name))
-            # Between correct nodes no message may meet a state that the tables do not foresee.
+            # Between correct nodes, every event must be in the transition tables.
             assert node.machine.counts.ignored == 0, f"{node.host.name} ignored a message"
             busy = [entry for entry in node.machine.directory.entries.values() if entry.current]
-            assert not busy, f"still busy after the quiet time: {busy[0].key} {busy[0].state}"
+            assert not busy, f"still busy after the faults ended: {busy[0].key} {busy[0].state}"
             stuck = [line.key for line in node.machine.cache.table.values() if line.waiting]
             assert not stuck, f"{node.host.name} still has clients waiting for {stuck}"
         if self.ttl:
-            return  # a register knows no deadlines: here the invariants judge
+            return  # The register model has no expiry, so only the invariants are checked.
         linearizable.check(self.world.history, linearizable.VersionedRegister()).require()
 
 
 class DeadlineHarness(CacheHarness):
-    """Values that run out, on wall clocks that jump."""
+    """Values with a TTL, on nodes whose wall clocks jump."""
 
     ttl = True
 
 
 class MembersHarness(CacheHarness):
-    """Members join and leave under the same load; any of them may die at any step of it."""
+    """The same workload while members join and leave, with crashes at any step."""
 
     names = (*NODES, "d")
     keys = (*KEYS, "k0", "k1", "k5", "k9", "k11")
 
     def least_epoch(self) -> int:
-        """A member whose disk was emptied begins above all that it has been (sequence.py)."""
+        """Derive the epoch from the clock, so that it increases even after a disk is wiped."""
         return int(self.world.clock.now_ms * 10) + 1
 
     def first_list(self, name: str) -> Members:
         if name in NODES and not self.world.coverage[f"wiped_{name}"]:
             return initial_members(NODES)
-        return Members(0, ((name, name),))  # started with --join
+        return Members(0, ((name, name),))  # As if started with --join.
 
     def begin(self) -> None:
         super().begin()
         self.world.spawn(self.operator())
 
     async def operator(self) -> None:
+        """Request joins and leaves at random times."""
         world, rng = self.world, self.world.rng
         while not self._late():
             await world.sleep_ms(rng.uniform(20, 500))
@@ -565,11 +568,11 @@ class MembersHarness(CacheHarness):
             newest = max(lists, key=lambda members: members.version)
             absent = [name for name in self.names if name not in newest.participants]
             if newest.previous:
-                self._wish("leave", "a", newest.names)  # one change at a time
+                self._wish("leave", "a", newest.names)  # Must be rejected as busy.
             elif absent and rng.random() < 0.7:
                 newcomer = rng.choice(absent)
                 if newest.version > 1:
-                    world.wipe(newcomer)  # it comes as a new one
+                    world.wipe(newcomer)  # A rejoin needs an empty disk.
                     world.coverage.hit(f"wiped_{newcomer}")
                     world.start(newcomer)
                 self._wish("join", newcomer, newest.names)
@@ -577,7 +580,7 @@ class MembersHarness(CacheHarness):
                 self._wish("leave", rng.choice(newest.names), newest.names)
 
     def _wish(self, kind: str, name: str, members: tuple[str, ...]) -> None:
-        """Ask everybody: one of them decides."""
+        """Send the request to every member. Only the coordinator acts on it."""
         for member in members:
             self.world.submit(member, lambda node: node.wish(kind, name))
 
@@ -586,7 +589,7 @@ class MembersHarness(CacheHarness):
         lists = {n.machine.membership.members for n in self.world.nodes.values() if n.machine}
         newest = max(lists, key=lambda members: members.version)
         self.world.coverage.hit("members_changed", newest.version > 3)
-        assert not newest.previous, f"the change has not ended: {newest}"
+        assert not newest.previous, f"the membership change did not complete: {newest}"
         for node in self.world.nodes.values():
             assert node.machine is not None
             if node.host.name in newest.names:
@@ -595,7 +598,7 @@ class MembersHarness(CacheHarness):
 
 
 class FullDiskHarness(MembersHarness):
-    """Disks fill up and are cleared at any moment: what is refused for that never happens."""
+    """Disks that fill up and recover at random. A rejected write must never take effect."""
 
     def begin(self) -> None:
         super().begin()
@@ -611,7 +614,7 @@ class FullDiskHarness(MembersHarness):
 
 
 class DurableHarness(CacheHarness):
-    """--fsync=always: a power cut may come at any time."""
+    """Nodes with --fsync=always, which must survive a power failure at any time."""
 
     always = True
 

@@ -1,6 +1,7 @@
-"""Whole clusters under faults: every invariant after every event, histories linearizable.
+"""Simulated clusters under faults, with invariant and linearizability checks.
 
-A simulation counts only if it covers, so each test demands the races that it exists for.
+Each test also requires coverage of the races that it is meant to exercise, because a simulation
+that never reaches them proves nothing.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ pytestmark = pytest.mark.sim
 def test_races_partitions_pauses_and_kills_never_show_an_old_value() -> None:
     coverage = run_many(harness.RACES, seeds(50))
     for happening in (
-        "line IS_D inv",  # an invalidation overtakes its grant …
-        "line IS_D_I data_dead",  # … whose data may then be used only once
-        "line IS_D_I data_s",  # … unless it was granted later
-        "line SM_D inv",  # an upgrade loses to another writer
+        "line IS_D inv",  # An invalidation overtakes a grant.
+        "line IS_D_I data_dead",  # The overtaken grant is served only once.
+        "line IS_D_I data_s",  # A grant that is newer than the invalidation is installed.
+        "line SM_D inv",  # An upgrade loses to another writer.
         "line SM_D evict",
-        "line IM_D fetch_keep",  # a fetch overtakes the grant of ownership
-        "line MI_A fetch_keep",  # a put crosses a fetch
-        "line SI_A inv",  # and an invalidation
+        "line IM_D fetch_keep",  # A fetch overtakes a grant of ownership.
+        "line MI_A fetch_keep",  # A put crosses a fetch.
+        "line SI_A inv",  # A put crosses an invalidation.
         "line II_A put_ack",
         "line M fetch_drop",
         "line M erased",
@@ -48,19 +49,19 @@ def test_races_partitions_pauses_and_kills_never_show_an_old_value() -> None:
         "entry EM return",
         "entry BUSY_FETCH shared",
         "entry BUSY_FETCH free",
-        "count lease_waits",  # a home waits for somebody's lease to run out
-        "count refetches",  # a change meets the end of its grant
+        "count lease_waits",  # A home waits for a lease to expire.
+        "count refetches",  # An owner loses its line during a write.
         "count use_once",
-        "line M lost",  # a home restarts under its owner
+        "line M lost",  # The home of an owned line restarts.
         "line IM_D lost",
         "kills",
         "fault_pause",
         "fault_one_way",
         "hits",
-        "line M ask_home",  # an owner leaves a named change to the home
-        "asked_again",  # … and it is asked for under the same name, of another node
+        "line M ask_home",  # An owner sends an idempotent write to the home.
+        "asked_again",  # An idempotent write is retried on another node.
         "same_answer_done",
-        "same_answer_mismatch",  # the answer to a named change without effect lasts as well
+        "same_answer_mismatch",  # An outcome without effect is replayed too.
         "same_answer_absent",
         "loads_failed",
         "net_reordered",
@@ -85,11 +86,11 @@ def test_members_that_come_and_go_at_any_time_lose_and_show_nothing_old() -> Non
         "members_changed",
         "adopted",
         "handed_over",
-        "fetched_from_the_old_home",  # a key is asked for before its page has come
+        "fetched_from_the_old_home",  # A key is requested before its page arrives.
         "kills",
         "fault_pause",
         "fault_isolate",
-        "same_answer_done",  # a named change has its answer wherever its key has gone
+        "same_answer_done",  # Outcomes move to the new home with their key.
     ):
         coverage.require(happening, 3)
 

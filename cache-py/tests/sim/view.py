@@ -1,4 +1,4 @@
-"""The cache's nodes and messages as `--step` and `--html` show them (testkit/show)."""
+"""Rendering of the cache's nodes and messages for the visualizer (`--step` and `--html`)."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from mesi_cache.core.messages import Backup, Fetch, GetM, Grant, Hello, Renew, R
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
-    "A line is Modified, Exclusive, Shared or Invalid. Each key has a home, whose directory lists"
-    " the copies; it does not tell E from M."
+    "A line is Modified, Exclusive, Shared or Invalid. Each key has a home, whose directory "
+    "lists the copies. The directory does not distinguish E from M."
 )
 TONES = {"M": 7, "E": 3, "S": 1, "I": 0}
-WAITING = {"IS_D": "wants to read", "IS_D_I": "overtaken", "IM_D": "wants M", "SM_D": "wants M"}
+WAITING = {"IS_D": "reading", "IS_D_I": "overtaken", "IM_D": "writing", "SM_D": "upgrading"}
 
 
 def _value(value: bytes | None) -> str:
@@ -32,14 +32,14 @@ def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
     if letter != "I":
         boxes.append(Box(_value(line.record.value)))
         if not line.is_valid(now_ms):
-            boxes.append(Box("lease over", solid=False))
+            boxes.append(Box("lease expired", solid=False))
     if state != letter:
-        boxes.append(Box(WAITING.get(state, "giving it back"), solid=False))
+        boxes.append(Box(WAITING.get(state, "evicting"), solid=False))
     return tuple(boxes)
 
 
 def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
-    """keys: what each is called."""
+    """Render one node's lines and directory. `keys` maps each key to its display name."""
     directory = []
     for key, called in keys.items():
         if entry := machine.directory.entries.get(key):
@@ -48,7 +48,7 @@ def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
             held = f"{'shared' if shared else 'owned'} by {holders}" if holders else "no copies"
             parts = [f"{called} = {_value(entry.record.value)}", held]
             if entry.waits:
-                parts.append(f"waits for {' '.join(entry.waits)}")
+                parts.append(f"waiting for {' '.join(entry.waits)}")
             if entry.queue:
                 parts.append(f"next: {' '.join(entry.queue)}")
             directory.append(", ".join(parts))
@@ -57,12 +57,14 @@ def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
 
 
 def knows(node: Any) -> Row:
+    """Render a simulated node."""
     machine = node.machine
     keys = sorted({*machine.cache.table, *machine.directory.entries})
     return row(machine, {key: key for key in keys}, node.now_ms)
 
 
 def described(source: str, target: str, sent: Any, keys: Mapping[str, str]) -> Message:
+    """Render a message. `keys` maps each key to its display name."""
     key = keys.get(sent.key, sent.key) if hasattr(sent, "key") else ""
     match sent:
         case Grant():
@@ -80,4 +82,5 @@ def described(source: str, target: str, sent: Any, keys: Mapping[str, str]) -> M
 
 
 def message(source: str, target: str, sent: tuple[int, Any]) -> Message:
+    """Render a message of the simulation, which is paired with its sender's incarnation."""
     return described(source, target, sent[1], {})

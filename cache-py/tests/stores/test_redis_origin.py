@@ -1,4 +1,4 @@
-"""A real Redis as main memory: what it carries, what it may lose, and why it fails."""
+"""Tests of `OriginStore` with a real Redis server."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ async def test_deadlines_live_in_redis_and_others_values_outlive_ours(
     assert await redis_command(port, "GET", "mesi_cache:k") == b'$8\r\n"theirs"\r\n'
     for key, theirs in (("same", "1"), ("bytes", b"\xff")):
         await _save(kept, (key, Record(b"1", 1, soon_ms)))
-        await kept._origin._client.set(f"mesi_cache:{key}", theirs)  # type: ignore[attr-defined]  # Redis's
+        await kept._origin._client.set(f"mesi_cache:{key}", theirs)  # type: ignore[attr-defined]  # a RedisOrigin
         await _save(kept, (key, Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
         assert await redis_command(port, "EXISTS", f"mesi_cache:{key}") == b":1\r\n"
     assert kept.pending_count == 0
     kept._file.is_first_release = True
     await _save(kept, ("mine", Record(b"1", 1, soon_ms)))
-    await redis_command(port, "PERSIST", "mesi_cache:mine")  # as the first release left it
+    await redis_command(port, "PERSIST", "mesi_cache:mine")  # The first release set no TTL.
     assert await _one(kept, "mine") == Record(b"1", 1, soon_ms)
     await _save(kept, ("mine", Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
     assert await redis_command(port, "EXISTS", "mesi_cache:mine") == b":0\r\n"
@@ -87,12 +87,12 @@ async def test_a_key_of_another_type_is_neither_absent_nor_overwritten(
     await redis_command(port, "RPUSH", "mesi_cache:list", "a")
     record = await _one(kept, "list")
     assert isinstance(record, StoreUnavailableError)
-    assert "something else than text" in str(record)
+    assert "does not hold a string" in str(record)
     assert kept.outage_reason == ""
     await _save(kept, ("list", Record(b"1", 1)), ("k", Record(b"1", 1)))
     assert await redis_command(port, "TYPE", "mesi_cache:list") == b"+list\r\n"
     assert await redis_command(port, "GET", "mesi_cache:k") == b"$1\r\n1\r\n"
-    assert await _one(kept, "list") == Record(b"1", 1)  # acknowledged, so it is kept here
+    assert await _one(kept, "list") == Record(b"1", 1)  # The acknowledged write is kept locally.
     await kept.stop()
     kept.close()
 
@@ -105,8 +105,8 @@ async def test_why_it_fails_and_what_it_may_lose_is_said(
     assert any("appendonly no" in warning for warning in kept.warnings)
     await redis_command(port, "FLUSHALL")
     assert await _one(kept, "k") == Record(b"1", 1)
-    await redis_command(port, "SET", "mesi_cache:k", "0")  # as from an old snapshot
-    assert await _one(kept, "k") == Record(b"1", 1)  # --fsync=always: not forgotten here
+    await redis_command(port, "SET", "mesi_cache:k", "0")  # Simulate a rollback to an old snapshot.
+    assert await _one(kept, "k") == Record(b"1", 1)  # With --fsync=always, the local copy wins.
     await redis_command(port, "FLUSHALL")
     await kept.stop()
     kept.close()

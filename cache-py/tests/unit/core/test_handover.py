@@ -1,4 +1,4 @@
-"""A change of the members by hand: what the old home may tell, and what the new one must know."""
+"""Step-by-step tests of the handover of keys during a membership change."""
 
 from __future__ import annotations
 
@@ -48,11 +48,9 @@ def test_nothing_is_handed_over_while_a_copy_of_it_may_be_out_or_this_home_still
         assert bool(head) == bool(page)
         return bool(head)
 
-    assert (
-        not tells()
-    )  # it has not heard of that list: what is changed here meanwhile would be lost
+    assert not tells()  # The home has not adopted the list, so it could still accept writes.
     _adopt(net, "a", members)
-    assert not tells()  # b shows its copy
+    assert not tells()  # b's copy is still leased.
     net.now_ms += LEASE_MS - 1
     assert not tells()
     net.now_ms += 1
@@ -68,7 +66,7 @@ def test_copies_are_over_early_if_all_say_so_of_this_life_of_their_home() -> Non
     home = net.machines["a"]
     for source, epoch in (("b", home.epoch - 1), ("c", home.epoch)):
         home.receive(net.step(), source, 1, Recalled(epoch))
-    assert net.now_ms < home.directory.grants_from_ms  # b said it to an earlier life
+    assert net.now_ms < home.directory.grants_from_ms  # b confirmed an earlier epoch.
     home.receive(net.step(), "b", 1, Recalled(home.epoch))
     assert net.now_ms >= home.directory.grants_from_ms
 
@@ -76,7 +74,7 @@ def test_copies_are_over_early_if_all_say_so_of_this_life_of_their_home() -> Non
 def test_a_change_that_the_old_home_has_done_is_not_done_again_at_the_new_one() -> None:
     net = LittleNet("a", "b")
     machine = net.machines["b"]
-    members = Members(2, (("a", "a"), ("b", "b")), ("a",))  # b joined a
+    members = Members(2, (("a", "a"), ("b", "b")), ("a",))  # b is joining a.
     _adopt(net, "b", members)
     net.now_ms += LEASE_MS
     step = net.step()
@@ -85,7 +83,7 @@ def test_a_change_that_the_old_home_has_done_is_not_done_again_at_the_new_one() 
     key = next(k for k in (f"k{i}" for i in range(99)) if Placement(["a", "b"]).home(k) == "b")
     done = Outcome("done", 4, b"7")
     logged = _answers(net, "b", "a", OutcomesResponse(2, (("a", 5, 5, done),), ())).log
-    assert logged == [LogEntry("", None, "a", 5, 5, done)]  # or it would be forgotten by a restart
+    assert logged == [LogEntry("", None, "a", 5, 5, done)]  # Logged to survive a restart.
     step = _answers(net, "b", "a", GetM(key, 1, machine.epoch, 5, 5, Incr(1)))
     (grant,) = [message for _, message in step.send if isinstance(message, Grant)]
     assert (grant.outcome, step.log, step.load) == (done, [], [])

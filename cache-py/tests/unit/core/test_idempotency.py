@@ -1,4 +1,4 @@
-"""Changes with a name of the client's own (Idempotency-Key): once, whoever is asked again."""
+"""Tests of writes with an idempotency key, which are applied once through any node."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def outcome(net: LittleNet, call: tuple[str, int]) -> Outcome:
 def test_a_named_change_happens_once_wherever_it_is_asked_for_again(owner: str | None) -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    if owner is not None:  # it has the line in M
+    if owner is not None:  # Give this node the line in state M.
         net.ask(owner, key, Incr(100))
         net.flow()
     calls = []
@@ -46,7 +46,7 @@ def test_changes_of_an_owner_under_way_end_before_its_named_one() -> None:
     key = net.key_of("a")
     net.ask("b", key, Incr(1))
     net.flow()
-    first = net.ask("b", key, Incr(10))  # a backup is on its way
+    first = net.ask("b", key, Incr(10))  # Its Backup is now in flight.
     second = net.ask("b", key, Incr(100), once="mine")
     again = net.ask("b", key, Incr(100), once="mine")
     net.flow()
@@ -59,7 +59,7 @@ def test_it_is_remembered_over_the_homes_restart() -> None:
     key = net.key_of("a")
     net.ask("b", key, Incr(1), once="mine")
     net.deliver("b", "a", GetM)
-    net.lose_all()  # the answer never comes
+    net.lose_all()  # Drop the grant.
     net.start("a", 2)
     net.pass_time(LEASE_MS + 100)
     net.flow()
@@ -113,7 +113,7 @@ def test_an_answer_without_effect_is_the_same_after_the_death_of_all_nodes(
     asked = net.ask("b", key, operation, once="mine")
     net.flow()
     assert outcome(net, asked) == first
-    for number in range(5):  # by now it would have an effect
+    for number in range(5):  # After these writes, the operation would have an effect.
         net.ask("c", key, Write(b"%d" % number))
         net.flow()
     for name in net.names:
@@ -133,7 +133,7 @@ def test_a_name_is_remembered_for_the_stated_time_and_no_longer() -> None:
     done = Outcome("done", 1, b"1")
     retries.add(once, 0, wall_ms, done)
     restarted = IdempotencyTable(retries.rows())
-    for wrong_ms in (wall_ms * 2, 0):  # the wall clock has no say
+    for wrong_ms in (wall_ms * 2, 0):  # The wall clock is ignored.
         assert retries.outcome(once, RETENTION_MS - 1, wrong_ms) == done
     assert retries.outcome(once, RETENTION_MS, 0) is None
     assert len(retries) == 0
