@@ -69,14 +69,14 @@ def redis_py() -> Any:
 
 
 async def compare_operation(
-    bench: Settings,
+    settings: Settings,
     stack: ExitStack,
     operation: Callable[[LeanClient, str], Awaitable[None]],
     verb: str,
     label: str,
 ) -> None:
     """Measure one operation with 64 clients and with one client, on every system."""
-    nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 3, bench.flags))
+    nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 3, settings.flags))
     keys = nodes.keys_at(1, 64, "away")  # The clients use node 0, but the keys' home is node 1.
     clients = await connect(nodes.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
@@ -100,7 +100,7 @@ async def compare_operation(
         for number, client in enumerate(peer_clients):
             await client.set(f"k{number}", VALUE)
     for client_count in (64, 1):
-        comparison = bench.new_comparison()
+        comparison = settings.new_comparison()
         comparison.add("aiohttp floor", lambda n: operation(floors[n], "k"), client_count)
         comparison.add(label, lambda n: operation(clients[n], keys[n]), client_count)
         for name, peer_clients in peers.items():
@@ -120,14 +120,16 @@ def _peer_operation(clients: list[Any], verb: str) -> Callable[[int], Awaitable[
     return lambda n: clients[n].set(f"k{n}", VALUE)
 
 
-async def hits(bench: Settings, stack: ExitStack) -> None:
+async def hits(settings: Settings, stack: ExitStack) -> None:
     """Measure reads that hit."""
-    await compare_operation(bench, stack, read, "GET", "read hit")
+    await compare_operation(settings, stack, read, "GET", "read hit")
 
 
-async def writes(bench: Settings, stack: ExitStack) -> None:
+async def writes(settings: Settings, stack: ExitStack) -> None:
     """Measure writes to lines that the node already owns."""
-    await compare_operation(bench, stack, write, "SET", "write to an owned line (M), remote home")
+    await compare_operation(
+        settings, stack, write, "SET", "write to an owned line (M), remote home"
+    )
 
 
 # --- Coherence operations ---
@@ -158,12 +160,12 @@ class FloorComparison:
 
     def __init__(
         self,
-        bench: Settings,
+        settings: Settings,
         stack: ExitStack,
         operation: Callable[[LeanClient, str], Awaitable[None]],
     ) -> None:
         self._address = stack.enter_context(Floor()).address
-        self._seconds = bench.seconds / 2
+        self._seconds = settings.seconds / 2
         self._operation = operation
         self._client: LeanClient | None = None
 
@@ -179,17 +181,17 @@ class FloorComparison:
         show_latency(name, ours, f"{ratio:4.1f}x floor ({floor.p50_ms:.3f} ms)")
 
 
-async def misses(bench: Settings, stack: ExitStack) -> None:
+async def misses(settings: Settings, stack: ExitStack) -> None:
     """Measure read misses for each state that the line can be in."""
-    count = int(600 * bench.seconds) + 100
+    count = int(600 * settings.seconds) + 100
     root = temporary_directory(stack)
-    nodes = stack.enter_context(CacheCluster(root, 3, ["--capacity=100", *bench.flags]))
+    nodes = stack.enter_context(CacheCluster(root, 3, ["--capacity=100", *settings.flags]))
     a, b, c = [(await connect(address, 1))[0] for address in nodes.addresses]
     clean = nodes.keys_at(1, count, "clean")
     await fill(b, clean)
     await fill(b, nodes.keys_at(1, 200, "other"))  # Evict the clean keys, which writes them back.
     await asyncio.sleep(1.5)  # Wait until they are stored.
-    comparison = FloorComparison(bench, stack, read)
+    comparison = FloorComparison(settings, stack, read)
     await comparison.show("miss, remote home, clean", measure_once_per_key(_bind(read, a), clean))
     await comparison.show(
         "miss, remote home, another sharer", measure_once_per_key(_bind(read, c), clean[-60:])
@@ -223,18 +225,18 @@ def _bind(
     return lambda key: operation(client, key)
 
 
-async def invalidation(bench: Settings, stack: ExitStack) -> None:
+async def invalidation(settings: Settings, stack: ExitStack) -> None:
     """Measure how long a write takes to invalidate the copies in other caches.
 
     This cache invalidates them before the write returns. redis-py's client-side cache does not.
     """
-    repetitions = int(400 * bench.seconds) + 50
-    nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 5, bench.flags))
+    repetitions = int(400 * settings.seconds) + 50
+    nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 5, settings.flags))
     clients = [(await connect(address, 1))[0] for address in nodes.addresses]
     (key,) = nodes.keys_at(4, 1, "shared")
     writer = clients[0]
     await write(writer, key)
-    comparison = FloorComparison(bench, stack, write)
+    comparison = FloorComparison(settings, stack, write)
 
     async def write_with_sharers(sharers: int) -> Sample:
         latencies = []
@@ -285,9 +287,9 @@ def _client_side_invalidation(package: Any, port: int, repetitions: int) -> Samp
 # --- Embedded nodes ---
 
 
-async def inside(bench: Settings, stack: ExitStack) -> None:
+async def inside(settings: Settings, stack: ExitStack) -> None:
     """Compare hits on an embedded node with redis-py, with and without client-side caching."""
-    repetitions = int(20_000 * bench.seconds)
+    repetitions = int(20_000 * settings.seconds)
     (port,) = free_ports(1)
     samples: dict[str, Sample] = {}
     async with CacheNode(f"127.0.0.1:{port}", data_dir=temporary_directory(stack) / "in") as cache:
@@ -323,12 +325,12 @@ async def inside(bench: Settings, stack: ExitStack) -> None:
         show_latency(name, sample, f"{sample.p50_ms / ours.p50_ms:.1f}x ours", unit="µs")
 
 
-async def zipf(bench: Settings, stack: ExitStack) -> None:
+async def zipf(settings: Settings, stack: ExitStack) -> None:
     """Measure hit ratios on a Zipf trace (s = 0.9) with 10,000 keys and 1,000 lines."""
     keys, slots = 10_000, 1_000
     rng = random.Random(5)
     weights = list(accumulate(1 / rank**0.9 for rank in range(1, keys + 1)))
-    trace = rng.choices(range(keys), cum_weights=weights, k=int(30_000 * bench.seconds))
+    trace = rng.choices(range(keys), cum_weights=weights, k=int(30_000 * settings.seconds))
     exact: OrderedDict[int, None] = OrderedDict()
     hit_count = 0
     for key in trace:
@@ -363,23 +365,25 @@ def _hits_of(cache: CacheNode) -> int:
     return hits
 
 
-async def growth(bench: Settings, stack: ExitStack) -> None:
+async def growth(settings: Settings, stack: ExitStack) -> None:
     """Run the same workloads on 1, 3 and 5 nodes, which all share this machine's cores."""
     for size in (1, 3, 5):
         with ExitStack() as inner:
-            nodes = inner.enter_context(CacheCluster(temporary_directory(inner), size, bench.flags))
-            samples = await _measure_cluster(bench, nodes, 1 % size)
+            nodes = inner.enter_context(
+                CacheCluster(temporary_directory(inner), size, settings.flags)
+            )
+            samples = await _measure_cluster(settings, nodes, 1 % size)
         for name, sample in samples.items():
             show(f"{size} node{'s' if size > 1 else ''}: {name}", sample)
 
 
-async def _measure_cluster(bench: Settings, nodes: CacheCluster, home: int) -> dict[str, Sample]:
+async def _measure_cluster(settings: Settings, nodes: CacheCluster, home: int) -> dict[str, Sample]:
     keys = nodes.keys_at(home, 64, "grow")
     clients = await connect(nodes.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
     numbers = count()
-    comparison = bench.new_comparison()
+    comparison = settings.new_comparison()
     comparison.add("read hit, 64 clients", lambda n: read(clients[n], keys[n]), 64)
     comparison.add("write M, 64 clients", lambda n: write(clients[n], keys[n]), 64)
     comparison.add("write M, 1 client", lambda n: write(clients[n], keys[n]), 1)
@@ -398,12 +402,12 @@ PARTS: dict[str, Callable[[Settings, ExitStack], Awaitable[None]]] = {
 }
 
 
-async def main_async(parts: list[str], bench: Settings) -> None:
+async def main_async(parts: list[str], settings: Settings) -> None:
     """Run the selected parts in order."""
     for part in parts:
         print(f"\n{part}", flush=True)
         with ExitStack() as stack:
-            await PARTS[part](bench, stack)
+            await PARTS[part](settings, stack)
 
 
 def main() -> int:
