@@ -1,22 +1,23 @@
-"""Copy nodekit into the `vendor/` directory of each service. `make nodekit` runs this script."""
+"""Copy nodekit into the `vendor/` directories of the other packages.
+
+`make nodekit` runs this script.
+"""
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 ORIGINAL = ROOT / "nodekit"
-COPIES = tuple(
-    ROOT / package / "vendor" / "nodekit"
-    for package in (
-        "distributed-lock-py/src/lock_manager",
-        "queue-py/message_queue",
-        "cache-py/mesi_cache",
-        "secure-app-py/secure_store",
-    )
+SERVICE_PACKAGES = (
+    "distributed-lock-py/src/lock_manager",
+    "queue-py/message_queue",
+    "cache-py/mesi_cache",
+    "secure-app-py/secure_store",
 )
 NOT_SHIPPED = frozenset({"tests", "bench", "README.md", "__pycache__"})
+# testkit is installed on its own. It needs only this module, which no service imports.
+PROCESS_CONTROL = Path("system/process_control.py")
 
 
 def shipped_files(package: Path) -> dict[Path, bytes]:
@@ -30,17 +31,26 @@ def shipped_files(package: Path) -> dict[Path, bytes]:
     }
 
 
+def expected_copies() -> dict[Path, dict[Path, bytes]]:
+    """Return the files that each copy must contain, keyed by the directory of the copy."""
+    files = shipped_files(ORIGINAL)
+    testkit_files = {
+        Path("__init__.py"): files[Path("__init__.py")],
+        Path(PROCESS_CONTROL.name): files.pop(PROCESS_CONTROL),
+    }
+    copies = {ROOT / package / "vendor" / "nodekit": files for package in SERVICE_PACKAGES}
+    return {**copies, ROOT / "testkit" / "vendor": testkit_files}
+
+
 def main() -> None:
-    """Replace each copy that differs from the original."""
-    original = shipped_files(ORIGINAL)
-    for copy in COPIES:
-        if shipped_files(copy) == original:
-            continue
-        if copy.exists():
-            shutil.rmtree(copy)
-        for name, content in original.items():
-            (copy / name).parent.mkdir(parents=True, exist_ok=True)
-            (copy / name).write_bytes(content)
+    """Update the files of each copy that differ from the original."""
+    for directory, expected in expected_copies().items():
+        current = shipped_files(directory)
+        for name in current.keys() - expected.keys():
+            (directory / name).unlink()
+        for name, content in expected.items() - current.items():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (directory / name).write_bytes(content)
 
 
 if __name__ == "__main__":

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from vendor_nodekit import COPIES, ORIGINAL, shipped_files
+from vendor_nodekit import ORIGINAL, expected_copies, shipped_files
 
 MODULES = sorted(ORIGINAL / name for name in shipped_files(ORIGINAL) if name.suffix == ".py")
 
 
-@pytest.mark.parametrize("copy", COPIES, ids=lambda path: path.parents[1].name)
-def test_vendored_copy_matches_the_original(copy: Path) -> None:
-    differences = shipped_files(copy).items() ^ shipped_files(ORIGINAL).items()
-    assert not {str(name) for name, _ in differences}, "run `make nodekit`"
+def test_vendored_copies_match_the_original() -> None:
+    for directory, expected in expected_copies().items():
+        differences = shipped_files(directory).items() ^ expected.items()
+        assert not {str(directory / name) for name, _ in differences}, "run `make nodekit`"
 
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda path: path.stem)
