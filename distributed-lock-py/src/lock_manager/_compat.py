@@ -1,4 +1,8 @@
-"""Earlier spellings of public names, kept so that existing programs continue to work."""
+"""Earlier spellings of public names, kept so that existing programs continue to work.
+
+`Held`, the former name of `LockHandle`, is defined next to that class in `client.locks` and
+`blocking`. Defining it here would make the server import the client.
+"""
 
 from lock_manager.vendor.nodekit.compat import alias_modules
 

@@ -38,6 +38,7 @@ from lock_manager.vendor.nodekit.client.blocking import (
 
 __all__ = [
     "DeadlockDetected",
+    "Held",
     "LeaseLost",
     "LockClient",
     "LockError",
@@ -74,6 +75,10 @@ class LockHandle(Wrapped[client.LockHandle]):
         return self._inner.lost
 
     wait_lost = wrap_coroutine(client.LockHandle.wait_lost)
+
+
+Held = LockHandle
+"""The former name of `LockHandle`, kept for backward compatibility."""
 
 
 class LockClient(Blocking[client.LockClient]):

@@ -20,12 +20,10 @@ from lock_manager.vendor.nodekit.config.addresses import (
 from lock_manager.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
+    bounded_int,
     positive_int,
     setting,
     yes_or_no,
-)
-from lock_manager.vendor.nodekit.config.settings import (
-    bounded_int as whole,
 )
 
 
@@ -80,7 +78,7 @@ class Config(settings.NodeConfig):
         classroom_default=6000,
     )
     lock_delay_ms: int = setting(
-        whole(),
+        bounded_int(),
         "Time for which a lock cannot be acquired after a lease on it has expired.",
         default=0,
     )

@@ -20,7 +20,7 @@ def test_locks_exclude_and_tokens_grow_under_every_fault() -> None:
         ("expired leases", 2),
         ("renewals", 2),
         ("hung up", 1),
-        ("Held", 1),
+        ("LockBusy", 1),
         ("TimedOut", 1),
         ("Deadlock", 0.05),
         ("released too late", 0.1),

@@ -75,18 +75,18 @@ def _describe_election(event: ElectionStarted, name: NameLookup) -> str:
 
 def _describe_vote(event: VoteDecided, name: NameLookup) -> str:
     """Describe this node's decision on a vote or pre-vote request."""
-    candidate = name(event.candidate)
+    candidate, log = name(event.candidate), event.candidate_log
     if event.reason is VoteReason.GRANTED:
         verb = "would vote" if event.pre_vote else "voted"
-        same = event.candidate_log == event.own_log
+        same = log == event.own_log
         comparison = "as up to date as mine" if same else f"newer than mine {event.own_log}"
-        return f"term {event.term}: {verb} for {candidate}, its log {event.candidate_log} is {comparison}"
-    other = "nobody" if event.other_node is None else name(event.other_node)
+        return f"term {event.term}: {verb} for {candidate}, its log {log} is {comparison}"
+    other = "no node" if event.other_node is None else name(event.other_node)
     reason = {
         VoteReason.LEADER_ACTIVE: f"{other} is an active leader",
         VoteReason.STALE_TERM: "its term is out of date",
         VoteReason.ALREADY_VOTED: f"already voted for {other}",
-        VoteReason.LOG_IS_BEHIND: f"its log {event.candidate_log} is older than mine {event.own_log}",
+        VoteReason.LOG_IS_BEHIND: f"its log {log} is older than mine {event.own_log}",
     }[event.reason]
     return f"term {event.term}: denied vote to {candidate}: {reason}"
 
@@ -140,7 +140,7 @@ def describe_reply(command: Command | None, reply: Reply | Queued) -> str | None
         case ReleasedMany(count) if count:
             return f"released {count} locks"
         case LockBusy(lock_name, holders):
-            holder_names = " and ".join(holder.client_id for holder in holders) or "nobody yet"
+            holder_names = " and ".join(holder.client_id for holder in holders) or "no client"
             return f"{lock_name}: acquire rejected: held by {holder_names}"
         case NotHeld(lock_name, client_id):
             return f"{lock_name}: release rejected: not held by {client_id}"

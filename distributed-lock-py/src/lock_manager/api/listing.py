@@ -18,7 +18,6 @@ import msgspec
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import FULL_WEIGHT, Lock, holder_views
 from lock_manager.core.locks.views import Edge, waiter_views
-from lock_manager.vendor.nodekit.http.chunking import join_chunks as in_steps
 
 ROWS_PER_CHUNK = 200
 NAMES_PER_STEP = 5_000

@@ -163,17 +163,17 @@ def acquire_command(body: AcquireBody) -> Acquire:
         if body.lock_name is not None:
             raise ApiError(
                 400,
-                "Cannot be combined with lock_name",
+                "Invalid field",
                 field="locks",
-                detail="Not beside lock_name",
+                detail="Cannot be combined with lock_name",
             )
         if body.permits is not None or body.limit is not None:
             field = "limit" if body.permits is None else "permits"
             raise ApiError(
                 400,
-                "Must be set on the elements of locks",
+                "Invalid field",
                 field=field,
-                detail="Belongs into locks",
+                detail="Must be set on the elements of locks",
             )
         lock_requests = tuple(
             [
@@ -186,9 +186,9 @@ def acquire_command(body: AcquireBody) -> Acquire:
         if len({request.lock_name for request in lock_requests}) < len(lock_requests):
             raise ApiError(
                 400,
-                "Must not contain the same lock twice",
+                "Invalid field",
                 field="locks",
-                detail="Names a lock twice",
+                detail="Must not contain the same lock twice",
             )
     request_id = check_name(body.request_id or "", "request_id")
     command = Acquire(body.client_id, lock_requests, body.wait_ms, body.ttl_ms or 0, request_id)
@@ -205,14 +205,17 @@ def _lock_request(
         if permits is not None or limit is not None:
             field = "limit" if permits is None else "permits"
             raise ApiError(
-                400, "Invalid field", field=field_prefix + field, detail="Only for a semaphore"
+                400,
+                "Invalid field",
+                field=field_prefix + field,
+                detail="Allowed only for a semaphore",
             )
         return LockRequest(name, lock_type)
     if limit is None:
         raise ApiError(400, "Missing field", field=f"{field_prefix}limit")
     if (permits or 1) > limit:
         raise ApiError(
-            400, "Invalid field", field=f"{field_prefix}permits", detail="Expected at most limit"
+            400, "Invalid field", field=f"{field_prefix}permits", detail="Must not exceed limit"
         )
     return LockRequest(name, lock_type, permits or 1, limit)
 
@@ -244,5 +247,5 @@ def check_name(value: str, field: str) -> str:
     if len(value) > 64 and len(value.encode()) > MAX_NAME_BYTES:
         raise ApiError(400, "Invalid field", field=field, detail="Expected at most 256 bytes")
     if "\x00" in value:
-        raise ApiError(400, "Invalid field", field=field, detail="Expected no NUL")
+        raise ApiError(400, "Invalid field", field=field, detail="Must not contain NUL characters")
     return value

@@ -35,10 +35,11 @@ from lock_manager.client.errors import (
     Refused,
     Unavailable,
 )
-from lock_manager.client.locks import LockClient, LockHandle
+from lock_manager.client.locks import Held, LockClient, LockHandle
 
 __all__ = [
     "DeadlockDetected",
+    "Held",
     "LeaseLost",
     "LockClient",
     "LockError",

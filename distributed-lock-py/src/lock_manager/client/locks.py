@@ -62,6 +62,10 @@ class LockHandle:
         await asyncio.wait((self._lost_future or asyncio.Future(),))
 
 
+Held = LockHandle
+"""The former name of `LockHandle`, kept for backward compatibility."""
+
+
 class _Block:
     """A running `async with` block, whose task is canceled if the lock is lost."""
 

@@ -41,8 +41,8 @@ def address_warnings(config: Config, raft_host: str, http_host: str) -> Iterator
         ]
         if loopback_peers and not public_addr.is_loopback:
             yield (
-                f"{_peers_flag(kind)}: {', '.join(loopback_peers)} is a loopback address, but this node is at "
-                f"{public_addr}"
+                f"{_peers_flag(kind)}: {', '.join(loopback_peers)} is a loopback address, "
+                f"but this node is at {public_addr}"
             )
 
 

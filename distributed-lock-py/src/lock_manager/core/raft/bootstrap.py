@@ -117,7 +117,7 @@ def _coordinate(state: RaftState, bootstrap: BootstrapState) -> None:
             )
         return
     payload = _durable_payload(state)
-    confirmed = {status.sender for status in statuses if status.founding == payload}
+    confirmed = {status.sender for status in statuses if status.payload == payload}
     if payload and confirmed == bootstrap.others:
         state.bootstrap_state = None
         election.campaign(state)
