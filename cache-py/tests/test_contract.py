@@ -44,10 +44,10 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[contract.Target
 
 
 @pytest.mark.parametrize("check", contract.CHECKS, ids=contract.name)
-async def test_the_common_contract(check: Any, target: contract.Target) -> None:
+async def test_http_contract(check: Any, target: contract.Target) -> None:
     await check(target)
 
 
 @pytest.mark.parametrize("check", contract.STARTUP, ids=contract.name)
-async def test_start_and_stop(check: Any, tmp_path: Path) -> None:
+async def test_startup_contract(check: Any, tmp_path: Path) -> None:
     await check(SERVICE, tmp_path)

@@ -25,68 +25,74 @@ _SPACE, _NODE = 72, 68
 _NUMBER, _REQUEST, _OPERATION, _TOKEN = 1, 2, 3, 4
 _EPOCH = EPOCH_SHIFT  # Identifiers from different epochs are ranked separately.
 
-Flat = list[Any]
+FlatState = list[Any]
 
 
-class Picture:
+class Flattener:
     """A builder that flattens one machine or message into a list, under a renaming of nodes."""
 
-    def __init__(self, names: list[str], renamed: dict[str, str], now_ms: float) -> None:
-        self.out: Flat = []
-        self._as = renamed
-        self._place = {name: place for place, name in enumerate(names)}
+    def __init__(self, names: list[str], renaming: dict[str, str], now_ms: float) -> None:
+        self.out: FlatState = []
+        self._renaming = renaming
+        self._node_index = {name: index for index, name in enumerate(names)}
         self._now_ms = now_ms
 
     # --- Identifiers and times ---
 
-    def _in(self, kind: int, node: str, name: float) -> Any:
-        if not name or name == float("inf"):
-            return name
-        return kind << _SPACE | self._place[self._as[node]] << _NODE | int(name)
+    def _tag(self, kind: int, node: str, identifier: float) -> Any:
+        if not identifier or identifier == float("inf"):
+            return identifier
+        return kind << _SPACE | self._node_index[self._renaming[node]] << _NODE | int(identifier)
 
-    def _ms(self, at_ms: float) -> float:
+    def _time_left(self, at_ms: float) -> float:
         """Return the time until `at_ms`. All times in the past are equivalent."""
         return at_ms - self._now_ms if at_ms > self._now_ms else -1.0
 
-    def _since(self, at_ms: float) -> float:
+    def _offset(self, at_ms: float) -> float:
         return at_ms - self._now_ms
 
-    def _rest(self, thing: Any, known: frozenset[str]) -> None:
+    def _unknown_fields(self, obj: Any, known: frozenset[str]) -> None:
         """Append any fields that are not in `known`, without normalizing them."""
-        for name in type(thing).__slots__:
+        for name in type(obj).__slots__:
             if name not in known:
-                self.out.append(repr(getattr(thing, name)))
+                self.out.append(repr(getattr(obj, name)))
 
     # --- Machine and cache ---
 
-    def machine(self, machine: Machine) -> Flat:
+    def machine(self, machine: Machine) -> FlatState:
         me, cache, home = machine.settings.me, machine.cache, machine.directory
-        self.out += [self._as[me], machine.epoch]
-        for name, life in sorted((self._as[n], life) for n, life in machine.incarnations.items()):
-            self.out += [name, life]
+        self.out += [self._renaming[me], machine.epoch]
+        for name, incarnation in sorted(
+            (self._renaming[n], incarnation) for n, incarnation in machine.incarnations.items()
+        ):
+            self.out += [name, incarnation]
         self.out += ["lines", *cache.lines, "table"]
         for key in sorted(cache.table):
             self._line(me, cache.table[key])
         self.out.append("sessions")
-        for name in sorted(cache.sessions, key=self._as.__getitem__):
+        for name in sorted(cache.sessions, key=self._renaming.__getitem__):
             self._session(me, name, cache.sessions[name])
         self.out.append("unresolved")
         for call in cache._unresolved.values():
             self._call(me, call)
         self.out.append("resends")
-        for at_ms, key, event, ref in cache._resends:
+        for at_ms, key, event, message_id in cache._resends:
             line = cache.table.get(key)
-            if line is not None and _matters(line, event, ref):
-                self.out += [self._ms(at_ms), key, event]
-        self._home(me, home)
+            if line is not None and _timer_is_live(line, event, message_id):
+                self.out += [self._time_left(at_ms), key, event]
+        self._directory(me, home)
         self._membership(machine.membership)
         return self.out
 
-    def _membership(self, of: Any) -> None:
-        self.out += ["members", of.members.version, self._ms(of._retry_at_ms)]
-        self.out += [str(each) for each in sorted(of._cursors.items())]
-        self.out += [*sorted(of._storing), *sorted(of._fetching)]
-        self.out += sorted(map(self._as.__getitem__, of._complete))
+    def _membership(self, membership: Any) -> None:
+        self.out += [
+            "members",
+            membership.members.version,
+            self._time_left(membership._retry_at_ms),
+        ]
+        self.out += [str(each) for each in sorted(membership._cursors.items())]
+        self.out += [*sorted(membership._storing), *sorted(membership._fetching)]
+        self.out += sorted(map(self._renaming.__getitem__, membership._complete))
 
     _LINE = frozenset(Line.__slots__)
 
@@ -98,40 +104,40 @@ class Picture:
             record.value,
             record.version,
             record.expires_ms,
-            self._in(_NUMBER, line.home, line.number),
-            self._ms(line.until_ms),
-            self._ms(line.ttl_deadline_ms),
-            self._ms(line.put_until_ms),
+            self._tag(_NUMBER, line.home, line.number),
+            self._time_left(line.until_ms),
+            self._time_left(line.ttl_deadline_ms),
+            self._time_left(line.put_until_ms),
             line.session.epoch,
         ]
-        for change in line.pending_writes:
-            self._change(me, change)
+        for write in line.pending_writes:
+            self._pending_write(me, write)
         if line.request is not None:
             self._request(me, line.home, line.request)
         self.out.append("waiting")
         for call in line.waiting:
             self._call(me, call)
 
-    def _change(self, me: str, change: PendingWrite) -> None:
+    def _pending_write(self, me: str, write: PendingWrite) -> None:
         self.out += [
             "change",
-            repr(change.outcome),
-            repr(change.record),
-            self._ms(change.ttl_deadline_ms),
+            repr(write.outcome),
+            repr(write.record),
+            self._time_left(write.ttl_deadline_ms),
         ]
-        self._call(me, change.call)
-        for call, outcome in change.dependents:
+        self._call(me, write.call)
+        for call, outcome in write.dependents:
             self._call(me, call)
             self.out.append(repr(outcome))
 
     def _request(self, me: str, home: str, request: HomeRequest) -> None:
         self.out += [
             "request",
-            self._in(_REQUEST, me, request.id),
-            self._since(request.first_sent_ms),
-            self._in(_TOKEN, me, request.first_token),
-            self._in(_NUMBER, home, request.invalidated_number),
-            self._in(_TOKEN, me, request.cutoff_token),
+            self._tag(_REQUEST, me, request.id),
+            self._offset(request.first_sent_ms),
+            self._tag(_TOKEN, me, request.first_token),
+            self._tag(_NUMBER, home, request.invalidated_number),
+            self._tag(_TOKEN, me, request.cutoff_token),
         ]
         if request.call is not None:
             self._call(me, request.call)
@@ -140,11 +146,11 @@ class Picture:
 
     def _call(self, me: str, call: ClientCall) -> None:
         self.out += [
-            self._in(_TOKEN, me, call.token),
+            self._tag(_TOKEN, me, call.token),
             call.key,
             repr(call.operation),
-            self._in(_OPERATION, me, call.operation_id),
-            self._since(call.submitted_ms),
+            self._tag(_OPERATION, me, call.operation_id),
+            self._offset(call.submitted_ms),
             call.missed,
             call.sent,
             call.done,
@@ -152,36 +158,41 @@ class Picture:
         ]
 
     def _session(self, me: str, home: str, session: Session) -> None:
-        self.out += [self._as[home], session.epoch, session.line_count, self._ms(session.until_ms)]
-        self.out += [self._since(session.renew_sent_ms), "renewing"]
+        self.out += [
+            self._renaming[home],
+            session.epoch,
+            session.line_count,
+            self._time_left(session.until_ms),
+        ]
+        self.out += [self._offset(session.renew_sent_ms), "renewing"]
         for request, sent_ms in session.renewing.items():
-            self.out += [self._in(_REQUEST, me, request), self._since(sent_ms)]
+            self.out += [self._tag(_REQUEST, me, request), self._offset(sent_ms)]
         self.out += ["waiting", *session.waiting]
 
     # --- Directory ---
 
-    def _home(self, me: str, home: Any) -> None:
-        self.out += ["home", self._ms(home.grants_from_ms)]
+    def _directory(self, me: str, home: Any) -> None:
+        self.out += ["home", self._time_left(home.grants_from_ms)]
         if home._possible_holders:
-            self.out += [*sorted(map(self._as.__getitem__, home._possible_holders))]
-            self.out.append(self._ms(home._recall_at_ms))
+            self.out += [*sorted(map(self._renaming.__getitem__, home._possible_holders))]
+            self.out.append(self._time_left(home._recall_at_ms))
         for key in sorted(home.entries):
             self._entry(me, home.entries[key])
-        for source in sorted(home._session_until, key=self._as.__getitem__):
-            self.out += [self._as[source], self._ms(home._session_until[source])]
+        for source in sorted(home._session_until, key=self._renaming.__getitem__):
+            self.out += [self._renaming[source], self._time_left(home._session_until[source])]
         self.out.append("unacked")
-        for source in sorted(home.unacked, key=self._as.__getitem__):
+        for source in sorted(home.unacked, key=self._renaming.__getitem__):
             for key, message in sorted(home.unacked[source].items()):
-                self.out += [self._as[source], key]
+                self.out += [self._renaming[source], key]
                 self._message(me, source, message)
         self.out.append("held")
-        for asked in home._deferred.values():
-            self._asked(asked)
+        for request in home._deferred.values():
+            self._queued_request(request)
         self.out.append("timers")
         for at_ms, number, key in sorted(home._timers):
             entry = home.entries.get(key)
             if entry is not None and entry.number == number:
-                self.out += [self._ms(at_ms), key]
+                self.out += [self._time_left(at_ms), key]
         self._applied(home.applied)
         self.out.append("retries")
         for name, _, until_ms, outcome in home.idempotency.rows():
@@ -195,51 +206,56 @@ class Picture:
             record.value,
             record.version,
             record.expires_ms,
-            self._in(_NUMBER, me, entry.number),
+            self._tag(_NUMBER, me, entry.number),
             "copies",
         ]
-        for source in sorted(entry.copies, key=self._as.__getitem__):
+        for source in sorted(entry.copies, key=self._renaming.__getitem__):
             self._copy(me, source, entry.copies[source])
         if entry.current is not None:
             self.out.append("current")
-            self._asked(entry.current)
+            self._queued_request(entry.current)
         self.out.append("queue")
-        for asked in entry.queue.values():
-            self._asked(asked)
+        for request in entry.queue.values():
+            self._queued_request(request)
         self.out.append("waits")
-        for source in sorted(entry.waits, key=self._as.__getitem__):
-            self.out += [self._as[source], self._ms(entry.waits[source])]
-        self._rest(entry, _ENTRY)
+        for source in sorted(entry.waits, key=self._renaming.__getitem__):
+            self.out += [self._renaming[source], self._time_left(entry.waits[source])]
+        self._unknown_fields(entry, _ENTRY)
 
     def _copy(self, me: str, source: str, copy: Copy) -> None:
         self.out += [
-            self._as[source],
-            self._in(_NUMBER, me, copy.number),
-            self._ms(copy.until_ms),
+            self._renaming[source],
+            self._tag(_NUMBER, me, copy.number),
+            self._time_left(copy.until_ms),
             copy.incarnation,
-            self._in(_REQUEST, source, copy.request),
+            self._tag(_REQUEST, source, copy.request),
             copy.state,
         ]
-        self._rest(copy, _COPY)
+        self._unknown_fields(copy, _COPY)
 
-    def _asked(self, asked: QueuedRequest) -> None:
-        self.out += [self._as[asked.source], asked.incarnation, repr(asked.result)]
-        self._message(asked.source, "", asked.message)
-        self._rest(asked, _ASKED)
+    def _queued_request(self, request: QueuedRequest) -> None:
+        self.out += [self._renaming[request.source], request.incarnation, repr(request.result)]
+        self._message(request.source, "", request.message)
+        self._unknown_fields(request, _QUEUED_REQUEST)
 
     def _applied(self, applied: Any) -> None:
         self.out.append("applied")
-        for source in sorted(applied._floors, key=self._as.__getitem__):
-            self.out += [self._as[source], self._in(_OPERATION, source, applied._floors[source])]
-        for source in sorted(applied._outcomes, key=self._as.__getitem__):
+        for source in sorted(applied._floors, key=self._renaming.__getitem__):
+            self.out += [
+                self._renaming[source],
+                self._tag(_OPERATION, source, applied._floors[source]),
+            ]
+        for source in sorted(applied._outcomes, key=self._renaming.__getitem__):
             for operation_id, outcome in sorted(applied._outcomes[source].items()):
-                self.out += [self._in(_OPERATION, source, operation_id), repr(outcome)]
+                self.out += [self._tag(_OPERATION, source, operation_id), repr(outcome)]
 
     # --- Messages ---
 
-    def letter(self, home: str, source: str, target: str, life: int, message: Any) -> Flat:
+    def envelope(
+        self, home: str, source: str, target: str, incarnation: int, message: Any
+    ) -> FlatState:
         """Flatten a message in flight. `home` is the home of the message's key."""
-        self.out += [self._as[source], self._as[target], life]
+        self.out += [self._renaming[source], self._renaming[target], incarnation]
         self._message(source, target, message, home)
         return self.out
 
@@ -256,11 +272,11 @@ class Picture:
             value = getattr(message, name)
             match name:
                 case "number":
-                    self.out.append(self._in(_NUMBER, home, value))
+                    self.out.append(self._tag(_NUMBER, home, value))
                 case "request":
-                    self.out.append(self._in(_REQUEST, cache, value))
+                    self.out.append(self._tag(_REQUEST, cache, value))
                 case "operation_id" | "floor":
-                    self.out.append(self._in(_OPERATION, cache, value))
+                    self.out.append(self._tag(_OPERATION, cache, value))
                 case "origin":
                     pass  # Used only for logging.
                 case "pending":
@@ -273,40 +289,42 @@ class Picture:
 
 _ENTRY = frozenset(DirectoryEntry.__slots__)
 _COPY = frozenset(Copy.__slots__)
-_ASKED = frozenset(QueuedRequest.__slots__)
+_QUEUED_REQUEST = frozenset(QueuedRequest.__slots__)
 
 
-def _matters(line: Line, event: Event, ref: int) -> bool:
+def _timer_is_live(line: Line, event: Event, message_id: int) -> bool:
     """Return whether this resend timer would still have an effect."""
     match event:
         case Event.LOAD:
-            return line.request is not None and line.request.id == ref
+            return line.request is not None and line.request.id == message_id
         case Event.EVICT:
-            return line.state in PUTTING and line.number == ref
+            return line.state in PUTTING and line.number == message_id
         case _:
             return bool(line.pending_writes)
 
 
-def ranked(machines: Iterable[Flat], letters: Iterable[Flat], more: Flat) -> int:
+def fingerprint(
+    machines: Iterable[FlatState], messages: Iterable[FlatState], extra: FlatState
+) -> int:
     """Hash a state, with identifiers replaced by their ranks and message order ignored."""
-    machines, letters = list(machines), list(letters)
-    first = 1 << _SPACE
-    names = {
+    machines, messages = list(machines), list(messages)
+    min_tagged = 1 << _SPACE
+    identifiers = {
         leaf
-        for flat in (*machines, *letters, more)
+        for flat in (*machines, *messages, extra)
         for leaf in flat
-        if type(leaf) is int and leaf >= first
+        if type(leaf) is int and leaf >= min_tagged
     }
     ranks: dict[int, int] = {}
     space, rank = -1, 0
-    for name in sorted(names):
-        rank = rank + 1 if name >> _EPOCH == space else 1
-        space = name >> _EPOCH
-        ranks[name] = (space << 8) + rank
+    for identifier in sorted(identifiers):
+        rank = rank + 1 if identifier >> _EPOCH == space else 1
+        space = identifier >> _EPOCH
+        ranks[identifier] = (space << 8) + rank
     get = ranks.get
 
-    def by_rank(flat: Flat) -> tuple[Any, ...]:
+    def by_rank(flat: FlatState) -> tuple[Any, ...]:
         return tuple([get(x, x) if type(x) is int else x for x in flat])
 
-    shuffled = sorted(map(repr, map(by_rank, letters)))
-    return hash((tuple(map(by_rank, machines)), tuple(shuffled), by_rank(more)))
+    unordered = sorted(map(repr, map(by_rank, messages)))
+    return hash((tuple(map(by_rank, machines)), tuple(unordered), by_rank(extra)))

@@ -29,31 +29,34 @@ async def nodes(count: int, root: Path, **flags: object) -> AsyncIterator[list[C
             for number, addr in enumerate(addrs)
         ]
         await until(
-            lambda: all(_linked(node, count - 1) for node in started), "all nodes are connected"
+            lambda: all(_is_connected(node, count - 1) for node in started),
+            "all nodes are connected",
         )
         yield started
 
 
-def _linked(node: CacheNode, others: int) -> bool:
+def _is_connected(node: CacheNode, others: int) -> bool:
     connected = node.status()["peers_connected"]
     return isinstance(connected, list) and len(connected) == others
 
 
-async def until(condition: Callable[[], bool], what: str, timeout_s: float = 20.0) -> None:
+async def until(condition: Callable[[], bool], description: str, timeout_s: float = 20.0) -> None:
     """Poll until `condition` is true, or fail after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, f"timed out after {timeout_s} s waiting until {what}"
+        assert time.monotonic() < deadline, (
+            f"timed out after {timeout_s} s waiting until {description}"
+        )
         await asyncio.sleep(0.01)
 
 
-async def until_it(condition: Callable[[], Awaitable[bool]], what: str) -> None:
+async def until_async(condition: Callable[[], Awaitable[bool]], description: str) -> None:
     """Like `until`, for an asynchronous condition."""
     deadline = time.monotonic() + 20
     while True:
         if await condition():
             return
-        assert time.monotonic() < deadline, f"timed out after 20 s waiting until {what}"
+        assert time.monotonic() < deadline, f"timed out after 20 s waiting until {description}"
         await asyncio.sleep(0.01)
 
 

@@ -19,79 +19,79 @@ class FakeOrigin:
 
     def __init__(self, values: dict[str, bytes] | None = None) -> None:
         self.values = values or {}
-        self.left_ms: dict[str, int] | None = None  # Set to a dict to support expiry.
-        self.away = False
+        self.ttls_ms: dict[str, int] | None = None  # Set to a dict to support expiry.
+        self.unavailable = False
         self.read_only = False
-        self.bad: set[str] = set()  # Writes to these keys fail.
-        self.slow = False  # Writes time out, and take effect at `apply_delayed`.
-        self.late: list[OriginWrite] = []
+        self.failing_keys: set[str] = set()  # Writes to these keys fail.
+        self.times_out = False  # Writes time out, and take effect at `apply_delayed`.
+        self.delayed_writes: list[OriginWrite] = []
         self.homes: set[str] | None = None  # Set to a set to support registration.
         self.warnings: Sequence[str] = ()
         self.loss_window_ms = 0.0
-        self.marked = 0
-        self.asked: list[str] = []
-        self.written: list[str] = []
+        self.marker = 0
+        self.keys_read: list[str] = []
+        self.keys_written: list[str] = []
 
     async def register(self, home: str) -> bool:
         await self.check()
         if self.homes is None:
             return False
-        before = home in self.homes
+        was_known = home in self.homes
         self.homes.add(home)
-        return before
+        return was_known
 
     async def get_marker(self, home: str) -> int:
-        return self.marked
+        return self.marker
 
-    async def set_marker(self, home: str, mark: int) -> None:
-        self.marked = mark
+    async def set_marker(self, home: str, marker: int) -> None:
+        self.marker = marker
 
     async def check(self) -> None:
-        if self.away:
+        if self.unavailable:
             raise StoreUnavailableError("away")
 
     async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
-        self.asked.extend(keys)
-        if self.away:
+        self.keys_read.extend(keys)
+        if self.unavailable:
             return [StoreUnavailableError("away")] * len(keys)
-        return [self._held(key) for key in keys]
+        return [self._lookup(key) for key in keys]
 
-    def _held(self, key: str) -> OriginValue | None:
+    def _lookup(self, key: str) -> OriginValue | None:
         value = self.values.get(key)
         if value is None:
             return None
-        return OriginValue(value, None if self.left_ms is None else self.left_ms.get(key, 0))
+        return OriginValue(value, None if self.ttls_ms is None else self.ttls_ms.get(key, 0))
 
     async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         return [self._put(change) for change in changes]
 
     def _put(self, change: OriginWrite) -> PutResult:
-        self.written.append(change.key)
-        if self.away or change.key in self.bad:
+        self.keys_written.append(change.key)
+        if self.unavailable or change.key in self.failing_keys:
             return StoreUnavailableError("away", may_take_effect=False)
         if self.read_only:
             return WriteRejectedError("405")
-        if self.slow:
-            self.late.append(change)
+        if self.times_out:
+            self.delayed_writes.append(change)
             return StoreUnavailableError("timed out")
-        self._change(change)
+        self._apply(change)
         return None
 
-    def _change(self, change: OriginWrite) -> None:
-        there = digest(self.values.get(change.key))
-        if change.only_digests is not None and there not in change.only_digests:
+    def _apply(self, change: OriginWrite) -> None:
+        current = digest(self.values.get(change.key))
+        if change.only_digests is not None and current not in change.only_digests:
             return
         self.values.pop(change.key, None)
         if change.value is not None:
             self.values[change.key] = change.value
-        if self.left_ms is not None:
-            self.left_ms[change.key] = change.ttl_ms
+        if self.ttls_ms is not None:
+            self.ttls_ms[change.key] = change.ttl_ms
 
-    def arrive(self) -> None:
+    def apply_delayed(self) -> None:
         """Apply the writes that were reported as timed out."""
-        for change in self.late:
-            self._change(change)
-        self.late.clear()
+        for change in self.delayed_writes:
+            self._apply(change)
+        self.delayed_writes.clear()
 
     async def stop(self) -> None:
         pass

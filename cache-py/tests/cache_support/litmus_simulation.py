@@ -21,11 +21,11 @@ from mesi_cache.core.records import Record, Write
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Step, Unavailable
 
-Test = dict[str, Any]
-GIVE_UP_MS = 60_000.0
+LitmusTest = dict[str, Any]
+MAX_RUN_MS = 60_000.0
 # The seed selects one profile: (capacity, lease, maximum delay of a slow message, probability of a
 # slow message, probability of a loss).
-_MOODS = (
+_PROFILES = (
     (8, 2_000, 3.0, 0.1, 0.0),  # Calm network.
     (8, 2_000, 20.0, 0.3, 0.0),  # Heavy reordering.
     (1, 2_000, 3.0, 0.1, 0.0),  # Frequent evictions.
@@ -34,8 +34,8 @@ _MOODS = (
     (8, 50, 3.0, 0.1, 0.0),  # A one-way partition that outlasts a lease.
 )
 _CUT_MS = 80.0
-_CROWD = " crowd"  # Read only to cause evictions.
-_MOST_NODES = 8
+_FILLER_KEY = " crowd"  # Read only to cause evictions.
+_MAX_NODES = 8
 _SUFFIXES = 97  # Coprime to the number of profiles, so that all pairs occur.
 
 
@@ -44,140 +44,144 @@ def _placement(nodes: int) -> Placement:
     return Placement([f"n{number}" for number in range(nodes)])
 
 
-class Inconclusive(Exception):
+class InconclusiveError(Exception):
     """A client received a 503, so the run proves nothing."""
 
 
-class Table:
+class LitmusRun:
     """One run of one litmus test. The seed determines all events and their order."""
 
-    def __init__(self, test: Test, seed: int) -> None:
+    def __init__(self, test: LitmusTest, seed: int) -> None:
         self.rng = Random(seed)
-        slots, lease_ms, self._slow_ms, self._slow, self._lose = _MOODS[seed % len(_MOODS)]
+        slots, lease_ms, self._slow_ms, self._slow_probability, self._loss_probability = _PROFILES[
+            seed % len(_PROFILES)
+        ]
         self._threads: list[list[list[Any]]] = test["threads"]
         self._forbidden: dict[str, int] = test["forbidden"]
         # Usually each thread has its own node, but sometimes more threads share three nodes.
-        crowded = len(self._threads) > 3 and self.rng.random() < 0.3
-        placement = _placement(3 if crowded else min(_MOST_NODES, max(3, len(self._threads))))
+        share_nodes = len(self._threads) > 3 and self.rng.random() < 0.3
+        placement = _placement(3 if share_nodes else min(_MAX_NODES, max(3, len(self._threads))))
         names = placement.members
         # The suffix moves the keys to different homes for different seeds.
         self._suffix = f".{seed % _SUFFIXES}"
         self.keys = {op[1] for thread in self._threads for op in thread}
         self.now_ms = 1_000.0
         self._events: list[tuple[float, int, Any, tuple[Any, ...]]] = []
-        self._number = 0
+        self._event_count = 0
         self.machines: dict[str, Machine] = {}
         for name in names:
             settings = Settings(name, slots, lease_ms, resend_ms=150, call_timeout_ms=50_000)
             self.machines[name] = Machine(settings, placement, 1)
         for machine in self.machines.values():
             machine.incarnations.update(dict.fromkeys(names, 1))
-        self._crowded = slots < 8
-        self._memory = {key + self._suffix: Record(b"0", 1) for key in (*self.keys, _CROWD)}
+        self._forces_evictions = slots < 8
+        self._memory = {key + self._suffix: Record(b"0", 1) for key in (*self.keys, _FILLER_KEY)}
         # Periodic ticks are cheaper than exact timers and have the same effect.
         self._tick_ms = lease_ms / 2.5 if lease_ms < 1_000 else 40.0
         for name in names:
-            self._at(self.rng.random() * self._tick_ms, self._tick, name)
+            self._schedule(self.rng.random() * self._tick_ms, self._tick, name)
         self._waiting: dict[tuple[str, int], Any] = {}
-        self._left = 0
-        self._began_ms = self._healed_ms = self.now_ms
+        self._running_threads = 0
+        self._cut_from_ms = self._cut_until_ms = self.now_ms
         self._cut: tuple[str, ...] = ("", "")
-        if seed % len(_MOODS) == len(_MOODS) - 1:
+        if seed % len(_PROFILES) == len(_PROFILES) - 1:
             self._cut = tuple(self.rng.sample(names, 2))
         self.registers: dict[str, int] = {}
 
-    def play(self) -> dict[str, int]:
+    def run(self) -> dict[str, int]:
         """Run the test. Return the registers and the final values of the keys in `forbidden`."""
         rng, names = self.rng, list(self.machines)
         # Warm up some caches, because violations are caused by stale copies.
         for key in sorted(self.keys):
             for name in names:
                 if rng.random() < 0.3:
-                    self._ask(name, key, None, None)
+                    self._read(name, key, None, None)
         if rng.random() < 0.7:
-            self._run(lambda: not self._waiting)
-        self._began_ms, self._healed_ms = self.now_ms, self.now_ms + _CUT_MS
+            self._run_until(lambda: not self._waiting)
+        self._cut_from_ms, self._cut_until_ms = self.now_ms, self.now_ms + _CUT_MS
         # During a partition a write takes a whole lease, so spread the threads to overlap it.
         spread_ms = _CUT_MS if self._cut[0] else 3.0
         first = rng.randrange(len(names))
         for number, thread in enumerate(self._threads):
-            self._left += 1
+            self._running_threads += 1
             name = names[(first + number) % len(names)]
-            self._at(rng.random() * spread_ms, self._next, name, iter(thread))
-        if self._crowded:
+            self._schedule(rng.random() * spread_ms, self._next_operation, name, iter(thread))
+        if self._forces_evictions:
             for name in names:
-                self._at(rng.random() * 6.0, self._ask, name, _CROWD, None, None)
-        self._run(lambda: not self._left)
+                self._schedule(rng.random() * 6.0, self._read, name, _FILLER_KEY, None, None)
+        self._run_until(lambda: not self._running_threads)
         final: dict[str, int] = {}
-        asked = [key for key in self._forbidden if key in self.keys]
-        for key in asked:
-            self._ask(rng.choice(names), key, final, key)
-        self._run(lambda: len(final) == len(asked))
+        final_keys = [key for key in self._forbidden if key in self.keys]
+        for key in final_keys:
+            self._read(rng.choice(names), key, final, key)
+        self._run_until(lambda: len(final) == len(final_keys))
         return {**self.registers, **final}
 
     # --- Clients ---
 
-    def _next(self, name: str, thread: Any) -> None:
+    def _next_operation(self, name: str, thread: Any) -> None:
         """Start the thread's next operation, which schedules the following one when it ends."""
         operation = next(thread, None)
         if operation is None:
-            self._left -= 1
+            self._running_threads -= 1
             return
-        kind, key, third = operation
-        then = (self._next, name, thread)
+        kind, key, argument = operation
+        continuation = (self._next_operation, name, thread)
         if kind == "w":
-            self._change(name, key, third, then)
+            self._write(name, key, argument, continuation)
         else:
-            self._ask(name, key, self.registers, third, then)
+            self._read(name, key, self.registers, argument, continuation)
 
-    def _ask(self, name: str, key: str, into: Any, register: Any, then: Any = None) -> None:
+    def _read(
+        self, name: str, key: str, results: Any, register: Any, continuation: Any = None
+    ) -> None:
         machine = self.machines[name]
         line = machine.cache.lookup(key + self._suffix, self.now_ms)
         if line is not None:
-            if into is not None:
-                into[register] = int(line.record.value or b"0")
-            if then is not None:
-                self._at(self.rng.random(), *then)
+            if results is not None:
+                results[register] = int(line.record.value or b"0")
+            if continuation is not None:
+                self._schedule(self.rng.random(), *continuation)
             return
         step = Step(self.now_ms, 0.0)
         token = machine.cache.submit(step, key + self._suffix, None)
-        self._waiting[name, token] = (into, register, then)
-        self._carry_out(name, step)
+        self._waiting[name, token] = (results, register, continuation)
+        self._execute(name, step)
 
-    def _change(self, name: str, key: str, value: int, then: Any) -> None:
+    def _write(self, name: str, key: str, value: int, continuation: Any) -> None:
         step = Step(self.now_ms, 0.0)
         write = Write(b"%d" % value)
         token = self.machines[name].cache.submit(step, key + self._suffix, write)
-        self._waiting[name, token] = (None, None, then)
-        self._carry_out(name, step)
+        self._waiting[name, token] = (None, None, continuation)
+        self._execute(name, step)
 
     # --- Event loop and network ---
 
-    def _at(self, delay_ms: float, action: Any, *arguments: Any) -> None:
-        self._number += 1
-        heapq.heappush(self._events, (self.now_ms + delay_ms, self._number, action, arguments))
+    def _schedule(self, delay_ms: float, action: Any, *args: Any) -> None:
+        self._event_count += 1
+        heapq.heappush(self._events, (self.now_ms + delay_ms, self._event_count, action, args))
 
-    def _run(self, done: Any) -> None:
+    def _run_until(self, done: Any) -> None:
         events, pop = self._events, heapq.heappop
         while not done():
-            self.now_ms, _, action, arguments = pop(events)
-            action(*arguments)
-            if self.now_ms > GIVE_UP_MS:
+            self.now_ms, _, action, args = pop(events)
+            action(*args)
+            if self.now_ms > MAX_RUN_MS:
                 raise AssertionError("the run made no progress")
 
-    def _arrive(self, name: str, source: str, message: Message) -> None:
+    def _deliver(self, name: str, source: str, message: Message) -> None:
         step = Step(self.now_ms, 0.0)
         self.machines[name].receive(step, source, 1, message)
-        self._carry_out(name, step)
+        self._execute(name, step)
 
     def _tick(self, name: str) -> None:
         step = Step(self.now_ms, 0.0)
         self.machines[name].tick(step)
         if step.send or step.responses:
-            self._carry_out(name, step)
-        self._at(self._tick_ms, self._tick, name)
+            self._execute(name, step)
+        self._schedule(self._tick_ms, self._tick, name)
 
-    def _carry_out(self, name: str, step: Step) -> None:
+    def _execute(self, name: str, step: Step) -> None:
         rng = self.rng
         machine = self.machines[name]
         for logged in step.log:
@@ -187,68 +191,69 @@ class Table:
             if target == name:
                 after = Step(self.now_ms, 0.0)
                 machine.receive(after, name, 1, message)
-                self._carry_out(name, after)
+                self._execute(name, after)
                 continue
-            chance = rng.random()
-            if chance < self._lose or (
-                (name, target) == self._cut and self._began_ms <= self.now_ms < self._healed_ms
+            draw = rng.random()
+            if draw < self._loss_probability or (
+                (name, target) == self._cut
+                and self._cut_from_ms <= self.now_ms < self._cut_until_ms
             ):
                 continue
-            slow = chance > 1 - self._slow
-            self._at(
+            slow = draw > 1 - self._slow_probability
+            self._schedule(
                 rng.random() * (self._slow_ms if slow else 1.0),
-                self._arrive,
+                self._deliver,
                 target,
                 name,
                 message,
             )
-            if self._lose and chance > 1 - self._lose:
-                self._at(rng.random() * 50.0, self._arrive, target, name, message)
-        for token, answer in step.responses:
-            into, register, then = self._waiting.pop((name, token))
-            if isinstance(answer, Unavailable):
-                raise Inconclusive(answer.reason)
-            if into is not None and isinstance(answer, Found):
-                into[register] = int(answer.value)
-            if then is not None:
-                self._at(rng.random(), *then)
+            if self._loss_probability and draw > 1 - self._loss_probability:
+                self._schedule(rng.random() * 50.0, self._deliver, target, name, message)
+        for token, response in step.responses:
+            results, register, continuation = self._waiting.pop((name, token))
+            if isinstance(response, Unavailable):
+                raise InconclusiveError(response.reason)
+            if results is not None and isinstance(response, Found):
+                results[register] = int(response.value)
+            if continuation is not None:
+                self._schedule(rng.random(), *continuation)
         for key in step.load:
             after = Step(self.now_ms, 0.0)
             machine.loaded(after, key, self._memory.get(key))
-            self._carry_out(name, after)
+            self._execute(name, after)
 
 
-class WatchedTable(Table):
+class InstrumentedRun(LitmusRun):
     """A run that counts events, and computes a checksum of their order in `order`."""
 
-    def __init__(self, test: Test, seed: int) -> None:
+    def __init__(self, test: LitmusTest, seed: int) -> None:
         self.order = 0
-        self.met: Counter[str] = Counter()
+        self.coverage: Counter[str] = Counter()
         self._last_sent: dict[tuple[Any, ...], float] = {}
         super().__init__(test, seed)
 
-    def play(self) -> dict[str, int]:
-        outcome = super().play()
+    def run(self) -> dict[str, int]:
+        outcome = super().run()
         for machine in self.machines.values():
             for name in machine.counts.__slots__:
-                self.met[name] += getattr(machine.counts, name)
+                self.coverage[name] += getattr(machine.counts, name)
         return outcome
 
-    def _at(self, delay_ms: float, action: Any, *arguments: Any) -> None:
-        super()._at(delay_ms, action, *arguments)
-        if action == self._arrive:
-            way, at_ms = arguments[:2], self.now_ms + delay_ms
-            self.met["messages"] += 1
-            self.met["reordered"] += at_ms < self._last_sent.get(way, 0.0)
-            self._last_sent[way] = max(at_ms, self._last_sent.get(way, 0.0))
+    def _schedule(self, delay_ms: float, action: Any, *args: Any) -> None:
+        super()._schedule(delay_ms, action, *args)
+        if action == self._deliver:
+            link, at_ms = args[:2], self.now_ms + delay_ms
+            self.coverage["messages"] += 1
+            self.coverage["reordered"] += at_ms < self._last_sent.get(link, 0.0)
+            self._last_sent[link] = max(at_ms, self._last_sent.get(link, 0.0))
 
-    def _next(self, name: str, thread: Any) -> None:
-        self._sum("next", name)
-        super()._next(name, thread)
+    def _next_operation(self, name: str, thread: Any) -> None:
+        self._add_to_checksum("next", name)
+        super()._next_operation(name, thread)
 
-    def _arrive(self, name: str, source: str, message: Message) -> None:
-        self._sum(source, name, type(message).__name__)
-        super()._arrive(name, source, message)
+    def _deliver(self, name: str, source: str, message: Message) -> None:
+        self._add_to_checksum(source, name, type(message).__name__)
+        super()._deliver(name, source, message)
 
-    def _sum(self, *what: str) -> None:
-        self.order = zlib.crc32(" ".join(what).encode(), self.order)
+    def _add_to_checksum(self, *parts: str) -> None:
+        self.order = zlib.crc32(" ".join(parts).encode(), self.order)

@@ -17,20 +17,20 @@ from testkit.cluster.http import Outcome
 KEYS = 10  # Enough for every node to be the home of some.
 CLIENTS = 6
 MAX_UNKNOWN = 5  # Unknown outcomes per key. Each doubles the checker's work.
-PATIENT_S, HASTY_S = 8.0, 0.3  # Most clients use the short one.
-HOLD_S = LEASE_MS / 1000 + 0.2  # Long enough for a lease to expire.
-BUSY_S = 120.0  # Generous, because the machine may be busy.
+LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 8.0, 0.3  # Most clients use the short one.
+FAULT_DURATION_S = LEASE_MS / 1000 + 0.2  # Long enough for a lease to expire.
+START_TIMEOUT_S = 120.0  # Generous, because the machine may be busy.
 
 
-async def ask(
-    http: HttpClient, path: str, body: object, name: str | None, limit_s: float
+async def post(
+    http: HttpClient, path: str, body: object, name: str | None, timeout_s: float
 ) -> Outcome:
     """Send a POST request, with `name` as its idempotency key if it is given."""
     return await http.request(
         "POST",
         path,
         body=json.dumps(body).encode(),
-        timeout_s=limit_s,
+        timeout_s=timeout_s,
         headers={"Idempotency-Key": name} if name else None,
     )
 
@@ -40,7 +40,7 @@ class Load:
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.recorder = Recorder()
-        self.asked_again = 0
+        self.retry_count = 0
         self._cluster = cluster
         self._seed = seed
         self._keys = [
@@ -48,118 +48,124 @@ class Load:
         ]  # Fresh keys, because the checker assumes that they start absent.
         self._retired: list[str] = []  # Keys that are no longer written.
         self._stop = False
-        self._names = 0
+        self._name_count = 0
         self._versions: dict[str, int] = {}  # The last version seen, for compare-and-set.
-        self._answered: list[tuple[str, dict[str, Any], str, tuple[int, Any]]] = []
+        self._completed: list[tuple[str, dict[str, Any], str, tuple[int, Any]]] = []
 
     async def client(self, number: int) -> None:
         """Run one client until `stop` is called."""
         rng = random.Random(f"{self._seed} {number}")
-        me, at = f"c{number}", number % self._cluster.size
+        client_id, node = f"c{number}", number % self._cluster.size
         while not self._stop:
-            async with self._cluster.client(at) as http:
+            async with self._cluster.client(node) as http:
                 for _ in range(12):
-                    reply = await self._one(http, me, rng, HASTY_S if number % 3 else PATIENT_S)
+                    reply = await self._random_request(
+                        http, client_id, rng, SHORT_TIMEOUT_S if number % 3 else LONG_TIMEOUT_S
+                    )
                     if self._stop or reply is None:
                         break
                     await asyncio.sleep(0.002)
             await asyncio.sleep(0.02)
-            at = (at + 1) % self._cluster.size
+            node = (node + 1) % self._cluster.size
 
-    def _key(self, rng: random.Random) -> str:
+    def _choose_key(self, rng: random.Random) -> str:
         """Choose a key to write. Retire keys with too many unknown outcomes to be checked."""
-        place = rng.randrange(KEYS)
-        if self.recorder.unknown[self._keys[place]] >= MAX_UNKNOWN:
-            self._retired.append(self._keys[place])
-            self._keys[place] = f"{self._seed}-h{KEYS + len(self._retired)}"
-        return self._keys[place]
+        index = rng.randrange(KEYS)
+        if self.recorder.unknown[self._keys[index]] >= MAX_UNKNOWN:
+            self._retired.append(self._keys[index])
+            self._keys[index] = f"{self._seed}-h{KEYS + len(self._retired)}"
+        return self._keys[index]
 
-    async def _one(
-        self, http: HttpClient, me: str, rng: random.Random, limit_s: float
+    async def _random_request(
+        self, http: HttpClient, client_id: str, rng: random.Random, timeout_s: float
     ) -> Reply | None:
-        recorder, key = self.recorder, self._key(rng)
+        recorder, key = self.recorder, self._choose_key(rng)
         match rng.choices(
             ("read", "write", "incr", "cas", "delete", "again"), (60, 20, 10, 6, 2, 3)
         ):
             case ["read"]:
                 key = rng.choice(self._keys + self._retired)
-                reply = await recorder.read(http, me, key, limit_s)
+                reply = await recorder.read(http, client_id, key, timeout_s)
                 if reply is not None and reply.status in (200, 404):
                     self._versions[key] = reply.json.get("version", 0)
                 return reply
             case ["write"]:
-                return await recorder.write(http, me, key, limit_s)
+                return await recorder.write(http, client_id, key, timeout_s)
             case ["again"]:
-                return await self._same_answer(http, rng, limit_s)
+                return await self._replay_write(http, rng, timeout_s)
             case ["cas"]:
                 body = {"key": key, "expected_version": self._versions.get(key, 0)}
-                body["value"] = recorder.fresh()
-                return await self._named("/cas", body, http, me, rng, limit_s)
+                body["value"] = recorder.fresh_value()
+                return await self._write_with_retries("/cas", body, http, client_id, rng, timeout_s)
             case ["delete"]:
-                return await self._named("/delete", {"key": key}, http, me, rng, limit_s)
+                return await self._write_with_retries(
+                    "/delete", {"key": key}, http, client_id, rng, timeout_s
+                )
             case _:
-                return await self._named("/incr", {"key": key, "by": 1000}, http, me, rng, limit_s)
+                return await self._write_with_retries(
+                    "/incr", {"key": key, "by": 1000}, http, client_id, rng, timeout_s
+                )
 
-    async def _named(
+    async def _write_with_retries(
         self,
         path: str,
         body: dict[str, Any],
         http: HttpClient,
-        me: str,
+        client_id: str,
         rng: random.Random,
-        limit_s: float,
+        timeout_s: float,
     ) -> Reply | None:
         """Send a write. Half of them have an idempotency key and are retried on other nodes."""
-        call = self.recorder.begin(me, path, body)
-        self._names += 1
-        name = f"{self._seed}-{self._names}" if rng.random() < 0.5 else None
-        reply = await ask(http, path, body, name, limit_s)
+        call = self.recorder.begin(client_id, path, body)
+        self._name_count += 1
+        name = f"{self._seed}-{self._name_count}" if rng.random() < 0.5 else None
+        reply = await post(http, path, body, name, timeout_s)
         definite = reply.definite
         for _ in range(3):
-            answered = isinstance(reply, Reply) and reply.status < 500
-            if name is None or answered or self._stop:
+            succeeded = isinstance(reply, Reply) and reply.status < 500
+            if name is None or succeeded or self._stop:
                 break
-            self.asked_again += 1
+            self.retry_count += 1
             async with self._cluster.client(rng.randrange(self._cluster.size)) as other:
-                reply = await ask(other, path, body, name, limit_s)
+                reply = await post(other, path, body, name, timeout_s)
             definite = definite and reply.definite
         self.recorder.end(call, reply, definite=definite)
         if not isinstance(reply, Reply):
             return None
         if name is not None and reply.status < 500:
-            self._answered.append((path, body, name, (reply.status, reply.json)))
+            self._completed.append((path, body, name, (reply.status, reply.json)))
         return reply
 
-    async def _same_answer(
-        self, http: HttpClient, rng: random.Random, limit_s: float
+    async def _replay_write(
+        self, http: HttpClient, rng: random.Random, timeout_s: float
     ) -> Reply | None:
         """Repeat an earlier idempotent write, and assert that the response is the same."""
-        if not self._answered:
+        if not self._completed:
             return None
-        path, body, name, first = rng.choice(self._answered)
-        reply = await ask(http, path, body, name, limit_s)
+        path, body, name, first = rng.choice(self._completed)
+        reply = await post(http, path, body, name, timeout_s)
         if not isinstance(reply, Reply):
             return None
         if reply.status < 500:
             assert (reply.status, reply.json) == first, (path, body, name, first, reply)
         return reply
 
-    async def more(self, count: int) -> None:
+    async def wait_for_requests(self, count: int) -> None:
         """Wait until `count` more requests have started."""
         goal = len(self.recorder.history) + count
 
         async def reached() -> bool:
             return len(self.recorder.history) >= goal
 
-        await until(reached, "the workload makes progress", BUSY_S)
+        await until(reached, "the workload makes progress", START_TIMEOUT_S)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._stop = True
 
 
 @asynccontextmanager
-async def load_on(
-    cluster: Cluster, seed: int, *, undecided: Callable[[str], None] | None = None
+async def running_load(
+    cluster: Cluster, seed: int, *, on_undecided: Callable[[str], None] | None = None
 ) -> AsyncIterator[Load]:
     """Run the workload inside the context, and then check that its history is linearizable.
 
@@ -171,11 +177,11 @@ async def load_on(
         for number in range(CLIENTS):
             group.create_task(load.client(number))
         yield load
-        load.end()
+        load.stop()
     history = load.recorder.history
     verdict = linearizable.check(history, linearizable.VersionedRegister())
-    if verdict.valid is None and undecided is not None:
-        undecided(str(verdict))
+    if verdict.valid is None and on_undecided is not None:
+        on_undecided(str(verdict))
     else:
         verdict.require()
 
@@ -234,23 +240,23 @@ async def killed(cluster: Cluster, node: int) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        await cluster.start_all(BUSY_S)
+        await cluster.start_all(START_TIMEOUT_S)
 
 
 @asynccontextmanager
 async def restarted(cluster: Cluster, node: int) -> AsyncIterator[None]:
     """Stop a node gracefully with SIGTERM, and restart it afterward."""
-    await cluster.nodes[node].terminate(BUSY_S)
+    await cluster.nodes[node].terminate(START_TIMEOUT_S)
     try:
         yield
     finally:
-        await cluster.start_all(BUSY_S)
+        await cluster.start_all(START_TIMEOUT_S)
 
 
-async def all_killed(cluster: Cluster) -> None:
+async def kill_and_restart_all(cluster: Cluster) -> None:
     """Kill all nodes at the same moment, and restart them."""
     cluster.power_cut()
-    await cluster.start_all(BUSY_S)
+    await cluster.start_all(START_TIMEOUT_S)
 
 
 FAULTS = (paused, isolated, cut_one_way, silent_one_way, killed, restarted)

@@ -34,15 +34,15 @@ class LittleNet:
         self.wires: dict[tuple[str, str], list[Message]] = {}
         self.answers: dict[tuple[str, int], Response] = {}
         self.notes: dict[str, list[Transition]] = {name: [] for name in names}
-        self.store_fails = ""  # If set, loads fail with this reason.
+        self.store_error = ""  # If set, loads fail with this reason.
         for name in names:
             self.start(name, 1)
-        self.introduce()
+        self.share_epochs()
 
     def start(self, name: str, epoch: int) -> Machine:
         """Start a new incarnation of `name`, restoring the outcomes from its log."""
         rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in self.log[name] if x.source]
-        retries = [
+        idempotency_rows = [
             (x.once.name, x.once.fingerprint, x.once_until_ms, x.outcome)
             for x in self.log[name]
             if x.once is not None and x.outcome is not None
@@ -60,14 +60,14 @@ class LittleNet:
             self.names,
             epoch,
             applied=rows,
-            idempotency_rows=retries,
+            idempotency_rows=idempotency_rows,
             grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
         )
         self.machines[name] = machine
         self.answers = {call: a for call, a in self.answers.items() if call[0] != name}
         return machine
 
-    def introduce(self) -> None:
+    def share_epochs(self) -> None:
         """Make every machine aware of the current incarnation of every other one."""
         for machine in self.machines.values():
             for name, other in self.machines.items():
@@ -89,8 +89,10 @@ class LittleNet:
     ) -> tuple[str, int]:
         """Start a client call. Return the key under which `responses` will hold its response."""
         step = self.step()
-        named = IdempotencyKey.for_operation(once, key, operation) if once and operation else None
-        token = self.machines[name].cache.submit(step, key, operation, named)
+        idempotency_key = (
+            IdempotencyKey.for_operation(once, key, operation) if once and operation else None
+        )
+        token = self.machines[name].cache.submit(step, key, operation, idempotency_key)
         self.execute(name, step)
         return name, token
 
@@ -108,13 +110,13 @@ class LittleNet:
                 self.execute(name, after)
             else:
                 self.wires.setdefault((name, target), []).append(message)
-        for token, answer in step.responses:
+        for token, response in step.responses:
             assert (name, token) not in self.answers, "duplicate response"
-            self.answers[name, token] = answer
+            self.answers[name, token] = response
         for key in step.load:
             after = self.step()
-            if self.store_fails:
-                self.machines[name].load_failed(after, key, self.store_fails)
+            if self.store_error:
+                self.machines[name].load_failed(after, key, self.store_error)
             else:
                 self.machines[name].loaded(after, key, self.memory[name].get(key))
             self.execute(name, after)
@@ -122,8 +124,8 @@ class LittleNet:
     def deliver(self, source: str, target: str, kind: type | None = None) -> Message:
         """Deliver and return the oldest message in flight, or the oldest of type `kind`."""
         wire = self.wires[source, target]
-        at = next(i for i, m in enumerate(wire) if kind is None or isinstance(m, kind))
-        message = wire.pop(at)
+        index = next(i for i, m in enumerate(wire) if kind is None or isinstance(m, kind))
+        message = wire.pop(index)
         self.receive(source, target, message)
         return message
 

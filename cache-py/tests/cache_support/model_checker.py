@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Any
 
-from cache_support.canonical import Flat, Picture, ranked
+from cache_support.canonical import FlatState, Flattener, fingerprint
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members, initial_members
@@ -38,26 +38,26 @@ from mesi_cache.core.step import Found, LogEntry, Missing, Step, Unavailable, Wr
 
 LEASE_MS = 1_000
 RESEND_MS = 700
-LONG_ENOUGH = 40  # Clock jumps within which every call must complete.
+MAX_SETTLE_ROUNDS = 40  # Clock jumps within which every call must complete.
 
-Letter = tuple[str, str, int, Message]  # Source, target, the source's incarnation, message.
+Envelope = tuple[str, str, int, Message]  # Source, target, the source's incarnation, message.
 Move = tuple[str, Any]
 
 
 @dataclass(frozen=True)
-class Named:
+class Idempotent:
     """An operation with an idempotency key. Every retry must get the same outcome."""
 
     name: str
     operation: Operation
 
 
-Ask = Operation | Named | None  # None is a read.
-Script = Sequence[tuple[str, Ask]]
+ScriptOperation = Operation | Idempotent | None  # None is a read.
+Script = Sequence[tuple[str, ScriptOperation]]
 
 
 @dataclass(frozen=True)
-class Budget:
+class FaultBudget:
     """How many more faults of each kind may occur.
 
     `time` lists clock jumps in milliseconds, in order. 720 triggers all resends, 975 expires a
@@ -65,10 +65,10 @@ class Budget:
     """
 
     drop: int = 0
-    repeat: int = 0
+    duplicate: int = 0
     crash: int = 0
     evict: int = 0
-    sleep: int = 0  # A node's timers do not run during a clock jump.
+    pause: int = 0  # A node's timers do not run during a clock jump.
     time: tuple[int, ...] = ()
 
 
@@ -77,10 +77,10 @@ class Case:
     """A model to explore: each node's operations, the faults and the bounds."""
 
     scripts: Mapping[str, Script]
-    budget: Budget = Budget()
-    most_letters: int = 4
+    budget: FaultBudget = FaultBudget()
+    max_in_flight: int = 4
     capacity: int = 1
-    alike: tuple[str, ...] = ()  # Nodes that have the same role.
+    symmetric: tuple[str, ...] = ()  # Nodes that have the same role.
     joins: str = ""  # A node that starts outside the cluster and joins it.
     leaves: str = ""  # A node that leaves after that.
 
@@ -96,8 +96,8 @@ class Case:
     def renamings(self) -> list[dict[str, str]]:
         """Return every permutation of the symmetric nodes."""
         return [
-            {name: name for name in self.scripts} | dict(zip(self.alike, order, strict=True))
-            for order in permutations(self.alike)
+            {name: name for name in self.scripts} | dict(zip(self.symmetric, order, strict=True))
+            for order in permutations(self.symmetric)
         ]
 
 
@@ -106,28 +106,30 @@ class World:
     """One global state of the model."""
 
     case: Case
-    budget: Budget
+    budget: FaultBudget
     now_ms: float = 1_000.0
-    asked_of: dict[str, int] = field(default_factory=dict)  # Operations started per node.
+    script_position: dict[str, int] = field(default_factory=dict)  # Operations started per node.
     packed: dict[str, bytes] = field(default_factory=dict)
-    letters: list[Letter] = field(default_factory=list)
+    in_flight: list[Envelope] = field(default_factory=list)
     memory: dict[str, dict[str, Record]] = field(default_factory=dict)
     logs: dict[str, list[LogEntry]] = field(default_factory=dict)
     # (node, token) -> (key, version acknowledged when the call started, idempotency key).
     waiting: dict[tuple[str, int], tuple[str, int, str]] = field(default_factory=dict)
-    told: dict[str, Outcome] = field(default_factory=dict)  # By idempotency key.
+    first_outcomes: dict[str, Outcome] = field(default_factory=dict)  # By idempotency key.
     acknowledged: dict[str, int] = field(default_factory=dict)
     members: dict[str, Members] = field(default_factory=dict)  # Each node's durable list.
-    taken: dict[str, tuple[str, ...]] = field(default_factory=dict)  # Completed handovers.
-    wishes: tuple[str, ...] = ()  # Nodes that still have to join or leave.
+    received_from: dict[str, tuple[str, ...]] = field(default_factory=dict)  # Completed handovers.
+    membership_requests: tuple[str, ...] = ()  # Nodes that still have to join or leave.
     machines: dict[str, Machine] = field(default_factory=dict, repr=False)
 
     @classmethod
-    def begin(cls, case: Case) -> World:
-        world = cls(case, case.budget, wishes=tuple(x for x in (case.joins, case.leaves) if x))
+    def initial(cls, case: Case) -> World:
+        world = cls(
+            case, case.budget, membership_requests=tuple(x for x in (case.joins, case.leaves) if x)
+        )
         for name in case.scripts:
-            world.memory[name], world.logs[name], world.asked_of[name] = {}, [], 0
-            world.members[name], world.taken[name] = case.first_members(name), ()
+            world.memory[name], world.logs[name], world.script_position[name] = {}, [], 0
+            world.members[name], world.received_from[name] = case.first_members(name), ()
             world.machines[name] = world._machine(name, 1)
         for machine in world.machines.values():
             machine.incarnations.update(dict.fromkeys(case.scripts, 1))
@@ -147,23 +149,23 @@ class World:
         """Return a copy for one move. Machines are shared until the move modifies them."""
         return replace(
             self,
-            asked_of=dict(self.asked_of),
+            script_position=dict(self.script_position),
             packed=dict(self.packed),
-            letters=list(self.letters),
+            in_flight=list(self.in_flight),
             memory={home: dict(rows) for home, rows in self.memory.items()},
             logs={home: list(rows) for home, rows in self.logs.items()},
             waiting=dict(self.waiting),
             acknowledged=dict(self.acknowledged),
-            told=dict(self.told),
+            first_outcomes=dict(self.first_outcomes),
             members=dict(self.members),
-            taken=dict(self.taken),
+            taken=dict(self.received_from),
             machines=dict(machines),
         )
 
     def _machine(self, name: str, epoch: int) -> Machine:
         log = self.logs[name]
         rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in log if x.source]
-        retries = [
+        idempotency_rows = [
             (x.once.name, x.once.fingerprint, x.once_until_ms, x.outcome)
             for x in log
             if x.once is not None and x.outcome is not None
@@ -173,12 +175,12 @@ class World:
             self.members[name],
             epoch,
             applied=rows,
-            idempotency_rows=retries,
+            idempotency_rows=idempotency_rows,
             grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
-            received_from=self.taken[name],
+            received_from=self.received_from[name],
         )
 
-    def _own(self, name: str) -> Machine:
+    def _mutable_machine(self, name: str) -> Machine:
         """Return a private copy of a machine, which this move may modify."""
         packed = self.packed.pop(name, None)
         if packed is not None:
@@ -193,21 +195,21 @@ class World:
         moves: list[Move] = [
             ("ask", name)
             for name, script in self.case.scripts.items()
-            if self.asked_of[name] < len(script) and self._serves(name)
+            if self.script_position[name] < len(script) and self._serves(name)
         ]
-        if self.wishes and not self.members[self._keeper()].previous:
-            moves.append(("wish", self.wishes[0]))
+        if self.membership_requests and not self.members[self._coordinator()].previous:
+            moves.append(("wish", self.membership_requests[0]))
         seen: set[str] = set()
-        for at, letter in enumerate(self.letters):
-            text = repr(letter)
+        for index, envelope in enumerate(self.in_flight):
+            text = repr(envelope)
             if text in seen:
                 continue  # A duplicate leads to the same worlds.
             seen.add(text)
-            moves.append(("deliver", at))
+            moves.append(("deliver", index))
             if budget.drop:
-                moves.append(("drop", at))
+                moves.append(("drop", index))
             if budget.repeat:
-                moves.append(("repeat", at))
+                moves.append(("repeat", index))
         if budget.crash:
             moves += [("crash", name) for name in self.case.scripts]
         if budget.evict:
@@ -221,71 +223,71 @@ class World:
     def _serves(self, name: str) -> bool:
         return bool(self.members[name].version) and name in self.members[name].names
 
-    def _keeper(self) -> str:
+    def _coordinator(self) -> str:
         return max(self.members.values(), key=lambda members: members.version).coordinator
 
-    def make(self, move: Move) -> None:
-        kind, which = move
+    def apply(self, move: Move) -> None:
+        kind, subject = move
         budget = self.budget
         match kind:
             case "ask":
-                key, operation = self.case.scripts[which][self.asked_of[which]]
-                self.asked_of[which] += 1
-                self._ask(which, key, operation)
+                key, operation = self.case.scripts[subject][self.script_position[subject]]
+                self.script_position[subject] += 1
+                self._submit(subject, key, operation)
             case "wish":
-                self.wishes = self.wishes[1:]
-                keeper, step = self._keeper(), self._step()
-                membership = self._own(keeper).membership
-                if which == self.case.joins:
-                    assert membership.join(step, which, which) == "begun"
+                self.membership_requests = self.membership_requests[1:]
+                coordinator, step = self._coordinator(), self._step()
+                membership = self._mutable_machine(coordinator).membership
+                if subject == self.case.joins:
+                    assert membership.join(step, subject, subject) == "begun"
                 else:
-                    assert membership.leave(step, which, lost=False) == "begun"
-                self._carry_out(keeper, step)
+                    assert membership.leave(step, subject, lost=False) == "begun"
+                self._execute(coordinator, step)
             case "deliver":
-                self._deliver(which)
+                self._deliver(subject)
             case "drop":
-                self.letters.pop(which)
+                self.in_flight.pop(subject)
                 self.budget = replace(budget, drop=budget.drop - 1)
             case "repeat":
-                self.letters.append(self.letters[which])
-                self.budget = replace(budget, repeat=budget.repeat - 1)
+                self.in_flight.append(self.in_flight[subject])
+                self.budget = replace(budget, duplicate=budget.repeat - 1)
             case "crash":
                 self.budget = replace(budget, crash=budget.crash - 1)
-                epoch = self._own(which).epoch
-                self.machines[which] = self._machine(which, epoch + 1)
-                self.waiting = {c: asked for c, asked in self.waiting.items() if c[0] != which}
+                epoch = self._mutable_machine(subject).epoch
+                self.machines[subject] = self._machine(subject, epoch + 1)
+                self.waiting = {c: asked for c, asked in self.waiting.items() if c[0] != subject}
             case "evict":
                 self.budget = replace(budget, evict=budget.evict - 1)
                 step = self._step()
-                self._own(which).cache.evict_lines(step, 1)
-                self._carry_out(which, step)
+                self._mutable_machine(subject).cache.evict_lines(step, 1)
+                self._execute(subject, step)
             case "time":
                 self.budget = replace(
-                    budget, time=budget.time[1:], sleep=budget.sleep - bool(which)
+                    budget, time=budget.time[1:], pause=budget.sleep - bool(subject)
                 )
-                self._pass(budget.time[0], which)
+                self._advance(budget.time[0], subject)
 
-    def _deliver(self, at: int) -> None:
-        source, target, life, message = self.letters.pop(at)
+    def _deliver(self, index: int) -> None:
+        source, target, incarnation, message = self.in_flight.pop(index)
         step = self._step()
-        self._own(target).receive(step, source, life, message)
-        self._carry_out(target, step)
+        self._mutable_machine(target).receive(step, source, incarnation, message)
+        self._execute(target, step)
 
-    def _pass(self, ms: float, asleep: str = "") -> None:
+    def _advance(self, ms: float, paused: str = "") -> None:
         self.now_ms += ms
         for name in self.case.scripts:
-            if name != asleep:
+            if name != paused:
                 step = self._step()
-                self._own(name).tick(step)
-                self._carry_out(name, step)
+                self._mutable_machine(name).tick(step)
+                self._execute(name, step)
 
-    def _ask(self, name: str, key: str, ask: Ask) -> None:
-        machine = self._own(name)
-        once, operation = None, ask
-        if isinstance(ask, Named):
+    def _submit(self, name: str, key: str, scripted: ScriptOperation) -> None:
+        machine = self._mutable_machine(name)
+        once, operation = None, scripted
+        if isinstance(scripted, Idempotent):
             once, operation = (
-                IdempotencyKey.for_operation(ask.name, key, ask.operation),
-                ask.operation,
+                IdempotencyKey.for_operation(scripted.name, key, scripted.operation),
+                scripted.operation,
             )
         floor = self.acknowledged.get(key, 0)
         if operation is None:
@@ -298,12 +300,12 @@ class World:
         step = self._step()
         token = machine.cache.submit(step, key, operation, once)
         self.waiting[name, token] = (key, floor, once.name if once else "")
-        self._carry_out(name, step)
+        self._execute(name, step)
 
     def _step(self) -> Step:
         return Step(self.now_ms, 0.0)
 
-    def _carry_out(self, name: str, step: Step) -> None:
+    def _execute(self, name: str, step: Step) -> None:
         machine = self.machines[name]
         for logged in step.log:
             if logged.record is not None and logged.once is not None:
@@ -316,20 +318,22 @@ class World:
             if target == name:
                 after = self._step()
                 machine.receive(after, name, machine.epoch, message)
-                self._carry_out(name, after)
+                self._execute(name, after)
             else:
-                self.letters.append((name, target, machine.epoch, message))
-        for token, answer in step.responses:
-            self._check_answer(name, token, answer)
+                self.in_flight.append((name, target, machine.epoch, message))
+        for token, response in step.responses:
+            self._check_response(name, token, response)
         for key in step.load:
             after, record = self._step(), self.memory[name].get(key)
             if record is None and machine.membership.old_home_of(key):
                 machine.fetch_from_old_home(after, key)
             else:
                 machine.loaded(after, key, record)
-            self._carry_out(name, after)
-        for target, ask in step.hand_over:
-            self.letters.append((name, target, machine.epoch, self._handed_over(name, target, ask)))
+            self._execute(name, after)
+        for target, request in step.hand_over:
+            self.in_flight.append(
+                (name, target, machine.epoch, self._handover_response(name, target, request))
+            )
         for source, page in step.take_over:
             self._take_over(name, source, page)
         if step.adopt is not None and step.adopt.version > self.members[name].version:
@@ -339,45 +343,51 @@ class World:
 
     def _adopt(self, name: str, members: Members) -> None:
         machine, old = self.machines[name], self.members[name]
-        self.members[name], self.taken[name] = members, ()
+        self.members[name], self.received_from[name] = members, ()
         epoch = machine.epoch
         if machine.needs_new_epoch(members):
             epoch += 1
-            mine = _placement(old.names)
+            old_placement = _placement(old.names)
             self.memory[name] = {
-                key: record for key, record in self.memory[name].items() if mine.home(key) == name
+                key: record
+                for key, record in self.memory[name].items()
+                if old_placement.home(key) == name
             }
         step = self._step()
         machine.adopt(step, members, epoch)
-        self._carry_out(name, step)
+        self._execute(name, step)
         step = self._step()
         machine.tick(step)  # The handover timer is due immediately.
-        self._carry_out(name, step)
+        self._execute(name, step)
 
-    def _handed_over(self, name: str, target: str, ask: RecordRequest | PageRequest) -> Message:
+    def _handover_response(
+        self, name: str, target: str, request: RecordRequest | PageRequest
+    ) -> Message:
         """Respond to a handover request, with one key per page."""
-        if isinstance(ask, RecordRequest):
-            return RecordResponse(ask.version, ask.key, self.memory[name].get(ask.key))
+        if isinstance(request, RecordRequest):
+            return RecordResponse(request.version, request.key, self.memory[name].get(request.key))
         home = self.machines[name].placement.home
-        keys = sorted(k for k in self.memory[name] if home(k) == target and k > ask.after)
+        keys = sorted(k for k in self.memory[name] if home(k) == target and k > request.after)
         rows = pickle.dumps([(key, self.memory[name][key]) for key in keys[:1]])
-        return PageResponse(ask.version, ask.after, rows, keys[0] if len(keys) > 1 else None)
+        return PageResponse(
+            request.version, request.after, rows, keys[0] if len(keys) > 1 else None
+        )
 
     def _take_over(self, name: str, source: str, page: PageResponse) -> None:
         for key, record in pickle.loads(page.rows):  # noqa: S301 - our own bytes
             self.memory[name].setdefault(key, record)  # A local record is newer.
         if page.next is None:
-            self.taken[name] = (*self.taken[name], source)
+            self.received_from[name] = (*self.received_from[name], source)
         step = self._step()
         self.machines[name].page_stored(step, source, page)
-        self._carry_out(name, step)
+        self._execute(name, step)
 
     # --- Checks ---
 
-    def _check_answer(self, name: str, token: int, answer: Any) -> None:
+    def _check_response(self, name: str, token: int, response: Any) -> None:
         """Assert that a response is not older than what was acknowledged before its call."""
-        key, floor, named = self.waiting.pop((name, token))
-        match answer:
+        key, floor, idempotency_key = self.waiting.pop((name, token))
+        match response:
             case Found(version=version):
                 assert version >= floor, (
                     f"{name} read version {version} after {floor} was acknowledged"
@@ -385,8 +395,12 @@ class World:
                 seen = version
             case WriteResult(outcome):
                 seen = outcome.version
-                first = self.told.setdefault(named, outcome) if named else outcome
-                assert outcome == first, f"{named}: {first}, and then {outcome}"
+                first = (
+                    self.first_outcomes.setdefault(idempotency_key, outcome)
+                    if idempotency_key
+                    else outcome
+                )
+                assert outcome == first, f"{idempotency_key}: {first}, and then {outcome}"
             case Missing():
                 records = [memory[key] for memory in self.memory.values() if key in memory]
                 deleted = any(r.value is None and r.version > floor for r in records)
@@ -414,43 +428,47 @@ class World:
 
     def settle(self) -> None:
         """Run without further faults, and assert that every waiting call completes."""
-        for _ in range(LONG_ENOUGH):
-            while self.letters:
+        for _ in range(MAX_SETTLE_ROUNDS):
+            while self.in_flight:
                 self._deliver(0)
                 self.check()
             if not self.waiting:
                 return
-            self._pass(RESEND_MS + 20)
+            self._advance(RESEND_MS + 20)
         raise AssertionError(f"deadlock: {list(self.waiting)} never complete")
 
     # --- Equivalence ---
 
-    def mark(self) -> int:
+    def canonical_hash(self) -> int:
         """Return the smallest fingerprint over all permutations of the symmetric nodes."""
-        return min(self._mark(renamed) for renamed in self.case.renamings())
+        return min(self._hash_with(renaming) for renaming in self.case.renamings())
 
-    def _mark(self, renamed: dict[str, str]) -> int:
+    def _hash_with(self, renaming: dict[str, str]) -> int:
         names = sorted(self.case.scripts)
 
-        def picture() -> Picture:
-            return Picture(names, renamed, self.now_ms)
+        def flattener() -> Flattener:
+            return Flattener(names, renaming, self.now_ms)
 
-        in_order = sorted(names, key=renamed.__getitem__)
-        machines = [picture().machine(self.machines[name]) for name in in_order]
-        letters = []
-        for source, target, life, message in self.letters:
+        in_order = sorted(names, key=renaming.__getitem__)
+        machines = [flattener().machine(self.machines[name]) for name in in_order]
+        messages = []
+        for source, target, incarnation, message in self.in_flight:
             home = source if isinstance(message, ToCache) else target
-            letters.append(picture().letter(home, source, target, life, message))
-        return ranked(machines, letters, self._rest(renamed, in_order))
+            messages.append(flattener().envelope(home, source, target, incarnation, message))
+        return fingerprint(machines, messages, self._flatten_globals(renaming, in_order))
 
-    def _rest(self, renamed: dict[str, str], in_order: list[str]) -> Flat:
-        more: Flat = [self.budget, *self.wishes, *sorted(self.acknowledged.items())]
-        more += sorted((name, repr(outcome)) for name, outcome in self.told.items())
+    def _flatten_globals(self, renaming: dict[str, str], in_order: list[str]) -> FlatState:
+        state: FlatState = [
+            self.budget,
+            *self.membership_requests,
+            *sorted(self.acknowledged.items()),
+        ]
+        state += sorted((name, repr(outcome)) for name, outcome in self.first_outcomes.items())
         for name in in_order:
-            more += [self.asked_of[name], *sorted(self.memory[name].items())]
-            more += [self.members[name].version, *self.taken[name]]
-            more += sorted(asked for (node, _), asked in self.waiting.items() if node == name)
-        return [x if isinstance(x, int) else repr(x) for x in more]
+            state += [self.script_position[name], *sorted(self.memory[name].items())]
+            state += [self.members[name].version, *self.received_from[name]]
+            state += sorted(call for (node, _), call in self.waiting.items() if node == name)
+        return [x if isinstance(x, int) else repr(x) for x in state]
 
 
 def _settings_of(me: str, capacity: int) -> Settings:
@@ -476,26 +494,26 @@ copyreg.pickle(Settings, lambda s: (_settings, (s.me, s.capacity)))
 
 
 @dataclass
-class Explored:
+class SearchResult:
     worlds: int = 0
     moves: int = 0
-    quiet: int = 0
-    crowded: int = 0  # Worlds with too many messages in flight.
-    deepest: int = 0
+    terminal: int = 0
+    pruned: int = 0  # Worlds with too many messages in flight.
+    max_depth: int = 0
     complete: bool = False
 
     def __str__(self) -> str:
-        whole = "all" if self.complete else "the first"
+        extent = "all" if self.complete else "the first"
         return (
-            f"{whole} {self.worlds} worlds, {self.moves} moves, depth {self.deepest}, "
-            f"{self.quiet} terminal, {self.crowded} pruned"
+            f"{extent} {self.worlds} worlds, {self.moves} moves, depth {self.max_depth}, "
+            f"{self.terminal} terminal, {self.pruned} pruned"
         )
 
 
 Path = tuple[Any, ...] | None
 
 
-def explore(case: Case, *, most_worlds: int) -> Explored:
+def explore(case: Case, *, max_worlds: int) -> SearchResult:
     """Explore up to `max_worlds` worlds of `case`.
 
     Worlds with more than `case.max_in_flight` messages are checked but not explored further.
@@ -503,37 +521,37 @@ def explore(case: Case, *, most_worlds: int) -> Explored:
     Raises:
         AssertionError: A check failed. The message lists the moves that led to the failure.
     """
-    start = World.begin(case)
-    seen = {start.mark()}
+    start = World.initial(case)
+    seen = {start.canonical_hash()}
     queue: deque[tuple[World, Path, int]] = deque([(start.pack(), None, 0)])
-    result = Explored()
+    result = SearchResult()
     while queue:
-        if result.worlds >= most_worlds:
+        if result.worlds >= max_worlds:
             return result
         world, path, depth = queue.popleft()
         result.worlds += 1
-        result.deepest = max(result.deepest, depth)
+        result.max_depth = max(result.max_depth, depth)
         machines = world.unpacked()
         world.machines = machines
         moves = world.moves()
         if not moves:
-            result.quiet += 1
+            result.terminal += 1
             _settle(world.fork(machines), path)
         for move in moves:
             result.moves += 1
             after = world.fork(machines)
             step = (_describe(after, move), path)
             try:
-                after.make(move)
+                after.apply(move)
                 after.check()
             except AssertionError as error:
-                raise _found(error, step) from error
-            if len(after.letters) > case.most_letters:
-                result.crowded += 1
+                raise _with_trace(error, step) from error
+            if len(after.in_flight) > case.max_in_flight:
+                result.pruned += 1
                 continue
-            mark = after.mark()
-            if mark not in seen:
-                seen.add(mark)
+            world_hash = after.canonical_hash()
+            if world_hash not in seen:
+                seen.add(world_hash)
                 queue.append((after.pack(), step, depth + 1))
     result.complete = True
     return result
@@ -543,16 +561,16 @@ def _settle(world: World, path: Path) -> None:
     try:
         world.settle()
     except AssertionError as error:
-        raise _found(error, path) from error
+        raise _with_trace(error, path) from error
 
 
-def _found(error: AssertionError, path: Path) -> AssertionError:
+def _with_trace(error: AssertionError, path: Path) -> AssertionError:
     return AssertionError(f"{error}\n" + "\n".join(reversed(list(_unroll(path)))))
 
 
 def _describe(world: World, move: Move) -> str:
-    kind, which = move
-    return f"{kind} {world.letters[which] if isinstance(which, int) else which}"
+    kind, subject = move
+    return f"{kind} {world.in_flight[subject] if isinstance(subject, int) else subject}"
 
 
 def _unroll(path: Path) -> Iterator[str]:

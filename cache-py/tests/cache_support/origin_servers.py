@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from cache_support.embedded_nodes import until_it
+from cache_support.embedded_nodes import until_async
 from testkit.cluster import free_port
 
 
@@ -22,15 +22,15 @@ class HttpOriginServer:
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
-        self.outage_reason = 0
+        self.error_status = 0
         self.read_only = False
         self.gets = 0
         self.url = ""
 
     async def handle(self, request: web.Request) -> web.Response:
         key = request.match_info["key"]
-        if self.outage_reason:
-            return web.Response(status=self.outage_reason)
+        if self.error_status:
+            return web.Response(status=self.error_status)
         if request.method == "GET":
             self.gets += 1
             value = self.values.get(key)
@@ -89,26 +89,26 @@ async def redis_server(root: Path) -> AsyncIterator[int]:
     )
     try:
 
-        async def answers() -> bool:
+        async def responds() -> bool:
             return await redis_command(port, "PING") == b"+PONG\r\n"
 
-        await until_it(answers, "redis is up")
+        await until_async(responds, "redis is up")
         yield port
     finally:
         process.kill()
         process.wait()
 
 
-async def redis_command(port: int, *words: str) -> bytes:
+async def redis_command(port: int, *args: str) -> bytes:
     """Send one command and return the raw reply, or b"" if the connection fails."""
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
     except OSError:
         return b""
     try:
-        encoded = [word.encode() for word in words]
+        encoded = [arg.encode() for arg in args]
         writer.write(
-            b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in encoded)
+            b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in encoded)
         )
         async with asyncio.timeout(5):
             return await reader.read(4096)

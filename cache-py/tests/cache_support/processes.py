@@ -39,18 +39,22 @@ def argv(*extra: str) -> Callable[[NodeView], list[str]]:
     return command
 
 
-async def until(condition: Callable[[], Awaitable[Any]], what: str, timeout_s: float = 60.0) -> Any:
+async def until(
+    condition: Callable[[], Awaitable[Any]], description: str, timeout_s: float = 60.0
+) -> Any:
     """Poll until `condition` returns a true value, and return that value."""
     deadline = time.monotonic() + timeout_s
     while True:
-        got = await condition()
-        if got:
-            return got
-        assert time.monotonic() < deadline, f"timed out after {timeout_s} s waiting until {what}"
+        result = await condition()
+        if result:
+            return result
+        assert time.monotonic() < deadline, (
+            f"timed out after {timeout_s} s waiting until {description}"
+        )
         await asyncio.sleep(0.02)
 
 
-async def linked(cluster: Cluster) -> None:
+async def wait_connected(cluster: Cluster) -> None:
     """Wait until every node is connected to all others."""
 
     async def up(index: int) -> bool:
@@ -71,20 +75,20 @@ class Recorder:
         self.unknown = Counter[str]()  # Writes with an unknown outcome, by key.
         self._value = 0
 
-    def fresh(self) -> int:
+    def fresh_value(self) -> int:
         """Return a value that has not been written before."""
         self._value += 1
         return self._value
 
     async def read(
-        self, client: HttpClient, me: str, key: str, limit_s: float = 8.0
+        self, client: HttpClient, client_id: str, key: str, timeout_s: float = 8.0
     ) -> Reply | None:
-        call = self.history.invoke(me, "read", key)
-        reply = await client.get(f"/read?key={key}", timeout_s=limit_s)
+        call = self.history.invoke(client_id, "read", key)
+        reply = await client.get(f"/read?key={key}", timeout_s=timeout_s)
         match reply:
             case Reply(status=200):
-                shown = {"value": reply.json["value"], "version": reply.json["version"]}
-                self.history.ok(call, shown)
+                result = {"value": reply.json["value"], "version": reply.json["version"]}
+                self.history.ok(call, result)
             case Reply(status=404):
                 self.history.ok(call, None)
             case _:
@@ -92,34 +96,34 @@ class Recorder:
         return reply if isinstance(reply, Reply) else None
 
     async def write(
-        self, client: HttpClient, me: str, key: str, limit_s: float = 8.0
+        self, client: HttpClient, client_id: str, key: str, timeout_s: float = 8.0
     ) -> Reply | None:
-        body = {"key": key, "value": self.fresh()}
-        call = self.begin(me, "/write", body)
-        reply = await client.post("/write", body, timeout_s=limit_s)
+        body = {"key": key, "value": self.fresh_value()}
+        call = self.begin(client_id, "/write", body)
+        reply = await client.post("/write", body, timeout_s=timeout_s)
         self.end(call, reply, definite=reply.definite)
         return reply if isinstance(reply, Reply) else None
 
-    def begin(self, me: str, path: str, body: dict[str, Any]) -> Operation:
+    def begin(self, client_id: str, path: str, body: dict[str, Any]) -> Operation:
         """Record the start of a write."""
         key, kind = body["key"], path.removeprefix("/")
         match kind:
             case "write":
-                return self.history.invoke(me, kind, key, body["value"])
+                return self.history.invoke(client_id, kind, key, body["value"])
             case "incr":
-                return self.history.invoke(me, kind, key, body["by"])
+                return self.history.invoke(client_id, kind, key, body["by"])
             case "cas":
-                wanted = {name: body[name] for name in ("expected_version", "value")}
-                return self.history.invoke(me, kind, key, wanted)
+                argument = {name: body[name] for name in ("expected_version", "value")}
+                return self.history.invoke(client_id, kind, key, argument)
             case _:
-                return self.history.invoke(me, kind, key)
+                return self.history.invoke(client_id, kind, key)
 
     def end(self, call: Operation, reply: Outcome, *, definite: bool) -> None:
         """Record the result of a write. `definite` means that a failure had no effect."""
         match reply:
             case Reply(status=200) if call.kind == "incr":
-                shown = {"value": reply.json["value"], "version": reply.json["version"]}
-                self.history.ok(call, shown)
+                result = {"value": reply.json["value"], "version": reply.json["version"]}
+                self.history.ok(call, result)
             case Reply(status=200):
                 self.history.ok(call, reply.json.get("version"))
             case Reply(status=409) if call.kind == "cas":

@@ -34,36 +34,36 @@ T = TypeVar("T")
 WALL_S = 1_700_000_000
 
 
-class Listening:
+class FakeListener:
     """A stand-in for a socket that is bound but not yet served."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._address = address
-        self.waits = True
+        self.is_reserved = True
 
     def getsockname(self) -> tuple[str, int]:
         """Return the address. The server calls this when it takes over the socket."""
-        self.waits = False
+        self.is_reserved = False
         return self._address
 
     def close(self) -> None:
-        self.waits = False
+        self.is_reserved = False
 
 
-class Hosts:
+class PerProcessSet:
     """A replacement for `host_loop.running_members` with separate contents per process."""
 
     def __init__(self) -> None:
-        self._of: dict[Process | None, set[Any]] = {}
+        self._by_process: dict[Process | None, set[Any]] = {}
 
     def add(self, host: Any) -> None:
-        self._of.setdefault(current_process(), set()).add(host)
+        self._by_process.setdefault(current_process(), set()).add(host)
 
     def discard(self, host: Any) -> None:
-        self._of.get(current_process(), set()).discard(host)
+        self._by_process.get(current_process(), set()).discard(host)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._of.get(current_process(), set()))
+        return iter(self._by_process.get(current_process(), set()))
 
 
 class Worker:
@@ -73,28 +73,30 @@ class Worker:
         self.process = process
         self.cache = cache
 
-    async def do(self, work: Coroutine[Any, Any, T]) -> T:
+    async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` in this process. It never returns if the process is killed."""
-        return await self.process.spawn(work)
+        return await self.process.spawn(coroutine)
 
 
 class Workers:
     """All simulated processes of a run, and the ports and files that they hold."""
 
-    def __init__(self, patches: pytest.MonkeyPatch) -> None:
-        self._ports: dict[tuple[str, int], Listening] = {}
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._ports: dict[tuple[str, int], FakeListener] = {}
         self._opened: list[tuple[Process | None, MemberResources]] = []
         self._loop: StreamLoop | None = None
         self.clock_behind_s = 0.0
-        opens = address_slots.open_member
-        patches.setattr(member, "bind", self._bind)
-        patches.setattr(address_slots, "bind", self._bind)
-        patches.setattr(address_slots, "open_member", lambda config: self._open(opens, config))
-        patches.setattr(lifecycle, "running_members", Hosts())
-        patches.setattr(clock, "seconds", self.now_s)
-        patches.setattr(cache_node, "seconds", self.now_s)
+        open_member = address_slots.open_member
+        monkeypatch.setattr(member, "bind", self._bind)
+        monkeypatch.setattr(address_slots, "bind", self._bind)
+        monkeypatch.setattr(
+            address_slots, "open_member", lambda config: self._open(open_member, config)
+        )
+        monkeypatch.setattr(lifecycle, "running_members", PerProcessSet())
+        monkeypatch.setattr(clock, "seconds", self.now_s)
+        monkeypatch.setattr(cache_node, "seconds", self.now_s)
         for module in (node, membership, main_memory):
-            patches.setattr(module, "time", SimpleNamespace(time=self._wall_s))
+            monkeypatch.setattr(module, "time", SimpleNamespace(time=self._wall_s))
 
     def _wall_s(self) -> float:
         return WALL_S + self.now_s() - self.clock_behind_s
@@ -120,7 +122,7 @@ class Workers:
         """Start `cache` in a new simulated process."""
         assert self._loop is not None
         worker = Worker(self._loop.process(name), cache)
-        await worker.do(cache.start())
+        await worker.call(cache.start())
         return worker
 
     def kill(self, worker: Worker) -> None:
@@ -128,33 +130,35 @@ class Workers:
         worker.process.kill()
         self._close(lambda process: process is worker.process)
 
-    def _close(self, whose: Callable[[Process | None], bool]) -> None:
-        for process, opened in self._opened:
-            if whose(process):
-                opened.close()
-        self._opened = [each for each in self._opened if not whose(each[0])]
+    def _close(self, matches: Callable[[Process | None], bool]) -> None:
+        for process, resources in self._opened:
+            if matches(process):
+                resources.close()
+        self._opened = [each for each in self._opened if not matches(each[0])]
 
-    def _open(self, opens: Callable[[Config], MemberResources], config: Config) -> MemberResources:
-        opened = opens(config)
-        self._opened.append((current_process(), opened))
-        return opened
+    def _open(
+        self, open_member: Callable[[Config], MemberResources], config: Config
+    ) -> MemberResources:
+        resources = open_member(config)
+        self._opened.append((current_process(), resources))
+        return resources
 
     def _bind(self, addr: Address, flag: str) -> Any:
         assert self._loop is not None
         address = (addr.host, addr.port)
-        held = self._ports.get(address)
-        if address in self._loop.net.listening or (held is not None and held.waits):
+        listener = self._ports.get(address)
+        if address in self._loop.net.listening or (listener is not None and listener.is_reserved):
             raise PortInUseError(f"{flag}: {addr} is already in use")
-        self._ports[address] = Listening(address)
+        self._ports[address] = FakeListener(address)
         return self._ports[address]
 
 
-async def until(condition: Callable[[], bool], what: str, within_s: float = 60.0) -> None:
+async def until(condition: Callable[[], bool], description: str, timeout_s: float = 60.0) -> None:
     """Poll until `condition` is true, or fail after `timeout_s` of virtual time."""
     loop = asyncio.get_running_loop()
-    end = loop.time() + within_s
+    end = loop.time() + timeout_s
     while not condition():
-        assert loop.time() < end, f"timed out after {within_s} s waiting until {what}"
+        assert loop.time() < end, f"timed out after {timeout_s} s waiting until {description}"
         await asyncio.sleep(0.01)
 
 

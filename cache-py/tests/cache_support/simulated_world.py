@@ -15,7 +15,7 @@ from testkit.history import History, Operation
 from testkit.sim.streams import StreamLoop
 
 NODES = 3
-PLAYED_S = 9.0
+DURATION_S = 9.0
 
 
 class World:
@@ -24,7 +24,7 @@ class World:
     def __init__(
         self, workers: Workers, loop: StreamLoop, rng: Random, root: Path, *, faults: bool = True
     ) -> None:
-        self.seen: Counter[str] = Counter()
+        self.coverage: Counter[str] = Counter()
         self.rng = rng
         self._workers = workers
         self._loop = loop
@@ -43,21 +43,21 @@ class World:
         )
         self._addrs = [f"127.0.0.1:{number + 1}" for number in range(NODES)]
         self._running: list[Worker] = []
-        self._complaints: list[Exception] = []
+        self._errors: list[Exception] = []
         self.client: Callable[[CacheNode, str], Coroutine[Any, Any, None]]
 
-    async def play(self) -> None:
+    async def run(self) -> None:
         """Inject random faults for `DURATION_S`, and raise any client's exception."""
         self._loop.net.delay_ms = (0.05, self.rng.choice((1, 30, 100)))
         self._running = [await self._start(number) for number in range(NODES)]
-        while self._loop.time() < PLAYED_S:
+        while self._loop.time() < DURATION_S:
             await asyncio.sleep(self.rng.uniform(0.1, 2))
             if self._faults:
                 fault = self.rng.choice(self._faults)
-                self.seen[fault.__name__] += 1
+                self.coverage[fault.__name__] += 1
                 await fault(self.rng.randrange(NODES))
-            for complaint in self._complaints:
-                raise complaint
+            for error in self._errors:
+                raise error
 
     async def _start(self, number: int) -> Worker:
         urls = [f"http://{addr}" for addr in self._addrs]
@@ -70,8 +70,8 @@ class World:
         )
         worker = await self._workers.start(cache, f"worker {number}")
         for client in range(2):
-            self.seen["clients"] += 1
-            name = f"{number}.{self.seen['clients']}.{client}"
+            self.coverage["clients"] += 1
+            name = f"{number}.{self.coverage['clients']}.{client}"
             worker.process.spawn(self._client(cache, name))
         return worker
 
@@ -79,7 +79,7 @@ class World:
         try:
             await self.client(cache, name)
         except Exception as e:  # noqa: BLE001 - re-raised by `run`
-            self._complaints.append(e)
+            self._errors.append(e)
 
     async def _kill(self, number: int) -> None:
         self._workers.kill(self._running[number])
@@ -95,9 +95,9 @@ class World:
 
     async def _close(self, number: int) -> None:
         worker = self._running[number]
-        await worker.do(worker.cache.stop())
+        await worker.call(worker.cache.stop())
         await asyncio.sleep(self.rng.choice((0, 0.5)))
-        await worker.do(worker.cache.start())
+        await worker.call(worker.cache.start())
 
     async def _reset(self, number: int) -> None:
         self._loop.net.reset(lambda each: each.address[1] == number + 1)
@@ -114,22 +114,22 @@ class World:
         self._loop.net.unsilence(address)
 
 
-async def attempt(
+async def record_call(
     world: World, history: History, operation: Operation, call: Coroutine[Any, Any, Any]
 ) -> None:
     """Await `call` with a random timeout, and record its result in `history`."""
-    patience_s = world.rng.choice((None, None, 0.0005, 0.01, 1))
+    timeout_s = world.rng.choice((None, None, 0.0005, 0.01, 1))
     try:
-        async with asyncio.timeout(patience_s):
+        async with asyncio.timeout(timeout_s):
             result = await call
     except VersionMismatch:
         history.ok(operation, False)
     except CacheUnavailable as e:
-        world.seen["definite" if e.definite else "unknown"] += 1
+        world.coverage["definite" if e.definite else "unknown"] += 1
         (history.fail if e.definite else history.unknown)(operation, info=str(e))
     except TimeoutError:
-        world.seen["given up"] += 1
+        world.coverage["given up"] += 1
         history.unknown(operation)
     else:
-        world.seen["answered"] += 1
+        world.coverage["answered"] += 1
         history.ok(operation, result)

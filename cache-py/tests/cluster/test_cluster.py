@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cache_support.processes import LEASE_MS, argv, linked, until
+from cache_support.processes import LEASE_MS, argv, until, wait_connected
 from testkit.cluster import Cluster, Reply
 
 pytestmark = pytest.mark.cluster
@@ -33,7 +33,7 @@ async def cluster(running: Cluster) -> Cluster:
     """The shared nodes, all up, ready and linked."""
     running.heal()
     await running.start_all()
-    await linked(running)
+    await wait_connected(running)
     return running
 
 
@@ -115,7 +115,7 @@ async def test_nodes_may_be_started_one_after_another(tmp_path: Path) -> None:
             await cluster.ready(1)
             cluster.start(2)
             await cluster.ready(2)
-            await linked(cluster)
+            await wait_connected(cluster)
             await ok(await client.post("/write", early))
     finally:
         cluster.close()
@@ -259,7 +259,7 @@ async def test_the_least_recently_used_line_goes_and_is_read_again_from_memory(
     # A line also goes with its lease, which must not end on a machine that stalls.
     lasting = Cluster(argv("--lease_ms=60000"), 3, root=tmp_path, proxied=("http",))
     async with lasting as cluster, cluster.client(1) as b:
-        await linked(cluster)
+        await wait_connected(cluster)
         before = (await ok(await b.get("/metrics"))).json
 
         async def lines() -> list[str]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from cache_support.processes import argv, linked
+from cache_support.processes import argv, wait_connected
 from testkit.browser import PHONE, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
 
@@ -30,7 +30,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
     # A lease that outlives a busy machine's pauses: copies go when somebody writes, not before.
     flags = argv("--capacity=20000", "--lease_ms=3000")
     async with Cluster(flags, 3, root=tmp_path_factory.mktemp("page")) as nodes:
-        await linked(nodes)
+        await wait_connected(nodes)
         yield nodes
 
 

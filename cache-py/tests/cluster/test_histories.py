@@ -17,19 +17,19 @@ from pathlib import Path
 import pytest
 
 from cache_support.load import (
+    FAULT_DURATION_S,
     FAULTS,
-    HOLD_S,
     Fault,
     Load,
-    all_killed,
     cut_one_way,
     isolated,
+    kill_and_restart_all,
     killed,
-    load_on,
     paused,
+    running_load,
     silent_one_way,
 )
-from cache_support.processes import argv, linked
+from cache_support.processes import argv, wait_connected
 from testkit.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
@@ -41,26 +41,26 @@ async def suffer(cluster: Cluster, load: Load, faults: Iterable[Fault]) -> None:
     async with AsyncExitStack() as stack:
         for fault in faults:
             await stack.enter_async_context(fault)
-        await load.more(IN_FAULT)
-        await asyncio.sleep(HOLD_S)
-    await linked(cluster)
-    await load.more(AFTER)
+        await load.wait_for_requests(IN_FAULT)
+        await asyncio.sleep(FAULT_DURATION_S)
+    await wait_connected(cluster)
+    await load.wait_for_requests(AFTER)
 
 
 async def test_faults_under_load_leave_every_history_linearizable(tmp_path: Path) -> None:
     """No read is ever stale, no acknowledged change is ever lost or done twice, and a named one has
     one answer, whatever happens meanwhile: to a home, to an owner, to both."""
     async with Cluster(argv(), 3, root=tmp_path, proxied=("http",)) as cluster:
-        await linked(cluster)
-        async with load_on(cluster, 0) as load:
-            await load.more(AFTER)
+        await wait_connected(cluster)
+        async with running_load(cluster, 0) as load:
+            await load.wait_for_requests(AFTER)
             await suffer(cluster, load, [cut_one_way(cluster, 2), paused(cluster, 1)])
             await suffer(cluster, load, [killed(cluster, 0), silent_one_way(cluster, 1)])
-            await all_killed(cluster)
-            await load.more(AFTER)
+            await kill_and_restart_all(cluster)
+            await load.wait_for_requests(AFTER)
             await suffer(cluster, load, [isolated(cluster, 2)])
         kinds = Counter(f"{op.kind} {op.status}" for op in load.recorder.history)
-        print(f"{len(load.recorder.history)} calls, {load.asked_again} asked again", dict(kinds))
+        print(f"{len(load.recorder.history)} calls, {load.retry_count} asked again", dict(kinds))
 
 
 @pytest.mark.skipif(not os.environ.get("SOAK"), reason="SOAK=1 asks for it")
@@ -71,11 +71,11 @@ async def test_soak(tmp_path: Path) -> None:
     seed = int(os.environ.get("SOAK_SEED", "0"))
     flags = os.environ.get("SOAK_FLAGS", "").split()
     async with Cluster(argv(*flags), 3, root=tmp_path, proxied=("http",)) as cluster:
-        await linked(cluster)
+        await wait_connected(cluster)
         calls = 0
         while not calls or time.monotonic() < until_s:
             rng, seen, undecided = random.Random(seed), Counter[str](), list[str]()
-            async with load_on(cluster, seed, undecided=undecided.append) as load:
+            async with running_load(cluster, seed, on_undecided=undecided.append) as load:
                 for _ in range(5):
                     drawn = rng.sample(FAULTS, rng.choice((1, 1, 2, 2, 3)))
                     seen.update(fault.__name__ for fault in drawn)
@@ -85,13 +85,13 @@ async def test_soak(tmp_path: Path) -> None:
                     at = zip(drawn, nodes, strict=True)
                     await suffer(cluster, load, [fault(cluster, node) for fault, node in at])
                     if rng.random() < 0.2:
-                        await all_killed(cluster)
+                        await kill_and_restart_all(cluster)
                         seen["all_killed"] += 1
             history = load.recorder.history
             calls += len(history)
             kinds = dict(Counter(str(operation.status) for operation in history))
             print(
-                f"seed {seed}: {len(history)} calls, {kinds}, {load.asked_again} asked again, "
+                f"seed {seed}: {len(history)} calls, {kinds}, {load.retry_count} asked again, "
                 f"{dict(seen)}: {undecided or 'linearizable'}",
                 flush=True,
             )

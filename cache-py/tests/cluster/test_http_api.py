@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cache_support.processes import argv, linked, until
+from cache_support.processes import argv, until, wait_connected
 from testkit.cluster import Cluster, HttpClient, Reply
 
 pytestmark = pytest.mark.cluster
@@ -34,7 +34,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture
 async def nodes(running: Cluster) -> AsyncIterator[list[HttpClient]]:
     await running.start_all()
-    await linked(running)
+    await wait_connected(running)
     async with running.client(0) as a, running.client(1) as b, running.client(2) as c:
         yield [a, b, c]
 
@@ -121,7 +121,7 @@ async def test_a_named_change_is_remembered_over_the_death_of_all_nodes(
         await answer(nodes[2].post("/write", {"key": body["key"], "value": 1}))
     running.power_cut()
     await running.start_all()
-    await linked(running)
+    await wait_connected(running)
     async with running.client(2) as c:
 
         async def again(number: int) -> bool:
@@ -283,7 +283,7 @@ async def test_the_directory_knows_the_version_of_what_only_the_store_has(
     assert await asyncio.gather(*(running.nodes[n].terminate() for n in (0, 1))) == [0, 0]
     assert time.monotonic() - began < 5.0
     await running.start_all()
-    await linked(running)
+    await wait_connected(running)
     async with running.client(1) as b:
         entry = await answer(b.get("/directory?key=stored"))
         assert (entry["state"], entry["version"]) == ("U", 2)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cache_support.load import BUSY_S, load_on
+from cache_support.load import START_TIMEOUT_S, running_load
 from cache_support.processes import LEASE_MS, MAIN, argv, until
 from testkit.cluster import Cluster, NodeView, Reply
 
@@ -51,7 +51,7 @@ async def settled(cluster: Cluster, node: int, count: int) -> None:
         known = await members(cluster, node)
         return bool(known) and known["change"] is None and len(known["members"]) == count
 
-    await until(done, f"node {node} knows {count} members and no change", BUSY_S)
+    await until(done, f"node {node} knows {count} members and no change", START_TIMEOUT_S)
 
 
 async def leave(cluster: Cluster, node: int, asked: int, **more: object) -> Reply:
@@ -70,23 +70,23 @@ async def test_members_join_and_leave_under_load_and_are_killed_meanwhile(tmp_pa
             cluster.start(index)
         for index in range(3):
             await cluster.ready(index)
-        async with load_on(cluster, 11) as load:
-            await load.more(100)
+        async with running_load(cluster, 11) as load:
+            await load.wait_for_requests(100)
             cluster.start(3)
 
             async def joining() -> bool:
                 return (await members(cluster, 0)).get("version", 1) > 1
 
-            await until(joining, "the newcomer is let in", BUSY_S)
+            await until(joining, "the newcomer is let in", START_TIMEOUT_S)
             cluster.kill(1)  # in the middle of it, or right after
             cluster.start(1)
             await settled(cluster, 3, 4)
-            await load.more(100)
+            await load.wait_for_requests(100)
             assert (await leave(cluster, 0, 2)).status == 202
             cluster.kill(0)
             cluster.start(0)
             await settled(cluster, 2, 3)
-            await load.more(100)
+            await load.wait_for_requests(100)
         async with cluster.client(0) as left:
             reply = await left.get("/readyz")
             assert isinstance(reply, Reply)

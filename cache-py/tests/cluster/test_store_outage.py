@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cache_support.origin_servers import http_origin
-from cache_support.processes import MAIN, argv, linked, until
+from cache_support.processes import MAIN, argv, until, wait_connected
 from testkit.cluster import Cluster, NoReply, Reply
 
 pytestmark = pytest.mark.cluster
@@ -32,7 +32,7 @@ async def test_while_the_store_is_away_reads_are_503_and_what_is_written_waits(
         cluster.client(0) as a,
         cluster.client(1) as b,
     ):
-        await linked(cluster)
+        await wait_connected(cluster)
         origin.values = {"old": b"1", "unread": b"1"}
         await answer(a.get("/read?key=old"))
         origin.outage_reason = 500

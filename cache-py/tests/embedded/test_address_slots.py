@@ -28,7 +28,7 @@ def worker(count: int = 2) -> CacheNode:
 
 async def visit_all(by: Worker, number: int) -> None:
     """Requests at one moment, to every home; none may fail."""
-    visits = [by.do(by.cache.incr(key)) for key in KEYS]
+    visits = [by.call(by.cache.incr(key)) for key in KEYS]
     assert await asyncio.gather(*visits) == [number] * len(KEYS)
 
 
@@ -41,9 +41,9 @@ def test_one_worker_serves_all_addresses_and_gives_one_to_who_comes(workers: Wor
         await visit_all(two, 2)
         await visit_all(one, 3)
         assert one.cache.url != two.cache.url
-        await two.do(two.cache.stop())
+        await two.call(two.cache.stop())
         await visit_all(one, 4)
-        await one.do(one.cache.stop())
+        await one.call(one.cache.stop())
         assert not loop.net.listening
         began_s = loop.time()
         again = await workers.start(worker(3), "again")  # uvicorn --reload
@@ -62,7 +62,7 @@ def test_new_workers_replace_old_ones_and_no_request_fails(workers: Workers) -> 
         urls = {each.cache.url for each in old}
         new = [await workers.start(worker(), f"new {number}") for number in (1, 2)]
         assert loop.time() < 5  # they begin, if only to wait: uvicorn stops the old ones then
-        leaving = [each.do(each.cache.stop()) for each in old]
+        leaving = [each.call(each.cache.stop()) for each in old]
         await asyncio.gather(visit_all(new[0], 2), *leaving)
         await visit_all(new[1], 3)
         assert {each.cache.url for each in new} == urls
@@ -87,13 +87,13 @@ def test_a_worker_too_many_says_so_and_gets_the_next_free_address(workers: Worke
         one, two = [await workers.start(worker(), name) for name in ("one", "two")]
         three = await workers.start(worker(), "three")
         with pytest.raises(CacheUnavailable, match="as many as there are processes"):
-            await three.do(three.cache.get("k"))
-        await two.do(two.cache.stop())
+            await three.call(three.cache.get("k"))
+        await two.call(two.cache.stop())
         await visit_all(three, 1)
-        await one.do(one.cache.stop())
+        await one.call(one.cache.stop())
         four = await workers.start(worker(), "four")
         five = await workers.start(worker(), "five")
-        await five.do(five.cache.stop())  # while it waits
+        await five.call(five.cache.stop())  # while it waits
         await visit_all(four, 2)
 
     workers.run(main, seed=4)
@@ -106,16 +106,16 @@ def test_a_home_that_was_closed_waits_for_copies_that_others_still_show(
         home, other = [await workers.start(cache) for cache in nodes(2, tmp_path)]
         await until(lambda: bool(other.cache.status()["peers_connected"]), "they are linked")
         key = next(key for key in KEYS if other.cache.home(key) == home.cache.url)
-        await home.do(home.cache.set(key, "old"))
-        assert await other.do(other.cache.get(key)) == "old"
+        await home.call(home.cache.set(key, "old"))
+        assert await other.call(other.cache.get(key)) == "old"
         loop.net.silent.add(("127.0.0.1", 1))  # so that it learns of nothing
         loop.net.silent.add(("127.0.0.1", 2))
-        await home.do(home.cache.stop())
-        await home.do(home.cache.start())
-        assert await other.do(other.cache.get(key)) == "old"
-        await home.do(home.cache.set(key, "new"))
+        await home.call(home.cache.stop())
+        await home.call(home.cache.start())
+        assert await other.call(other.cache.get(key)) == "old"
+        await home.call(home.cache.set(key, "new"))
         with pytest.raises(CacheUnavailable):
-            await other.do(other.cache.get(key))
+            await other.call(other.cache.get(key))
 
     workers.run(main, seed=6)
 
@@ -129,10 +129,10 @@ def test_the_only_address_is_waited_for(workers: Workers, tmp_path: Path) -> Non
         assert loop.time() - began_s >= SINGLE_SLOT_TIMEOUT_S
         starting = asyncio.ensure_future(workers.start(CacheNode(addr="127.0.0.1:1"), "new"))
         await asyncio.sleep(5)
-        await old.do(old.cache.set("k", "kept"))
-        await old.do(old.cache.stop())
+        await old.call(old.cache.set("k", "kept"))
+        await old.call(old.cache.stop())
         new = await starting
-        assert await new.do(new.cache.get("k")) == "kept"
+        assert await new.call(new.cache.get("k")) == "kept"
 
     workers.run(main, seed=5)
 
@@ -150,6 +150,6 @@ def test_the_list_of_addresses_may_grow_and_shrink(workers: Workers, tmp_path: P
             members = running[0].cache._member.node.members()["members"]
             assert len(members) == count
             for each in running:
-                await each.do(each.cache.stop())
+                await each.call(each.cache.stop())
 
     workers.run(main, seed=7)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cache_support.embedded_nodes import key_at, nodes, until, until_it
+from cache_support.embedded_nodes import key_at, nodes, until, until_async
 from cache_support.origin_servers import (
     HttpOriginServer,
     http_origin,
@@ -111,7 +111,7 @@ async def test_write_through_has_stored_what_it_has_answered(
         for number in range(5):
             await (a, b)[number % 2].set(key, number)
             assert origin.values[key] == b"%d" % number
-        origin.outage_reason = 503
+        origin.error_status = 503
         async with asyncio.timeout(20):
             with pytest.raises(CacheUnavailable) as failed:
                 await a.set(key, 9)  # at its home, so everything about it waits there
@@ -119,7 +119,7 @@ async def test_write_through_has_stored_what_it_has_answered(
         with pytest.raises(CacheUnavailable) as failed:  # not the old value, not the new one
             await b.read("another")
         assert failed.value.definite is True
-        origin.outage_reason = 0
+        origin.error_status = 0
 
         async def works_again() -> bool:
             try:
@@ -127,7 +127,7 @@ async def test_write_through_has_stored_what_it_has_answered(
             except CacheUnavailable:
                 return False
 
-        await until_it(works_again, "the store is back")
+        await until_async(works_again, "the store is back")
         assert origin.values[key] == b"10"
 
 
@@ -185,14 +185,14 @@ async def test_a_redis_is_read_through_and_written_back(tmp_path: Path) -> None:
                     and await redis_command(port, "GET", "app:n") == b"$2\r\n42\r\n"
                 )
 
-            await until_it(stored, "it is written back")
+            await until_async(stored, "it is written back")
             await a.delete("city")
             await again(a, b)
 
             async def removed() -> bool:
                 return await redis_command(port, "EXISTS", "app:city") == b":0\r\n"
 
-            await until_it(removed, "the delete is written back")
+            await until_async(removed, "the delete is written back")
             assert await b.get("city") is None
             assert await b.set("city", 1) == 4
             assert await a.get("n") == 42

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cache_support.embedded_nodes import free_ports, key_at, nodes, until, until_it
+from cache_support.embedded_nodes import free_ports, key_at, nodes, until, until_async
 from mesi_cache import (
     CacheNode,
     CacheUnavailable,
@@ -128,7 +128,7 @@ async def test_a_deadline_is_kept_on_every_node(tmp_path: Path) -> None:
         async def gone() -> bool:
             return await b.get("short") is None and await a.get("short") is None
 
-        await until_it(gone, "its time is over on both")
+        await until_async(gone, "its time is over on both")
         assert await b.ttl("new") is not None
 
 

@@ -173,10 +173,10 @@ def test_a_fork_shows_nothing_though_its_copies_leases_still_run(
 ) -> None:
     async def main(_: StreamLoop) -> None:
         one = await workers.start(CacheNode(addr="127.0.0.1:1", data_dir=tmp_path))
-        await one.do(one.cache.set("k", "old"))
-        assert await one.do(one.cache.get("k")) == "old"
+        await one.call(one.cache.set("k", "old"))
+        assert await one.call(one.cache.get("k")) == "old"
         one.cache._member.after_fork()  # as the hook does it in the child
         with pytest.raises(RuntimeError, match="forked from"):
-            await one.do(one.cache.get("k"))
+            await one.call(one.cache.get("k"))
 
     workers.run(main, seed=1)

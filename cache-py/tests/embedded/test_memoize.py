@@ -19,7 +19,7 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from cache_support.embedded_nodes import key_at, nodes, until, until_it
+from cache_support.embedded_nodes import key_at, nodes, until, until_async
 from mesi_cache import CacheNode
 from mesi_cache.core.settings import Settings
 
@@ -141,7 +141,7 @@ async def test_a_result_is_forgotten_when_its_time_is_over(pair: list[CacheNode]
     async def forgotten() -> bool:
         return await load("x") == "second"
 
-    await until_it(forgotten, "it is computed anew")
+    await until_async(forgotten, "it is computed anew")
     assert source.calls == 2
 
 
@@ -159,7 +159,7 @@ async def test_a_function_that_takes_longer_than_a_claim_keeps_it(
         marker = await pair[1].entry(on[1].key("x"))
         return bool(marker and marker.version > 1 and marker.ttl and marker.ttl > 2.1)
 
-    await until_it(renewed, "the claim lives longer than it was made for")
+    await until_async(renewed, "the claim lives longer than it was made for")
     source.go.set()
     assert await asyncio.gather(*calls) == ["first"] * 2
     assert source.calls == 1

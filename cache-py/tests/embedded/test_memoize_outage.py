@@ -48,27 +48,27 @@ def test_an_outage_costs_one_short_wait_at_most(
     async def main(loop: StreamLoop) -> None:
         one, two = await linked(workers, tmp_path)
         f, g = Timed(one.cache, "f"), Timed(one.cache, "g")
-        assert await one.do(f.waits(range(100))) < 1
-        assert await one.do(f.waits(range(100))) < 1
+        assert await one.call(f.waits(range(100))) < 1
+        assert await one.call(f.waits(range(100))) < 1
         assert f.calls == 100
         if silent:
             loop.net.silent.add(("127.0.0.1", 2))
-            waited_s = await one.do(f.waits(range(100, 200)))
+            waited_s = await one.call(f.waits(range(100, 200)))
             assert REQUEST_TIMEOUT_S <= waited_s < REQUEST_TIMEOUT_S + 0.5
         workers.kill(two)
         loop.net.unsilence(("127.0.0.1", 2))
         await asyncio.sleep(10)  # the leases of its copies end
-        assert await one.do(f.waits(range(200))) < 1  # there is nobody to wait for
-        assert await one.do(g.waits(range(100))) < 1  # knows it already
+        assert await one.call(f.waits(range(200))) < 1  # there is nobody to wait for
+        assert await one.call(g.waits(range(100))) < 1  # knows it already
         assert f.calls > 200
         calls = f.calls
         two = await workers.start(nodes(2, tmp_path)[1])
         await asyncio.sleep(5)
-        await one.do(f.waits(range(200)))
-        assert await one.do(f.waits(range(200))) < 1
+        await one.call(f.waits(range(200)))
+        assert await one.call(f.waits(range(200))) < 1
         assert f.calls < calls + 200
         calls = f.calls
-        await one.do(f.waits(range(200)))
+        await one.call(f.waits(range(200)))
         assert f.calls == calls  # all are kept again
 
     workers.run(main, seed=1)
@@ -93,16 +93,16 @@ def test_a_result_that_is_ready_does_not_wait_for_the_cache(
             return loop.time() - began_s
 
         loop.call_later(2.5, loop.net.silent.add, home)
-        assert await one.do(waits(range(20))) < 3 + 2 * REQUEST_TIMEOUT_S
+        assert await one.call(waits(range(20))) < 3 + 2 * REQUEST_TIMEOUT_S
         loop.net.unsilence(home)
         await asyncio.sleep(5)
         # Now it begins when some have asked, and their claims are on the way: these arrive late,
         # and nobody works for them.
         loop.call_later(0.001, loop.net.silent.add, home)
         loop.call_later(1, loop.net.unsilence, home)
-        assert await one.do(waits(range(20, 200))) < 3 + 2 * REQUEST_TIMEOUT_S
-        assert await one.do(waits(range(200))) < 3 + REQUEST_TIMEOUT_S
-        assert await one.do(waits(range(200))) < REQUEST_TIMEOUT_S
+        assert await one.call(waits(range(20, 200))) < 3 + 2 * REQUEST_TIMEOUT_S
+        assert await one.call(waits(range(200))) < 3 + REQUEST_TIMEOUT_S
+        assert await one.call(waits(range(200))) < REQUEST_TIMEOUT_S
 
     workers.run(main, seed=2)
 
@@ -123,17 +123,17 @@ def test_one_bad_key_costs_the_others_nothing(workers: Workers, tmp_path: Path) 
         cache = Failing(addr="127.0.0.1:1", data_dir=tmp_path)
         one = await workers.start(cache)
         f = Timed(cache)
-        assert REQUEST_TIMEOUT_S <= await one.do(f.waits(range(10))) < REQUEST_TIMEOUT_S + 0.5
+        assert REQUEST_TIMEOUT_S <= await one.call(f.waits(range(10))) < REQUEST_TIMEOUT_S + 0.5
         await asyncio.sleep(1)
         f.calls = 0
         for _ in range(3):
-            assert await one.do(f.waits(range(10))) < 0.5
+            assert await one.call(f.waits(range(10))) < 0.5
         assert f.calls <= 2 + 3  # two were asked for while it was not known whose fault it is
         cache.bad = ""
         await asyncio.sleep(10)
-        await one.do(f.waits(range(10)))
+        await one.call(f.waits(range(10)))
         f.calls = 0
-        await one.do(f.waits(range(10)))
+        await one.call(f.waits(range(10)))
         assert f.calls == 0
 
     workers.run(main, seed=3)
@@ -148,13 +148,13 @@ def test_a_caller_without_a_place_yet_is_served(
     async def main(loop: StreamLoop) -> None:
         one, two, three = [await workers.start(CacheNode(addr=addrs)) for _ in range(3)]
         f = Timed(three.cache)
-        assert await three.do(f.waits(range(50))) < REQUEST_TIMEOUT_S + 0.5
-        await one.do(one.cache.stop())
+        assert await three.call(f.waits(range(50))) < REQUEST_TIMEOUT_S + 0.5
+        await one.call(one.cache.stop())
         await until(lambda: three.cache._member.node is not None, "it has a place")
         await asyncio.sleep(5)
-        await three.do(f.waits(range(50)))
+        await three.call(f.waits(range(50)))
         f.calls = 0
-        assert await three.do(f.waits(range(50))) < 1
+        assert await three.call(f.waits(range(50))) < 1
         assert f.calls == 0
         assert two.cache._member.node is not None
 

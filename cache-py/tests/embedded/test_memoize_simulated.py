@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cache_support.simulated_workers import Workers, nodes, until
-from cache_support.simulated_world import World, attempt
+from cache_support.simulated_world import World, record_call
 from mesi_cache import CacheNode, CacheUnavailable
 from testkit.checkers.linearizable import Register, check
 from testkit.history import History
@@ -51,7 +51,7 @@ def test_after_an_invalidation_nobody_gets_what_is_older(workers: Workers, tmp_p
     def play(seed: int) -> None:
         async def main(loop: StreamLoop) -> None:
             world = World(workers, loop, Random(seed), tmp_path / str(seed))
-            world.seen = seen
+            world.coverage = seen
             source, rng = Source(world), world.rng
             invalidated = dict.fromkeys(KEYS, 0)
 
@@ -79,7 +79,7 @@ def test_after_an_invalidation_nobody_gets_what_is_older(workers: Workers, tmp_p
                     await asyncio.sleep(rng.choice((0, 0.001, 0.1, 0.3)))
 
             world.client = client
-            await world.play()
+            await world.run()
             seen["computed"] += source.reads
 
         workers.run(main, seed)
@@ -110,17 +110,17 @@ def test_while_the_cache_is_well_results_change_in_one_order(
                     if rng.random() < 0.1:
                         source.newest[key] += 1
                         operation = history.invoke(name, "write", key, source.newest[key])
-                        await attempt(world, history, operation, load.invalidate(key))
+                        await record_call(world, history, operation, load.invalidate(key))
                     else:
                         operation = history.invoke(name, "read", key)
                         try:
-                            await attempt(world, history, operation, load(key))
+                            await record_call(world, history, operation, load(key))
                         except LookupError:
                             history.fail(operation)
                     await asyncio.sleep(rng.choice((0, 0.001, 0.1, 0.3)))
 
             world.client = client
-            await world.play()
+            await world.run()
             return history
 
         return workers.run(main, seed)
@@ -147,8 +147,8 @@ def test_the_function_is_called_only_when_its_claim_stands(
         calling = one.process.spawn(here(i))
         await asyncio.sleep(0.25)  # it has found nothing; its claim is on the way
         value = "new"
-        await two.do(there.invalidate(i))
+        await two.call(there.invalidate(i))
         assert await calling == "new"
-        assert await two.do(there(i)) == "new"
+        assert await two.call(there(i)) == "new"
 
     workers.run(main, seed=1)

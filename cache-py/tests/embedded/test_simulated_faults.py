@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from cache_support.simulated_workers import Workers
-from cache_support.simulated_world import World, attempt
+from cache_support.simulated_world import World, record_call
 from mesi_cache import CacheNode
 from testkit.checkers.linearizable import Register, VersionedRegister, check
 from testkit.history import History
@@ -27,7 +27,7 @@ from testkit.sim.streams import StreamLoop
 KEYS = "abc"
 
 
-def versioned(world: World, history: History) -> Callable[[CacheNode, str], Any]:
+def versioned_clients(world: World, history: History) -> Callable[[CacheNode, str], Any]:
     """Return a client that writes, compares-and-sets, deletes and reads with versions."""
 
     async def read(cache: CacheNode, key: str) -> Any:
@@ -41,25 +41,25 @@ def versioned(world: World, history: History) -> Callable[[CacheNode, str], Any]
             match rng.randrange(6):
                 case 0:
                     operation = history.invoke(name, "write", key, value)
-                    await attempt(world, history, operation, cache.set(key, value))
+                    await record_call(world, history, operation, cache.set(key, value))
                 case 1:
                     argument = {"expected_version": known[key], "value": value}
                     operation = history.invoke(name, "cas", key, argument)
                     call = cache.cas(key, known[key], value)
-                    await attempt(world, history, operation, call)
+                    await record_call(world, history, operation, call)
                 case 2 if rng.random() < 0.3:
                     operation = history.invoke(name, "delete", key)
-                    await attempt(world, history, operation, cache.delete(key))
+                    await record_call(world, history, operation, cache.delete(key))
                 case _:
                     operation = history.invoke(name, "read", key)
-                    await attempt(world, history, operation, read(cache, key))
+                    await record_call(world, history, operation, read(cache, key))
                     known[key] = (operation.result or {}).get("version", 0)
             await asyncio.sleep(rng.choice((0, 0.001, 0.1, 0.3)))
 
     return client
 
 
-def plain(world: World, history: History) -> Callable[[CacheNode, str], Any]:
+def counting_clients(world: World, history: History) -> Callable[[CacheNode, str], Any]:
     """Return a client that increments and reads, so that most reads are hits."""
 
     async def client(cache: CacheNode, name: str) -> None:
@@ -68,10 +68,10 @@ def plain(world: World, history: History) -> Callable[[CacheNode, str], Any]:
             key = rng.choice(KEYS)
             if rng.random() < 0.25:
                 operation = history.invoke(name, "incr", key, 1)
-                await attempt(world, history, operation, cache.incr(key))
+                await record_call(world, history, operation, cache.incr(key))
             else:
                 operation = history.invoke(name, "read", key)
-                await attempt(world, history, operation, cache.get(key))
+                await record_call(world, history, operation, cache.get(key))
             await asyncio.sleep(rng.choice((0, 0.001, 0.1, 0.3)))
 
     return client
@@ -79,32 +79,32 @@ def plain(world: World, history: History) -> Callable[[CacheNode, str], Any]:
 
 @pytest.mark.sim
 @pytest.mark.parametrize(
-    ("clients", "model"), [(versioned, VersionedRegister()), (plain, Register())]
+    ("clients", "model"), [(versioned_clients, VersionedRegister()), (counting_clients, Register())]
 )
-def test_what_programs_see_of_a_key_has_an_order(
+def test_history_is_linearizable(
     clients: Any, model: Any, workers: Workers, tmp_path: Path
 ) -> None:
-    seen: Counter[str] = Counter()
+    coverage: Counter[str] = Counter()
 
-    def play(seed: int) -> History:
+    def run_seed(seed: int) -> History:
         async def main(loop: StreamLoop) -> History:
             history = History(clock=lambda: round(loop.time() * 1e6))
             world = World(workers, loop, Random(seed), tmp_path / str(seed))
             world.client = clients(world, history)
-            await world.play()
-            seen.update(world.seen)
+            await world.run()
+            coverage.update(world.coverage)
             return history
 
         return workers.run(main, seed)
 
-    wanted = ("_kill", "_pause", "_close", "_silence", "definite", "given up")
-    numbers = seeds(4)
-    for seed in range(numbers.start, numbers.stop + 30):
-        if seed >= numbers.stop and all(seen[what] for what in wanted):
+    required = ("_kill", "_pause", "_close", "_silence", "definite", "given up")
+    seed_range = seeds(4)
+    for seed in range(seed_range.start, seed_range.stop + 30):
+        if seed >= seed_range.stop and all(coverage[event] for event in required):
             break
-        verdict = check(play(seed), model)
+        verdict = check(run_seed(seed), model)
         assert verdict.valid, f"SEED {seed}: {verdict}"
         shutil.rmtree(tmp_path / str(seed))
-    for what in wanted:
-        assert seen[what], f"no seed covered {what}"
-    assert seen["answered"] > 100 * len(numbers)
+    for event in required:
+        assert coverage[event], f"no seed covered {event}"
+    assert coverage["answered"] > 100 * len(seed_range)

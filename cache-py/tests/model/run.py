@@ -32,16 +32,16 @@ def main(argv: list[str]) -> int:
     parser.add_argument("names", nargs="*", help="cases to explore (default: all small ones)")
     parser.add_argument("--worlds", type=int, default=1_000_000, help="maximum number of states")
     parser.add_argument("--all", action="store_true", help="also explore the large cases")
-    arguments = parser.parse_args(argv)
+    args = parser.parse_args(argv)
     cases = {**SMALL, **LARGE}
-    names = arguments.names or list(cases if arguments.all else SMALL)
+    names = args.names or list(cases if args.all else SMALL)
     if unknown := [name for name in names if name not in cases]:
         parser.error(f"unknown case {unknown[0]!r}; choose from: {', '.join(cases)}")
     for name in names:
-        began = time.perf_counter()
-        explored = explore(cases[name], most_worlds=arguments.worlds)
-        took_s = time.perf_counter() - began
-        print(f"{name}: {explored} in {took_s:.1f} s, peak memory {_peak_mb()} MB", flush=True)
+        started = time.perf_counter()
+        result = explore(cases[name], max_worlds=args.worlds)
+        elapsed_s = time.perf_counter() - started
+        print(f"{name}: {result} in {elapsed_s:.1f} s, peak memory {_peak_mb()} MB", flush=True)
     return 0
 
 

@@ -16,12 +16,12 @@ CALLS = st.lists(st.tuples(st.sampled_from(["read", "write", "incr", "delete"]),
 @given(capacity=st.integers(1, 4), capacity_bytes=st.sampled_from([1 << 62, 14, 7, 3]), calls=CALLS)
 @example(capacity=4, capacity_bytes=3, calls=[("write", 0), ("write", 1), ("write", 0)])
 @settings(max_examples=60, deadline=None)
-def test_the_cache_holds_exactly_the_lines_that_a_naive_lru_holds(
+def test_lru_matches_reference_model(
     capacity: int, capacity_bytes: int, calls: list[tuple[str, int]]
 ) -> None:
     net = LittleNet("a", "b", capacity=capacity, capacity_bytes=capacity_bytes)
     cache = net.machines["b"].cache
-    naive: list[int] = []  # Least recently used first.
+    model: list[int] = []  # Least recently used first.
     values: dict[int, bytes] = {}
     for number, (kind, key) in enumerate(calls):
         name = f"k{key}"
@@ -39,14 +39,17 @@ def test_the_cache_holds_exactly_the_lines_that_a_naive_lru_holds(
         if operation is not None or cache.lookup(name, net.now_ms) is None:
             net.ask("b", name, operation)
             net.flow()
-        if key in naive:
-            naive.remove(key)
+        if key in model:
+            model.remove(key)
         if key in values:
-            naive.append(key)
-            del naive[: max(0, len(naive) - capacity)]
-            while len(naive) > 1 and sum(len(values[each]) for each in naive) > capacity_bytes:
-                del naive[0]
-        assert list(cache.lines) == [f"k{each}" for each in naive]
-        for each in naive:
-            assert cache.lines[f"k{each}"].record.value == values[each]
+            model.append(key)
+            del model[: max(0, len(model) - capacity)]
+            while (
+                len(model) > 1
+                and sum(len(values[model_key]) for model_key in model) > capacity_bytes
+            ):
+                del model[0]
+        assert list(cache.lines) == [f"k{model_key}" for model_key in model]
+        for model_key in model:
+            assert cache.lines[f"k{model_key}"].record.value == values[model_key]
         check_machine(net.machines["b"])

@@ -15,7 +15,7 @@ from mesi_cache.core.invariants import check_machine
 from mesi_cache.core.records import Delete, Write
 
 
-class Naive:
+class ReferenceS3Fifo:
     """A direct, list-based transcription of Algorithm 1 in the S3-FIFO paper."""
 
     def __init__(self, capacity: int) -> None:
@@ -26,24 +26,24 @@ class Naive:
         self.ghost: list[str] = []
         self.uses: dict[str, int] = {}
 
-    def held(self) -> list[str]:
+    def cached_keys(self) -> list[str]:
         return self.small + self.main
 
     def use(self, key: str) -> None:
         if key in self.uses:
             self.uses[key] = min(3, self.uses[key] + 1)
             return
-        while len(self.held()) >= self.capacity:
+        while len(self.cached_keys()) >= self.capacity:
             self._evict_one()
         self.uses[key] = 0
         (self.main if key in self.ghost else self.small).append(key)
         self.ghost = [each for each in self.ghost if each != key]
 
-    def lose(self, key: str) -> None:
+    def invalidate(self, key: str) -> None:
         """Remove `key` as another node's write would."""
         if key in self.main:
             self.main.remove(key)
-            self._remember(key)
+            self._add_ghost(key)
         elif key in self.small:
             self.small.remove(key)
         self.uses.pop(key, None)
@@ -54,7 +54,7 @@ class Naive:
                 key = self.small.pop(0)
                 if self.uses[key] <= 1:
                     del self.uses[key]
-                    self._remember(key)
+                    self._add_ghost(key)
                     return
                 self.uses[key] = 0
                 self.main.append(key)
@@ -66,7 +66,7 @@ class Naive:
                 self.uses[key] -= 1
                 self.main.append(key)
 
-    def _remember(self, key: str) -> None:
+    def _add_ghost(self, key: str) -> None:
         self.ghost.append(key)
         self.ghost = self.ghost[-max(1, self.capacity - self.share) :]
 
@@ -77,80 +77,76 @@ class Naive:
     keys=st.integers(2, 30),
 )
 @settings(max_examples=150, deadline=None)
-def test_s3fifo_holds_exactly_the_lines_that_the_naive_model_holds(
-    capacity: int, seed: int, keys: int
-) -> None:
+def test_s3fifo_matches_reference_model(capacity: int, seed: int, keys: int) -> None:
     rng = random.Random(seed)
     kinds = rng.choices(("use", "lose"), (9, 1), k=150)
     calls = [(kind, rng.randrange(keys)) for kind in kinds]
-    held, naive, session = S3Fifo(capacity), Naive(capacity), Session(1)
+    slots, model, session = S3Fifo(capacity), ReferenceS3Fifo(capacity), Session(1)
     for kind, number in calls:
         key = f"k{number}"
         if kind == "lose":
-            naive.lose(key)
-            if key in held:
-                held.remove(held[key])
+            model.invalidate(key)
+            if key in slots:
+                slots.remove(slots[key])
         else:
-            naive.use(key)
-            if key in held:
-                held.touch(key)
+            model.use(key)
+            if key in slots:
+                slots.touch(key)
             else:
-                while len(held) >= capacity:
-                    held.remove(held.victim())
-                held.add(Line(key, "home", session))
-        assert [line.key for line in held.in_order()] == naive.held()
-        assert list(held.ghost) == naive.ghost
-        assert len(held) <= capacity
-        assert len(held) == len(held.small) + len(held.main)
-        assert not held.ghost.keys() & held.keys()
+                while len(slots) >= capacity:
+                    slots.remove(slots.victim())
+                slots.add(Line(key, "home", session))
+        assert [line.key for line in slots.in_order()] == model.cached_keys()
+        assert list(slots.ghost) == model.ghost
+        assert len(slots) <= capacity
+        assert len(slots) == len(slots.small) + len(slots.main)
+        assert not slots.ghost.keys() & slots.keys()
 
 
 @given(capacity=st.integers(1, 12), keys=st.lists(st.integers(0, 15), max_size=60))
 @settings(max_examples=25, deadline=None)
-def test_a_cache_under_s3fifo_keeps_its_capacity_and_its_values(
-    capacity: int, keys: list[int]
-) -> None:
+def test_cache_with_s3fifo_matches_reference_model(capacity: int, keys: list[int]) -> None:
     net = LittleNet("a", "b", capacity=capacity, policy="s3fifo")
-    cache, naive = net.machines["b"].cache, Naive(capacity)
+    cache, model = net.machines["b"].cache, ReferenceS3Fifo(capacity)
     for number, each in enumerate(keys):
         key = f"k{each}"
         if number % 7 == 6:
             net.ask("a", key, Delete() if number % 2 else Write(b"0"))  # Written by another node.
             net.flow()
-            naive.lose(key)
+            model.invalidate(key)
         if cache.lookup(key, net.now_ms) is None:
             net.ask("b", key, Write(b"%d" % number))
             net.flow()
-        naive.use(key)
-        assert [line.key for line in cache.lines.in_order()] == naive.held()
+        model.use(key)
+        assert [line.key for line in cache.lines.in_order()] == model.cached_keys()
         check_machine(net.machines["b"])
 
 
-def test_who_comes_back_from_the_ghost_queue_goes_to_the_main_one() -> None:
-    held, session = S3Fifo(4), Session(1)
+def test_ghost_hit_enters_main_queue() -> None:
+    slots, session = S3Fifo(4), Session(1)
     for key in "abcdea":
-        while len(held) >= 4:
-            held.remove(held.victim())
-        held.add(Line(key, "home", session))
-    assert list(held.main) == ["a"]
-    assert "a" not in held.ghost
+        while len(slots) >= 4:
+            slots.remove(slots.victim())
+        slots.add(Line(key, "home", session))
+    assert list(slots.main) == ["a"]
+    assert "a" not in slots.ghost
 
 
 def hit_ratio(policy: Policy, capacity: int, trace: list[int]) -> float:
-    held, session, hits = create_slots(policy, capacity), Session(1), 0
+    slots, session, hits = create_slots(policy, capacity), Session(1), 0
     for number in trace:
         key = f"k{number}"
-        if key in held:
-            held.touch(key)
+        if key in slots:
+            slots.touch(key)
             hits += 1
             continue
-        while len(held) >= capacity:
-            held.remove(held.victim())
-        held.add(Line(key, "home", session))
+        while len(slots) >= capacity:
+            slots.remove(slots.victim())
+        slots.add(Line(key, "home", session))
     return hits / len(trace)
 
 
-def test_on_a_zipf_trace_s3fifo_hits_more_often_than_lru() -> None:
+def test_s3fifo_beats_lru_on_zipf_trace() -> None:
     keys, capacity = 5_000, 500
     weights = list(accumulate(1 / rank for rank in range(1, keys + 1)))
     trace = random.Random(7).choices(range(keys), cum_weights=weights, k=40_000)
@@ -158,13 +154,13 @@ def test_on_a_zipf_trace_s3fifo_hits_more_often_than_lru() -> None:
     assert s3fifo > lru + 0.03, (s3fifo, lru)
 
 
-def test_a_scan_does_not_empty_the_main_queue() -> None:
-    held, session = S3Fifo(100), Session(1)
+def test_scan_does_not_flush_main_queue() -> None:
+    slots, session = S3Fifo(100), Session(1)
     for key in [f"hot{n}" for n in range(50)] * 3 + [f"scan{n}" for n in range(10_000)]:
-        if key in held:
-            held.touch(key)
+        if key in slots:
+            slots.touch(key)
             continue
-        while len(held) >= 100:
-            held.remove(held.victim())
-        held.add(Line(key, "home", session))
-    assert sum(f"hot{n}" in held for n in range(50)) == 50
+        while len(slots) >= 100:
+            slots.remove(slots.victim())
+        slots.add(Line(key, "home", session))
+    assert sum(f"hot{n}" in slots for n in range(50)) == 50

@@ -32,14 +32,19 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))  # testkit
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # mesi_cache
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
 
-from cache_support.litmus_simulation import Inconclusive, Table, Test, WatchedTable
+from cache_support.litmus_simulation import (
+    InconclusiveError,
+    InstrumentedRun,
+    LitmusRun,
+    LitmusTest,
+)
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
-CHUNK = 500
+SEEDS_PER_JOB = 500
 CLUSTER_RUNS = 200
 
 
-class BadFile(Exception):
+class InvalidFileError(Exception):
     """The file is not a valid litmus file."""
 
 
@@ -50,17 +55,17 @@ class Verdict:
     runs: int = 0
     inconclusive: int = 0
     seed: int = -1
-    seen: str = ""
+    violation: str = ""
 
 
-def load(path: str) -> list[Test]:
+def load(path: str) -> list[LitmusTest]:
     """Read and validate the tests in one file, or raise `InvalidFileError`."""
     try:
         tests = json.loads(Path(path).read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError) as e:
-        raise BadFile(f"{path}: {e}") from e
+        raise InvalidFileError(f"{path}: {e}") from e
     if not isinstance(tests, list):
-        raise BadFile(f"{path}: expected a list of tests")
+        raise InvalidFileError(f"{path}: expected a list of tests")
     for test in tests:
         _check(path, test)
     return tests
@@ -68,13 +73,13 @@ def load(path: str) -> list[Test]:
 
 def _check(path: str, test: Any) -> None:
     if not isinstance(test, dict) or not {"name", "threads", "forbidden"} <= test.keys():
-        raise BadFile(f"{path}: a test needs name, threads and forbidden")
+        raise InvalidFileError(f"{path}: a test needs name, threads and forbidden")
     name, threads, forbidden = test["name"], test["threads"], test["forbidden"]
     if not isinstance(name, str) or not name or not name.isprintable():
-        raise BadFile(f"{path}: a test's name must be a printable string, not {name!r}")
-    where = f"{path}: {name}"
+        raise InvalidFileError(f"{path}: a test's name must be a printable string, not {name!r}")
+    location = f"{path}: {name}"
     if not isinstance(threads, list) or not all(isinstance(thread, list) for thread in threads):
-        raise BadFile(f"{where}: threads must be a list of lists")
+        raise InvalidFileError(f"{location}: threads must be a list of lists")
     keys: set[str] = set()
     registers: set[str] = set()
     for operation in (operation for thread in threads for operation in thread):
@@ -85,22 +90,26 @@ def _check(path: str, test: Any) -> None:
                 keys.add(key)
                 registers.add(register)
             case _:
-                raise BadFile(
-                    f'{where}: expected ["w",key,integer] or ["r",key,register], not {operation!r}'
+                raise InvalidFileError(
+                    f'{location}: expected ["w",key,integer] or ["r",key,register], not {operation!r}'
                 )
     if not isinstance(forbidden, dict) or not all(map(_is_value, forbidden.values())):
-        raise BadFile(f"{where}: forbidden must map names to integers")
+        raise InvalidFileError(f"{location}: forbidden must map names to integers")
     if unknown := forbidden.keys() - keys - registers:
-        raise BadFile(f"{where}: unknown registers or keys in forbidden: {sorted(unknown)}")
-    if both := forbidden.keys() & keys & registers:
-        raise BadFile(f"{where}: used both as a key and as a register: {sorted(both)}")
+        raise InvalidFileError(
+            f"{location}: unknown registers or keys in forbidden: {sorted(unknown)}"
+        )
+    if ambiguous := forbidden.keys() & keys & registers:
+        raise InvalidFileError(
+            f"{location}: used both as a key and as a register: {sorted(ambiguous)}"
+        )
 
 
 def _is_value(value: Any) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and abs(value) < 1 << 63
 
 
-def judge(test: Test, outcome: dict[str, int]) -> str:
+def find_violation(test: LitmusTest, outcome: dict[str, int]) -> str:
     """Describe `outcome` if it is forbidden, or else return ""."""
     forbidden = test["forbidden"]
     if forbidden and all(outcome.get(name) == value for name, value in forbidden.items()):
@@ -108,72 +117,72 @@ def judge(test: Test, outcome: dict[str, int]) -> str:
     return ""
 
 
-def simulate(test: Test, seeds: range) -> Verdict:
+def simulate(test: LitmusTest, seeds: range) -> Verdict:
     """Run `test` with each seed, and stop at the first forbidden outcome."""
     verdict = Verdict()
     gc.disable()  # One job creates little garbage, and automatic collection costs 10%.
     gc.collect()
     for seed in seeds:
         try:
-            outcome = Table(test, seed).play()
-        except Inconclusive:
+            outcome = LitmusRun(test, seed).run()
+        except InconclusiveError:
             verdict.inconclusive += 1
             continue
-        except AssertionError as stuck:
-            verdict.runs, verdict.seed, verdict.seen = verdict.runs + 1, seed, str(stuck)
+        except AssertionError as error:
+            verdict.runs, verdict.seed, verdict.violation = verdict.runs + 1, seed, str(error)
             break
         verdict.runs += 1
-        seen = judge(test, outcome)
-        if seen:
-            verdict.seed, verdict.seen = seed, seen
+        violation = find_violation(test, outcome)
+        if violation:
+            verdict.seed, verdict.violation = seed, violation
             break
     return verdict
 
 
-def watch(test: Test, seeds: range) -> tuple[set[int], Counter[str]]:
+def measure_coverage(test: LitmusTest, seeds: range) -> tuple[set[int], Counter[str]]:
     """Return the distinct event orders that `seeds` produce, and the event counts."""
     orders: set[int] = set()
-    met: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for seed in seeds:
-        table = WatchedTable(test, seed)
-        table.play()
-        orders.add(table.order)
-        met.update(table.met)
-    return orders, met
+        run = InstrumentedRun(test, seed)
+        run.run()
+        orders.add(run.order)
+        counts.update(run.coverage)
+    return orders, counts
 
 
-def coverage(tests: list[Test], seeds: range) -> None:
+def print_coverage(tests: list[LitmusTest], seeds: range) -> None:
     """Print the number of distinct event orders and the event counts of each test."""
     for test in tests:
-        orders, met = watch(test, seeds)
-        met = Counter({name: n for name, n in met.items() if n})
-        told = " ".join(f"{name}={n}" for name, n in sorted(met.items()))
-        print(f"{test['name']} runs={len(seeds)} orders={len(orders)} {told}")
+        orders, counts = measure_coverage(test, seeds)
+        counts = Counter({name: n for name, n in counts.items() if n})
+        summary = " ".join(f"{name}={n}" for name, n in sorted(counts.items()))
+        print(f"{test['name']} runs={len(seeds)} orders={len(orders)} {summary}")
 
 
-def in_simulation(tests: list[Test], seeds: range) -> list[Verdict]:
-    chunks = [seeds[start : start + CHUNK] for start in range(0, len(seeds), CHUNK)]
+def run_simulated(tests: list[LitmusTest], seeds: range) -> list[Verdict]:
+    chunks = [seeds[start : start + SEEDS_PER_JOB] for start in range(0, len(seeds), SEEDS_PER_JOB)]
     with ProcessPoolExecutor(os.cpu_count()) as pool:
         parts: list[list[Future[Verdict]]] = [
             [pool.submit(simulate, test, chunk) for chunk in chunks] for test in tests
         ]
-        return [_sum(part.result() for part in of_test) for of_test in parts]
+        return [_merge(part.result() for part in test_parts) for test_parts in parts]
 
 
-def _sum(parts: Iterable[Verdict]) -> Verdict:
+def _merge(parts: Iterable[Verdict]) -> Verdict:
     total = Verdict()
     for part in parts:
         total.runs += part.runs
         total.inconclusive += part.inconclusive
-        if part.seen and not total.seen:
-            total.seed, total.seen = part.seed, part.seen
+        if part.violation and not total.violation:
+            total.seed, total.violation = part.seed, part.violation
     return total
 
 
 # --- Real processes ---
 
 
-async def on_processes(tests: list[Test], runs: int) -> list[Verdict]:
+async def run_on_cluster(tests: list[LitmusTest], runs: int) -> list[Verdict]:
     from testkit.cluster import Cluster, NodeView
 
     def argv(view: NodeView) -> list[str]:
@@ -191,68 +200,68 @@ async def on_processes(tests: list[Test], runs: int) -> list[Verdict]:
 
     with tempfile.TemporaryDirectory() as root:
         async with Cluster(argv, 3, root=Path(root)) as cluster:
-            return [await _play(cluster, at, test, runs) for at, test in enumerate(tests)]
+            return [await _run_test(cluster, index, test, runs) for index, test in enumerate(tests)]
 
 
-async def _play(cluster: Any, place: int, test: Test, runs: int) -> Verdict:
+async def _run_test(cluster: Any, index: int, test: LitmusTest, runs: int) -> Verdict:
     """Run one test with four concurrent workers. Each run uses its own keys."""
     verdict = Verdict()
     numbers = count()
     threads = test["threads"]
     keys = sorted({op[1] for thread in threads for op in thread})
 
-    async def lane() -> None:
+    async def worker() -> None:
         clients = [cluster.client(number % cluster.size) for number in range(len(threads))]
         try:
-            while (number := next(numbers)) < runs and not verdict.seen:
-                outcome = await _once(clients, test, f".{place}.{number}", keys, number)
+            while (number := next(numbers)) < runs and not verdict.violation:
+                outcome = await _run_once(clients, test, f".{index}.{number}", keys, number)
                 if outcome is None:
                     verdict.inconclusive += 1
                     continue
                 verdict.runs += 1
-                seen = judge(test, outcome)
-                if seen and not verdict.seen:
-                    verdict.seed, verdict.seen = number, seen
+                violation = find_violation(test, outcome)
+                if violation and not verdict.violation:
+                    verdict.seed, verdict.violation = number, violation
         finally:
             for client in clients:
                 client.close()
 
-    await asyncio.gather(*(lane() for _ in range(4)))
+    await asyncio.gather(*(worker() for _ in range(4)))
     return verdict
 
 
-async def _once(
-    clients: list[Any], test: Test, suffix: str, keys: list[str], number: int
+async def _run_once(
+    clients: list[Any], test: LitmusTest, suffix: str, keys: list[str], number: int
 ) -> dict[str, int] | None:
     outcome: dict[str, int] = {}
 
     async def write(client: Any, key: str, value: int) -> None:
         reply = await client.post("/write", {"key": key + suffix, "value": value}, timeout_s=8.0)
         if getattr(reply, "status", 0) != 200:
-            raise Inconclusive(str(reply))
+            raise InconclusiveError(str(reply))
 
     async def read(client: Any, key: str) -> int:
         reply = await client.get(f"/read?key={quote(key + suffix)}", timeout_s=8.0)
         if getattr(reply, "status", 0) != 200:
-            raise Inconclusive(str(reply))
+            raise InconclusiveError(str(reply))
         return int(reply.json["value"])
 
-    async def play(client: Any, thread: list[list[Any]]) -> None:
-        for kind, key, third in thread:
+    async def run_thread(client: Any, thread: list[list[Any]]) -> None:
+        for kind, key, argument in thread:
             if kind == "w":
-                await write(client, key, third)
+                await write(client, key, argument)
             else:
-                outcome[third] = await read(client, key)
+                outcome[argument] = await read(client, key)
 
     try:
-        for place, key in enumerate(keys):
-            await write(clients[(number + place) % len(clients)], key, 0)
+        for offset, key in enumerate(keys):
+            await write(clients[(number + offset) % len(clients)], key, 0)
             if number % 2:  # Leave a copy on another node, which could become stale.
-                await read(clients[(number + place + 1) % len(clients)], key)
-        await asyncio.gather(*map(play, clients, test["threads"]))
+                await read(clients[(number + offset + 1) % len(clients)], key)
+        await asyncio.gather(*map(run_thread, clients, test["threads"]))
         for key in keys:
             outcome[key] = await read(clients[number % len(clients)], key)
-    except Inconclusive:
+    except InconclusiveError:
         return None
     return outcome
 
@@ -276,17 +285,17 @@ def main(argv: list[str]) -> int:
     args = parser.parse_args(argv)
     try:
         tests = [test for path in args.files for test in load(path)]
-    except BadFile as e:
+    except InvalidFileError as e:
         print(f"litmus.py: error: {e}", file=sys.stderr)
         return 2
     if args.coverage:
-        coverage(tests, range(args.seed or 0, (args.seed or 0) + (args.runs or 1_000)))
+        print_coverage(tests, range(args.seed or 0, (args.seed or 0) + (args.runs or 1_000)))
         return 0
     if args.cluster:
-        verdicts = asyncio.run(on_processes(tests, args.runs or CLUSTER_RUNS))
+        verdicts = asyncio.run(run_on_cluster(tests, args.runs or CLUSTER_RUNS))
     else:
         first, runs = (0, args.runs or 10_000) if args.seed is None else (args.seed, args.runs or 1)
-        verdicts = in_simulation(tests, range(first, first + runs))
+        verdicts = run_simulated(tests, range(first, first + runs))
     failed = 0
     for test, verdict in zip(tests, verdicts, strict=True):
         if verdict.seen:

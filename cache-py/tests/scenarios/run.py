@@ -28,7 +28,7 @@ HERE = Path(__file__).resolve().parent
 Scenario = dict[str, Any]
 
 
-class BadFile(Exception):
+class InvalidFileError(Exception):
     """The file is not a valid scenario file."""
 
 
@@ -45,11 +45,11 @@ class Player:
         for number, (name, home) in enumerate(scenario.get("keys", {"x": "a"}).items()):
             self._keys[name] = self._net.key_of(home, number)
         self._calls: dict[str, tuple[str, int]] = {}
-        self._lives = dict.fromkeys(self._net.names, 1)
+        self._epochs = dict.fromkeys(self._net.names, 1)
 
-    def step(self, verb: str, *arguments: Any) -> None:
+    def step(self, verb: str, *args: Any) -> None:
         """Execute one step, and then check every invariant."""
-        getattr(self, "_" + verb)(*arguments)
+        getattr(self, "_" + verb)(*args)
         for machine in self._net.machines.values():
             check_machine(machine)
             assert machine.counts.ignored == 0, "an event is missing from the tables"
@@ -104,55 +104,57 @@ class Player:
 
     def _restart(self, node: str) -> None:
         # Calls to the old incarnation never complete, and the new one reuses their tokens.
-        self._calls = {call: who for call, who in self._calls.items() if who[0] != node}
+        self._calls = {call: handle for call, handle in self._calls.items() if handle[0] != node}
         self._net.answers = {
-            who: answer for who, answer in self._net.answers.items() if who[0] != node
+            handle: response for handle, response in self._net.answers.items() if handle[0] != node
         }
-        self._lives[node] += 1
-        self._net.start(node, self._lives[node])
+        self._epochs[node] += 1
+        self._net.start(node, self._epochs[node])
 
     def _take(self, source: str, target: str, kind: str) -> Any:
-        wire = self._net.wires.get((source, target), [])
-        for at, message in enumerate(wire):
+        queue = self._net.wires.get((source, target), [])
+        for index, message in enumerate(queue):
             if kind in ("", type(message).__name__):
-                return wire.pop(at)
-        raise AssertionError(f"no {kind or 'message'} in flight from {source} to {target}: {wire}")
+                return queue.pop(index)
+        raise AssertionError(f"no {kind or 'message'} in flight from {source} to {target}: {queue}")
 
     # --- Assertions ---
 
     def _expect(self, states: dict[str, dict[str, str]]) -> None:
         for node, lines in states.items():
             for key, state in lines.items():
-                seen = self._net.state(node, self._keys[key])
-                assert seen == state, f"{key} is {seen} on {node}, not {state}"
+                actual = self._net.state(node, self._keys[key])
+                assert actual == state, f"{key} is {actual} on {node}, not {state}"
 
     def _answered(self, call: str, expected: dict[str, Any]) -> None:
-        answer = self._net.answers.get(self._calls[call])
-        assert answer is not None, f"{call} has no response yet"
-        told = in_words(answer)
-        wrong = {name: told.get(name) for name in expected if told.get(name) != expected[name]}
-        assert not wrong, f"{call} returned {told}"
+        response = self._net.answers.get(self._calls[call])
+        assert response is not None, f"{call} has no response yet"
+        actual = in_words(response)
+        mismatches = {
+            name: actual.get(name) for name in expected if actual.get(name) != expected[name]
+        }
+        assert not mismatches, f"{call} returned {actual}"
 
     def _waiting(self, *calls: str) -> None:
         for call in calls:
-            answer = self._net.answers.get(self._calls[call])
-            assert answer is None, f"{call} already returned {answer}"
+            response = self._net.answers.get(self._calls[call])
+            assert response is None, f"{call} already returned {response}"
 
     def _on_its_way(self, source: str, target: str, *kinds: str) -> None:
-        wire = [type(m).__name__ for m in self._net.wires.get((source, target), [])]
-        assert wire == list(kinds), f"from {source} to {target}: {wire}"
+        queue = [type(m).__name__ for m in self._net.wires.get((source, target), [])]
+        assert queue == list(kinds), f"from {source} to {target}: {queue}"
 
     def _logged(self, home: str, key: str, *values: Any) -> None:
-        seen = [
+        actual = [
             x.record.value for x in self._net.log[home] if x.record and x.key == self._keys[key]
         ]
-        shown = [None if value is None else json.loads(value) for value in seen]
-        assert shown == list(values), f"{home} has logged {shown}"
+        logged = [None if value is None else json.loads(value) for value in actual]
+        assert logged == list(values), f"{home} has logged {logged}"
 
 
-def in_words(answer: Any) -> dict[str, Any]:
+def in_words(response: Any) -> dict[str, Any]:
     """Convert a response to the fields that an `answered` step can check."""
-    match answer:
+    match response:
         case Found(value=value, version=version, state=state, hit=hit):
             return {"value": json.loads(value), "version": version, "state": state, "hit": hit}
         case Missing():
@@ -162,7 +164,7 @@ def in_words(answer: Any) -> dict[str, Any]:
             return {"status": outcome.status, "version": outcome.version, "value": value}
         case Unavailable(definite=definite):
             return {"unavailable": True, "definite": definite}
-    raise TypeError(answer)
+    raise TypeError(response)
 
 
 VERBS = frozenset(name[1:] for name in vars(Player) if name.startswith("_") and name[1] != "_")
@@ -173,27 +175,27 @@ def load(path: str) -> list[Scenario]:
     try:
         scenarios = json.loads(Path(path).read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError) as e:
-        raise BadFile(f"{path}: {e}") from e
+        raise InvalidFileError(f"{path}: {e}") from e
     if not isinstance(scenarios, list):
-        raise BadFile(f"{path}: expected a list of scenarios")
+        raise InvalidFileError(f"{path}: expected a list of scenarios")
     for scenario in scenarios:
         if not isinstance(scenario, dict) or not {"id", "steps"} <= scenario.keys():
-            raise BadFile(f"{path}: a scenario needs id and steps")
+            raise InvalidFileError(f"{path}: a scenario needs id and steps")
         for step in scenario["steps"]:
             if not isinstance(step, list) or not step or step[0] not in VERBS - {"ask", "take"}:
-                raise BadFile(f"{path}: {scenario['id']}: no such step: {step!r}")
+                raise InvalidFileError(f"{path}: {scenario['id']}: no such step: {step!r}")
     return scenarios
 
 
-def play(scenario: Scenario, player_of: Callable[[Scenario], Player] = Player) -> str:
+def play(scenario: Scenario, make_player: Callable[[Scenario], Player] = Player) -> str:
     """Run a scenario. Return a description of the first failure, or "" if it passed."""
-    player = player_of(scenario)
+    player = make_player(scenario)
     for number, step in enumerate(scenario["steps"], 1):
         try:
             player.step(*step)
         except (AssertionError, KeyError, TypeError) as e:
-            said = str(e) if isinstance(e, AssertionError) else f"{type(e).__name__} {e}"
-            return f"at step {number}: {said} in {json.dumps(step)}"
+            reason = str(e) if isinstance(e, AssertionError) else f"{type(e).__name__} {e}"
+            return f"at step {number}: {reason} in {json.dumps(step)}"
     return ""
 
 
@@ -206,18 +208,18 @@ def show(argv: list[str]) -> int:
 
 
 def main(argv: list[str]) -> int:
-    if any(word.startswith("-") for word in argv):
+    if any(arg.startswith("-") for arg in argv):
         return show(argv)
     try:
         scenarios = [scenario for path in argv for scenario in load(path)]
-    except BadFile as e:
+    except InvalidFileError as e:
         print(f"run.py: error: {e}", file=sys.stderr)
         return 2
     failed = 0
     for scenario in scenarios:
-        why = play(scenario)
-        failed += bool(why)
-        print(f"{scenario['id']} FAILED {why}" if why else f"{scenario['id']} ok")
+        failure = play(scenario)
+        failed += bool(failure)
+        print(f"{scenario['id']} FAILED {failure}" if failure else f"{scenario['id']} ok")
     print(f"{len(scenarios) - failed} passed, {failed} failed")
     return 1 if failed else 0
 

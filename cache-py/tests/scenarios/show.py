@@ -32,7 +32,7 @@ EVENTS = {
 }
 
 
-class WatchedNet(runner.LittleNet):
+class ObservedNetwork(runner.LittleNet):
     """A network that calls `received` after each delivery."""
 
     received: Callable[[str, str, Any], None]
@@ -46,52 +46,56 @@ class RecordedPlayer(runner.Player):
     """A player that records a frame after each event."""
 
     def __init__(self, scenario: Any, recording: Recording) -> None:
-        super().__init__(scenario, WatchedNet)
+        super().__init__(scenario, ObservedNetwork)
         self._net.received = self.received
         self.recording = recording
-        self.called = {key: name for name, key in self._keys.items()}
-        self.answered: set[str] = set()
+        self.key_labels = {key: name for name, key in self._keys.items()}
+        self.reported_calls: set[str] = set()
         self.frame("the nodes start")
 
-    def step(self, verb: str, *arguments: Any) -> None:
-        super().step(verb, *arguments)
+    def step(self, verb: str, *args: Any) -> None:
+        super().step(verb, *args)
         if verb == "say":
-            self.recording.add_caption(str(arguments[0]), self.rows())
+            self.recording.add_caption(str(args[0]), self.rows())
         elif verb in EVENTS:
-            self.frame(EVENTS[verb].format(*arguments))
+            self.frame(EVENTS[verb].format(*args))
 
-    def shown(self, source: str, target: str, message: Any) -> Message:
-        return view.described(source, target, message, self.called)
+    def describe(self, source: str, target: str, message: Any) -> Message:
+        return view.described(source, target, message, self.key_labels)
 
     def received(self, source: str, target: str, message: Any) -> None:
-        shown = self.shown(source, target, message)
-        self.recording.arrived((target, Identity(message)), shown)
-        self.frame(str(shown), minor=True)
+        described = self.describe(source, target, message)
+        self.recording.arrived((target, Identity(message)), described)
+        self.frame(str(described), minor=True)
 
     def frame(self, event: str, *, minor: bool = False) -> None:
         net = self._net
-        for node, notes in net.notes.items():
-            for note in notes:
-                renamed = msgspec.structs.replace(note, key=self.called[note.key])
+        for node, transitions in net.notes.items():
+            for transition in transitions:
+                renamed = msgspec.structs.replace(transition, key=self.key_labels[transition.key])
                 if line := explain.transition(renamed):
                     self.recording.note(f"{node}: {line}")
-            notes.clear()
-        for call, who in self._calls.items():
-            if who in net.answers and call not in self.answered:
-                self.answered.add(call)
-                told = runner.in_words(net.answers[who])
-                answer = json.dumps({name: x for name, x in told.items() if x is not None})
-                self.recording.note(f"{who[0]} responds to its client: {answer}")
-        flying = [(*link, message) for link, wire in net.wires.items() for message in wire]
-        self.recording.in_flight({(b, Identity(m)): self.shown(a, b, m) for a, b, m in flying})
+            transitions.clear()
+        for call, handle in self._calls.items():
+            if handle in net.answers and call not in self.reported_calls:
+                self.reported_calls.add(call)
+                fields = runner.in_words(net.answers[handle])
+                text = json.dumps({name: x for name, x in fields.items() if x is not None})
+                self.recording.note(f"{handle[0]} responds to its client: {text}")
+        in_flight = [(*link, message) for link, queue in net.wires.items() for message in queue]
+        self.recording.in_flight(
+            {(b, Identity(m)): self.describe(a, b, m) for a, b, m in in_flight}
+        )
         self.recording.frame(event, self.rows(), minor=minor)
 
     def rows(self) -> dict[str, Row]:
         net = self._net
-        return {name: view.row(net.machines[name], self.called, net.now_ms) for name in net.names}
+        return {
+            name: view.row(net.machines[name], self.key_labels, net.now_ms) for name in net.names
+        }
 
 
 def record(scenario: Any, recording: Recording) -> str:
     """Run `scenario` into `recording`. Return a description of any failure, or ""."""
     recording.legend = view.LEGEND
-    return runner.play(scenario, lambda each: RecordedPlayer(each, recording))
+    return runner.play(scenario, lambda spec: RecordedPlayer(spec, recording))

@@ -16,18 +16,18 @@ HERE = Path(__file__).parent
 RUNNER, CLASSIC = HERE / "litmus.py", HERE / "classic.json"
 
 
-def run(*arguments: object) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(RUNNER), *map(str, arguments)]
+def run(*args: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, str(RUNNER), *map(str, args)]
     return subprocess.run(command, capture_output=True, text=True, timeout=110 * TIMEOUT_SCALE)
 
 
-def test_no_forbidden_outcome_is_seen_in_the_simulation() -> None:
-    done = run(CLASSIC, "--runs", 100)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.splitlines()[-1] == "22 passed, 0 failed"
+def test_no_forbidden_outcome_in_simulation() -> None:
+    result = run(CLASSIC, "--runs", 100)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.splitlines()[-1] == "22 passed, 0 failed"
 
 
-def test_outcomes_that_are_allowed_are_seen(tmp_path: Path) -> None:
+def test_allowed_outcomes_are_observed(tmp_path: Path) -> None:
     """A runner that observed no outcomes at all would pass every litmus test."""
     tests = json.loads(CLASSIC.read_text(encoding="utf-8"))
     threads = {test["name"]: test["threads"] for test in tests}
@@ -41,19 +41,19 @@ def test_outcomes_that_are_allowed_are_seen(tmp_path: Path) -> None:
         ("WRC", {"r0": 1, "r1": 1, "r2": 1}),
         ("CoRR", {"r0": 0, "r1": 1}),
     ]
-    named = [
+    inverted = [
         {"name": f"{name} {number}", "threads": threads[name], "forbidden": outcome}
         for number, (name, outcome) in enumerate(allowed)
     ]
     path = tmp_path / "allowed.json"
-    path.write_text(json.dumps(named), encoding="utf-8")
-    done = run(path, "--runs", 1_000)
-    assert done.returncode == 1
-    assert done.stdout.splitlines()[-1] == f"0 passed, {len(allowed)} failed", done.stdout
-    first = done.stdout.splitlines()[0]
+    path.write_text(json.dumps(inverted), encoding="utf-8")
+    result = run(path, "--runs", 1_000)
+    assert result.returncode == 1
+    assert result.stdout.splitlines()[-1] == f"0 passed, {len(allowed)} failed", result.stdout
+    first = result.stdout.splitlines()[0]
     seed = first.split("seed ")[1].split(":")[0]
-    again = run(path, "--seed", seed)  # The same seed reproduces the outcome.
-    assert first in again.stdout.splitlines()
+    replay = run(path, "--seed", seed)  # The same seed reproduces the outcome.
+    assert first in replay.stdout.splitlines()
 
 
 @pytest.mark.parametrize(
@@ -73,15 +73,15 @@ def test_outcomes_that_are_allowed_are_seen(tmp_path: Path) -> None:
         '[{"name":7,"threads":[[["w","x",1]]],"forbidden":{"x":2}}]',
     ],
 )
-def test_what_is_no_litmus_file_is_said(tmp_path: Path, text: str) -> None:
+def test_invalid_file_is_rejected(tmp_path: Path, text: str) -> None:
     path = tmp_path / "bad.json"
     path.write_text(text, encoding="utf-8")
-    done = run(path)
-    assert done.returncode == 2
-    assert len(done.stderr.splitlines()) == 1
+    result = run(path)
+    assert result.returncode == 2
+    assert len(result.stderr.splitlines()) == 1
 
 
-ODD = [
+EDGE_CASES = [
     {"name": "one thread", "threads": [[["w", "x", 1], ["r", "x", "a"]]], "forbidden": {"a": 0}},
     {
         "name": "six threads",
@@ -99,37 +99,39 @@ ODD = [
 ]
 
 
-def test_files_that_are_odd_but_right_are_played(tmp_path: Path) -> None:
+def test_edge_cases_run_in_simulation(tmp_path: Path) -> None:
     path = tmp_path / "odd.json"
-    path.write_text(json.dumps([*ODD, *ODD]), encoding="utf-8")
-    done = run(path, "--runs", 60)
-    assert done.stdout.splitlines()[-1] == f"{2 * len(ODD)} passed, 0 failed", done.stderr
-    assert done.returncode == 0
+    path.write_text(json.dumps([*EDGE_CASES, *EDGE_CASES]), encoding="utf-8")
+    result = run(path, "--runs", 60)
+    assert result.stdout.splitlines()[-1] == f"{2 * len(EDGE_CASES)} passed, 0 failed", (
+        result.stderr
+    )
+    assert result.returncode == 0
 
 
-def test_the_seeds_lead_to_other_orders_losses_evictions_and_leases_that_run_out() -> None:
-    done = run(CLASSIC, "--coverage", "--runs", 60)
-    assert done.returncode == 0, done.stderr
-    lines = done.stdout.splitlines()
+def test_seeds_cover_reordering_evictions_and_lease_expiry() -> None:
+    result = run(CLASSIC, "--coverage", "--runs", 60)
+    assert result.returncode == 0, result.stderr
+    lines = result.stdout.splitlines()
     assert len(lines) == 22
-    met: Counter[str] = Counter()
+    totals: Counter[str] = Counter()
     for line in lines:
-        of_test = {name: int(n) for name, n in (part.split("=") for part in line.split()[1:])}
-        assert of_test["orders"] >= 0.75 * of_test["runs"], line
-        met.update(of_test)
-    for happening in ("reordered", "evictions", "use_once", "upgrades", "lease_waits", "refetches"):
-        assert met[happening] >= 22, f"{happening}: {met}"
+        counts = {name: int(n) for name, n in (part.split("=") for part in line.split()[1:])}
+        assert counts["orders"] >= 0.75 * counts["runs"], line
+        totals.update(counts)
+    for event in ("reordered", "evictions", "use_once", "upgrades", "lease_waits", "refetches"):
+        assert totals[event] >= 22, f"{event}: {totals}"
 
 
 @pytest.mark.cluster
-def test_odd_files_are_played_on_real_processes_too(tmp_path: Path) -> None:
+def test_edge_cases_run_on_cluster(tmp_path: Path) -> None:
     path = tmp_path / "odd.json"
-    path.write_text(json.dumps([*ODD, *ODD]), encoding="utf-8")
-    done = run(path, "--cluster", "--runs", 4)
-    assert done.returncode == 0, done.stdout + done.stderr
+    path.write_text(json.dumps([*EDGE_CASES, *EDGE_CASES]), encoding="utf-8")
+    result = run(path, "--cluster", "--runs", 4)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.cluster
-def test_no_forbidden_outcome_is_seen_on_real_processes() -> None:
-    done = run(CLASSIC, "--cluster", "--runs", 6)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_no_forbidden_outcome_on_cluster() -> None:
+    result = run(CLASSIC, "--cluster", "--runs", 6)
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -57,7 +57,7 @@ from testkit.sim import (
 NODES = ("a", "b", "c")
 KEYS = ("k3", "w", "k2")  # One key per home.
 LEASE_MS = 400
-FULL = "the disk is full"
+DISK_FULL = "the disk is full"
 LAST_CALL_MS = 3_000  # No call starts after this time, so that the rest can finish.
 _codec = msgspec.msgpack.Decoder(tuple[int, Message])
 _rows = msgspec.msgpack.Decoder(list[tuple[str, Record]])
@@ -69,11 +69,11 @@ class RecordingTable(dict):  # type: ignore[type-arg]
     def __init__(self, prefix: str, rows: dict[Any, Any]) -> None:
         super().__init__(rows)
         self._prefix = prefix
-        self.taken: Counter[str] = Counter()
+        self.hits: Counter[str] = Counter()
 
     def get(self, pair: Any, default: Any = None) -> Any:
         row = super().get(pair, default)
-        self.taken[f"{self._prefix} {pair[0]} {pair[1]}{'' if row else ' IGNORED'}"] += 1
+        self.hits[f"{self._prefix} {pair[0]} {pair[1]}{'' if row else ' IGNORED'}"] += 1
         return row
 
 
@@ -85,7 +85,7 @@ class SimNode:
         self.harness = harness
         self.machine: Machine | None = None
         self._memory: dict[str, Record] = {}
-        self._answers: dict[int, Any] = {}
+        self._replies: dict[int, Any] = {}
         self._unsynced: deque[tuple[int, Step]] = deque()
         self._writes = 0
         self._loading: set[str] = set()  # Names of the timers that simulate store reads.
@@ -96,15 +96,15 @@ class SimNode:
 
     def start(self, disk: Disk) -> None:
         """Recover from `disk` and create the machine."""
-        epoch = max(disk.get("epoch", 0) + 1, self.harness.least_epoch())
+        epoch = max(disk.get("epoch", 0) + 1, self.harness.min_epoch())
         disk.put("epoch", epoch)
-        members = disk.get("members", self.harness.first_list(self.host.name))
-        applied, retries = [], []
+        members = disk.get("members", self.harness.first_members(self.host.name))
+        applied, idempotency_rows = [], []
         for logged in disk.log():
             if isinstance(logged, Damaged):
                 break
             if isinstance(logged, Placement):
-                self._keep_mine(logged)
+                self._drop_foreign_keys(logged)
                 continue
             if logged.record is not None:
                 self._memory[logged.key] = logged.record
@@ -113,11 +113,13 @@ class SimNode:
                 applied.append(row)
             if logged.once is not None and logged.outcome is not None:
                 once = logged.once
-                retries.append((once.name, once.fingerprint, logged.once_until_ms, logged.outcome))
+                idempotency_rows.append(
+                    (once.name, once.fingerprint, logged.once_until_ms, logged.outcome)
+                )
         disk.truncate(sum(1 for line in disk.log() if not isinstance(line, Damaged)))
-        mine = Placement(list(members.names))
+        placement = Placement(list(members.names))
         self.harness.versions.recovered(
-            (key, r) for key, r in self._memory.items() if mine.home(key) == self.host.name
+            (key, r) for key, r in self._memory.items() if placement.home(key) == self.host.name
         )
         wait_ms = LEASE_MS if epoch > 1 else 0
         self.machine = Machine(
@@ -132,11 +134,11 @@ class SimNode:
             members,
             epoch,
             applied=applied,
-            idempotency_rows=retries,
+            idempotency_rows=idempotency_rows,
             grants_from_ms=self.now_ms + wait_ms if wait_ms else 0.0,
             received_from=disk.get("taken", ()),
         )
-        if self.harness.always:
+        if self.harness.fsync_always:
             self._writes += 1
             disk.sync(self._writes)
         else:
@@ -146,7 +148,7 @@ class SimNode:
     def _booted(self) -> None:
         for peer in self.host.peers:
             self._send(peer, Hello())
-        self._arm()
+        self._schedule_tick()
 
     # --- Inputs ---
 
@@ -154,7 +156,7 @@ class SimNode:
         step = self._step()
         assert self.machine is not None
         self.machine.receive(step, source, *message)
-        self._carry_out(step)
+        self._execute(step)
 
     def on_timer(self, name: str) -> None:
         assert self.machine is not None
@@ -172,7 +174,7 @@ class SimNode:
                 self.machine.loaded(step, key, self._memory.get(key))
         else:
             self.machine.tick(step)
-        self._carry_out(step)
+        self._execute(step)
 
     def on_sync_done(self, token: int) -> None:
         if token == 1 and not self._unsynced:
@@ -180,20 +182,20 @@ class SimNode:
         while self._unsynced and self._unsynced[0][0] <= token:
             self._release(self._unsynced.popleft()[1])
 
-    def reach(self, home: str, *, lost: bool) -> None:
+    def set_reachability(self, home: str, *, unreachable: bool) -> None:
         """Report `home` as reachable or unreachable, regardless of the actual network."""
         assert self.machine is not None
         step = self._step()
-        if lost:
+        if unreachable:
             self.machine.cache.mark_home_unreachable(step, home, "no connection")
         else:
             self.machine.cache.mark_home_reachable(home)
-        self._carry_out(step)
+        self._execute(step)
 
-    def fill(self, why: str) -> None:
+    def set_write_block(self, reason: str) -> None:
         """Reject writes with `reason`, or accept them again if it is empty."""
         assert self.machine is not None
-        self.machine.directory.write_block_reason = why
+        self.machine.directory.write_block_reason = reason
 
     def ask(
         self, key: str, operation: Operation | None, reply: Any, once: IdempotencyKey | None = None
@@ -213,21 +215,21 @@ class SimNode:
             self.host.cover("hits")
             return
         step = self._step()
-        self._answers[self.machine.cache.submit(step, key, operation, once)] = reply
-        self._carry_out(step)
+        self._replies[self.machine.cache.submit(step, key, operation, once)] = reply
+        self._execute(step)
 
     # --- Effects ---
 
     def _step(self) -> Step:
         return Step(self.now_ms, self.host.wall_ms())
 
-    def _carry_out(self, step: Step) -> None:
+    def _execute(self, step: Step) -> None:
         for logged in step.log:
             self.host.disk.append(logged)
             if logged.record is not None:
                 self._memory[logged.key] = logged.record
                 self.harness.versions.logged(logged.key, logged.record)
-        if not self.harness.always:
+        if not self.harness.fsync_always:
             if step.log:
                 self.host.disk.flush()
             self._release(step)
@@ -243,24 +245,24 @@ class SimNode:
     def _release(self, step: Step) -> None:
         for target, message in step.send:
             self._send(target, message)
-        for token, answer in step.responses:
-            reply = self._answers.pop(token, None)
+        for token, response in step.responses:
+            reply = self._replies.pop(token, None)
             if reply is not None:
-                reply.resolve(answer)
+                reply.resolve(response)
         for key in step.load:
             self._loading.add("load " + key)
             self.host.set_timer("load " + key, self.host.rng.uniform(0.05, 1.0))
-        for target, ask in step.hand_over:
-            self._send(target, self._handed_over(target, ask))
+        for target, request in step.hand_over:
+            self._send(target, self._handover_response(target, request))
         for source, page in step.take_over:
             self._take_over(source, page)
         if step.adopt is not None:
             self._adopt(step.adopt)
-        self._arm()
+        self._schedule_tick()
 
     # --- Membership changes ---
 
-    def _keep_mine(self, placement: Placement) -> None:
+    def _drop_foreign_keys(self, placement: Placement) -> None:
         """Delete the keys of other homes, which would be stale if they moved back."""
         me = self.host.name
         self._memory = {k: r for k, r in self._memory.items() if placement.home(k) == me}
@@ -272,34 +274,36 @@ class SimNode:
             return
         disk = self.host.disk
         epoch = self.machine.epoch
-        begins = self.machine.needs_new_epoch(members)
-        if begins:
+        resets = self.machine.needs_new_epoch(members)
+        if resets:
             epoch += 1
             disk.put("epoch", epoch)
-            mine = Placement(list(old.names))
-            disk.append(mine)
-            self._keep_mine(mine)
+            placement = Placement(list(old.names))
+            disk.append(placement)
+            self._drop_foreign_keys(placement)
         disk.put("members", members)
         disk.put("taken", ())
         disk.flush()
         self.host.cover("adopted")
-        if begins:  # Pending loads may return stale records.
+        if resets:  # Pending loads may return stale records.
             for name in self._loading:
                 self.host.cancel_timer(name)
             self._loading.clear()
         step = self._step()
         self.machine.adopt(step, members, epoch)
-        self._carry_out(step)
+        self._execute(step)
 
-    def _handed_over(self, target: str, ask: RecordRequest | PageRequest) -> Message:
+    def _handover_response(self, target: str, request: RecordRequest | PageRequest) -> Message:
         """Respond to a handover request, with two keys per page."""
         assert self.machine is not None
-        if isinstance(ask, RecordRequest):
-            return RecordResponse(ask.version, ask.key, self._memory.get(ask.key))
+        if isinstance(request, RecordRequest):
+            return RecordResponse(request.version, request.key, self._memory.get(request.key))
         home = self.machine.placement.home
-        keys = sorted(k for k in self._memory if home(k) == target and k > ask.after)[:3]
+        keys = sorted(k for k in self._memory if home(k) == target and k > request.after)[:3]
         rows = msgspec.msgpack.encode([(key, self._memory[key]) for key in keys[:2]])
-        return PageResponse(ask.version, ask.after, rows, keys[1] if len(keys) > 2 else None)
+        return PageResponse(
+            request.version, request.after, rows, keys[1] if len(keys) > 2 else None
+        )
 
     def _take_over(self, source: str, page: PageResponse) -> None:
         assert self.machine is not None
@@ -313,19 +317,19 @@ class SimNode:
         self.host.disk.flush()
         step = self._step()
         self.machine.page_stored(step, source, page)
-        self._carry_out(step)
+        self._execute(step)
 
-    def wish(self, kind: str, name: str) -> None:
+    def request_membership_change(self, kind: str, name: str) -> None:
         """Handle an operator's join or leave request."""
         assert self.machine is not None
         step = self._step()
         membership = self.machine.membership
         if kind == "join":
-            verdict = membership.join(step, name, name)
+            result = membership.join(step, name, name)
         else:
-            verdict = membership.leave(step, name, lost=False)
-        self.host.cover(f"{kind}_{verdict}")
-        self._carry_out(step)
+            result = membership.leave(step, name, lost=False)
+        self.host.cover(f"{kind}_{result}")
+        self._execute(step)
 
     def _send(self, target: str, message: Message) -> None:
         assert self.machine is not None
@@ -334,9 +338,9 @@ class SimNode:
             return
         step = self._step()
         self.machine.receive(step, target, self.machine.epoch, message)
-        self._carry_out(step)
+        self._execute(step)
 
-    def _arm(self) -> None:
+    def _schedule_tick(self) -> None:
         assert self.machine is not None
         at_ms = self.machine.next_tick_ms()
         if at_ms < float("inf"):
@@ -346,8 +350,8 @@ class SimNode:
 class CacheHarness(Harness[SimNode]):
     """Clients on random nodes. Few keys and only one or two slots make races frequent."""
 
-    always = False  # If false, log writes survive kill -9 but not a power failure.
-    ttl = False
+    fsync_always = False  # If false, log writes survive kill -9 but not a power failure.
+    uses_ttl = False
     names: tuple[str, ...] = NODES
     keys: tuple[str, ...] = KEYS
 
@@ -365,30 +369,34 @@ class CacheHarness(Harness[SimNode]):
     def build(self, host: Host) -> SimNode:
         return SimNode(host, self)
 
-    def first_list(self, name: str) -> Members:
+    def first_members(self, name: str) -> Members:
         return initial_members(NODES)
 
-    def least_epoch(self) -> int:
+    def min_epoch(self) -> int:
         return 1
 
     def begin(self) -> None:
         for number in range(4):
             self.world.spawn(self.client(f"c{number}"))
-        self.world.spawn(self.pessimist())
-        if not self.always:
-            self.world.spawn(self.killer())
+        self.world.spawn(self.report_connection_failures())
+        if not self.fsync_always:
+            self.world.spawn(self.kill_nodes())
 
-    async def pessimist(self) -> None:
+    async def report_connection_failures(self) -> None:
         """Briefly report random homes as unreachable, so that calls to them fail fast."""
         world = self.world
-        while not self._late():
+        while not self._is_winding_down():
             await world.sleep_ms(world.rng.uniform(100, 900))
             name, home = world.rng.sample(self.names, 2)
-            world.submit(name, lambda node, home=home: node.reach(home, lost=True))  # type: ignore[misc]
+            world.submit(
+                name, lambda node, home=home: node.set_reachability(home, unreachable=True)
+            )  # type: ignore[misc]
             await world.sleep_ms(world.rng.uniform(1, 60))
-            world.submit(name, lambda node, home=home: node.reach(home, lost=False))  # type: ignore[misc]
+            world.submit(
+                name, lambda node, home=home: node.set_reachability(home, unreachable=False)
+            )  # type: ignore[misc]
 
-    async def killer(self) -> None:
+    async def kill_nodes(self) -> None:
         """Kill and restart one node or all nodes at random times. The logs survive."""
         world = self.world
         for _ in range(world.rng.randint(0, 3)):
@@ -401,86 +409,88 @@ class CacheHarness(Harness[SimNode]):
             for name in victims:
                 world.start(name)
 
-    async def client(self, me: str) -> None:
+    async def client(self, client_id: str) -> None:
         """Issue random operations, and record them in the history."""
         world, rng = self.world, self.world.rng
         versions: dict[str, int] = {}
-        named: list[tuple[str, Operation, IdempotencyKey, Outcome]] = []
+        completed: list[tuple[str, Operation, IdempotencyKey, Outcome]] = []
         for _ in range(60):
-            if self._late():
+            if self._is_winding_down():
                 return
             up = [name for name in self.names if world.is_up(name)]
             key, target = rng.choice(self.keys), rng.choice(up or self.names)
-            operation, call = self._draw(me, key, versions)
+            operation, call = self._random_operation(client_id, key, versions)
             once = None
             if isinstance(operation, Incr | Cas | Delete) and rng.random() < 0.5:
-                once = IdempotencyKey.for_operation(f"{me} {self._value}", key, operation)
-            answer = await self._ask(target, key, operation, once)
+                once = IdempotencyKey.for_operation(f"{client_id} {self._value}", key, operation)
+            response = await self._call(target, key, operation, once)
             for _ in range(2):
-                if once is None or isinstance(answer, WriteResult) or self._late():
+                if once is None or isinstance(response, WriteResult) or self._is_winding_down():
                     break
                 # A retry with the same idempotency key on any node must be applied at most once.
                 world.coverage.hit("asked_again")
-                refused = isinstance(answer, Unavailable) and answer.definite
-                again = await self._ask(rng.choice(self.names), key, operation, once)
-                if refused or isinstance(again, WriteResult):
-                    answer = again  # Otherwise the first attempt's outcome is still unknown.
-            self._note(key, operation, call, answer, versions)
-            if once is not None and operation is not None and isinstance(answer, WriteResult):
-                named.append((key, operation, once, answer.outcome))
-            if named and rng.random() < 0.15:
-                await self._same_answer(*rng.choice(named))
+                failed_definitely = isinstance(response, Unavailable) and response.definite
+                retry = await self._call(rng.choice(self.names), key, operation, once)
+                if failed_definitely or isinstance(retry, WriteResult):
+                    response = retry  # Otherwise the first attempt's outcome is still unknown.
+            self._record(key, operation, call, response, versions)
+            if once is not None and operation is not None and isinstance(response, WriteResult):
+                completed.append((key, operation, once, response.outcome))
+            if completed and rng.random() < 0.15:
+                await self._check_replay(*rng.choice(completed))
             await world.sleep_ms(rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 60))))
 
-    async def _same_answer(
-        self, key: str, change: Operation, once: IdempotencyKey, first: Outcome
+    async def _check_replay(
+        self, key: str, operation: Operation, once: IdempotencyKey, first: Outcome
     ) -> None:
         """Assert that a retry gets the original outcome, despite later writes and crashes."""
-        again = await self._ask(self.world.rng.choice(self.names), key, change, once)
+        replay = await self._call(self.world.rng.choice(self.names), key, operation, once)
         # After a restart, idempotency keys expire by the wall clock, which may have jumped.
-        if isinstance(again, WriteResult) and not (self.ttl and self.world.coverage["kills"]):
-            assert again.outcome == first, f"{once.name}: {first}, and then {again.outcome}"
+        if isinstance(replay, WriteResult) and not (self.uses_ttl and self.world.coverage["kills"]):
+            assert replay.outcome == first, f"{once.name}: {first}, and then {replay.outcome}"
             self.world.coverage.hit(f"same_answer_{first.status}")
 
-    def _late(self) -> bool:
+    def _is_winding_down(self) -> bool:
         return self.world.clock.now_ms > LAST_CALL_MS
 
-    async def _ask(
+    async def _call(
         self, target: str, key: str, operation: Operation | None, once: IdempotencyKey | None
     ) -> Any:
         reply = self.world.promise(timeout_ms=2_300)
         self.world.submit(target, lambda node: node.ask(key, operation, reply, once))
         return await reply
 
-    def _draw(self, me: str, key: str, versions: dict[str, int]) -> tuple[Operation | None, Any]:
+    def _random_operation(
+        self, client_id: str, key: str, versions: dict[str, int]
+    ) -> tuple[Operation | None, Any]:
         rng, history = self.world.rng, self.world.history
         self._value += 1
         value = b"%d" % self._value
         match rng.choices(("read", "write", "cas", "delete", "incr"), (50, 25, 8, 5, 8))[0]:
             case "read":
-                return None, history.invoke(me, "read", key)
+                return None, history.invoke(client_id, "read", key)
             case "write":
-                ttl_ms = rng.randint(1, 600) if self.ttl else 0
-                return Write(value, ttl_ms), history.invoke(me, "write", key, self._value)
+                ttl_ms = rng.randint(1, 600) if self.uses_ttl else 0
+                return Write(value, ttl_ms), history.invoke(client_id, "write", key, self._value)
             case "cas":
                 expected = versions.get(key, 0)
                 argument = {"expected_version": expected, "value": self._value}
-                return Cas(expected, value), history.invoke(me, "cas", key, argument)
+                return Cas(expected, value), history.invoke(client_id, "cas", key, argument)
             case "delete":
-                return Delete(), history.invoke(me, "delete", key)
+                return Delete(), history.invoke(client_id, "delete", key)
             case _:
-                return Incr(1000), history.invoke(me, "incr", key, 1000)
+                return Incr(1000), history.invoke(client_id, "incr", key, 1000)
 
-    def _note(
+    def _record(
         self,
         key: str,
         operation: Operation | None,
         call: Any,
-        answer: Any,
+        response: Any,
         versions: dict[str, int],
     ) -> None:
         history = self.world.history
-        match answer:
+        match response:
             case Found(value, version):
                 versions[key] = version
                 self.versions.acknowledged(key, version)
@@ -504,9 +514,11 @@ class CacheHarness(Harness[SimNode]):
                     case _:
                         history.ok(call)
             case Unavailable(definite, reason):
-                self.world.coverage.hit("refused_for_room" if reason == FULL else "unavailable")
+                self.world.coverage.hit(
+                    "refused_for_room" if reason == DISK_FULL else "unavailable"
+                )
                 (history.fail if definite else history.unknown)(call)
-            case _ if answer is TIMED_OUT:
+            case _ if response is TIMED_OUT:
                 self.world.coverage.hit("timed_out")
                 (history.fail if operation is None else history.unknown)(call)
 
@@ -518,7 +530,7 @@ class CacheHarness(Harness[SimNode]):
 
     def finish(self) -> None:
         for table in (self.lines, self.entries):
-            self.world.coverage.update(table.taken)
+            self.world.coverage.update(table.hits)
         for node in self.world.nodes.values():
             assert node.machine is not None
             for name in node.machine.counts.__slots__:
@@ -529,15 +541,15 @@ class CacheHarness(Harness[SimNode]):
             assert not busy, f"still busy after the faults ended: {busy[0].key} {busy[0].state}"
             stuck = [line.key for line in node.machine.cache.table.values() if line.waiting]
             assert not stuck, f"{node.host.name} still has clients waiting for {stuck}"
-        if self.ttl:
+        if self.uses_ttl:
             return  # The register model has no expiry, so only the invariants are checked.
         linearizable.check(self.world.history, linearizable.VersionedRegister()).require()
 
 
-class DeadlineHarness(CacheHarness):
+class ExpiryHarness(CacheHarness):
     """Values with a TTL, on nodes whose wall clocks jump."""
 
-    ttl = True
+    uses_ttl = True
 
 
 class MembersHarness(CacheHarness):
@@ -546,11 +558,11 @@ class MembersHarness(CacheHarness):
     names = (*NODES, "d")
     keys = (*KEYS, "k0", "k1", "k5", "k9", "k11")
 
-    def least_epoch(self) -> int:
+    def min_epoch(self) -> int:
         """Derive the epoch from the clock, so that it increases even after a disk is wiped."""
         return int(self.world.clock.now_ms * 10) + 1
 
-    def first_list(self, name: str) -> Members:
+    def first_members(self, name: str) -> Members:
         if name in NODES and not self.world.coverage[f"wiped_{name}"]:
             return initial_members(NODES)
         return Members(0, ((name, name),))  # As if started with --join.
@@ -562,27 +574,27 @@ class MembersHarness(CacheHarness):
     async def operator(self) -> None:
         """Request joins and leaves at random times."""
         world, rng = self.world, self.world.rng
-        while not self._late():
+        while not self._is_winding_down():
             await world.sleep_ms(rng.uniform(20, 500))
             lists = [world.disks[name].get("members", initial_members(NODES)) for name in NODES]
             newest = max(lists, key=lambda members: members.version)
             absent = [name for name in self.names if name not in newest.participants]
             if newest.previous:
-                self._wish("leave", "a", newest.names)  # Must be rejected as busy.
+                self._request_change("leave", "a", newest.names)  # Must be rejected as busy.
             elif absent and rng.random() < 0.7:
                 newcomer = rng.choice(absent)
                 if newest.version > 1:
                     world.wipe(newcomer)  # A rejoin needs an empty disk.
                     world.coverage.hit(f"wiped_{newcomer}")
                     world.start(newcomer)
-                self._wish("join", newcomer, newest.names)
+                self._request_change("join", newcomer, newest.names)
             elif len(newest.names) > 2:
-                self._wish("leave", rng.choice(newest.names), newest.names)
+                self._request_change("leave", rng.choice(newest.names), newest.names)
 
-    def _wish(self, kind: str, name: str, members: tuple[str, ...]) -> None:
+    def _request_change(self, kind: str, name: str, members: tuple[str, ...]) -> None:
         """Send the request to every member. Only the coordinator acts on it."""
         for member in members:
-            self.world.submit(member, lambda node: node.wish(kind, name))
+            self.world.submit(member, lambda node: node.request_membership_change(kind, name))
 
     def finish(self) -> None:
         super().finish()
@@ -602,21 +614,21 @@ class FullDiskHarness(MembersHarness):
 
     def begin(self) -> None:
         super().begin()
-        self.world.spawn(self.filler())
+        self.world.spawn(self.fill_disks())
 
-    async def filler(self) -> None:
+    async def fill_disks(self) -> None:
         world = self.world
-        while not self._late():
+        while not self._is_winding_down():
             name = world.rng.choice(self.names)
-            for why in (FULL, ""):
+            for reason in (DISK_FULL, ""):
                 await world.sleep_ms(world.rng.uniform(1, 120))
-                world.submit(name, lambda node, why=why: node.fill(why))  # type: ignore[misc]
+                world.submit(name, lambda node, reason=reason: node.fill(reason))  # type: ignore[misc]
 
 
 class DurableHarness(CacheHarness):
     """Nodes with --fsync=always, which must survive a power failure at any time."""
 
-    always = True
+    fsync_always = True
 
 
 def _wire(message: tuple[int, Message]) -> tuple[int, Message]:
@@ -626,7 +638,7 @@ def _wire(message: tuple[int, Message]) -> tuple[int, Message]:
 _SLOW = LinkSettings(delay_ms=(0.1, 30.0), slow=0.1, slow_ms=300.0)
 _LINKS = (PERFECT, LinkSettings(), ROUGH, _SLOW)
 
-_ROUGH_TIMES = Faults(
+_PAUSES_AND_PARTITIONS = Faults(
     pause=3,
     partition=2,
     isolate=2,
@@ -637,7 +649,7 @@ _ROUGH_TIMES = Faults(
     pause_ms=(20, 1_500),
     cut_ms=(20, 1_500),
 )
-_POWER_CUTS = Faults(
+_CRASHES = Faults(
     crash=4,
     power_cut=1,
     stop=1,
@@ -648,7 +660,7 @@ _POWER_CUTS = Faults(
     every_ms=(50, 900),
 )
 
-_WRONG_CLOCKS = Faults(wall_jump=4, pause=1, one_way=1, isolate=1, drift_ppm=4_000, max_down=1)
+_CLOCK_JUMPS = Faults(wall_jump=4, pause=1, one_way=1, isolate=1, drift_ppm=4_000, max_down=1)
 
 MEMBERS = Scenario(
     "members",
@@ -656,7 +668,7 @@ MEMBERS = Scenario(
     MembersHarness,
     2_500,
     3_500,
-    faults=_ROUGH_TIMES,
+    faults=_PAUSES_AND_PARTITIONS,
     links=_LINKS,
     wire=_wire,
 )
@@ -666,23 +678,30 @@ FULL_DISKS = Scenario(
     FullDiskHarness,
     2_500,
     3_500,
-    faults=_ROUGH_TIMES,
+    faults=_PAUSES_AND_PARTITIONS,
     links=_LINKS,
     wire=_wire,
 )
 DEADLINES = Scenario(
     "deadlines",
     NODES,
-    DeadlineHarness,
+    ExpiryHarness,
     2_500,
     3_500,
-    faults=_WRONG_CLOCKS,
+    faults=_CLOCK_JUMPS,
     links=_LINKS,
     wire=_wire,
 )
 RACES = Scenario(
-    "races", NODES, CacheHarness, 2_500, 3_500, faults=_ROUGH_TIMES, links=_LINKS, wire=_wire
+    "races",
+    NODES,
+    CacheHarness,
+    2_500,
+    3_500,
+    faults=_PAUSES_AND_PARTITIONS,
+    links=_LINKS,
+    wire=_wire,
 )
 POWER = Scenario(
-    "power", NODES, DurableHarness, 2_500, 3_500, faults=_POWER_CUTS, links=_LINKS, wire=_wire
+    "power", NODES, DurableHarness, 2_500, 3_500, faults=_CRASHES, links=_LINKS, wire=_wire
 )

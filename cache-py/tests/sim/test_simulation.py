@@ -31,9 +31,9 @@ harness = _load_harness()
 pytestmark = pytest.mark.sim
 
 
-def test_races_partitions_pauses_and_kills_never_show_an_old_value() -> None:
+def test_no_stale_reads_under_partitions_pauses_and_kills() -> None:
     coverage = run_many(harness.RACES, seeds(50))
-    for happening in (
+    for event in (
         "line IS_D inv",  # An invalidation overtakes a grant.
         "line IS_D_I data_dead",  # The overtaken grant is served only once.
         "line IS_D_I data_s",  # A grant that is newer than the invalidation is installed.
@@ -68,18 +68,18 @@ def test_races_partitions_pauses_and_kills_never_show_an_old_value() -> None:
         "net_duplicated",
         "net_dropped",
     ):
-        coverage.require(happening, 1)
+        coverage.require(event, 1)
 
 
-def test_a_power_cut_at_any_time_loses_nothing_that_was_acknowledged() -> None:
+def test_power_failure_loses_no_acknowledged_write() -> None:
     coverage = run_many(harness.POWER, seeds(30))
-    for happening in ("fault_crash", "fault_power_cut", "fault_stop", "line M commit"):
-        coverage.require(happening, 10)
+    for event in ("fault_crash", "fault_power_cut", "fault_stop", "line M commit"):
+        coverage.require(event, 10)
 
 
-def test_members_that_come_and_go_at_any_time_lose_and_show_nothing_old() -> None:
+def test_membership_changes_preserve_consistency() -> None:
     coverage = run_many(harness.MEMBERS, seeds(30))
-    for happening in (
+    for event in (
         "join_begun",
         "leave_begun",
         "leave_busy",
@@ -92,20 +92,20 @@ def test_members_that_come_and_go_at_any_time_lose_and_show_nothing_old() -> Non
         "fault_isolate",
         "same_answer_done",  # Outcomes move to the new home with their key.
     ):
-        coverage.require(happening, 3)
+        coverage.require(event, 3)
 
 
-def test_a_change_that_a_full_disk_refused_never_happens() -> None:
+def test_write_rejected_for_full_disk_has_no_effect() -> None:
     run_many(harness.FULL_DISKS, seeds(15)).require("refused_for_room", 10)
 
 
-def test_values_that_run_out_on_clocks_that_jump_keep_every_invariant() -> None:
+def test_invariants_hold_with_ttls_and_clock_jumps() -> None:
     coverage = run_many(harness.DEADLINES, seeds(30))
-    for happening in ("entry S outdated", "entry EM outdated", "entry U outdated", "line S passed"):
-        coverage.require(happening, 1)
+    for event in ("entry S outdated", "entry EM outdated", "entry U outdated", "line S passed"):
+        coverage.require(event, 1)
 
 
-def test_a_seed_decides_everything() -> None:
+def test_simulation_is_deterministic() -> None:
     first, second = (run(harness.RACES, 7, fingerprint=True) for _ in range(2))
     assert first.fingerprint == second.fingerprint
     assert first.events == second.events

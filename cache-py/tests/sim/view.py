@@ -15,7 +15,12 @@ LEGEND = (
     "lists the copies. The directory does not distinguish E from M."
 )
 TONES = {"M": 7, "E": 3, "S": 1, "I": 0}
-WAITING = {"IS_D": "reading", "IS_D_I": "overtaken", "IM_D": "writing", "SM_D": "upgrading"}
+TRANSIENT_LABELS = {
+    "IS_D": "reading",
+    "IS_D_I": "overtaken",
+    "IM_D": "writing",
+    "SM_D": "upgrading",
+}
 
 
 def _value(value: bytes | None) -> str:
@@ -34,25 +39,27 @@ def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
         if not line.is_valid(now_ms):
             boxes.append(Box("lease expired", solid=False))
     if state != letter:
-        boxes.append(Box(WAITING.get(state, "evicting"), solid=False))
+        boxes.append(Box(TRANSIENT_LABELS.get(state, "evicting"), solid=False))
     return tuple(boxes)
 
 
 def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
     """Render one node's lines and directory. `keys` maps each key to its display name."""
     directory = []
-    for key, called in keys.items():
+    for key, label in keys.items():
         if entry := machine.directory.entries.get(key):
             holders = " ".join(sorted(entry.copies))
             shared = all(copy.state == "S" for copy in entry.copies.values())
-            held = f"{'shared' if shared else 'owned'} by {holders}" if holders else "no copies"
-            parts = [f"{called} = {_value(entry.record.value)}", held]
+            holders_text = (
+                f"{'shared' if shared else 'owned'} by {holders}" if holders else "no copies"
+            )
+            parts = [f"{label} = {_value(entry.record.value)}", holders_text]
             if entry.waits:
                 parts.append(f"waiting for {' '.join(entry.waits)}")
             if entry.queue:
                 parts.append(f"next: {' '.join(entry.queue)}")
             directory.append(", ".join(parts))
-    lines = {f"line {called}": _line(machine, key, now_ms) for key, called in keys.items()}
+    lines = {f"line {label}": _line(machine, key, now_ms) for key, label in keys.items()}
     return {**lines, "directory": "; ".join(directory)}
 
 

@@ -34,109 +34,115 @@ def threads() -> Iterator[tuple[ThreadPoolExecutor, ThreadPoolExecutor]]:
 Threads = tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 
 
-def _open(path: Path, url: str, threads: Threads, *, careful: bool = False) -> OriginStore:
+def _open(
+    path: Path, url: str, threads: Threads, *, keep_until_durable: bool = False
+) -> OriginStore:
     file = SqliteFile(path, "me", "redis")
     return OriginStore(
-        RedisOrigin(url, 1000), file, *threads, owner="me", keep_until_durable=careful
+        RedisOrigin(url, 1000), file, *threads, owner="me", keep_until_durable=keep_until_durable
     )
 
 
-async def _save(kept: OriginStore, *records: tuple[str, Record], wall_ms: float = 0.0) -> None:
-    await kept.save(SaveBatch(records, [], [], wall_ms or time.time() * 1000))
+async def _save(store: OriginStore, *records: tuple[str, Record], wall_ms: float = 0.0) -> None:
+    await store.save(SaveBatch(records, [], [], wall_ms or time.time() * 1000))
 
 
-async def _one(kept: OriginStore, key: str) -> LoadResult:
-    return (await kept.load([key]))[0]
+async def _load_one(store: OriginStore, key: str) -> LoadResult:
+    return (await store.load([key]))[0]
 
 
-async def test_deadlines_live_in_redis_and_others_values_outlive_ours(
+async def test_expiry_uses_redis_ttl_and_spares_foreign_values(
     port: int, tmp_path: Path, threads: Threads
 ) -> None:
-    kept = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
+    store = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
     soon_ms = int(time.time() * 1000) + 100_000
-    await _save(kept, ("k", Record(b"1", 1, soon_ms)), ("ever", Record(b"1", 1)))
-    left = await redis_command(port, "PTTL", "mesi_cache:k")
-    assert 0 < int(left.strip()[1:]) <= 100_000
+    await _save(store, ("k", Record(b"1", 1, soon_ms)), ("ever", Record(b"1", 1)))
+    pttl = await redis_command(port, "PTTL", "mesi_cache:k")
+    assert 0 < int(pttl.strip()[1:]) <= 100_000
     assert await redis_command(port, "PTTL", "mesi_cache:ever") == b":-1\r\n"
-    record = await _one(kept, "k")
+    record = await _load_one(store, "k")
     assert isinstance(record, Record)
     assert abs(record.expires_ms - soon_ms) < 5_000
     await redis_command(port, "SET", "mesi_cache:k", '"theirs"')
-    await _save(kept, ("k", Record(None, 2, soon_ms)), wall_ms=soon_ms + EXPIRY_GRACE_MS + 1)
+    await _save(store, ("k", Record(None, 2, soon_ms)), wall_ms=soon_ms + EXPIRY_GRACE_MS + 1)
     assert await redis_command(port, "GET", "mesi_cache:k") == b'$8\r\n"theirs"\r\n'
-    for key, theirs in (("same", "1"), ("bytes", b"\xff")):
-        await _save(kept, (key, Record(b"1", 1, soon_ms)))
-        await kept._origin._client.set(f"mesi_cache:{key}", theirs)  # type: ignore[attr-defined]  # a RedisOrigin
-        await _save(kept, (key, Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
+    for key, foreign_value in (("same", "1"), ("bytes", b"\xff")):
+        await _save(store, (key, Record(b"1", 1, soon_ms)))
+        await store._origin._client.set(f"mesi_cache:{key}", foreign_value)  # type: ignore[attr-defined]  # a RedisOrigin
+        await _save(store, (key, Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
         assert await redis_command(port, "EXISTS", f"mesi_cache:{key}") == b":1\r\n"
-    assert kept.pending_count == 0
-    kept._file.is_first_release = True
-    await _save(kept, ("mine", Record(b"1", 1, soon_ms)))
+    assert store.pending_count == 0
+    store._file.is_first_release = True
+    await _save(store, ("mine", Record(b"1", 1, soon_ms)))
     await redis_command(port, "PERSIST", "mesi_cache:mine")  # The first release set no TTL.
-    assert await _one(kept, "mine") == Record(b"1", 1, soon_ms)
-    await _save(kept, ("mine", Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
+    assert await _load_one(store, "mine") == Record(b"1", 1, soon_ms)
+    await _save(store, ("mine", Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
     assert await redis_command(port, "EXISTS", "mesi_cache:mine") == b":0\r\n"
-    await kept.stop()
-    kept.close()
+    await store.stop()
+    store.close()
 
 
-async def test_a_key_of_another_type_is_neither_absent_nor_overwritten(
+async def test_key_of_other_type_is_not_absent_or_overwritten(
     port: int, tmp_path: Path, threads: Threads
 ) -> None:
-    kept = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
+    store = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
     await redis_command(port, "RPUSH", "mesi_cache:list", "a")
-    record = await _one(kept, "list")
+    record = await _load_one(store, "list")
     assert isinstance(record, StoreUnavailableError)
     assert "does not hold a string" in str(record)
-    assert kept.outage_reason == ""
-    await _save(kept, ("list", Record(b"1", 1)), ("k", Record(b"1", 1)))
+    assert store.outage_reason == ""
+    await _save(store, ("list", Record(b"1", 1)), ("k", Record(b"1", 1)))
     assert await redis_command(port, "TYPE", "mesi_cache:list") == b"+list\r\n"
     assert await redis_command(port, "GET", "mesi_cache:k") == b"$1\r\n1\r\n"
-    assert await _one(kept, "list") == Record(b"1", 1)  # The acknowledged write is kept locally.
-    await kept.stop()
-    kept.close()
+    assert await _load_one(store, "list") == Record(
+        b"1", 1
+    )  # The acknowledged write is kept locally.
+    await store.stop()
+    store.close()
 
 
-async def test_why_it_fails_and_what_it_may_lose_is_said(
+async def test_durability_warnings_and_failure_reasons(
     port: int, tmp_path: Path, threads: Threads
 ) -> None:
-    kept = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads, careful=True)
-    await _save(kept, ("k", Record(b"1", 1)))
-    assert any("appendonly no" in warning for warning in kept.warnings)
+    store = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads, keep_until_durable=True)
+    await _save(store, ("k", Record(b"1", 1)))
+    assert any("appendonly no" in warning for warning in store.warnings)
     await redis_command(port, "FLUSHALL")
-    assert await _one(kept, "k") == Record(b"1", 1)
+    assert await _load_one(store, "k") == Record(b"1", 1)
     await redis_command(port, "SET", "mesi_cache:k", "0")  # Simulate a rollback to an old snapshot.
-    assert await _one(kept, "k") == Record(b"1", 1)  # With --fsync=always, the local copy wins.
+    assert await _load_one(store, "k") == Record(
+        b"1", 1
+    )  # With --fsync=always, the local copy wins.
     await redis_command(port, "FLUSHALL")
-    await kept.stop()
-    kept.close()
+    await store.stop()
+    store.close()
     for name, value in (("maxmemory", "100mb"), ("maxmemory-policy", "allkeys-lru")):
         await redis_command(port, "CONFIG", "SET", name, value)
     await redis_command(port, "CONFIG", "SET", "requirepass", "secret")
-    kept = _open(tmp_path / "n.db", f"redis://:wrong@127.0.0.1:{port}", threads)
-    assert isinstance(await _one(kept, "k"), StoreUnavailableError)
-    assert "WRONGPASS" in kept.outage_reason or "invalid" in kept.outage_reason
-    assert "wrong" not in kept.outage_reason
-    await kept.stop()
-    kept.close()
-    kept = _open(tmp_path / "o.db", f"redis://:secret@127.0.0.1:{port}", threads)
-    assert await _one(kept, "k") == Record(None, 0)
-    assert any("allkeys-lru" in warning for warning in kept.warnings)
-    await kept.stop()
-    kept.close()
+    store = _open(tmp_path / "n.db", f"redis://:wrong@127.0.0.1:{port}", threads)
+    assert isinstance(await _load_one(store, "k"), StoreUnavailableError)
+    assert "WRONGPASS" in store.outage_reason or "invalid" in store.outage_reason
+    assert "wrong" not in store.outage_reason
+    await store.stop()
+    store.close()
+    store = _open(tmp_path / "o.db", f"redis://:secret@127.0.0.1:{port}", threads)
+    assert await _load_one(store, "k") == Record(None, 0)
+    assert any("allkeys-lru" in warning for warning in store.warnings)
+    await store.stop()
+    store.close()
 
 
-async def test_a_lost_data_directory_begins_with_higher_versions(
+async def test_versions_start_higher_after_disk_loss(
     port: int, tmp_path: Path, threads: Threads
 ) -> None:
     versions = []
-    for life in ("first", "second"):
-        kept = _open(tmp_path / life, f"redis://127.0.0.1:{port}", threads)
-        record = await _one(kept, "k")
+    for directory in ("first", "second"):
+        store = _open(tmp_path / directory, f"redis://127.0.0.1:{port}", threads)
+        record = await _load_one(store, "k")
         assert isinstance(record, Record)
         versions.append(record.version)
-        await _save(kept, ("k", Record(b"1", record.version + 7)))
-        await kept.stop()
-        kept.close()
+        await _save(store, ("k", Record(b"1", record.version + 7)))
+        await store.stop()
+        store.close()
     assert versions[0] == 0
     assert versions[1] > 1_000_000

@@ -174,7 +174,7 @@ async def test_stored_marks_tell_that_a_store_has_gone_back(tmp_path: Path) -> N
         archive.extractall(tmp_path, filter="data")
     snapshot = json.loads((tmp_path / "snapshot.json").read_text("utf-8"))
     origin = FakeOrigin({key: value.encode() for key, value in snapshot["values"].items()})
-    origin.marked, origin.loss_window_ms = snapshot["mark"], float("inf")
+    origin.marker, origin.loss_window_ms = snapshot["mark"], float("inf")
     file = SqliteFile(tmp_path / "memory.db", "me", "fake")
     with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
         kept = OriginStore(origin, file, one, other, keep_until_durable=True)

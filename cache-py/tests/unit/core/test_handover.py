@@ -20,11 +20,11 @@ from mesi_cache.core.records import Incr, Outcome
 from mesi_cache.core.step import LogEntry, Step
 
 
-def _joined(net: LittleNet, newcomer: str) -> Members:
+def _with_new_member(net: LittleNet, newcomer: str) -> Members:
     return net.machines["a"].membership.members.with_member(newcomer, newcomer)
 
 
-def _answers(net: LittleNet, name: str, source: str, message: Message) -> Step:
+def _receive(net: LittleNet, name: str, source: str, message: Message) -> Step:
     step = net.step()
     net.machines[name].receive(step, source, net.machines[source].epoch, message)
     return step
@@ -35,33 +35,33 @@ def _adopt(net: LittleNet, name: str, members: Members) -> None:
     machine.adopt(step, members, machine.epoch + 1)
 
 
-def test_nothing_is_handed_over_while_a_copy_of_it_may_be_out_or_this_home_still_decides() -> None:
+def test_handover_waits_for_new_list_and_lease_expiry() -> None:
     net = LittleNet("a", "b")
     key = net.key_of("a")
     net.ask("b", key, Incr(1))
     net.flow()
-    members = _joined(net, "c")
+    members = _with_new_member(net, "c")
 
-    def tells() -> bool:
-        head = _answers(net, "a", "b", OutcomesRequest(members.version)).send
-        page = _answers(net, "a", "b", PageRequest(members.version, "")).hand_over
-        assert bool(head) == bool(page)
-        return bool(head)
+    def hands_over() -> bool:
+        outcomes = _receive(net, "a", "b", OutcomesRequest(members.version)).send
+        page = _receive(net, "a", "b", PageRequest(members.version, "")).hand_over
+        assert bool(outcomes) == bool(page)
+        return bool(outcomes)
 
-    assert not tells()  # The home has not adopted the list, so it could still accept writes.
+    assert not hands_over()  # The home has not adopted the list, so it could still accept writes.
     _adopt(net, "a", members)
-    assert not tells()  # b's copy is still leased.
+    assert not hands_over()  # b's copy is still leased.
     net.now_ms += LEASE_MS - 1
-    assert not tells()
+    assert not hands_over()
     net.now_ms += 1
-    assert tells()
+    assert hands_over()
 
 
-def test_copies_are_over_early_if_all_say_so_of_this_life_of_their_home() -> None:
+def test_recall_ends_lease_wait_only_for_current_epoch() -> None:
     net = LittleNet("a", "b")
     net.ask("b", net.key_of("a"), Incr(1))
     net.flow()
-    members = _joined(net, "c")
+    members = _with_new_member(net, "c")
     _adopt(net, "a", members)
     home = net.machines["a"]
     for source, epoch in (("b", home.epoch - 1), ("c", home.epoch)):
@@ -71,7 +71,7 @@ def test_copies_are_over_early_if_all_say_so_of_this_life_of_their_home() -> Non
     assert net.now_ms >= home.directory.grants_from_ms
 
 
-def test_a_change_that_the_old_home_has_done_is_not_done_again_at_the_new_one() -> None:
+def test_new_home_deduplicates_operation_of_old_home() -> None:
     net = LittleNet("a", "b")
     machine = net.machines["b"]
     members = Members(2, (("a", "a"), ("b", "b")), ("a",))  # b is joining a.
@@ -82,25 +82,25 @@ def test_a_change_that_the_old_home_has_done_is_not_done_again_at_the_new_one() 
     assert ("a", OutcomesRequest(2)) in step.send
     key = next(k for k in (f"k{i}" for i in range(99)) if Placement(["a", "b"]).home(k) == "b")
     done = Outcome("done", 4, b"7")
-    logged = _answers(net, "b", "a", OutcomesResponse(2, (("a", 5, 5, done),), ())).log
+    logged = _receive(net, "b", "a", OutcomesResponse(2, (("a", 5, 5, done),), ())).log
     assert logged == [LogEntry("", None, "a", 5, 5, done)]  # Logged to survive a restart.
-    step = _answers(net, "b", "a", GetM(key, 1, machine.epoch, 5, 5, Incr(1)))
+    step = _receive(net, "b", "a", GetM(key, 1, machine.epoch, 5, 5, Incr(1)))
     (grant,) = [message for _, message in step.send if isinstance(message, Grant)]
     assert (grant.outcome, step.log, step.load) == (done, [], [])
 
 
-def test_the_leave_of_the_keeper_ends_without_a_further_word_of_it() -> None:
+def test_coordinator_leave_completes_without_coordinator() -> None:
     first = initial_members(("a", "b", "c"))
     leaving = first.without_members(first.coordinator, lost=False)
     staying = {
         name: Membership(name, leaving, 40, received_from=[first.coordinator])
         for name in leaving.names
     }
-    heard = {name: Step(0, 0) for name in staying}
+    steps = {name: Step(0, 0) for name in staying}
     for name, member in staying.items():
         step = Step(0, 0)
         member.tick(step, 1_000)
         for target, message in step.send:
             if target in staying and isinstance(message, HandoverComplete):
-                staying[target].on_handover_complete(heard[target], name, message)
-    assert [step.adopt for step in heard.values()] == [leaving.completed()] * 2
+                staying[target].on_handover_complete(steps[target], name, message)
+    assert [step.adopt for step in steps.values()] == [leaving.completed()] * 2

@@ -21,13 +21,13 @@ from mesi_cache.core.step import WriteResult
 
 
 def outcome(net: LittleNet, call: tuple[str, int]) -> Outcome:
-    answer = net.answers[call]
-    assert isinstance(answer, WriteResult), answer
-    return answer.outcome
+    response = net.answers[call]
+    assert isinstance(response, WriteResult), response
+    return response.outcome
 
 
 @pytest.mark.parametrize("owner", [None, "a", "b", "c"])
-def test_a_named_change_happens_once_wherever_it_is_asked_for_again(owner: str | None) -> None:
+def test_retry_on_any_node_is_applied_once(owner: str | None) -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     if owner is not None:  # Give this node the line in state M.
@@ -41,20 +41,20 @@ def test_a_named_change_happens_once_wherever_it_is_asked_for_again(owner: str |
     assert outcome(net, calls[0]).value == (b"101" if owner else b"1")
 
 
-def test_changes_of_an_owner_under_way_end_before_its_named_one() -> None:
+def test_owner_commits_pending_writes_before_idempotent_write() -> None:
     net = LittleNet("a", "b")
     key = net.key_of("a")
     net.ask("b", key, Incr(1))
     net.flow()
     first = net.ask("b", key, Incr(10))  # Its Backup is now in flight.
     second = net.ask("b", key, Incr(100), once="mine")
-    again = net.ask("b", key, Incr(100), once="mine")
+    retry = net.ask("b", key, Incr(100), once="mine")
     net.flow()
     assert outcome(net, first).value == b"11"
-    assert outcome(net, second) == outcome(net, again) == Outcome("done", 3, b"111")
+    assert outcome(net, second) == outcome(net, retry) == Outcome("done", 3, b"111")
 
 
-def test_it_is_remembered_over_the_homes_restart() -> None:
+def test_outcome_survives_home_restart() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("b", key, Incr(1), once="mine")
@@ -64,14 +64,14 @@ def test_it_is_remembered_over_the_homes_restart() -> None:
     net.pass_time(LEASE_MS + 100)
     net.flow()
     net.pass_time(100)
-    again = net.ask("c", key, Incr(1), once="mine")
+    retry = net.ask("c", key, Incr(1), once="mine")
     net.flow()
     net.pass_time(300)
     net.flow()
-    assert outcome(net, again) == Outcome("done", 1, b"1")
+    assert outcome(net, retry) == Outcome("done", 1, b"1")
 
 
-def test_the_same_name_for_another_change_does_nothing() -> None:
+def test_reuse_for_different_write_has_no_effect() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("b", key, Incr(1), once="mine")
@@ -84,14 +84,14 @@ def test_the_same_name_for_another_change_does_nothing() -> None:
     assert net.memory["a"][key].value == b"1"
 
 
-def test_an_answer_without_effect_is_given_again_as_well() -> None:
+def test_outcome_without_effect_is_replayed() -> None:
     net = LittleNet("a", "b")
     key = net.key_of("a")
     first = net.ask("b", key, Cas(5, b"x"), once="mine")
     net.flow()
-    again = net.ask("a", key, Cas(5, b"x"), once="mine")
+    retry = net.ask("a", key, Cas(5, b"x"), once="mine")
     net.flow()
-    assert outcome(net, first) == outcome(net, again) == Outcome("mismatch", 0)
+    assert outcome(net, first) == outcome(net, retry) == Outcome("mismatch", 0)
 
 
 NO_EFFECT: list[tuple[Operation, Outcome]] = [
@@ -102,7 +102,7 @@ NO_EFFECT: list[tuple[Operation, Outcome]] = [
 
 
 @pytest.mark.parametrize(("operation", "first"), NO_EFFECT, ids=lambda x: type(x).__name__)
-def test_an_answer_without_effect_is_the_same_after_the_death_of_all_nodes(
+def test_outcome_without_effect_survives_restart_of_all_nodes(
     operation: Operation, first: Outcome
 ) -> None:
     net = LittleNet("a", "b", "c")
@@ -110,57 +110,57 @@ def test_an_answer_without_effect_is_the_same_after_the_death_of_all_nodes(
     if first.version:
         net.ask("b", key, Write(b'"text"'))
         net.flow()
-    asked = net.ask("b", key, operation, once="mine")
+    original = net.ask("b", key, operation, once="mine")
     net.flow()
-    assert outcome(net, asked) == first
+    assert outcome(net, original) == first
     for number in range(5):  # After these writes, the operation would have an effect.
         net.ask("c", key, Write(b"%d" % number))
         net.flow()
     for name in net.names:
         net.start(name, 2)
-    net.introduce()
+    net.share_epochs()
     net.pass_time(LEASE_MS + 100)
     before = net.memory["a"][key]
-    again = net.ask("c", key, operation, once="mine")
+    retry = net.ask("c", key, operation, once="mine")
     net.flow()
-    assert outcome(net, again) == first
+    assert outcome(net, retry) == first
     assert net.memory["a"][key] == before
 
 
-def test_a_name_is_remembered_for_the_stated_time_and_no_longer() -> None:
-    retries, wall_ms = IdempotencyTable(), 1e12
+def test_key_expires_after_retention_time() -> None:
+    table, wall_ms = IdempotencyTable(), 1e12
     once = IdempotencyKey.for_operation("mine", "k", Incr(1))
     done = Outcome("done", 1, b"1")
-    retries.add(once, 0, wall_ms, done)
-    restarted = IdempotencyTable(retries.rows())
-    for wrong_ms in (wall_ms * 2, 0):  # The wall clock is ignored.
-        assert retries.outcome(once, RETENTION_MS - 1, wrong_ms) == done
-    assert retries.outcome(once, RETENTION_MS, 0) is None
-    assert len(retries) == 0
+    table.add(once, 0, wall_ms, done)
+    restarted = IdempotencyTable(table.rows())
+    for jumped_ms in (wall_ms * 2, 0):  # The wall clock is ignored.
+        assert table.outcome(once, RETENTION_MS - 1, jumped_ms) == done
+    assert table.outcome(once, RETENTION_MS, 0) is None
+    assert len(table) == 0
     assert restarted.outcome(once, 0, wall_ms + RETENTION_MS - 1) == done
     assert restarted.outcome(once, 1, wall_ms + RETENTION_MS) is None
 
 
-def test_a_name_from_a_clock_that_was_far_ahead_keeps_its_place_no_longer_than_others() -> None:
+def test_restored_key_with_far_future_expiry_expires_normally() -> None:
     once, done = IdempotencyKey.for_operation("mine", "k", Incr(1)), Outcome("done", 1)
-    retries = IdempotencyTable([(once.name, once.fingerprint, 10**15, done)])
-    assert retries.outcome(once, 5, 1e12) == done
-    assert retries.outcome(once, 5 + RETENTION_MS, 1e12) is None
+    table = IdempotencyTable([(once.name, once.fingerprint, 10**15, done)])
+    assert table.outcome(once, 5, 1e12) == done
+    assert table.outcome(once, 5 + RETENTION_MS, 1e12) is None
 
 
-def test_when_too_many_are_remembered_new_ones_are_refused_and_none_is_forgotten() -> None:
-    retries = IdempotencyTable(max_entries=3)
+def test_full_table_rejects_new_keys_and_keeps_old_ones() -> None:
+    table = IdempotencyTable(max_entries=3)
     names = [IdempotencyKey.for_operation(f"n{number}", "k", Incr(1)) for number in range(4)]
     for once in names[:3]:
-        assert retries.outcome(once, 0, 0) is None
-        retries.add(once, 0, 0, Outcome("done", 1))
-    refused = retries.outcome(names[3], 0, 0)
-    assert refused is not None
-    assert refused.status == "full"
-    assert retries.outcome(names[0], 0, 0) == Outcome("done", 1)
+        assert table.outcome(once, 0, 0) is None
+        table.add(once, 0, 0, Outcome("done", 1))
+    rejected = table.outcome(names[3], 0, 0)
+    assert rejected is not None
+    assert rejected.status == "full"
+    assert table.outcome(names[0], 0, 0) == Outcome("done", 1)
 
 
-def test_a_claim_is_the_first_ones_and_leaves_no_copy() -> None:
+def test_first_claim_wins_and_leaves_no_copy() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     first = net.ask("b", key, Claim(b"B", 60_000))
@@ -173,7 +173,7 @@ def test_a_claim_is_the_first_ones_and_leaves_no_copy() -> None:
     assert net.entry_state("a", key) == "N"
 
 
-def test_a_grant_of_a_named_change_is_an_ordinary_one() -> None:
+def test_idempotent_write_grants_ownership() -> None:
     net = LittleNet("a", "b")
     key = net.key_of("a")
     net.ask("b", key, Write(b"1"), once="mine")

@@ -59,7 +59,7 @@ def test_why_main_memory_fails_is_told_after_a_moment_and_not_at_the_first_failu
     net = LittleNet("a", "b")
     key = net.key_of("a")
     net.memory["a"][key] = Record(b"1", 1)
-    net.store_fails = "wrong password"
+    net.store_error = "wrong password"
     early, change = net.ask("b", key), net.ask("b", key, Cas(1, b"2"))
     net.deliver("b", "a")
     net.deliver("a", "b", NoData)
@@ -77,7 +77,7 @@ def test_why_main_memory_fails_is_told_after_a_moment_and_not_at_the_first_failu
     assert net.answers[sent] == Unavailable(False, "wrong password")
     brief = net.ask("b", key)
     net.flow()
-    net.store_fails = ""
+    net.store_error = ""
     net.pass_time(200)
     net.flow()
     assert net.answers[brief].value == b"1"
@@ -106,7 +106,7 @@ def test_a_home_without_room_refuses_changes_for_good_and_goes_on_reading() -> N
 def test_a_home_without_room_refuses_nothing_before_it_knows_the_keys_past() -> None:
     net = LittleNet("a", "b")
     net.machines["a"].directory.write_block_reason = "the disk is full"
-    net.store_fails = "its former home has not handed it over"
+    net.store_error = "its former home has not handed it over"
     call = net.ask("b", net.key_of("a"), Write(b"1"))
     net.flow()
     assert call not in net.answers

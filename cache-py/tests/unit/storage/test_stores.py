@@ -164,14 +164,14 @@ async def test_what_is_handed_over_arrives_whole_and_overwrites_nothing_newer(
         return OriginStore(origin, file, *threads)
 
     old, new = opened("old"), opened("new")
-    origin.bad = {"k5"}  # it is owed, and goes on being so
+    origin.failing_keys = {"k5"}  # it is owed, and goes on being so
     records = {f"k{number}": Record(b"%d" % number, number + 1) for number in range(8)}
     records["gone"] = Record(None, 9)
     await save(old, *records.items(), ("others", Record(b"1", 1)))
     await save(new, ("k3", Record(b'"newer"', 7)))  # it was asked for, and changed, meanwhile
     await old.set_version_floor(50)
     assert await _hand_over(old, new, *records) >= 3
-    origin.bad = set()
+    origin.failing_keys = set()
     await save(new, wall_ms=NOW_MS + 60_000)
     expected = {**records, "k3": Record(b'"newer"', 7)}
     assert {key: await one(new, key) for key in expected} == expected
@@ -222,7 +222,7 @@ async def test_what_is_saved_goes_to_the_origin_and_keeps_version_and_deadline(
         Record(None, 2),
         Record(b"0", 1),
     ]
-    assert "\x00r" not in origin.asked
+    assert "\x00r" not in origin.keys_read
 
 
 async def test_while_an_origin_is_away_nothing_is_read_old_and_what_is_written_is_kept_here(
@@ -230,13 +230,13 @@ async def test_while_an_origin_is_away_nothing_is_read_old_and_what_is_written_i
 ) -> None:
     kept, origin = far
     await save(kept, ("k", Record(b"1", 1)), ("unread", Record(b"1", 1)))
-    origin.away = True
+    origin.unavailable = True
     await save(kept, ("k", Record(b"2", 2)))
     assert await one(kept, "k") == Record(b"2", 2)
     assert isinstance(await one(kept, "unread"), StoreUnavailableError)
     assert (kept.outage_reason, kept.pending_count, origin.values["k"]) == ("away", 1, b"1")
     await save(kept, ("later", Record(b"3", 1)))  # by now it is known to be away
-    origin.away = False
+    origin.unavailable = False
     await save(kept, wall_ms=NOW_MS + 1_000)
     assert origin.values["later"] == b"3"
     assert (kept.outage_reason, kept.pending_count, origin.values["k"]) == ("", 0, b"2")
@@ -247,15 +247,15 @@ async def test_one_bad_key_waits_alone_and_no_other_is_written_again(
     far: tuple[OriginStore, FakeOrigin],
 ) -> None:
     kept, origin = far
-    origin.bad = {"bad"}
+    origin.failing_keys = {"bad"}
     await save(kept, ("good", Record(b"1", 1)), ("bad", Record(b"1", 1)))
     for second in range(1, 10):
         await save(kept, (f"k{second}", Record(b"1", 1)), wall_ms=NOW_MS + 1_000 * second)
-    assert origin.written.count("good") == origin.written.count("k1") == 1
-    assert 3 <= origin.written.count("bad") <= 5  # less and less often
+    assert origin.keys_written.count("good") == origin.keys_written.count("k1") == 1
+    assert 3 <= origin.keys_written.count("bad") <= 5  # less and less often
     assert (kept.outage_reason, kept.pending_count) == ("", 1)
     assert await one(kept, "bad") == Record(b"1", 1)
-    origin.bad.clear()
+    origin.failing_keys.clear()
     await save(kept, wall_ms=NOW_MS + 60_000)
     assert (kept.pending_count, origin.values["bad"]) == (0, b"1")
 
@@ -267,12 +267,12 @@ async def test_a_change_that_takes_effect_after_its_time_out_does_not_undo_what_
     far: tuple[OriginStore, FakeOrigin],
 ) -> None:
     kept, origin = far
-    origin.slow = True
+    origin.times_out = True
     await save(kept, ("k", Record(b'"one"', 1)), ("gone", Record(None, 2)))
-    origin.slow = False
+    origin.times_out = False
     await save(kept, ("k", Record(b'"two"', 2)), ("gone", Record(b"3", 3)), wall_ms=NOW_MS + 500)
     assert origin.values == {"k": b'"two"', "gone": b"3"}
-    origin.arrive()
+    origin.apply_delayed()
     assert origin.values == {"k": b'"one"'}
     assert await one(kept, "k") == Record(b'"two"', 2)
     assert await one(kept, "gone") == Record(b"3", 3)
@@ -280,9 +280,9 @@ async def test_a_change_that_takes_effect_after_its_time_out_does_not_undo_what_
     assert origin.values == {"k": b'"two"', "gone": b"3"}
     for minute in range(1, 7):
         await save(kept, wall_ms=NOW_MS + 60_000 * minute)
-    origin.asked.clear()
+    origin.keys_read.clear()
     await save(kept, wall_ms=NOW_MS + 600_000)
-    assert origin.asked == []  # by now nothing of it can be on its way
+    assert origin.keys_read == []  # by now nothing of it can be on its way
     assert await one(kept, "k") == Record(b'"two"', 2)
 
 
@@ -290,9 +290,9 @@ async def test_what_others_write_while_a_late_change_is_possible_stays(
     far: tuple[OriginStore, FakeOrigin],
 ) -> None:
     kept, origin = far
-    origin.slow = True
+    origin.times_out = True
     await save(kept, ("read", Record(b"1", 1)), ("unread", Record(b"1", 1)))
-    origin.slow = False
+    origin.times_out = False
     await save(kept, ("read", Record(b"2", 2)), ("unread", Record(b"2", 2)), wall_ms=NOW_MS + 500)
     origin.values = {"read": b'"theirs"', "unread": b'"theirs"'}
     assert await one(kept, "read") == Record(b'"theirs"', 3)
@@ -335,13 +335,13 @@ async def test_a_value_whose_time_is_up_does_not_come_back_after(
 ) -> None:
     kept, origin = far
     expires_ms = int(NOW_MS) + 500
-    origin.slow = trouble == "a late change"
+    origin.times_out = trouble == "a late change"
     await save(kept, ("k", Record(b"1", 1)))
-    origin.slow = False
+    origin.times_out = False
     await save(kept, ("k", Record(b"2", 2, expires_ms)))
-    origin.away = trouble == "an outage"
+    origin.unavailable = trouble == "an outage"
     await save(kept, ("k", Record(None, 3, expires_ms)), wall_ms=expires_ms)
-    origin.away = False
+    origin.unavailable = False
     await save(kept, wall_ms=expires_ms + 5_000)
     assert origin.values == {}
 
@@ -351,10 +351,10 @@ async def test_what_is_wrong_with_an_origin_is_said_before_anybody_asks_for_it(
 ) -> None:
     kept, origin = far
     monkeypatch.setattr(origin, "register", AsyncMock(return_value=False))  # as by HTTP
-    origin.away = True
+    origin.unavailable = True
     await save(kept)
     assert kept.outage_reason == "away"
-    origin.away, origin.bad = False, {"k"}
+    origin.unavailable, origin.failing_keys = False, {"k"}
     await save(kept, ("k", Record(b"1", 1)))
     assert kept.warnings == ["changes wait for the store: away"]
 
@@ -383,10 +383,10 @@ async def test_a_store_that_knows_deadlines_is_told_and_believed(
     far: tuple[OriginStore, FakeOrigin],
 ) -> None:
     kept, origin = far
-    origin.left_ms = {}
+    origin.ttls_ms = {}
     await save(kept, ("k", Record(b"1", 1, int(NOW_MS) + 7_000)), ("ever", Record(b"1", 1)))
-    assert origin.left_ms == {"k": 7_000, "ever": 0}
-    origin.values["theirs"], origin.left_ms["theirs"] = b"1", 50_000
+    assert origin.ttls_ms == {"k": 7_000, "ever": 0}
+    origin.values["theirs"], origin.ttls_ms["theirs"] = b"1", 50_000
     before_ms = time.time() * 1000
     record = await one(kept, "theirs")
     assert isinstance(record, Record)
@@ -448,10 +448,10 @@ async def test_a_store_that_comes_back_with_older_data_undoes_nothing(
     kept = OriginStore(origin, file, *threads, keep_until_durable=True)
     await save(kept, *((key, Record(b"1", 1)) for key in ("k", "gone", "shared")))
     origin.values["shared"] = b'"theirs"'
-    snapshot = dict(origin.values), origin.marked
+    snapshot = dict(origin.values), origin.marker
     await save(kept, ("k", Record(b"2", 2)), ("gone", Record(None, 2)), wall_ms=NOW_MS + 6_000)
     kept.close()
-    origin.values, origin.marked = snapshot
+    origin.values, origin.marker = snapshot
     kept = OriginStore(
         origin, SqliteFile(tmp_path / "m.db", "me", "fake"), *threads, keep_until_durable=True
     )
