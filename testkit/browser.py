@@ -104,7 +104,7 @@ async def wait_until_idle(page: Page, list_prefix: str, poll_path: str) -> None:
     """
     polls = 0
     requested_paths: asyncio.Queue[str] = asyncio.Queue()
-    page.enabled("request", lambda request: requested_paths.put_nowait(urlsplit(request.url).path))
+    page.on("request", lambda request: requested_paths.put_nowait(urlsplit(request.url).path))
     async with asyncio.timeout(3 * TIMEOUT_MS / 1000):
         while polls < 3:
             path = await requested_paths.get()
@@ -165,11 +165,9 @@ class Visitor:
         )
         self._contexts.append(context)
         context.set_default_timeout(TIMEOUT_MS)
-        context.enabled(
-            "console", lambda message: self._record(message.type == "error", message.text)
-        )
-        context.enabled("weberror", lambda web_error: self._record(True, str(web_error.error)))
-        context.enabled(
+        context.on("console", lambda message: self._record(message.type == "error", message.text))
+        context.on("weberror", lambda web_error: self._record(True, str(web_error.error)))
+        context.on(
             "request", lambda request: self._record(not is_local_url(request.url), request.url)
         )
         page = await context.new_page()

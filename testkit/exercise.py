@@ -108,9 +108,7 @@ def create(number: int, exercise: Exercise, command: str = DEFAULT_COMMAND) -> N
         table.unlink()
     (workspace / "testkit" / EXERCISES_FILE.name).unlink()
     mutation = exercise.find_mutation()
-    original = (service_dir / mutation.file).read_text(
-        encoding="utf-8"
-    )  # Windows has another default.
+    original = (service_dir / mutation.file).read_text(encoding="utf-8")
     if original.count(mutation.old) != 1:
         shutil.rmtree(workspace)
         raise SystemExit(
@@ -126,7 +124,8 @@ def create(number: int, exercise: Exercise, command: str = DEFAULT_COMMAND) -> N
     test_paths = sorted((service_dir / "tests").glob(exercise.where))
     tests = " ".join(path.relative_to(workspace).as_posix() for path in test_paths)
     _print(
-        f"Exercise {number} ({exercise.level}), {exercise.directory}\n\n{exercise.story.strip()}\n\n"
+        f"Exercise {number} ({exercise.level}), {exercise.directory}\n\n"
+        f"{exercise.story.strip()}\n\n"
         f"There is one bug in the copy of the service in {workspace}.\n"
         "Find a failing test, identify the rule that is violated, and fix the code:\n\n"
         f'  cd "{workspace}"\n  {python} -m pytest -q -x {tests}\n\n'
@@ -189,9 +188,8 @@ def main(argv: list[str] | None = None) -> int:
     """Run the command and return its exit code."""
     parser = argparse.ArgumentParser(prog=DEFAULT_COMMAND, description=__doc__)
     parser.add_argument("arguments", nargs="*", help="an exercise number and an optional action")
-    parser.add_argument(
-        "--called", default=DEFAULT_COMMAND, help=argparse.SUPPRESS
-    )  # Shown in hints.
+    # The wrapper scripts pass their own name, so that hints show the command that the user typed.
+    parser.add_argument("--called", default=DEFAULT_COMMAND, help=argparse.SUPPRESS)
     for argument in ACTIONS:
         parser.add_argument(f"--{argument}", action="store_true")
     args = parser.parse_intermixed_args(argv)

@@ -92,9 +92,8 @@ def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
         hold = _new_hold(operation, slack_ms)
         hold.earliest_grant_us = unknown_since.pop(key, hold.earliest_grant_us)
         if previous is not None and (previous.kind, previous.token) == (hold.kind, hold.token):
-            previous.end_us = max(
-                previous.end_us, hold.end_us
-            )  # A repeated acquire extends the same hold.
+            # A repeated acquire extends the same hold.
+            previous.end_us = max(previous.end_us, hold.end_us)
             continue
         if previous is not None:
             previous.end_us = min(previous.end_us, operation.invoked_us)

@@ -261,7 +261,8 @@ def _check_duplicates(
             )
             cause_counts[duplicate_cause] += 1
             if causes is not None and duplicate_cause not in causes:
-                reason = f"{message_id} was delivered again ({duplicate_cause}, {first.receipt}, {second.receipt})"
+                receipts = f"{first.receipt}, {second.receipt}"
+                reason = f"{message_id} was delivered again ({duplicate_cause}, {receipts})"
                 window = (message.produce, first.operation, second.operation)
                 return Verdict(False, reason, window)
     delivered = sum(any(d.id == message_id for d in message.deliveries) for message_id in ids)

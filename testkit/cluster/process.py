@@ -238,7 +238,8 @@ class NodeProcess:
                 await asyncio.sleep(POLL_INTERVAL_S)
         raise ProcessFailure(
             self._failure_message(
-                f"did not return {status} for {url} within {timeout_s} s; last outcome: {last_outcome}"
+                f"did not return {status} for {url} within {timeout_s} s; "
+                f"last outcome: {last_outcome}"
             )
         )
 

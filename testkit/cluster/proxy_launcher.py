@@ -1,7 +1,9 @@
 """Run a Python program with its outgoing connections redirected through proxies.
 
-Usage: `python proxy_launcher.py ROUTES main.py
-[ARGUMENT...]`. ROUTES is a comma-separated list of `DESTINATION=PROXY` pairs, where both sides have the form `host:port`.
+Usage: `python proxy_launcher.py ROUTES main.py [ARGUMENT...]`
+
+ROUTES is a comma-separated list of `DESTINATION=PROXY` pairs, where both sides have the form
+`host:port`.
 
 The program needs no changes. Redirection also covers addresses that a node discovers at run time,
 such as that of a node that joins the ring. Only connections opened through aiohttp or

@@ -21,7 +21,7 @@ TIMEOUT_S: Final = 20.0 * TIMEOUT_SCALE
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """What the contract checks need to know about a service.
+    """The description of a service that the contract checks run against.
 
     Attributes:
         name: Short name of the service.

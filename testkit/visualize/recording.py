@@ -202,7 +202,7 @@ def format_fields(value: object, *excluded: str) -> str:
     for name in getattr(value, "__struct_fields__", getattr(value, "__match_args__", ())):
         if name not in excluded and (field_value := getattr(value, name)):
             text = str(field_value)
-            parts.append(
-                f"{name}={text if len(text) <= MAX_FIELD_LENGTH else text[:MAX_FIELD_LENGTH] + '...'}"
-            )
+            if len(text) > MAX_FIELD_LENGTH:
+                text = text[:MAX_FIELD_LENGTH] + "..."
+            parts.append(f"{name}={text}")
     return " ".join(parts)
