@@ -10,9 +10,8 @@ import pytest
 
 from message_queue.config import parse
 from message_queue.vendor.nodekit.config.settings import ConfigError
+from queue_support.nodes import MAIN, until
 from testkit.cluster import HttpClient, LinkProxy, NodeProcess, Reply, Reservation
-
-from .nodes import MAIN, until
 
 
 @pytest.mark.cluster

@@ -17,15 +17,14 @@ from pathlib import Path
 
 import pytest
 
+from queue_support.nodes import configure, consumer, drained, judged, producer, queue_cluster
 from testkit.cluster import Cluster
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
-
-from .nodes import configure, consumer, drained, judged, producer, queue_cluster
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.timeout(120 * PATIENCE + 90 * float(os.environ.get("SOAK", "0"))),
+    pytest.mark.timeout(120 * TIMEOUT_SCALE + 90 * float(os.environ.get("SOAK", "0"))),
 ]
 
 QUEUES = ("alpha", "beta")

@@ -1,0 +1,43 @@
+"""Runs a node as a later release may speak: it knows a newer protocol beside today's, and each of
+its messages has a field more than today's nodes know."""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from message_queue import server
+from message_queue.transport import peers as links
+from message_queue.vendor.nodekit.peers import connections as peers
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@cache
+def later(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
+    """The same message with one more field at its end."""
+    return msgspec.defstruct(
+        kind.__name__,
+        [("more", str, "of a later release")],
+        bases=(kind,),
+        frozen=True,
+        array_like=True,
+        tag=kind.__struct_config__.tag,
+    )
+
+
+def encode(_: object, message: Any) -> bytes:
+    kind = type(message)
+    return _encode(later(kind)(*(getattr(message, name) for name in kind.__struct_fields__)))
+
+
+if __name__ == "__main__":
+    links.VERSIONS = (links.VERSIONS[0], links.VERSIONS[1] + 1)
+    peers.PeerLinks.encode = encode  # type: ignore[method-assign]
+    raise SystemExit(server.main(sys.argv[1:]))

@@ -1,0 +1,67 @@
+"""Real nodes, and boto3 clients that can reach nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import boto3
+import pytest
+
+from testkit.cluster import Cluster, NodeView
+
+MAIN = Path(__file__).resolve().parents[2] / "main.py"
+KEY, SECRET = "AKIDANYBODY", "any secret"
+ENVIRONMENT = {
+    "AWS_ACCESS_KEY_ID": KEY,
+    "AWS_SECRET_ACCESS_KEY": SECRET,
+    "AWS_CONFIG_FILE": os.devnull,
+    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+    "AWS_DEFAULT_REGION": "eu-west-1",
+    "AWS_EC2_METADATA_DISABLED": "true",
+}
+
+
+@contextmanager
+def sqs_cluster(root: Path, size: int, *flags: str) -> Iterator[Cluster]:
+    def argv(view: NodeView) -> list[str]:
+        return [
+            sys.executable,
+            str(MAIN),
+            f"--id=node{view.index}",
+            f"--addr={view.bind()}",
+            f"--peers={','.join(view.real_addresses())}",
+            f"--dataDir={view.data_dir}",
+            *flags,
+        ]
+
+    cluster = Cluster(argv, size, root=root, cwd=root, env={"CLUSTER_SECRET": ""})
+    with pytest.MonkeyPatch.context() as patch:
+        cluster.prepare()
+        for name, value in ENVIRONMENT.items():
+            patch.setenv(name, value)
+        patch.setenv("AWS_ENDPOINT_URL", cluster.urls[0])  # whatever else an SDK wants to ask
+        try:
+            asyncio.run(cluster.start_all())
+            yield cluster
+        finally:
+            cluster.close()
+
+
+def client_of(url: str, **options: Any) -> Any:
+    return boto3.client("sqs", endpoint_url=url, **options)
+
+
+def curl(url: str, body: object = None, method: str | None = None) -> Any:
+    """As curl asks, in short."""
+    data = None if body is None else json.dumps(body).encode()
+    asked = urllib.request.Request(url, data, method=method)  # noqa: S310 - the tests' own nodes
+    with urllib.request.urlopen(asked, timeout=20) as answer:  # noqa: S310
+        return json.loads(answer.read() or b"null")
