@@ -1,4 +1,4 @@
-"""These tests need testkit/, which a copy of this folder alone lacks."""
+"""Fail early if testkit is missing, as it is when this directory is copied on its own."""
 
 from importlib.util import find_spec
 
@@ -6,6 +6,6 @@ import pytest
 
 if find_spec("testkit") is None:
     raise pytest.UsageError(
-        "these tests need testkit/ and pyproject.toml of the whole repository:"
-        " run them in a clone of it, with ./scripts/test.sh"
+        "These tests need testkit/ and the repository's pyproject.toml. Run ./scripts/test.sh in "
+        "a clone of the whole repository."
     )

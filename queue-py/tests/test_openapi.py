@@ -1,9 +1,11 @@
-"""A running cluster against its own /openapi.json, by schemathesis: no server error, no status,
-header, media type or body that the document does not know, nothing accepted that it forbids.
+"""Schemathesis tests of a running cluster against its own `/openapi.json`.
 
-By default the *coverage* phase: the bounds of every parameter and field, one at a time, and what
-lies beyond them. FUZZ_EXAMPLES=200 adds as many drawn requests per operation; SCHEMATHESIS_SEED
-says which.
+The cluster must not return a server error or an undocumented status, header, media type or body. It
+must also reject every request that the document forbids.
+
+By default, only the coverage phase runs, which tries the boundary values of each parameter and
+field. `FUZZ_EXAMPLES=200` adds 200 random requests per operation, and `SCHEMATHESIS_SEED` seeds
+them.
 """
 
 from __future__ import annotations
@@ -23,9 +25,9 @@ engine = pytest.importorskip("schemathesis.engine")
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
-STREAMS = ("/events", "/stream")  # they go on for ever
-MOVING = ("/admin/join", "/admin/leave")  # they change the cluster under test
-ALIKE = ("/extend", "/queues/{queue}/peek")  # as /nack and /consume: only when asked
+STREAMS = ("/events", "/stream")  # These never end.
+MOVING = ("/admin/join", "/admin/leave")  # These would change the cluster under test.
+ALIKE = ("/extend", "/queues/{queue}/peek")  # Similar to /nack and /consume, so only fuzzed.
 CHECKS = (
     "not_a_server_error",
     "status_code_conformance",
@@ -39,7 +41,7 @@ CHECKS = (
 
 
 class Outcome:
-    """What was asked, and what was wrong with the answers."""
+    """The request counts and the failures of a schemathesis run."""
 
     def __init__(self) -> None:
         self.sent = 0
@@ -47,7 +49,7 @@ class Outcome:
         self.wrong: set[str] = set()
 
     def take(self, event: Any) -> None:
-        """A scenario is over."""
+        """Record the results of a finished scenario."""
         recorder = event.recorder
         self.wrong |= {
             f"{event.label}: {check.name}: {check.failure_info.failure.message}"
@@ -57,14 +59,14 @@ class Outcome:
         }
         for each in recorder.interactions.values():
             if each.response is None:
-                self.wrong.add(f"{event.label}: no answer to {each.request.uri}")
+                self.wrong.add(f"{event.label}: no response to {each.request.uri}")
                 continue
             self.sent += 1
             self.refused += each.response.status_code >= 400
 
 
 def narrowed(document: Any) -> Any:
-    """Without what would take minutes: streams, long polls, and batches unless asked for."""
+    """Remove streams and long polls from the document, and also batches unless fuzzing."""
     paths, schemas = document["paths"], document["components"]["schemas"]
     for path in (*STREAMS, *MOVING, *(() if EXAMPLES else ALIKE)):
         del paths[path]
@@ -78,7 +80,7 @@ def narrowed(document: Any) -> Any:
 
 
 def conformance(url: str, document: Any) -> Outcome:
-    """Ask the node at `url` for everything in its document."""
+    """Test the operations in `document` against the node at `url`."""
     config = schemathesis.Config.from_dict(
         {
             "base-url": url,
@@ -87,7 +89,7 @@ def conformance(url: str, document: Any) -> Outcome:
             "generation": {"max-examples": EXAMPLES or 1, "deterministic": not EXAMPLES},
             "phases": {
                 "examples": {"enabled": False},
-                # (Wrong methods have a test of their own, see testkit.contract.)
+                # testkit.contract already tests unsupported methods.
                 "coverage": {"enabled": True, "unexpected-methods": []},
                 "fuzzing": {"enabled": bool(EXAMPLES)},
                 "stateful": {"enabled": False},

@@ -1,4 +1,4 @@
-"""Nodes behind published ports: they listen at one address, and everybody else knows another."""
+"""Tests of `--advertise_addr`, for nodes that are reached at another address than they listen on."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def test_nodes_are_named_as_they_advertise(tmp_path: Path) -> None:
             await node.wait_url(f"http://{listens.address}/readyz")
 
         async def is_sent_on() -> bool:
-            """Whether one node stores a message from its own page, and the other names that one."""
+            """Return whether the owner accepts a same-origin produce, and the other node names it."""
             said = {}
             for address in outside:
                 async with HttpClient("127.0.0.1", int(address.partition(":")[2])) as client:
@@ -62,5 +62,5 @@ def test_a_node_that_listens_everywhere_finds_its_place_by_what_it_advertises() 
     assert parse([*flags, "--advertise_addr=b:8000"], {}).position == 1
     with pytest.raises(ConfigError, match="see --advertise_addr"):
         parse(flags, {})
-    with pytest.raises(ConfigError, match="--advertise_addr: others cannot dial"):
+    with pytest.raises(ConfigError, match="--advertise_addr: other nodes cannot connect"):
         parse([*flags, "--advertise_addr=0.0.0.0:8000"], {})

@@ -1,9 +1,11 @@
-"""Everything at once on real nodes: kills, stops, pauses, cuts in any direction, power cuts, while
-clients produce, consume and ack; judged by total-queue.
+"""A chaos test on real nodes, verified by the total-queue checker.
 
-Five seconds by default; ``SOAK=5`` goes on for five minutes, ``CHAOS_SEED`` draws others. Faults
-are drawn from the seed, their interleaving with the clients is the machine's: a failure is kept as
-``chaos.jsonl`` in pytest's folder.
+Clients produce, consume and ack while nodes are killed, stopped, paused, wiped, partitioned and
+powered off.
+
+The test runs for five seconds by default, or for five minutes with `SOAK=5`. `CHAOS_SEED` selects
+the faults, but their interleaving with the clients is not deterministic. A failing history is saved
+as `chaos.jsonl` in pytest's temporary directory.
 """
 
 from __future__ import annotations
@@ -31,13 +33,13 @@ QUEUES = ("alpha", "beta")
 
 
 class Chaos:
-    """Breaks one thing after the other, and mends it."""
+    """A source of random faults, each of which is repaired before the next."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.cluster = cluster
         self.rng = random.Random(seed)
         self.doomed = self.rng.randrange(3)
-        """Whose disk is lost, again and again."""
+        """The only node whose disk is wiped."""
         self.met: dict[str, int] = {}
 
     async def strike(self) -> None:
@@ -53,14 +55,14 @@ class Chaos:
                 await asyncio.sleep(for_s / 2)
                 cluster.start(victim)
             case "wipe":
-                # Always the same one: of every confirmed record another replica has a copy, however
-                # far the last refill had come.
+                # Always wipe the same node. Another replica then has every confirmed record, even
+                # if the previous recovery was incomplete.
                 cluster.kill(self.doomed)
                 shutil.rmtree(cluster.views[self.doomed].data_dir, ignore_errors=True)
                 await asyncio.sleep(for_s / 2)
                 cluster.start(self.doomed)
             case "stop":
-                await cluster.ready(victim)  # before its handlers stand, SIGTERM just ends it
+                await cluster.ready(victim)  # Wait until its signal handlers are installed.
                 assert await cluster.nodes[victim].terminate() == 0
                 cluster.start(victim)
             case "pause":

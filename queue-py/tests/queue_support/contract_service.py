@@ -1,4 +1,4 @@
-"""The queue as the shared contract checks in testkit start and call it."""
+"""The description of the queue that testkit's shared contract checks need."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ SERVICE = contract.Service(
     directory=FOLDER,
     flags=flags,
     post=("/produce", {"queue": "contract", "body": "x"}),
-    required=("body", "queue"),  # the last one is given numbers of any size: a body takes them
+    # The checks put huge numbers in the last field, so it must not be `body`, which accepts them.
+    required=("body", "queue"),
     strings=("queue",),
     get="/queues/contract",
     peers_flag="--peers",

@@ -1,4 +1,4 @@
-"""A node that answers by the queue's name, its front, and raw connections to it."""
+"""A fake node behind the real HTTP server, and raw connections to that server."""
 
 from __future__ import annotations
 
@@ -43,20 +43,24 @@ Seen = tuple[bytes, dict[bytes, bytes], bytes]
 
 
 class FakeNode:
-    """Answers by the queue. `later` ones are answered in the next turn of the loop, `wait` ones
-    when the test says so."""
+    """A fake `Service` whose behavior depends on the queue name.
+
+    Most operations complete in the next event loop iteration. For queues whose name starts with
+    `wait`, the test takes the callback from `waiting` and completes the operation itself. Queues
+    whose name starts with `ready` always have a message.
+    """
 
     def __init__(self) -> None:
         self.asked: list[Operation] = []
         self.metrics = Metrics()
         self.waiting: asyncio.Queue[Callable[[Response], None]] = asyncio.Queue()
         self.leased = 0
-        """Deliveries that were not undone."""
+        """Number of deliveries that were not undone."""
         self.polls = 0
-        """Consumers that wait."""
+        """Number of long polls in progress."""
         self.body = b"[1]"
 
-    # ── as the api knows it ─────────────────────────────────────────────────────────────────────
+    # --- The Service interface --------------------------------------------------------------------
 
     async def execute(self, operation: Operation, forward: bool = True) -> Response:
         return (await self._route(operation, forward)).response
@@ -89,7 +93,7 @@ class FakeNode:
         self._answer(cast("DirectOperation", operation), done.set_result)
         return Delivered(await done)
 
-    # ── what it answers ─────────────────────────────────────────────────────────────────────────
+    # --- Canned responses -------------------------------------------------------------------------
 
     def _answer(self, operation: DirectOperation, done: Callable[[Response], None]) -> None:
         queue = operation.queue if isinstance(operation, Produce) else ""
@@ -171,7 +175,7 @@ class FakeNode:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Poll until it holds."""
+    """Poll until `condition` is true."""
     async with asyncio.timeout(20):
         while not condition():  # noqa: ASYNC110 - connections tell nobody what they are at
             await asyncio.sleep(0.001)
@@ -184,7 +188,7 @@ class Wire:
         self.reader, self.writer = reader, writer
 
     async def answer(self) -> Seen:
-        """Status line, headers, body."""
+        """Read one response, and return its status line, headers and body."""
         async with asyncio.timeout(20):
             head = await self.reader.readuntil(b"\r\n\r\n")
             first, *lines = head.rstrip().split(b"\r\n")
@@ -196,12 +200,12 @@ class Wire:
         for chunk in chunks:
             self.writer.write(chunk)
             await self.writer.drain()
-            await asyncio.sleep(0.005)  # so that each arrives alone
+            await asyncio.sleep(0.005)  # Make each chunk arrive separately.
         return await self.answer()
 
 
 class Served(HttpServer):
-    """Where a node is to be found. Notes its connections, and how many became aiohttp's."""
+    """An HTTP server that records its connections and counts those handed over to aiohttp."""
 
     def __init__(self, node: FakeNode) -> None:
         super().__init__(NAME)

@@ -1,4 +1,4 @@
-"""What an outsider does: one request, one answer."""
+"""HTTP request helpers that fail the test if no response arrives."""
 
 from __future__ import annotations
 
@@ -40,6 +40,6 @@ async def delete(client: HttpClient, path: str) -> Reply:
 
 
 async def somebody_waits(client: HttpClient, queue: str) -> bool:
-    """Of a queue that is configured: one that nobody used yet is not listed."""
+    """Return whether a long poll is waiting. The queue must be configured, or it is not listed."""
     listed = (await get(client, "/queues")).json["queues"]
     return any(q["queue"] == queue and q["waiting_consumers"] > 0 for q in listed)

@@ -1,4 +1,4 @@
-"""Requests to a queue, plain ones and others."""
+"""Raw HTTP requests for testing the API against `FakeNode`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from message_queue.core.ids import message_id
 HEAD = b"Host: 127.0.0.1:8000\r\nAccept: */*\r\nX-Request-Id: r-1\r\n"
 PROBLEM = b"Host: x\r\nAccept: application/problem+json\r\n"
 NOWHERE, ODD, WAIT = 62, 61, 60
-"""Partitions: of the first nobody can say what became of it, the owner of the second talks
-nonsense, that of the third answers when the test says so."""
+"""Partitions for which `FakeNode` reports an unknown outcome, returns a malformed response, or
+waits for the test, respectively.
+"""
 
 
 def lsn(seq: int) -> int:
@@ -20,7 +21,7 @@ def lsn(seq: int) -> int:
 
 
 def name(partition: int, seq: int) -> str:
-    """An id: seqs that 5 divides were never issued, those that 7 divides are overtaken."""
+    """Return a message ID. `FakeNode` acks multiples of 5 with 404, and multiples of 7 with 409."""
     return message_id(partition, lsn(seq))
 
 
@@ -108,7 +109,7 @@ PLAIN = {
     "extend, no id": post(b"/extend", {"message_id": "nobody", "visibility_ms": 9}),
     "extend, no time": post(b"/extend", {"message_id": name(1, 1)}),
 }
-"""What the front answers without aiohttp."""
+"""Requests that the HTTP server handles on its fast path, without aiohttp."""
 
 UNUSUAL = {
     "not to be forwarded": get(b"/consume?queue=ready&forward=false"),
@@ -161,4 +162,4 @@ ANSWERED = {
     413: ("too big",),
     421: ("not to be forwarded", "produce here only"),
 }  # fmt: skip
-"""By status; all others are 201."""
+"""The names of the unusual requests by expected status. All others expect 201."""

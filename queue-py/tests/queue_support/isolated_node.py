@@ -1,4 +1,4 @@
-"""A node whose peers are nowhere, opened and not started: tests play its core and its links."""
+"""A node with unreachable peers, for tests that replace its core and its peer connections."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from message_queue.vendor.nodekit.http.events import EventHub
 
 @asynccontextmanager
 async def lone_node(directory: Path) -> AsyncIterator[QueueNode]:
-    """At position 0 of three; its store and directory are closed at the end."""
+    """Open the first node of a three-node cluster without starting it."""
     peers = "--peers=127.0.0.1:1,127.0.0.1:2,127.0.0.1:3"
     argv = ["--id=a", "--addr=127.0.0.1:1", f"--dataDir={directory}", peers]
     config = configuration.parse(argv, {})

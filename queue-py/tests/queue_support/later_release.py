@@ -1,5 +1,7 @@
-"""Runs a node as a later release may speak: it knows a newer protocol beside today's, and each of
-its messages has a field more than today's nodes know."""
+"""A script that runs a node as if it were a future release.
+
+The node supports one newer protocol version, and adds an unknown field to every peer message.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @cache
 def later(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
-    """The same message with one more field at its end."""
+    """Return a subclass of a message type with one more field at the end."""
     return msgspec.defstruct(
         kind.__name__,
         [("more", str, "of a later release")],

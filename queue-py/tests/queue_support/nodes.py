@@ -1,4 +1,4 @@
-"""A cluster of real queue nodes, and a client that records what it did and saw."""
+"""Clusters of real queue nodes, and clients that record a history for the checker."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ REROUTED = Path(testkit.cluster.__file__).with_name("proxy_launcher.py")
 DEADLINE_S = 20.0 * TIMEOUT_SCALE
 VISIBILITY_MS = 1_000
 CLOCK_SLACK_MS = 50
-"""A lease is counted in cluster time, which may jump ahead by so much untold."""
+"""Leases use cluster time, which may jump ahead by this much without a notification."""
 
 
 def queue_cluster(
@@ -36,8 +36,16 @@ def queue_cluster(
     main: tuple[str, ...] = (str(MAIN),),
     later: Set[int] = frozenset(),
 ) -> Cluster:
-    """`proxied`: with a breakable link per ordered pair. `main`: what the interpreter runs.
-    `later`: nodes that speak as those of a later release may."""
+    """Create a cluster of queue nodes.
+
+    Args:
+        root: Directory for the nodes' data and logs.
+        size: Number of nodes.
+        proxied: Whether to route each ordered pair of nodes through a breakable proxy.
+        flags: Additional command-line flags for every node.
+        main: The arguments with which Python runs a node.
+        later: Indexes of the nodes that imitate a future release.
+    """
 
     def argv(view: NodeView) -> list[str]:
         return [
@@ -56,8 +64,10 @@ def queue_cluster(
 
 
 def rerouted(view: NodeView) -> list[str]:
-    """What stands before a node's program, so that all its links pass proxies, if there are any:
-    also those to addresses of which it only hears."""
+    """Return the command prefix that routes all peer connections through the proxies, if any.
+
+    This also covers connections to addresses that the node only learns at run time.
+    """
     routes = ",".join(
         f"{view.real(n)}={view.dial(n)}" for n in view.others() if view.real(n) != view.dial(n)
     )
@@ -65,16 +75,18 @@ def rerouted(view: NodeView) -> list[str]:
 
 
 async def until(what: str, condition: Callable[[], Awaitable[bool]]) -> None:
-    """Poll until the condition holds; fails after `DEADLINE_S`."""
+    """Poll until `condition` is true, and fail after `DEADLINE_S`."""
     give_up = time.monotonic() + DEADLINE_S
     while not await condition():
-        assert time.monotonic() < give_up, f"not within {DEADLINE_S} s: {what}"
+        assert time.monotonic() < give_up, f"timed out after {DEADLINE_S} s waiting until {what}"
         await asyncio.sleep(0.05)
 
 
 def judged(history: History, stored: Set[str], save_as: Path, told: str) -> None:
-    """What the total-queue checker says of a history, with every duplicate explained; printed, and
-    asserted. One that fails is saved."""
+    """Assert that no message was lost and that every duplicate delivery has a cause.
+
+    The verdict is printed. A failing history is saved to `save_as`.
+    """
     verdict = total_queue.check(
         history, leftovers=stored, causes=total_queue.CAUSES, slack_ms=CLOCK_SLACK_MS
     )
@@ -88,7 +100,7 @@ def judged(history: History, stored: Set[str], save_as: Path, told: str) -> None
 
 
 async def owner_of(cluster: Cluster, queue: str, ask: int = 0) -> int:
-    """The index of the node that owns a queue, as node `ask` sees it."""
+    """Return the index of the queue's owner, according to node `via`."""
     found: list[int] = []
 
     async def known() -> bool:
@@ -106,12 +118,12 @@ async def owner_of(cluster: Cluster, queue: str, ask: int = 0) -> int:
 
 
 def is_stored(outcome: Outcome) -> TypeGuard[Reply]:
-    """A produce that was answered with 201, or 200 because it was stored before."""
+    """Return whether a produce succeeded, either with 201 or as a duplicate with 200."""
     return isinstance(outcome, Reply) and outcome.status in (200, 201)
 
 
 class Recorder:
-    """One client that keeps to one node (`target` may be changed) and writes down what happens."""
+    """A client that records its operations in a history. `target` is the node that it uses."""
 
     def __init__(self, cluster: Cluster, history: History, name: str, target: int) -> None:
         self.cluster = cluster
@@ -145,7 +157,11 @@ class Recorder:
     async def produce(
         self, queue: str, body: str, *, dedupe: bool = False, retry: bool = False
     ) -> Outcome:
-        """`dedupe`: with an id of its own; `retry`: what was sent before is in doubt."""
+        """Produce a message.
+
+        With `dedupe`, the message has a deduplication ID. `retry` means that an earlier attempt had
+        an unknown outcome.
+        """
         operation = self.history.invoke(self.name, "produce", queue, body)
         message = {"queue": queue, "body": body}
         if dedupe:
@@ -183,7 +199,7 @@ class Recorder:
 
 
 async def leftovers(cluster: Cluster, queue: str, ask: int = 0) -> set[str]:
-    """Ids that are still stored, wherever they stand: everything is leased until nothing comes."""
+    """Lease all ready messages in a queue, and return their IDs."""
     async with cluster.client(ask) as client:
         found: set[str] = set()
         while True:
@@ -196,7 +212,7 @@ async def leftovers(cluster: Cluster, queue: str, ask: int = 0) -> set[str]:
 
 
 async def configure(cluster: Cluster, queue: str) -> None:
-    """Short leases, and no dead letters: they have other ids."""
+    """Give a queue short leases, and disable dead-lettering, which would change message IDs."""
     settings = msgspec.json.encode({"visibility_ms": VISIBILITY_MS, "max_deliveries": None})
 
     async def done() -> bool:
@@ -215,8 +231,11 @@ async def producer(
     queues: Sequence[str],
     nodes: Sequence[int],
 ) -> None:
-    """Stores numbered bodies through any of these nodes. What stays in doubt is sent again, often
-    with a dedupe id: that must be one message in the end."""
+    """Produce numbered messages through random nodes until `stop` is set.
+
+    A produce with an unknown outcome is usually retried. If it has a deduplication ID, only one
+    copy may be stored.
+    """
     recorder = Recorder(cluster, history, f"p{number}", number)
     rng = random.Random(number)
     count = 0
@@ -243,7 +262,7 @@ async def consumer(
     queues: Sequence[str],
     nodes: Sequence[int],
 ) -> None:
-    """Takes through any of these nodes, and acks nine of ten."""
+    """Consume through random nodes until `stop` is set, and ack 90% of the messages."""
     recorder = Recorder(cluster, history, f"c{number}", number)
     rng = random.Random(100 + number)
     while not stop.is_set():
@@ -259,7 +278,7 @@ async def consumer(
 
 
 async def drained(cluster: Cluster, queues: Sequence[str], ask: int = 0) -> set[str]:
-    """Ids of all that is still stored, once no lease runs any more."""
+    """Wait until all leases have expired, and return the IDs of the remaining messages."""
     found: set[str] = set()
     for queue in queues:
 
@@ -268,6 +287,6 @@ async def drained(cluster: Cluster, queues: Sequence[str], ask: int = 0) -> set[
                 shown = await client.get(f"/queues/{queue}")
             return isinstance(shown, Reply) and shown.status == 200 and not shown.json["in_flight"]
 
-        await until(f"{queue} is at rest", at_rest)
+        await until(f"{queue} has no messages in flight", at_rest)
         found |= await leftovers(cluster, queue, ask)
     return found

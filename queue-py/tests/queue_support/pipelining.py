@@ -1,4 +1,4 @@
-"""A client that writes many requests at once on one raw connection, and reads their answers."""
+"""A raw HTTP client that pipelines requests on one connection."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from testkit.cluster import Cluster
 
 
 class Pipeline:
-    """One connection. `write` without `read` is what a client does that hangs up."""
+    """One connection.
+
+    Closing it after `write` without `read` simulates a client that disconnects.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -26,7 +29,10 @@ class Pipeline:
         self._writer.write(b"".join(requests))
 
     async def read(self) -> tuple[int, bytes]:
-        """Status and body of the next answer. Raises OSError or EOFError when there is none."""
+        """Return the next response's status and body.
+
+        Raise `OSError` or `EOFError` if none comes.
+        """
         async with asyncio.timeout(20):
             head = await self._reader.readuntil(b"\r\n\r\n")
             _, _, rest = head.partition(b"Content-Length: ")

@@ -1,4 +1,4 @@
-"""A cluster whose members change: three nodes found it, others stand by."""
+"""Helpers for clusters whose membership changes: three initial nodes, plus spare ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ FOUNDERS = 3
 
 
 def argv(view: NodeView) -> list[str]:
-    """Three founders; the others join."""
+    """Return the command of a node.
+
+    The first three bootstrap the cluster, and the others join it.
+    """
     founders = view.real_addresses()[:FOUNDERS]
     place = f"--peers={','.join(founders)}" if view.index < FOUNDERS else f"--join={founders[1]}"
     return [
@@ -33,7 +36,7 @@ def argv(view: NodeView) -> list[str]:
 async def founded(
     root: Path, size: int = 4, *, proxied: bool = False, starting: Sequence[int] = range(FOUNDERS)
 ) -> AsyncIterator[Cluster]:
-    """Three nodes that run and others that do not yet. What is in `root` is theirs."""
+    """Run the nodes in `starting`, keeping any data already in `root`. The others stay stopped."""
     channels = ("http",) if proxied else ()
     cluster = Cluster(argv, size, root=root, cwd=root, proxied=channels, env={"CLUSTER_SECRET": ""})
     cluster.prepare()
@@ -48,7 +51,7 @@ async def founded(
 
 
 def joins(cluster: Cluster, index: int, members: Sequence[int]) -> None:
-    """From now on that machine starts as one that wants in, whatever it was before."""
+    """Make a node use `--join` from its next start on."""
     asked = ",".join(cluster.views[member].bind() for member in members)
     place = [f"--join={asked}"]
     node = cluster.nodes[index]
@@ -59,14 +62,14 @@ async def ask(cluster: Cluster, index: int, path: str, body: object) -> Reply:
     found: list[Reply] = []
 
     async def answered() -> bool:
-        # 503: some partition is just changing hands; the client is told to come again.
+        # A 503 means that a partition is changing leaders, so try again.
         async with cluster.client(index) as client:
             reply = await client.post(path, body)
         assert isinstance(reply, Reply), reply
         found.append(reply)
         return reply.status != 503
 
-    await until(f"{path} is answered", answered)
+    await until(f"{path} is available", answered)
     return found[-1]
 
 
@@ -80,7 +83,7 @@ async def ring(cluster: Cluster, index: int) -> dict[str, Any]:
 
 
 async def changed(cluster: Cluster, index: int, version: int, members: set[int]) -> None:
-    """The change is over, as that node knows, and these are the members."""
+    """Wait until node `index` reports a completed ring change with exactly these members."""
 
     async def over() -> bool:
         try:
@@ -90,11 +93,11 @@ async def changed(cluster: Cluster, index: int, version: int, members: set[int])
         positions = {node["position"] for node in found["nodes"]}
         return found["version"] >= version and found["change"] is None and positions == members
 
-    await until(f"version {version} with members {members}", over)
+    await until(f"the ring has version {version} and members {members}", over)
 
 
 async def at_rest(cluster: Cluster, index: int) -> dict[int, str]:
-    """Every partition is with its best owner; who that is."""
+    """Wait until each partition is led by its first replica, and return the owners."""
     found: dict[int, str] = {}
 
     async def best() -> bool:
@@ -102,5 +105,5 @@ async def at_rest(cluster: Cluster, index: int) -> dict[int, str]:
         found.update({p["partition"]: p["owner"] for p in partitions})
         return all(p["owner"] == p["replicas"][0] for p in partitions)
 
-    await until("every partition is with its best owner", best)
+    await until("every partition has its preferred owner", best)
     return found

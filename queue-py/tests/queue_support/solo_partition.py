@@ -1,4 +1,4 @@
-"""A partition at its owner with a real disk and a replication that is always of its opinion."""
+"""Partition leaders with a real disk but without replication."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ from message_queue.storage.store import Store
 
 
 class SoloNode:
-    """A node without peers: what is on its disk is committed."""
+    """A node without peers, on which a record commits as soon as it is on disk."""
 
     def __init__(self) -> None:
         self.store: Store
@@ -70,7 +70,7 @@ class SoloNode:
     @classmethod
     @asynccontextmanager
     async def opened(cls, directory: Path) -> AsyncIterator[SoloNode]:
-        """One to use; at its end all stops, and nothing may have failed in the background."""
+        """Yield an open node. On exit, stop it and check that no background task has failed."""
         node = cls()
         await node.open(directory)
         yield node
@@ -92,7 +92,7 @@ class SoloNode:
         )
 
     async def leader(self, queue: str) -> PartitionLeader:
-        """The owner of a queue's partition, made as `Node._gained` makes it."""
+        """Return the leader of a queue's partition, building it the way `QueueNode` does."""
         partition = partition_of(queue)
         if partition in self.leaders:
             return self.leaders[partition]
@@ -123,14 +123,14 @@ class SoloNode:
         return leader
 
     def crash(self) -> None:
-        """Every ownership ends without a word."""
+        """End every leadership without a handover."""
         for leader in self.leaders.values():
             leader.end(clean=False)
         self.leaders.clear()
         self.waiting.clear()
         self.epoch += 64
 
-    # what a leader asks of the node
+    # --- The LeadingNode interface ----------------------------------------------------------------
 
     def cluster_ms(self) -> int:
         return self.now_ms
@@ -213,7 +213,7 @@ def stamped(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
 
 async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - polls what has no event
+        while not condition():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.005)
 
 
@@ -234,7 +234,7 @@ async def consume(node: SoloNode, queue: str, most: int) -> list[dict[str, Any]]
 
 
 async def exhaust(node: SoloNode, queue: str, count: int) -> None:
-    """Deliver once, give back: with one delivery allowed, they are dead letters."""
+    """Turn messages into dead letters by allowing one delivery and nacking it."""
     await node.execute(Configure(queue, b'{"max_deliveries":1}'))
     leader = await node.leader(queue)
     for message in await consume(node, queue, count):

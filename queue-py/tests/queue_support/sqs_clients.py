@@ -1,4 +1,4 @@
-"""Real nodes, and boto3 clients that can reach nothing else."""
+"""Real nodes, and boto3 clients that are configured to contact only those nodes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,8 @@ def sqs_cluster(root: Path, size: int, *flags: str) -> Iterator[Cluster]:
         cluster.prepare()
         for name, value in ENVIRONMENT.items():
             patch.setenv(name, value)
-        patch.setenv("AWS_ENDPOINT_URL", cluster.urls[0])  # whatever else an SDK wants to ask
+        # Also redirect requests to any other AWS service.
+        patch.setenv("AWS_ENDPOINT_URL", cluster.urls[0])
         try:
             asyncio.run(cluster.start_all())
             yield cluster
@@ -60,7 +61,7 @@ def client_of(url: str, **options: Any) -> Any:
 
 
 def curl(url: str, body: object = None, method: str | None = None) -> Any:
-    """As curl asks, in short."""
+    """Send a request to the native HTTP API, and return the decoded response."""
     data = None if body is None else json.dumps(body).encode()
     asked = urllib.request.Request(url, data, method=method)  # noqa: S310 - the tests' own nodes
     with urllib.request.urlopen(asked, timeout=20) as answer:  # noqa: S310

@@ -1,4 +1,4 @@
-"""A bare client of `/stream`: sends what it is told and keeps what comes, by kind."""
+"""A minimal `/stream` client that sorts the incoming items by kind."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DEADLINE_S = 20.0 * TIMEOUT_SCALE
 
 
 class StreamClient:
-    """`async with StreamClient(cluster, 0) as stream`."""
+    """One stream connection, used as `async with StreamClient(cluster, 0) as stream`."""
 
     def __init__(self, cluster: Cluster, index: int, **headers: str) -> None:
         self._url = cluster.url(index, "/stream")
@@ -26,10 +26,10 @@ class StreamClient:
         self.ws: aiohttp.ClientWebSocketResponse
         self.answers: dict[Any, dict[str, Any]] = {}
         self.uncalled: list[dict[str, Any]] = []
-        """Answers with no cid."""
+        """Responses without a `cid`."""
         self.delivered: list[dict[str, Any]] = []
         self.receipts: list[tuple[str | None, int]] = []
-        """Of each delivery: its receipt, and how many messages it has."""
+        """The receipt and the message count of each delivery."""
         self.troubles: list[dict[str, Any]] = []
         self._cid = 0
 
@@ -49,11 +49,11 @@ class StreamClient:
         await self._session.close()
 
     async def send(self, *items: dict[str, Any]) -> None:
-        """One frame."""
+        """Send the items as one frame."""
         await self.ws.send_str(msgspec.json.encode(list(items)).decode())
 
     async def take(self) -> bool:
-        """Sort one frame; False: closed."""
+        """Read one frame and sort its items. Return False if the connection has closed."""
         async with asyncio.timeout(DEADLINE_S):
             frame = await self.ws.receive()
         if frame.type is not aiohttp.WSMsgType.TEXT:
@@ -71,7 +71,10 @@ class StreamClient:
         return True
 
     async def ask(self, op: str, **fields: Any) -> dict[str, Any]:
-        """One item and its answer; again while a slow machine has just lost the queue's owner."""
+        """Send an item and return its response.
+
+        Retry while the queue has no owner, which can happen briefly on a slow machine.
+        """
         give_up = time.monotonic() + DEADLINE_S
         while True:
             self._cid += 1
@@ -82,13 +85,13 @@ class StreamClient:
                 return answer
 
     async def answer(self, cid: Any) -> dict[str, Any]:
-        """The answer to an item that was sent."""
+        """Wait for the response to an item that has been sent."""
         while cid not in self.answers:
-            assert await self.take(), f"closed ({self.ws.close_code}) before the answer to {cid}"
+            assert await self.take(), f"closed ({self.ws.close_code}) before the response to {cid}"
         return self.answers.pop(cid)
 
     async def messages(self, count: int) -> list[dict[str, Any]]:
-        """That many deliveries."""
+        """Wait for `count` delivered messages and return them."""
         while len(self.delivered) < count:
             assert await self.take(), f"closed with {len(self.delivered)} of {count} messages"
         taken, self.delivered = self.delivered[:count], self.delivered[count:]

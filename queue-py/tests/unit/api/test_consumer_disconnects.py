@@ -1,4 +1,4 @@
-"""A consumer's connection: the order of its requests, hanging up, slow readers, its end."""
+"""Tests of HTTP connections: request order, disconnects, slow readers and shutdown."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ POLL = get(b"/consume?queue=wait&wait_ms=20000")
 
 
 async def _begun(served: Served, wire: Wire, request: bytes) -> Callable[[Response], None]:
-    """Send a request that waits; what answers it."""
+    """Send a request that the fake node holds, and return the callback that completes it."""
     wire.writer.write(request)
     async with asyncio.timeout(20):
         return await served.node.waiting.get()
 
 
-# ── order ───────────────────────────────────────────────────────────────────────────────────────
+# --- Request order --------------------------------------------------------------------------------
 
 
 async def test_what_comes_while_a_request_waits_is_asked_after_its_answer(tmp_path: Path) -> None:
@@ -38,7 +38,7 @@ async def test_what_comes_while_a_request_waits_is_asked_after_its_answer(tmp_pa
         await until(lambda: served.clients[0]._buffer.endswith(get(b"/status")))
         assert [type(op) for op in served.node.asked] == [Produce]
         answer(STORED)
-        # An owner in the middle of telling its answers is not asked the next thing.
+        # The next request must not start while the leader is still completing its batch.
         assert len(served.node.asked) == 1
         heads = [(await wire.answer())[0] for _ in range(4)]
         assert heads == [
@@ -73,7 +73,7 @@ async def test_who_goes_away_in_the_middle_of_a_body_has_asked_nothing(tmp_path:
         assert served.node.asked == []
 
 
-# ── hanging up ──────────────────────────────────────────────────────────────────────────────────
+# --- Disconnects ----------------------------------------------------------------------------------
 
 
 async def test_a_poll_whose_client_is_gone_is_over_and_has_leased_nothing(tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ async def test_a_message_granted_in_the_moment_of_hanging_up_goes_back(tmp_path:
             transport = served.clients[0].transport
             assert transport is not None
             answer(Response(200))
-            transport.abort()  # nobody was told yet
+            transport.abort()  # The server has not noticed the disconnect yet.
             assert served.node.polls == 1
             await until(lambda: not served.node.polls)
             await until(lambda: served.clients[0].transport is None)
@@ -123,7 +123,7 @@ async def test_an_answer_for_who_is_gone_is_dropped_and_the_next_client_is_serve
         assert len(served.node.asked) == 2
 
 
-# ── who does not read ───────────────────────────────────────────────────────────────────────────
+# --- Slow readers ---------------------------------------------------------------------------------
 
 
 async def test_a_client_that_does_not_read_is_not_written_to_without_end(tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ async def test_a_client_that_does_not_read_is_not_written_to_without_end(tmp_pat
                 assert (await wire.answer())[0] == b"HTTP/1.1 200 OK"
 
 
-# ── mistakes of ours ────────────────────────────────────────────────────────────────────────────
+# --- Internal errors ------------------------------------------------------------------------------
 
 
 async def test_an_unexpected_exception_is_a_logged_500_and_the_connection_goes_on(
@@ -171,7 +171,7 @@ async def test_an_unexpected_exception_is_a_logged_500_and_the_connection_goes_o
         assert (await wire.ask(READY))[0] == b"HTTP/1.1 200 OK"
 
 
-# ── its end ─────────────────────────────────────────────────────────────────────────────────────
+# --- Closing connections --------------------------------------------------------------------------
 
 
 async def test_an_idle_connection_is_closed_and_one_that_waits_for_its_answer_is_not(
@@ -183,7 +183,7 @@ async def test_an_idle_connection_is_closed_and_one_that_waits_for_its_answer_is
         served.close_expired(now_s + 2 * IDLE_TIMEOUT_S)
         answer(STORED)
         assert (await wire.answer())[0] == b"HTTP/1.1 201 Created"
-        served.close_expired(now_s + 2.9 * IDLE_TIMEOUT_S)  # it counts from the answer on
+        served.close_expired(now_s + 2.9 * IDLE_TIMEOUT_S)  # The idle time starts at the response.
         assert (await wire.ask(READY))[0] == b"HTTP/1.1 200 OK"
         served.close_expired(now_s + 4 * IDLE_TIMEOUT_S)
         async with asyncio.timeout(20):
@@ -207,7 +207,7 @@ async def test_a_node_that_stops_answers_what_is_under_way_and_closes(tmp_path: 
         assert (await one.answer())[0] == b"HTTP/1.1 201 Created"
         async with asyncio.timeout(20):
             for each in (one, idle, half):
-                assert await each.reader.read() == b"", "and no more"
+                assert await each.reader.read() == b"", "no further response is expected"
             await stopping
         assert len(served.node.asked) == 1
 

@@ -1,4 +1,4 @@
-"""How deep a text is nested is told from its brackets, whatever its strings hold."""
+"""Tests of JSON body decoding, and of the depth limit that is checked by counting brackets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The overview of all queues: each node's first, merged by the one that was asked."""
+"""Tests of `GET /overview`, which merges the top queues of all nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
 
 class Others(PeerProxy):
-    """One that answers, and one that does not."""
+    """Two peers, of which one responds and one times out."""
 
     def __init__(self, theirs: Overview) -> None:
         super().__init__(dict)
@@ -25,7 +25,7 @@ class Others(PeerProxy):
         self.asked = target
         return [
             ("b", "http://b", self.theirs),
-            ("c", "http://c", PeerQueryError("no answer in time")),
+            ("c", "http://c", PeerQueryError("timed out")),
         ]
 
 
@@ -65,7 +65,7 @@ async def test_the_fullest_queues_of_all_nodes_come_first() -> None:
     found = await overview(mine, others, "search=JOBS&most=3")
     assert [queue.queue for queue in found.queues] == ["Jobs of b", "jobs249", "jobs248"]
     assert [queue.leader for queue in found.queues] == ["a", "a", "a"]
-    assert found.missing == {"c": "no answer in time"}
+    assert found.missing == {"c": "timed out"}
     assert "search=JOBS&by=depth&most=3&here=true" in others.asked
     oldest = await overview(mine, others, "by=age&most=1")
     assert oldest.queues[0].queue == "Jobs of b"

@@ -1,4 +1,4 @@
-"""The queue's requests are answered alike whoever has read them: the front, or aiohttp."""
+"""Tests that the HTTP server's fast path and its aiohttp fallback respond identically."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ _CHANGING = re.compile(rb"(?<=Date: )[^\r]+|(?<=X-Request-Id: )[0-9a-f]{12}-[0-9
 
 
 async def seen(served: Served, request: bytes) -> bytes:
-    """All that comes back for it and, unless it is to be the last, for one more; without what
-    changes."""
+    """Send `request` followed by a closing request, and return all the response bytes.
+
+    Dates and generated request IDs are removed.
+    """
     closes = b"Connection: close" in request or b"HTTP/1.0" in request
     async with connected(served) as wire:
         wire.writer.write(request if closes else request + LAST)
@@ -40,7 +42,7 @@ async def test_both_ways_give_the_same_bytes_and_count_the_same(
         first = {}
         for name, request in asked.items():
             first[name] = await seen(served, request), figures(served.node)
-        monkeypatch.setattr(server, "parse_head", lambda *_: None)  # all is aiohttp's
+        monkeypatch.setattr(server, "parse_head", lambda *_: None)  # Send everything to aiohttp.
         for name, request in asked.items():
             assert (await seen(served, request), figures(served.node)) == first[name], name
 
@@ -61,7 +63,7 @@ async def test_unusual_requests_are_answered_too(tmp_path: Path) -> None:
 
 
 async def test_json_names_its_charset_and_a_wrong_choice_the_right_ones(tmp_path: Path) -> None:
-    """Windows PowerShell reads an answer without a charset as Latin-1."""
+    """Windows PowerShell decodes a response without a charset as Latin-1."""
     async with serving(tmp_path) as served, connected(served) as wire:
         for target in (b"/consume?queue=ready", b"/status", b"/queues/q/peek?state=dead"):
             _, headers, body = await wire.ask(get(target))

@@ -1,4 +1,4 @@
-"""Acks of several streams take the way to their leader together, and keep their places."""
+"""Tests that acks from several streams are combined without being reordered."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from testkit.sim.virtual_loop import run_virtually
 
 
 class Client:
-    """In the place of a stream's WebSocket."""
+    """A stand-in for a stream's WebSocket, which also plays the client."""
 
     full = False
 

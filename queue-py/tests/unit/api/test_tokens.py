@@ -1,4 +1,4 @@
-"""Who may do what, where nodes ask for a token."""
+"""Tests of token authentication and permissions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RIGHTS = ("read", "write", "admin")
 
 @pytest_asyncio.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
-    """Asks for tokens: each right's name is one that has it."""
+    """A server with one token per permission. Each token is the name of its permission."""
     listed = [
         {"name": right, "right": right, "sha256": hashlib.sha256(right.encode()).hexdigest()}
         for right in RIGHTS
@@ -59,9 +59,7 @@ async def test_each_right_holds_those_before_it_and_nothing_more(served: Served)
                     assert (b"403" not in first) is (at >= place), (request, held)
                 assert b"401" in (await wire.ask(request))[0], "an unknown token"
         assert b"401" in (await wire.ask(produce("q")))[0], "none"
-        assert b"200" in (await wire.ask(get(b"/healthz")))[0], (
-            "everybody may look whether it lives"
-        )
+        assert b"200" in (await wire.ask(get(b"/healthz")))[0], "health checks need no token"
 
 
 async def test_a_client_shows_its_token_and_is_told_when_no_node_takes_it(served: Served) -> None:

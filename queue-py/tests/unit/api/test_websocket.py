@@ -1,4 +1,4 @@
-"""The reading half of a WebSocket: frames in any pieces, and what a hostile peer may not do."""
+"""Tests of the WebSocket frame parser, with fragmented and invalid input."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from message_queue.api.websocket import (
 def masked(
     payload: bytes, opcode: int, mask: bytes = b"\x01\xfe\x00\x99", last: bool = True
 ) -> bytes:
-    """A frame as a client sends it."""
+    """Encode a masked frame, as a client sends it."""
     plain = encode_frame(payload, opcode)
     head = plain[: len(plain) - len(payload)]
     first = head[0] if last else head[0] & 0x7F

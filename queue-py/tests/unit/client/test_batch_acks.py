@@ -1,4 +1,4 @@
-"""The client acks a whole delivery in a word if it is done in one turn of the loop, else singly."""
+"""Tests of when the client acks a whole delivery at once instead of each message separately."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from message_queue.clock import monotonic_ms
 
 
 class Client(QueueClient):
-    """Without a connection."""
+    """A client that records its requests instead of sending them."""
 
     def __init__(self) -> None:
         super().__init__("nowhere")

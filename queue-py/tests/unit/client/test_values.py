@@ -1,4 +1,4 @@
-"""What a program gives to `QueueClient` arrives as it was given, or is refused by name."""
+"""Tests that `QueueClient` sends values unchanged, or raises an error that names the argument."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ produce_decoder = msgspec.json.Decoder(ProduceBody)
 
 
 class Client(QueueClient):
-    """Whose node says what it was asked."""
+    """A client that records its last request instead of sending it."""
 
     def __init__(self) -> None:
         super().__init__("nowhere")
@@ -59,7 +59,7 @@ async def test_the_text_of_a_number_goes_through_at_any_size(number: str) -> Non
 
 
 class Told(msgspec.Struct):
-    """Of what was asked."""
+    """A produce request whose body is a number."""
 
     body: Decimal
 
@@ -80,13 +80,13 @@ class Colour(enum.Enum):
 @pytest.mark.parametrize(
     ("body", "told"),
     [
-        (float("nan"), "body: JSON has no nan"),
-        ({"a": [1, float("inf")]}, r"body\.a\[1\]: JSON has no inf"),
-        (b"bytes", "body: JSON has no bytes"),
-        ({"at": datetime.datetime.now(datetime.UTC)}, "body.at: JSON has no datetime"),
-        ({1: 2}, "body: JSON has no key 1"),
-        ({1, 2}, "body: JSON has no set"),
-        ([Colour.RED], r"body\[0\]: JSON has no Colour"),
+        (float("nan"), "body: JSON cannot represent nan"),
+        ({"a": [1, float("inf")]}, r"body\.a\[1\]: JSON cannot represent inf"),
+        (b"bytes", "body: JSON cannot represent bytes"),
+        ({"at": datetime.datetime.now(datetime.UTC)}, "body.at: JSON cannot represent datetime"),
+        ({1: 2}, "body: JSON keys must be strings, got 1"),
+        ({1, 2}, "body: JSON cannot represent set"),
+        ([Colour.RED], r"body\[0\]: JSON cannot represent Color"),
         ("\ud800", "body: .*surrogates"),
         (object(), "body: .*object"),
     ],
@@ -106,7 +106,7 @@ async def test_no_argument_is_dropped_or_turned_into_another() -> None:
         assert given in client.asked
     await client.produce("q", 1, delay_ms=0, priority=0, headers=None)
     assert b"delay_ms" not in client.asked
-    with pytest.raises(TypeError, match="queue: JSON has no bytes"):
+    with pytest.raises(TypeError, match="queue: JSON cannot represent bytes"):
         await client.produce(b"q", 1)  # type: ignore[arg-type]
 
 
@@ -116,7 +116,7 @@ async def test_a_repeated_job_id_is_told() -> None:
     client.answer = Reply(200, {"id": "a", "duplicate": True})
     again = await client.produce("q", 1, dedupe_id="d")
     assert (again, again.duplicate) == ("a", True)
-    # It was sent twice: the first may have stored it.
+    # After a resend, the duplicate may be this client's own first attempt.
     client.answer = Reply(200, {"id": "a", "duplicate": True}, again=True)
     assert (await client.produce("q", 1, dedupe_id="d")).duplicate is None
 
@@ -129,5 +129,5 @@ async def test_headers_may_be_any_mapping() -> None:
 
 @pytest.mark.parametrize("error", [Refused(429, {"error": "x"}), LeaseLost("a"), Unavailable("x")])
 def test_an_error_crosses_a_process_pool_unchanged(error: QueueError) -> None:
-    copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - made here
+    copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - pickled on this line
     assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))

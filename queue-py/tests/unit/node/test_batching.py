@@ -1,4 +1,4 @@
-"""How long a batch waits for company."""
+"""Tests of how long a batch waits for more operations."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ def test_a_lone_client_waits_for_nobody() -> None:
 
 def test_a_batch_waits_while_each_turn_brings_more_and_no_longer() -> None:
     batching = BatchingPolicy()
-    assert not batching.should_wait(8, 0), "the first one has nobody to wait for"
+    assert not batching.should_wait(8, 0), "the first batch does not wait"
     assert batching.should_wait(2, 0)
     assert batching.should_wait(5, 0)
-    assert not batching.should_wait(5, 0), "a turn that brought nothing"
+    assert not batching.should_wait(5, 0), "this iteration added nothing"
     assert [batching.should_wait(n, 0) for n in range(1, MAX_BATCH_WAIT_ITERATIONS + 2)] == [
         True
     ] * MAX_BATCH_WAIT_ITERATIONS + [False]
 
 
 class Machine:
-    """Takes what is proposed."""
+    """A delivery machine that only counts its pending operations."""
 
     epoch, assigned, batched, batched_bytes = 64, 0, 0, 0
 
@@ -48,7 +48,7 @@ class Machine:
 
 
 class Core:
-    """Stores at once whatever comes, and tells nobody."""
+    """A replication core that accepts every proposal and has no effects."""
 
     def __init__(self) -> None:
         self.batches: list[int] = []
@@ -81,19 +81,19 @@ async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_store
 
     async def ask() -> None:
         machine.batched += 1
-        node.flush_soon(leader)  # type: ignore[arg-type]  # all that it asks
+        node.flush_soon(leader)  # type: ignore[arg-type]  # partial fake
         for _ in range(MAX_BATCH_WAIT_ITERATIONS + 2):
             await asyncio.sleep(0)
 
     async with lone_node(tmp_path) as node:
-        node.replicator = node.links = core  # type: ignore[assignment]  # all that it asks
+        node.replicator = node.links = core  # type: ignore[assignment]  # partial fake
         for _ in range(5):
             await ask()
         assert core.batches == [1, 1]
         assert list(leader.batches) == [1, 2]
         leader.batches.popleft()
         await ask()
-        assert core.batches == [1, 1, 4], "all that came meanwhile, as one"
+        assert core.batches == [1, 1, 4], "the waiting operations form one batch"
 
 
 def test_a_large_batch_waits_for_nobody() -> None:

@@ -1,4 +1,4 @@
-"""Where a node stands when it starts: as stored, as a founder, or as a member admits it."""
+"""Tests of how a starting node determines its position: from disk, from flags, or by joining."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def peers(*ports: int) -> str:
 
 
 def stored(config: Config, ring: Membership | None) -> None:
-    """The node has run before, and knows this ring."""
+    """Create the node's data directory, and store `ring` in it."""
     place = initial_assignment(config)
     assert place is not None
     open_data_dir(config.data_dir, identity(config, place)).close()

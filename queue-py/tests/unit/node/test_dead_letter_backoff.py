@@ -1,4 +1,4 @@
-"""How long moves of letters pause before they try again."""
+"""Tests of the retry delay for moving dead letters."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from message_queue.node.dead_letters import next_pause_s
 
 
 def test_who_had_no_owner_tries_again_at_once_and_who_found_no_room_more_and_more_rarely() -> None:
-    """A question without an owner waits for one by itself, nearly two seconds: what it lacked may
-    be there by now, and a redrive of thousands must not sleep through it."""
+    """A request that fails with 503 has already waited nearly two seconds for an owner.
+
+    Backing off further would only stall a large redrive after the owner is back.
+    """
     absent = accumulate([503] * 20, next_pause_s, initial=0.1)
     assert max(absent) == 0.1
     full = list(accumulate([429] * 20, next_pause_s, initial=0.1))

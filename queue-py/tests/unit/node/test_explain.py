@@ -1,4 +1,4 @@
-"""What people are told of a partition's leaders: with the queue's name, and why."""
+"""Tests of the log lines that explain leader changes, elections and commits."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def test_another_leader_is_told_with_the_reason(caplog: pytest.LogCaptureFixture
         told.observe_leader(partition, 2)
     told.observe_leader(11, 1)
     assert caplog.messages == [
-        "nama-antrean: leader nodeA -> nodeC, nodeA does not answer",
-        "a, b, c and 2 more: leader nodeA -> nodeC, nodeA does not answer",
-        "nama-antrean: leader nodeC -> nodeB, nodeC hands over",
+        "nama-antrean: leader nodeA -> nodeC, nodeA is not responding",
+        "a, b, c and 2 more: leader nodeA -> nodeC, nodeA is not responding",
+        "nama-antrean: leader nodeC -> nodeB, nodeC handed over",
     ]
 
 
@@ -52,11 +52,11 @@ def test_a_lecture_hears_of_the_election(caplog: pytest.LogCaptureFixture) -> No
         told.explain_election_step(CoreEvent(name, 11, 2049, ""))
         told.explain_election_step(CoreEvent(name, 13, 2049, ""))
     told.explain_commit(Committed(11, 2049, 4))
-    patience = "it is replaced after 9 s"
+    patience = "and will be replaced after 9 s"
     assert caplog.messages == [
-        f"nama-antrean: nodeA, its leader, is silent for 3 s: {patience}",
-        f"nama-antrean: nodeA, its leader, is silent for 4 s: {patience}",
-        "nama-antrean: epoch 2049: nodeB asks the other replicas for their votes",
+        f"nama-antrean: nodeA, its leader, has been silent for 3 s {patience}",
+        f"nama-antrean: nodeA, its leader, has been silent for 4 s {patience}",
+        "nama-antrean: epoch 2049: nodeB requests votes from the other replicas",
         "nama-antrean: epoch 2049: a majority votes for nodeB",
         "nama-antrean: record 4 of epoch 2049 is on a majority of the replicas",
     ]
@@ -71,6 +71,6 @@ def test_a_follower_that_knows_no_queue_counts_down_too(caplog: pytest.LogCaptur
     told.report_silent_leaders(103.0)
     told.observe_leader(13, 2)
     assert caplog.messages == [
-        "nodeA, leader of 2 partitions, is silent for 3 s: it is replaced after 9 s",
-        "partition 13: leader nodeA -> nodeC, nodeA does not answer",
+        "nodeA, leader of 2 partitions, has been silent for 3 s and will be replaced after 9 s",
+        "partition 13: leader nodeA -> nodeC, nodeA is not responding",
     ]

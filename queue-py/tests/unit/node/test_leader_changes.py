@@ -1,5 +1,7 @@
-"""A node whose terms come and go faster than it builds their delivery machines: the look across
-steps in `Node.apply`. The replication is played by hand, the disk is real."""
+"""Tests of leadership that changes faster than the node can build a delivery machine.
+
+The tests drive a fake replication core by hand. The disk is real.
+"""
 
 from __future__ import annotations
 
@@ -44,17 +46,17 @@ from queue_support.solo_partition import perform
 QUEUE = "jobs"
 P = partition_of(QUEUE)
 EARLIER, FIRST, SECOND = 1025, 2048, 3072
-"""Epochs: another node's, and two of this one, which stands at position 0."""
+"""An epoch of another node, and two epochs of this node, which has position 0."""
 
 
 class Terms:
-    """Says what the replication core would say, when the test wants it."""
+    """A replication core whose elections the test controls."""
 
     def __init__(self, node: QueueNode) -> None:
         self.node = node
         self.epochs: dict[int, int] = {}
         self.proposed: list[int] = []
-        """The last seq of each batch."""
+        """The last sequence number of each proposed batch."""
 
     def keep(self, *records: LogRecord) -> None:
         state = self.state(P)
@@ -74,7 +76,7 @@ class Terms:
     def oust(self) -> Effects:
         return Effects(lost=[LeadershipLost(P, self.epochs.pop(P), clean=False)])
 
-    # what the node asks of it
+    # --- The Replicator interface -----------------------------------------------------------------
 
     def state(self, partition: int) -> PartitionState:
         return self.node.store.states.setdefault(partition, PartitionState(partition))
@@ -100,7 +102,7 @@ class Terms:
 
 
 class NoPeers:
-    """Nothing is said to anybody: what the core would have sent is not played."""
+    """A peer transport that sends nothing."""
 
     together = staticmethod(nullcontext)
 
@@ -109,7 +111,7 @@ class NoPeers:
 async def node(tmp_path: Path) -> AsyncIterator[QueueNode]:
     async with lone_node(tmp_path) as node:
         node.store.start()
-        node.replicator = Terms(node)  # type: ignore[assignment]  # all that is asked of it here
+        node.replicator = Terms(node)  # type: ignore[assignment]  # partial fake
         node.links = NoPeers()  # type: ignore[assignment]
         yield node
         for leader in node.leaders.values():
@@ -119,7 +121,7 @@ async def node(tmp_path: Path) -> AsyncIterator[QueueNode]:
 
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The epochs of all delivery machines that took up their work."""
+    """The epoch of each `PartitionLeader` that the node creates."""
     epochs: list[int] = []
 
     class Told(PartitionLeader):
@@ -137,15 +139,17 @@ def terms(node: QueueNode) -> Terms:
 
 
 async def at_rest(node: QueueNode) -> None:
-    """All that was begun has come to its end."""
+    """Wait until all background tasks of the node have finished."""
     async with asyncio.timeout(20):
         while node._tasks:
             await asyncio.gather(*node._tasks)
 
 
 def fill(node: QueueNode, chunks: int) -> AppendRecord:
-    """Messages of an earlier life, in several chunks: each is looked at in a step of its own. The
-    record that the disk does not have yet."""
+    """Add messages from an earlier epoch, enough for `chunks` restore steps.
+
+    Return their record, which is not on disk yet.
+    """
     meta = encode_meta(MessageMeta(QUEUE, 0, 7))
     run = put_entry(1, meta, [b"0"] * (1024 * chunks - 1))
     terms(node).seal(EARLIER)
@@ -163,7 +167,7 @@ async def test_a_term_that_ends_while_its_machine_is_built_gets_none(
         node.store.persist(0, [fill(node, chunks)])
         await node.store.flush()
     elif turns:
-        return  # nothing to look at: it is built in one turn
+        return  # An empty partition is restored in a single iteration.
     node.apply(terms(node).elect(FIRST))
     for _ in range(turns):
         await asyncio.sleep(0)
@@ -192,7 +196,7 @@ async def test_who_is_elected_again_meanwhile_has_one_machine_and_it_is_the_new_
 async def test_a_machine_that_waited_for_the_disk_does_not_replace_its_successor(
     node: QueueNode, made: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first one found records that the node's own disk did not have yet; its wait is long."""
+    """The first restore waits a long time for records that are not on the local disk yet."""
     late = fill(node, 2)
     disk = asyncio.Event()
     waiting = asyncio.Event()
@@ -213,10 +217,10 @@ async def test_a_machine_that_waited_for_the_disk_does_not_replace_its_successor
     node.apply(terms(node).oust())
     node.apply(terms(node).elect(SECOND))
     async with asyncio.timeout(20):
-        while P not in node.leaders:  # noqa: ASYNC110 - polls what has no event
+        while P not in node.leaders:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0)
     assert node.leaders[P].machine.queues.held == 2047
-    # All are acked in the meantime: what the first one still looks for is no damage.
+    # All messages are acked meanwhile. The first restore must not report them as damaged.
     acked = AppendRecord(P, SECOND, (Ack(1, ((EARLIER, 1, 2047),)),))
     node.store.forget(P, terms(node).state(P).apply(acked))
     disk.set()
@@ -233,21 +237,21 @@ async def test_lost_and_gained_in_one_step_the_old_machine_ends_and_the_new_one_
     old = node.leaders[P]
     poll = asyncio.create_task(perform(old, Consume(QUEUE, 1, wait_ms=20_000)))
     produced = asyncio.create_task(perform(old, Produce(QUEUE, (NewMessage(b"1"),))))
-    while not terms(node).proposed:  # noqa: ASYNC110 - polls what has no event
+    while not terms(node).proposed:  # noqa: ASYNC110 - no event to wait for
         await asyncio.sleep(0)
     over, begun = terms(node).oust(), terms(node).elect(SECOND)
     node.apply(Effects(lost=over.lost, acquired=begun.acquired))
     answer = await produced
     assert isinstance(answer, Response)
     assert answer.status == 503
-    assert await poll is None, "ask elsewhere"
+    assert await poll is None, "the long poll must be retried"
     await at_rest(node)
     assert made == [FIRST, SECOND]
     assert old.ended
     assert node.leaders[P].machine.epoch == SECOND
-    # What comes late about the first term is none of the second one's business.
+    # Late effects for the first epoch must not affect the second.
     waits = asyncio.create_task(perform(node.leaders[P], Produce(QUEUE, (NewMessage(b"2"),))))
-    while len(terms(node).proposed) < 2:  # noqa: ASYNC110 - polls what has no event
+    while len(terms(node).proposed) < 2:  # noqa: ASYNC110 - no event to wait for
         await asyncio.sleep(0)
     node.apply(
         Effects(committed=[Committed(P, FIRST, 99)], lost=[LeadershipLost(P, FIRST, clean=False)])

@@ -1,4 +1,4 @@
-"""What must not grow beyond all bounds: an answer, and memory that nobody counts."""
+"""Tests of the limits on response size and memory usage."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MEGABYTE = 1 << 20
 
 
 class Disk:
-    """An index that has everything, each of the size that the test says."""
+    """An index in which every message exists and has the given size."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -48,7 +48,7 @@ def test_who_asks_for_a_thousand_large_messages_gets_what_an_answer_can_carry(
     on_disk: bool, together: int
 ) -> None:
     size = MEGABYTE // together
-    sut = PartitionQueues(3, Disk(size))  # type: ignore[arg-type]  # enough of an index
+    sut = PartitionQueues(3, Disk(size))  # type: ignore[arg-type]  # partial fake
     body = bytes(size)
     meta = MessageMeta("q", 0, 0)
     first = pack_lsn(3, 1)
@@ -62,7 +62,9 @@ def test_who_asks_for_a_thousand_large_messages_gets_what_an_answer_can_carry(
         answers += 1
         assert size * len(lsns(taken)) <= MAX_RESPONSE_BYTES + MEGABYTE
         seen += lsns(taken)
-    assert seen == list(range(first, first + 10 * together)), "all of them, in order, once"
+    assert seen == list(range(first, first + 10 * together)), (
+        "each message is delivered once, in order"
+    )
     assert answers in (2, 3)
     if not on_disk:
         check(sut)
@@ -91,7 +93,7 @@ def test_queues_are_counted_and_those_that_fell_empty_do_not_pile_up() -> None:
         assert sut.settle(lsn, None) is Verdict.DONE
         sut.remove_all([(lsn, lsn)], 0)
     assert len(sut.queue_names()) <= MAX_IDLE_QUEUES
-    assert {f"q{n}" for n in range(900)} <= set(sut.queue_names()), "these hold something"
+    assert {f"q{n}" for n in range(900)} <= set(sut.queue_names()), "non-empty queues are kept"
 
 
 def test_a_lease_that_is_extended_for_hours_leaves_no_timers_behind() -> None:
@@ -105,9 +107,9 @@ def test_a_lease_that_is_extended_for_hours_leaves_no_timers_behind() -> None:
     check(sut)
     sut.tick(30_000_000 + 9_999)
     check(sut)
-    assert sut.counts("q").ready == 5, "their leases are over"
+    assert sut.counts("q").ready == 5, "the leases have expired"
     sut.tick(99_999_999)
-    assert len(sut.drain()[1]) == 5, "and so, at last, are they"
+    assert len(sut.drain()[1]) == 5, "the messages have expired"
 
 
 def test_a_group_forgets_those_that_left_behind_a_head_that_stays() -> None:
@@ -152,9 +154,9 @@ def test_what_waits_in_memory_is_counted_with_all_that_hangs_on_it(
 
 BUFFERS = """
 from resource import RUSAGE_SELF, getpagesize, getrusage
-from message_queue.node.memory_budget import keep_freed_memory
+from message_queue.node.memory_budget import retain_freed_memory
 
-keep_freed_memory()
+retain_freed_memory()
 before = getrusage(RUSAGE_SELF).ru_minflt
 for _ in range(50):
     buffers = [b"x" * (1 << 20) for _ in range(8)]
@@ -163,8 +165,8 @@ print((getrusage(RUSAGE_SELF).ru_minflt - before) * getpagesize() >> 20)
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is told")
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the setting applies only to glibc")
 def test_the_buffers_of_one_batch_serve_the_next() -> None:
     service = Path(__file__).parents[3]
     fresh_mib = subprocess.check_output([sys.executable, "-c", BUFFERS], cwd=service, timeout=60)
-    assert int(fresh_mib) < 40  # of 400
+    assert int(fresh_mib) < 40  # The script allocates 400 MiB in total.

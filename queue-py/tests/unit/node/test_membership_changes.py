@@ -1,4 +1,4 @@
-"""What a node keeps of the ring, whatever it hears while it writes."""
+"""Tests of how a node stores ring changes and address changes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FOUNDING = initial_ring(("a:1", "b:1", "c:1"), 8, 3)
 
 
 class Around(SimpleNamespace):
-    """As much of a node as its membership needs."""
+    """The parts of a node that `ClusterMembership` uses."""
 
     def __init__(self, ring: Membership) -> None:
         super().__init__(
@@ -69,7 +69,7 @@ async def test_rings_that_come_while_one_is_written_wait_and_the_latest_is_kept(
     go_on = threading.Event()
 
     def slow(data_dir: Path, ring: Membership) -> None:
-        assert writing.acquire(blocking=False), "two writers of one file"
+        assert writing.acquire(blocking=False), "two threads are writing the file"
         with_result = go_on.wait(10)
         written.append(ring.version)
         save_ring(data_dir, ring)
@@ -125,7 +125,7 @@ async def test_a_member_that_moved_is_told_where_the_others_are(tmp_path: Path) 
         assert isinstance(await membership.admit(stranger), Response)
     around.links.connected = {3}
     await membership.admit(JoinRequest("d", "d:3", 3))
-    assert len(moves) == 1, "it is where it was"
+    assert len(moves) == 1, "a connected member keeps its address"
 
 
 async def test_where_peers_are_is_kept_for_the_next_start(tmp_path: Path) -> None:

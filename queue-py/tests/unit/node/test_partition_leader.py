@@ -1,5 +1,8 @@
-"""A partition at its owner with a real disk and a replication that is always of its opinion: what
-lies only on disk, moves to dead letter queues and back, and refusals before room runs out."""
+"""Tests of `PartitionLeader` with a real disk and without replication.
+
+They cover messages that are only on disk, dead-letter moves, redrives, and rejections when disk or
+memory is full.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ async def test_what_is_ready_is_leased_at_once_and_what_lies_on_disk_is_left_to_
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
-    assert leader.consume_now(Consume("q", 5, True)) is None, "nothing is there"
+    assert leader.consume_now(Consume("q", 5, True)) is None, "the queue is empty"
     ids = await fill(node, "q", 7)
     delivered = leader.consume_now(Consume("q", 5, True))
     assert delivered is not None
@@ -67,7 +70,7 @@ async def test_what_is_ready_is_leased_at_once_and_what_lies_on_disk_is_left_to_
     again = leader.consume_now(Consume("q", 7))
     assert again is not None
     assert msgspec.json.decode(again.response.body)["attempt"] == 1, (
-        "what was undone was no attempt"
+        "an undone delivery does not count as an attempt"
     )
     again.undo()
     leader.machine.keep_bodies = node.memory.keep_bodies = False
@@ -188,13 +191,13 @@ async def test_a_move_cut_short_by_a_failover_is_taken_up_and_leaves_one_copy(
         answer = await begun(operation)
         if isinstance(operation, Produce) and operation.queue == "s.dead" and not stored.is_set():
             stored.set()
-            node.crash()  # the letters are stored, their end is not
+            node.crash()  # The target has the messages, but the source has not removed them.
         return answer
 
     node.execute = cut  # type: ignore[method-assign]
     await exhaust(node, "s", 40)
     await stored.wait()
-    # The next owner does not wait for another delivery to fail.
+    # The next owner resumes the move without waiting for another failed delivery.
     leader = await node.leader("s")
     await until(lambda: leader.machine.queues.length("s") == 0)
     letters = await consume(node, "s.dead", 1000)
@@ -284,7 +287,7 @@ async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloN
     await exhaust(node, other, 3)
     await until(lambda: length(node, f"{other}.dead") == 3)
     assert length(node, "s") == 3
-    # Who then wants them delivered on instead has them back.
+    # Removing the dead-letter queue makes the messages deliverable again.
     await node.execute(Configure("s", b'{"dead_letter":null}'))
     got: list[dict[str, Any]] = []
     async with asyncio.timeout(20):
@@ -295,7 +298,7 @@ async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloN
     node.crash()
     await node.leader("s")
     assert length(node, "s") == 3
-    assert len(await consume(node, "s", 9)) == 3, "nothing is noted any more"
+    assert len(await consume(node, "s", 9)) == 3, "the note has been cleared"
 
 
 @pytest.mark.parametrize(
@@ -313,7 +316,9 @@ async def test_without_room_messages_are_refused_and_acks_are_taken(
     answer = await node.execute(Produce("q", (NewMessage(b"1"),)))
     assert answer.status == status
     assert answer.retry_after_s
-    assert (await node.execute(once)).status == 200, "it was stored, whatever there is room for now"
+    assert (await node.execute(once)).status == 200, (
+        "a duplicate is confirmed even when the node is full"
+    )
     got = await consume(node, "q", 9)
     assert len(got) == 4
     leader = await node.leader("q")
@@ -344,7 +349,7 @@ def test_memory_is_full_only_of_what_cannot_leave_it() -> None:
     memory = MemoryBudget(1 << 20)
     memory.update(message_bytes=2 << 20, index_bytes=100 << 20)
     assert not memory.keep_bodies
-    assert not memory.full, "a small memory for bodies must not limit how many messages there are"
+    assert not memory.full, "a small body limit must not limit the number of messages"
     memory.update(message_bytes=200 << 20, index_bytes=100 << 20)
     assert memory.full
     memory.update(message_bytes=0, index_bytes=100 << 20)

@@ -1,4 +1,4 @@
-"""What lies on disk comes into memory before its turn, as far as there is room."""
+"""Tests of prefetching message bodies from disk."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def test_what_lies_on_disk_is_read_before_its_turn_where_there_is_memory(
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids = await fill(node, "q", 900)
     got = await consume(node, "q", 50)
-    assert leader.machine.queues.waiting_batches.bytes == 0, "there is no room"
+    assert leader.machine.queues.waiting_batches.bytes == 0, "memory is full"
     node.memory.keep_bodies = True
     got += await consume(node, "q", 50)
     while len(got) < 900:

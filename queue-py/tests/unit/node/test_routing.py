@@ -1,4 +1,4 @@
-"""The order of what a stream asks for, when owners come, go and lose their leases for a moment."""
+"""Tests of ordering, retries and cancellation in the router while leadership changes."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ HERE, THERE = 0, 1
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine ends no operation."""
+    """Prevent operations from timing out on a slow machine."""
     monkeypatch.setattr("message_queue.node.routing.LEADER_WAIT_S", 60.0)
     monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 60.0)
 
 
 class Leader:
-    """Stores while it has the lease; consumers wait for the test."""
+    """A leader that stores messages while it has its lease, and leaves long polls to the test."""
 
     def __init__(self, stored: list[int]) -> None:
         self.leased = False
@@ -59,13 +59,13 @@ class Leader:
 
 
 class Cluster:
-    """A node that is asked, and another one; a message between them takes a turn or two."""
+    """A local and a remote node. Messages between them wait until the test delivers them."""
 
     def __init__(self) -> None:
         self.stored: list[int] = []
         self.here, self.there = Leader(self.stored), Leader(self.stored)
         self.route: int | None = None
-        """The owner, as the node knows it."""
+        """The owner according to the local node."""
         self.refused: str | None = None
         self.wire: list[tuple[int, NodeMessage]] = []
         self.answers: dict[int, int] = {}
@@ -90,7 +90,7 @@ class Cluster:
         return True
 
     def deliver(self, count: int) -> None:
-        """So many messages arrive."""
+        """Deliver up to `count` of the messages in transit."""
         for _ in range(min(count, len(self.wire))):
             _, message = self.wire.pop(0)
             if isinstance(message, Forward):
@@ -107,13 +107,13 @@ class Cluster:
         self.tasks.append(asyncio.create_task(work))
 
     def ask(self) -> None:
-        """The next message."""
+        """Produce the next numbered message."""
         self._asked += 1
         number = self._asked
         op = Produce("q", (NewMessage(b"%d" % number),))
 
         def answered(answer: Response) -> None:
-            assert number not in self.answers, "answered twice"
+            assert number not in self.answers, "received two responses"
             self.answers[number] = answer.status
 
         self.router.begin(op, answered)
@@ -178,7 +178,7 @@ async def test_what_waits_for_an_owner_has_room_for_so_many_bytes(
     cluster.route = None
     cluster.here.leased = False
     cluster.ask()
-    assert 9 not in cluster.answers, "there is room again"
+    assert 9 not in cluster.answers, "the retry queue has space again"
     cluster.refused = "Node is stopping"
     await asyncio.gather(*cluster.tasks)
 
@@ -206,7 +206,7 @@ async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
     for done in late:
         done(Response(201))
     await turns(cluster)
-    assert cluster.answers == {1: 503}, "what comes too late is told to nobody"
+    assert cluster.answers == {1: 503}, "a late response is dropped"
 
 
 async def test_a_purge_is_waited_for_as_long_as_its_leader_is_heard_of(
@@ -231,7 +231,7 @@ async def test_a_consumer_that_goes_away_is_cancelled_at_its_leader(
     polling = asyncio.create_task(cluster.router.consume(Consume("q", wait_ms=20_000)))
     await turns(cluster)
     [(op, done)] = leader.polls
-    if answered:  # in that very turn
+    if answered:  # The response arrives in the same event loop iteration as the cancellation.
         done(Response(200))
         cluster.deliver(1)
     polling.cancel()

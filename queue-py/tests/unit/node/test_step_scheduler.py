@@ -1,4 +1,4 @@
-"""The end of a step."""
+"""Tests of when `StepScheduler` runs its callbacks."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ async def test_a_step_that_fails_has_an_end_too() -> None:
     turn, said = StepScheduler(), []
 
     def fails() -> None:
-        turn.at_end(lambda: said.append("told"))
+        turn.at_end(lambda: said.append("first"))
         raise ValueError("a step of the core")
 
     with pytest.raises(ValueError, match="a step"):
         turn.step(fails)
-    assert said == ["told"]
+    assert said == ["first"]
     turn.at_end(lambda: said.append("later"))
     await asyncio.sleep(0)
-    assert said == ["told", "later"]
+    assert said == ["first", "later"]

@@ -1,5 +1,4 @@
-"""How often the node asks its core for the time: seldom while nothing happens, and soon when
-something does."""
+"""Tests that the node ticks its core rarely when idle, and promptly after a change."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from queue_support.isolated_node import lone_node
 
 
 class Core:
-    """Counts ticks."""
+    """A replication core that counts its ticks."""
 
     def __init__(self) -> None:
         self.ticked = asyncio.Event()
@@ -41,7 +40,7 @@ class Core:
 
 
 class Waiting:
-    """Something in it is due in a minute."""
+    """A leader with a timer that is due in a minute."""
 
     ended = False
 
@@ -53,11 +52,11 @@ class Waiting:
 async def idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[QueueNode, Core]]:
-    """A node that has looked at the time, and would not again for an hour."""
+    """A node that has just ticked and, if nothing happens, will not tick again for an hour."""
     monkeypatch.setattr(node_module, "IDLE_TICK_MS", 3_600_000)
     monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 3_600_000)
     async with lone_node(tmp_path) as node:
-        node.replicator = core = Core()  # type: ignore[assignment]  # all that is asked of it here
+        node.replicator = core = Core()  # type: ignore[assignment]  # partial fake
         node.leaderless_since.clear()
         ticker = asyncio.create_task(node._tick_loop())
         await again(core)
@@ -77,7 +76,7 @@ async def test_a_link_that_breaks_brings_the_next_tick(idle: tuple[QueueNode, Co
     node, core = idle
     node.on_down(1)
     await again(core)
-    await again(core)  # an election takes more than one
+    await again(core)  # An election needs more than one tick.
 
 
 async def test_an_owner_that_goes_brings_the_next_tick(idle: tuple[QueueNode, Core]) -> None:
@@ -88,7 +87,7 @@ async def test_an_owner_that_goes_brings_the_next_tick(idle: tuple[QueueNode, Co
 
 async def test_leases_that_run_are_told_more_often(idle: tuple[QueueNode, Core]) -> None:
     node, core = idle
-    node.schedule_ticks(Waiting())  # type: ignore[arg-type]  # all that the tick asks of a leader
+    node.schedule_ticks(Waiting())  # type: ignore[arg-type]  # partial fake
     await again(core)
     await again(core)
 
@@ -100,7 +99,7 @@ async def test_a_node_with_nothing_to_do_is_left_alone(
     monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 150)
     node.on_down(1)
     while node._core_due_ms < monotonic_ms() + 60_000:
-        await again(core)  # until it has calmed down
+        await again(core)  # Wait until the settling period is over.
     ticks = core.ticks
     await asyncio.sleep(0.3)
     assert core.ticks == ticks
