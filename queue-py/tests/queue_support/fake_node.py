@@ -11,10 +11,10 @@ from typing import cast
 
 import msgspec
 
-from message_queue import config as configuration
 from message_queue.api.routes import NAME, build_api
 from message_queue.api.service import Service
 from message_queue.api.stream import Streams
+from message_queue.config import parse
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import (
     AckStatuses,
@@ -177,7 +177,7 @@ class FakeNode:
 async def until(condition: Callable[[], object]) -> None:
     """Poll until `condition` is true."""
     async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - connections tell nobody what they are at
+        while not condition():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.001)
 
 
@@ -225,7 +225,7 @@ class Served(HttpServer):
 
 @asynccontextmanager
 async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator[Served]:
-    config = configuration.parse(
+    config = parse(
         [
             "--id=a",
             "--addr=127.0.0.1:8000",

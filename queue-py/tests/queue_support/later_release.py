@@ -15,8 +15,8 @@ import msgspec
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from message_queue import server
-from message_queue.transport import peers as links
-from message_queue.vendor.nodekit.peers import connections as peers
+from message_queue.transport import peers
+from message_queue.vendor.nodekit.peers.connections import PeerLinks
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -40,6 +40,6 @@ def encode(_: object, message: Any) -> bytes:
 
 
 if __name__ == "__main__":
-    links.VERSIONS = (links.VERSIONS[0], links.VERSIONS[1] + 1)
-    peers.PeerLinks.encode = encode  # type: ignore[method-assign]
+    peers.VERSIONS = (peers.VERSIONS[0], peers.VERSIONS[1] + 1)
+    PeerLinks.encode = encode  # type: ignore[method-assign]
     raise SystemExit(server.main(sys.argv[1:]))

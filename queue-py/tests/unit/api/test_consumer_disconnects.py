@@ -200,7 +200,7 @@ async def test_a_node_that_stops_answers_what_is_under_way_and_closes(tmp_path: 
         answer = await _begun(served, one, produce("wait"))
         one.writer.write(produce("q"))
         half.writer.write(produce("q")[:-5])
-        await until(lambda: all(client._held or client.is_idle for client in served.clients[::2]))
+        await until(lambda: all(client._buffer or client.is_idle for client in served.clients[::2]))
         stopping = asyncio.ensure_future(served.stop(20.0))
         await until(lambda: served.is_stopping)
         answer(STORED)

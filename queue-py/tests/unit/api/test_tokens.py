@@ -10,9 +10,9 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from message_queue import config as configuration
 from message_queue.client import QueueClient, Refused
 from message_queue.client.connection import AUTH_ERRORS
+from message_queue.config import parse
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED, Tokens
 from queue_support.fake_node import Served, connected, serving
@@ -83,5 +83,5 @@ def test_peers_need_a_secret_beyond_loopback_with_or_without_tokens(tmp_path: Pa
     path.write_text("[]")
     flags = ["--id=a", "--addr=10.0.0.1:80", "--peers=10.0.0.1:80", f"--tokens_file={path}"]
     with pytest.raises(ConfigError, match="CLUSTER_SECRET"):
-        configuration.parse(flags, {})
-    assert configuration.parse(flags, {"CLUSTER_SECRET": "s"}).tokens_file == path
+        parse(flags, {})
+    assert parse(flags, {"CLUSTER_SECRET": "s"}).tokens_file == path

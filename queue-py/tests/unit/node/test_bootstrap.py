@@ -9,8 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from message_queue import config as configuration
-from message_queue.config import Config
+from message_queue.config import Config, parse
 from message_queue.core.messages import Membership
 from message_queue.core.operations import Response, error_response
 from message_queue.core.placement.membership import admit, dismiss, finish, initial_ring
@@ -53,7 +52,7 @@ def config(tmp_path: Path, *flags: str, node_id: str = "b", port: int = 2) -> Co
         f"--dataDir={tmp_path / node_id}",
         *flags,
     ]
-    return configuration.parse(argv, {"CLUSTER_SECRET": "s3cret"})
+    return parse(argv, {"CLUSTER_SECRET": "s3cret"})
 
 
 def peers(*ports: int) -> str:
@@ -171,5 +170,5 @@ async def test_strangers_and_nonsense_are_not_let_in(secret: str, body: bytes, s
 
     headers = {SECRET_HEADER: secret}
     call = Request("POST", "/peer/join", {}, body, "r-1", headers, "127.0.0.1", reply)
-    run_handler(route(b"s3cret", never).handler, call)  # type: ignore[arg-type]  # it is no stream's
+    run_handler(route(b"s3cret", never).handler, call)  # type: ignore[arg-type]  # not a streaming route
     assert await statuses.get() == status

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from message_queue.core.messages import Member, Membership
 from message_queue.core.operations import Response
 from message_queue.core.placement.membership import initial_ring
-from message_queue.node import membership as module
 from message_queue.node.bootstrap import JoinRequest, RingAssignment, read_ring, save_ring
 from message_queue.node.membership import ClusterMembership
 
@@ -76,7 +75,7 @@ async def test_rings_that_come_while_one_is_written_wait_and_the_latest_is_kept(
         writing.release()
         assert with_result
 
-    monkeypatch.setattr(module, "save_ring", slow)
+    monkeypatch.setattr("message_queue.node.membership.save_ring", slow)
     around = Around(FOUNDING)
     membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
     for version in (2, 3, 4):
@@ -99,7 +98,7 @@ async def test_a_ring_that_could_not_be_kept_is_kept_with_the_next(
     around = Around(FOUNDING)
     membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
     with monkeypatch.context() as patched:
-        patched.setattr(module, "save_ring", full)
+        patched.setattr("message_queue.node.membership.save_ring", full)
         around.adopt(membership, 2)
         await asyncio.gather(*around.tasks)
     assert read_ring(tmp_path) is None
