@@ -35,8 +35,8 @@ def store(
     check(sut)
 
 
-def take(sut: PartitionQueues, most: int, now: int = 0) -> list[int]:
-    taken = flatten_entries(sut.take("q", most, 100, now))
+def take(sut: PartitionQueues, limit: int, now: int = 0) -> list[int]:
+    taken = flatten_entries(sut.take("q", limit, 100, now))
     check(sut)
     assert [entry.body for entry in taken] == [body(entry.lsn) for entry in taken]
     return [entry.lsn for entry in taken]

@@ -31,8 +31,8 @@ def put(sut: PartitionQueues, lsn: int, now: int = 0, **fields: Any) -> None:
     check(sut)
 
 
-def take(sut: PartitionQueues, most: int = 10, lease: int = 100, now: int = 0) -> list[int]:
-    taken = [entry.lsn for entry in flatten_entries(sut.take("q", most, lease, now))]
+def take(sut: PartitionQueues, limit: int = 10, lease: int = 100, now: int = 0) -> list[int]:
+    taken = [entry.lsn for entry in flatten_entries(sut.take("q", limit, lease, now))]
     check(sut)
     return taken
 

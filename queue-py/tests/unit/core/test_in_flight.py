@@ -44,8 +44,8 @@ def machine(epoch: int = EPOCH, first: int = 1, **settings: int) -> PartitionQue
     return sut
 
 
-def take(sut: PartitionQueues, now: int = 0, most: int = COUNT) -> list[int]:
-    taken = flatten_entries(sut.take("q", most, 100, now))
+def take(sut: PartitionQueues, now: int = 0, limit: int = COUNT) -> list[int]:
+    taken = flatten_entries(sut.take("q", limit, 100, now))
     check(sut)
     assert all(entry.body == body(entry.lsn) for entry in taken)
     return [entry.lsn for entry in taken]

@@ -127,8 +127,8 @@ class Bench:
         assert name.partition == PARTITION
         return name.lsn
 
-    def take(self, queue: str, most: int = 1, visibility_ms: int = 100) -> list[MessageEntry]:
-        taken = flatten_entries(self.machine.queues.take(queue, most, visibility_ms, self.now))
+    def take(self, queue: str, limit: int = 1, visibility_ms: int = 100) -> list[MessageEntry]:
+        taken = flatten_entries(self.machine.queues.take(queue, limit, visibility_ms, self.now))
         self.drain()
         return taken
 

@@ -194,8 +194,8 @@ async def test_a_wrong_secret_is_refused() -> None:
     ("changes", "why"),
     [
         ({"cluster": "other"}, "it belongs to cluster other, this node to c"),
-        ({"position": 7}, "it calls itself position 7"),
-        ({"position": 0}, "it calls itself position 0"),
+        ({"position": 7}, "it claims the unknown position 7"),
+        ({"position": 0}, "it claims the unknown position 0"),
     ],
 )
 async def test_strangers_are_refused(
