@@ -1,4 +1,4 @@
-"""Delivery against a model so naive that it is obviously right: a list, searched from the front."""
+"""A stateful property test that compares `PartitionQueues` with a simple list-based model."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ MESSAGES = st.lists(
 
 @dataclass
 class Naive:
-    """One message of the model; `where` is ready, delayed, leased or settling."""
+    """A message in the model. `state` is "ready", "delayed", "leased" or "settling"."""
 
     lsn: int
     queue: str
@@ -52,12 +52,13 @@ class Naive:
     expires: int
     where: str = "ready"
     due: int = 0
-    """When its lease or delay ends, or the lease has ended; 0: it was given back, so its old holder
-    cannot take the lease up again."""
+    """When the lease or delay ends, or when the last lease ended. 0 means that the consumer
+    returned the message and cannot resume the lease.
+    """
     acked: bool = False
     attempt: int = 0
     number: int = 0
-    """Of deliveries, those included that reached nobody."""
+    """The number of deliveries, including released ones."""
 
 
 @dataclass
@@ -91,7 +92,7 @@ class Model:
             self.expire(m, now)
 
     def expire(self, m: Naive, now: int) -> None:
-        """Nothing is ready past its time, also not for the moment until the next tick."""
+        """Expire a ready message immediately, without waiting for the next tick."""
         if m.where == "ready" and m.expires and m.expires <= now:
             m.where = "settling"
             self.ended.append((m.lsn, RemovalReason.EXPIRED))
@@ -106,11 +107,11 @@ class Model:
 
 
 SIZES = st.sampled_from([1, 1, 3, 20])
-"""Messages of a run."""
+"""The number of messages in a run."""
 
 
 class FakeShelf:
-    """What a disk would know."""
+    """An in-memory stand-in for the storage index."""
 
     def __init__(self) -> None:
         self.entries: dict[int, IndexEntry] = {}
@@ -137,7 +138,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.receipts: list[tuple[int, Receipt]] = []
         self.deliveries: list[ReceiptSpans] = []
         self.lagging: dict[int, IndexEntry] = {}
-        """Plain messages that the owner's own disk has yet to store."""
+        """Plain messages that are committed but not yet on the leader's own disk."""
 
     def settle_endings(self) -> None:
         grants, endings = self.sut.drain()
@@ -224,7 +225,7 @@ class DeliveryMachine(RuleBasedStateMachine):
 
     @rule(queue=st.sampled_from(QUEUES), most=st.sampled_from([3, 40]), late=st.booleans())
     def read_ahead(self, queue: str, most: int, late: bool) -> None:
-        """Bodies of what waits on disk come into memory, or come too late."""
+        """Cache bodies from disk, possibly after their messages were already delivered."""
         head = self.sut.backlog_head(queue)
         if head is None:
             return
@@ -254,7 +255,7 @@ class DeliveryMachine(RuleBasedStateMachine):
 
     @rule(step=st.integers(1, 12))
     def pass_time(self, step: int) -> None:
-        # One millisecond at a time, as the model knows no order within a longer stretch.
+        # Advance one millisecond at a time, because the model does not order events within a tick.
         for _ in range(step):
             self.now += 1
             self.model.tick(self.now)
@@ -316,14 +317,14 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.receipts)
     @rule(data=st.data(), strict=st.booleans(), width=st.sampled_from([0, 1, 5, 19, 40]))
     def settle_span(self, data: st.DataObject, strict: bool, width: int) -> None:
-        """An ack of neighbours, some of which may be anything, in whatever state."""
+        """Ack a range of LSNs, which may include unknown messages and messages in any state."""
         first, receipt = data.draw(st.sampled_from(self.receipts))
         self.settled(first, first + width, receipt if strict else None)
 
     @precondition(lambda self: self.deliveries)
     @rule(data=st.data())
     def settle_delivery(self, data: st.DataObject) -> None:
-        """A whole delivery at once, as far as it is still that."""
+        """Ack a whole earlier delivery, whatever has happened to its messages since."""
         for first, last, receipt in data.draw(st.sampled_from(self.deliveries)):
             self.settled(first, last, receipt)
 
@@ -349,7 +350,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.deliveries)
     @rule(data=st.data())
     def release_delivery(self, data: st.DataObject) -> None:
-        """It never reached its consumer; some of it may have been settled meanwhile."""
+        """Release an earlier delivery, some of whose messages may have been acked since."""
         spans = data.draw(st.sampled_from(self.deliveries))
         self.sut.release_all(spans, self.now)
         for first, last, receipt in spans:
@@ -363,7 +364,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: any(m.acked for m in self.model.messages))
     @rule(data=st.data(), width=st.sampled_from([0, 3, 25]))
     def end_is_refused(self, data: st.DataObject, width: int) -> None:
-        """Acks that were not stored, for certain: their messages stand where they stood."""
+        """Reject uncommitted acks, which restores their messages."""
         acked = {m.lsn: m for m in self.model.messages if m.acked and not (m.group or m.expires)}
         if not acked:
             return
@@ -400,7 +401,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         m = data.draw(st.sampled_from([m for m in self.model.messages if m.where == "settling"]))
         self.model.messages.remove(m)
         self.sut.remove_all([(m.lsn, m.lsn)], self.now)
-        # A member behind the head may have expired while it waited; its turn shows it.
+        # The next message of the group may have expired while it was blocked.
         self.settle_endings()
 
     @precondition(lambda self: any(m.where == "leased" for m in self.model.messages))
@@ -461,7 +462,7 @@ TestDelivery.settings = settings(
     max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", "80")),
     stateful_step_count=40,
     deadline=None,
-    # Shrinking takes minutes, and a planted bug (mutations.toml) needs no small example.
+    # Shrinking takes minutes, and mutation runs do not need a minimal example.
     phases=[p for p in Phase if p is not Phase.shrink or "NO_SHRINK" not in os.environ],
     suppress_health_check=list(HealthCheck),
 )

@@ -1,4 +1,4 @@
-"""The compact index against a dict, and a queue's backlog against a sorted list."""
+"""Property tests that compare the index with a dict, and the backlog with a sorted list."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from message_queue.storage.snapshot import MAGIC, SnapshotEnd, encode, pages, pa
 LSNS = st.builds(
     pack_lsn,
     st.sampled_from([65, 129, 1 << 40]),
-    # Within a block, at its edges, and in far ones.
+    # Sequence numbers within a block, at a block boundary, and in a distant block.
     st.one_of(st.integers(1, 40), st.integers(1015, 1030), st.integers(1 << 39, (1 << 39) + 3)),
 )
 METAS = st.sampled_from(
@@ -84,7 +84,7 @@ class IndexMachine(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """Through a snapshot and back."""
+        """Replace the index with one that was written to a snapshot and read back."""
         frames = [encode(page) for page in pages(self.sut)]
         end = SnapshotEnd(len(frames), sys.byteorder, (1, 8), (), 0)
         self.sut = parse(MAGIC + b"".join(frames) + encode(end)).index
@@ -106,14 +106,14 @@ class IndexMachine(RuleBasedStateMachine):
             live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES
         assert {s: (found.puts, found.bytes) for s, found in sut.live.items()} == live
         used = {c.queue for _, m, _ in self.model.values() if isinstance(c := digest(m), PlainMeta)}
-        assert len(sut.names) == len(used), "names outlive their use"
+        assert len(sut.names) == len(used), "unused queue names must be freed"
 
     @invariant()
     def a_takeover_sees_every_message_once(self) -> None:
         held = SequenceSet()
         for lsn in self.model:
             held.add(*unpack_lsn(lsn))
-        held.add(65, 900)  # one that is not on this disk
+        held.add(65, 900)  # This put is held but not indexed.
         index_view = PartitionIndexView(self.sut, 7)
         seen: dict[int, int] = {}
         missing = []

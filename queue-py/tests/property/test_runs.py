@@ -1,4 +1,4 @@
-"""Runs of puts against the puts that they are short for."""
+"""Property tests that a run is equivalent to its individual puts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ EPOCH = 65
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[LogEntry]:
-    """Consecutive entries: runs, and acks of anything before (or after: it may overtake)."""
+    """Generate consecutive entries: runs, and acks of earlier or later LSNs."""
     entries: list[LogEntry] = []
     seq = draw(st.sampled_from([1, 1020]))
     first = seq
@@ -80,7 +80,7 @@ def test_sizes_that_do_not_add_up_are_refused_from_peers_and_files() -> None:
     good = put_entry(1, b"", [b"ab", b"c"])
     assert isinstance(good, Puts)
     assert well_formed_run(good)
-    owner = EPOCH  # epoch % 1024: the node that the epoch belongs to
+    owner = EPOCH  # The leader's position is epoch % 1024.
     assert is_valid_message(owner, Append(1, EPOCH, (good, Ack(3, ((EPOCH, 1, 2),)))))
     assert not is_valid_message(owner, Append(1, EPOCH, (good, Ack(2, ((EPOCH, 1, 1),)))))
     for bad in (
@@ -94,4 +94,4 @@ def test_sizes_that_do_not_add_up_are_refused_from_peers_and_files() -> None:
             decode(encode(AppendRecord(1, EPOCH, (bad,))))
         except UnreadableRecordError:
             continue
-        raise AssertionError("a file's run was not looked at")
+        raise AssertionError("decode accepted a malformed run")

@@ -1,4 +1,4 @@
-"""Sets of LSNs and the union of record sets, against naive models."""
+"""Property tests that compare LSN sets and merged record sets with simple models."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_intervals_are_a_set_of_lsns(added: list, removed: list) -> None:
         intervals.remove(*span)
         model -= flat([span])
     assert flat(intervals.spans()) == model
-    assert join_spans(intervals.spans()) == intervals.spans(), "neighbours that touch are one"
+    assert join_spans(intervals.spans()) == intervals.spans(), "adjacent intervals are merged"
     for epoch in (65, 130):
         run = 0
         while (epoch, run + 1) in model:
@@ -80,7 +80,7 @@ def test_a_hostile_span_costs_no_more_than_what_is_there() -> None:
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[LogEntry]:
-    """One owner's records: acks name earlier puts, settings overwrite and remove each other."""
+    """Generate one leader's entries: puts, acks of earlier puts, and changes to settings."""
     entries: list[LogEntry] = []
     for seq in range(1, draw(st.integers(1, 30)) + 1):
         puts = [e.seq for e in entries if isinstance(e, Put)]
@@ -107,8 +107,7 @@ def fold(entries: list[LogEntry]) -> RecordSet:
 @settings(max_examples=200, deadline=None)
 @given(st.data())
 def test_the_union_is_what_somebody_who_saw_everything_holds(data: st.DataObject) -> None:
-    """Whatever part of a history each replica has, in whatever order and however often it came, the
-    merge equals the fold of all that any of them has."""
+    """Each replica may have any subset of the history, in any order and with duplicates."""
     history = data.draw(histories())
     parts, seen = [], set()
     for _ in range(data.draw(st.integers(1, 3))):

@@ -1,4 +1,4 @@
-"""A store without a node, for tests: records in, bodies out."""
+"""A harness and record builders for testing the store without a node."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ EPOCH = 65
 
 
 class StoreBench:
-    """A store, driven as the node does: the state first, then the log."""
+    """A store that is driven like a node drives it: each record updates the state, then the log."""
 
     def __init__(self, directory: Path, segment_bytes: int = 4096) -> None:
         self.directory = directory
@@ -36,6 +36,7 @@ class StoreBench:
         self.store: Store
 
     async def open(self) -> StoreBench:
+        """Open or reopen the store."""
         self.store = await Store.open(
             self.directory,
             segment_bytes=self.segment_bytes,
@@ -51,8 +52,9 @@ class StoreBench:
         self.durable = batch
 
     def persist(self, *records: LogRecord) -> None:
+        """Apply the records to their states and append them as one batch."""
         for record in records:
-            partition = record.partition  # type: ignore[union-attr]  # no clock records here
+            partition = record.partition  # type: ignore[union-attr]  # Tests pass no clock records.
             state = self.store.states.setdefault(partition, PartitionState(partition))
             self.store.forget(partition, state.apply(record))
         self.batch += 1
@@ -60,13 +62,15 @@ class StoreBench:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(10):
-            while not condition():  # noqa: ASYNC110 - polls what has no event
+            while not condition():  # noqa: ASYNC110 - There is no event to wait for.
                 await asyncio.sleep(0.005)
 
     async def settled(self) -> None:
+        """Wait until every batch is durable."""
         await self.until(lambda: self.durable == self.batch)
 
     async def bodies(self, partition: int) -> dict[int, bytes]:
+        """Read the bodies of a partition's held puts, by sequence number."""
         state = self.store.states[partition]
         lsns = list(state.held.lsns())
         found, damaged = await self.store.read(partition, lsns)
@@ -76,10 +80,12 @@ class StoreBench:
 
 
 def seal(partition: int) -> SealRecord:
+    """Build a seal with an empty state."""
     return SealRecord(partition, EPOCH, 1, Summary(EPOCH, 7, (), (), ()))
 
 
 def puts(partition: int, first: int, count: int, size: int = 100) -> AppendRecord:
+    """Build a record of individual puts whose metas are not valid message metas."""
     entries = tuple(
         Put(seq, b"meta %d" % seq, b"%d " % seq + b"b" * size)
         for seq in range(first, first + count)
@@ -88,13 +94,14 @@ def puts(partition: int, first: int, count: int, size: int = 100) -> AppendRecor
 
 
 def ack(partition: int, seq: int, *targets: int) -> AppendRecord:
+    """Build a record that acks the sequence numbers in `targets`."""
     return AppendRecord(partition, EPOCH, (Ack(seq, tuple((EPOCH, t, t) for t in targets)),))
 
 
 def plain_puts(
     partition: int, first: int, count: int, queue: str = "q", size: int = 0
 ) -> AppendRecord:
-    """Messages as the owner stores them, each in want of nothing."""
+    """Build a record with one run of plain messages, as a leader stores them."""
     meta = encode_meta(MessageMeta(queue, 1_000 + first, 7, b'{"a":1}'))
     run = put_entry(
         first, meta, [b'"%d%b"' % (seq, b"x" * size) for seq in range(first, first + count)]

@@ -1,5 +1,8 @@
-"""An attempt is work that was begun and failed. Who takes one message at a time has begun it; a
-client that fetches ahead says when it does (`Extend.begun`)."""
+"""Tests for counting delivery attempts.
+
+An attempt is work that began and then failed. A consumer that does not prefetch begins work on
+delivery. A prefetching client reports the start of work with `Extend.begun`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ LEASE = 100
 
 
 class Bench:
-    """One message, which may fail three times."""
+    """A queue with `max_deliveries=3` that holds one message."""
 
     def __init__(self) -> None:
         self.sut = PartitionQueues(EPOCH)
@@ -59,7 +62,7 @@ def test_work_that_had_begun_when_its_client_vanished_was_an_attempt() -> None:
     for attempt in (1, 2, 3):
         entry = bench.take()
         assert (entry.counted_attempts, entry.suspect) == (attempt, attempt == 3), (
-            "the last chance is told"
+            "the last attempt is flagged"
         )
         assert bench.begin(entry) is Verdict.DONE
         assert not bench.dead
@@ -112,7 +115,7 @@ def test_a_lease_that_is_taken_up_again_can_be_released_or_end_again() -> None:
 
 
 def test_what_was_given_back_cannot_be_taken_up_again() -> None:
-    """Two connections: the extension was on its way when the message went back."""
+    """The extension may still be in flight on another connection when the message is returned."""
     bench = Bench()
     for given_back in (bench.sut.release, lambda lsn, its, now: bench.sut.nack(lsn, its, 0, now)):
         entry = bench.take()

@@ -1,6 +1,7 @@
-"""Many messages at once through the delivery machine: stored as a run, waiting as bits and a
-waiting batch
-of bodies, taken straight from there. (The property test mixes them; these fail without luck.)"""
+"""Tests for messages that are stored, kept in the backlog and delivered in batches.
+
+The property tests cover the same paths randomly. These cases are deterministic.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +70,7 @@ def test_a_waiting_batch_is_taken_in_parts_and_each_message_keeps_its_own_body()
 
 
 def test_what_comes_back_among_the_waiting_keeps_its_place_also_for_who_takes_one() -> None:
-    """Fewer than are drawn from the backlog at once: these are called into the line."""
+    """Small requests activate backlog messages as entries instead of leasing batches."""
     sut = PartitionQueues(3)
     store(sut, 1)
     store(sut, 21, count=1, ready_at_ms=5)
@@ -91,7 +92,7 @@ def test_a_purge_of_waiting_messages_gives_their_memory_back() -> None:
 
 
 class LaggingShelf:
-    """A disk that has the messages before `upto`."""
+    """An index that contains only the messages with an LSN below `upto`."""
 
     def __init__(self) -> None:
         self.upto = 0
@@ -104,8 +105,7 @@ class LaggingShelf:
 
 
 def test_a_full_memory_keeps_what_only_the_other_disks_have_until_this_one_has_it_too() -> None:
-    """Each of them with an entry of its own, as before, took more memory and five times the work
-    (seen in a bench whose memory was just full)."""
+    """Creating an entry for each such message would take more memory and five times the work."""
     index_view = LaggingShelf()
     sut = PartitionQueues(3, index_view)
     for first in (1, 1 + RUN):
@@ -117,7 +117,9 @@ def test_a_full_memory_keeps_what_only_the_other_disks_have_until_this_one_has_i
     assert sorted(sut.waiting_batches.lsns()) == list(range(1 + RUN, 1 + 3 * RUN))
     first, *others = sut.take("q", 2 * RUN, 100, 0)
     assert isinstance(first, InFlightBatch)
-    assert (first.first, first.count, first.bodies) == (1, RUN, None), "from disk"
+    assert (first.first, first.count, first.bodies) == (1, RUN, None), (
+        "the bodies are read from disk"
+    )
     assert [entry.body for entry in flatten_entries(others)] == [body(lsn) for lsn in range(21, 41)]
     index_view.upto = 10 * RUN
     store(sut, 1 + 3 * RUN, keep=False)
@@ -131,7 +133,7 @@ def produced(machine: PartitionMachine, now_ms: int, body: bytes, **fields: int)
 
 
 def runs_of(machine: PartitionMachine) -> list[int]:
-    """Puts in each run, as the replication will stamp what waits."""
+    """Return the length of each run in the next batch."""
     drafts, _ = machine.take_batch(1 << 20)
     return [len(draft.bodies) for draft in drafts if isinstance(draft, RunDraft)]
 

@@ -1,4 +1,4 @@
-"""Cluster time: as fast as the clocks that make it, and jumps that are told."""
+"""Tests for cluster time: its rate, jumps, and time missed while nodes were stopped."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def beat(number: int, cluster_ms: int) -> tuple[Heartbeat, ...]:
 def test_peers_with_the_same_time_do_not_push_each_other_on() -> None:
     sut = replicator()
     for round_ms in range(200, 10_001, 200):
-        # Between two ticks: the last reading of the own clock is old by then.
+        # The heartbeat arrives between two ticks, when the local reading is already stale.
         sut.tick(round_ms - 80)
         effects = sut.receive_all(1, 1, beat(round_ms, BORN_MS + round_ms), round_ms)
         assert effects.jumped_ms == 0
@@ -42,7 +42,7 @@ def test_clocks_that_tick_at_different_moments_of_a_millisecond_do_not_push_each
     for now_us in range(0, 1_000_000, 100):
         for clock, phase_us in zip(clocks, phases_us, strict=True):
             clock.advance((now_us + phase_us) // 1_000)
-        # Whoever's clock has just ticked tells the others, which is heard at once.
+        # Every clock immediately observes every other one.
         for clock in clocks:
             for other in clocks:
                 clock.observe(other.ms)
@@ -72,7 +72,7 @@ def test_what_a_paused_node_missed_comes_from_its_peers_and_a_first_time_is_no_j
     assert clock.ms == BORN_MS + 10_000
 
 
-# ── what nobody counted ─────────────────────────────────────────────────────────────────────────
+# Missed time
 
 HOUR_MS = 3_600_000
 
@@ -102,7 +102,7 @@ def test_who_hears_too_few_counts_nothing_that_it_missed() -> None:
 
 
 def test_a_cluster_whose_machines_slept_goes_on_with_the_time_on_the_wall() -> None:
-    """And the leases that it had given go on for as long as ever."""
+    """The gap is reported as a jump, so that consumer leases keep their remaining time."""
     sut = replicator()
     sut.tick(10)
     effects = sut.tick(HOUR_MS)
@@ -124,8 +124,8 @@ def test_how_long_a_node_was_stopped_is_what_its_clocks_agree_on() -> None:
     assert stopped(12, 3) == 2
     assert stopped(12, 1000) == 2, "the wall clock jumped ahead"
     assert stopped(12, -1000) == 0, "the wall clock jumped back"
-    assert stopped(1000, 3) == 2, "another machine"
-    # It was started anew: the wall clock alone knows, and the majority's clocks judge.
+    assert stopped(1000, 3) == 2, "the disk moved to another machine"
+    # After a reboot, only the wall clock is available, and a majority must confirm it later.
     assert stopped(0.5, 9) == 8
     assert stopped(0.5, 9, alone=True) == 0.5
     assert stopped_ms(ClockRecord(5), HOUR_MS, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0

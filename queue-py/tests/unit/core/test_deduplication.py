@@ -1,5 +1,4 @@
-"""A produce that repeats an earlier one is answered with the first id, whatever has happened to the
-queue meanwhile: it stores nothing."""
+"""Tests for deduplication: a repeated produce stores nothing and returns the original ID."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ WALL = 1_700_000_000_000
 
 
 class Bench:
-    """An owner whose batches are stored when the test says so."""
+    """A delivery machine whose batches commit only when the test calls `store`."""
 
     def __init__(self) -> None:
         self.issued = 0
@@ -67,7 +66,7 @@ def test_a_full_queue_answers_a_repetition_with_the_first_id() -> None:
     assert first is not None
     assert again is not None
     assert first.body[:-1] in again.body
-    # As long as the first is not stored, nobody knows better.
+    # This also holds while the original is still being stored.
     bench = Bench()
     full(bench, 1)
     assert bench.produce(1, "k") is bench.produce(2, "k") is None

@@ -1,4 +1,4 @@
-"""The delivery machine, one rule at a time (the property test mixes them)."""
+"""Tests for the individual delivery rules. The property tests combine them."""
 
 from __future__ import annotations
 
@@ -134,14 +134,14 @@ def test_a_lease_is_extended_up_to_twelve_hours_in_all() -> None:
     assert sut.extend(1, Receipt(EPOCH, 1), MAX_LEASE_MS, 0) is Verdict.DONE
     assert sut.extend(1, Receipt(EPOCH, 1), MAX_LEASE_MS, 1) is Verdict.TOO_LONG
     assert sut.extend(1, Receipt(EPOCH, 1), 0, 1) is Verdict.DONE
-    assert take(sut, now=1) == [1], "an extension by nothing gives it back"
+    assert take(sut, now=1) == [1], "extending by 0 returns the message"
 
 
 def test_a_jump_of_the_clock_ends_no_lease_but_delays() -> None:
     sut = machine(1, 2)
     assert take(sut, limit=1, lease=100) == [1]
     put(sut, 3, ready_at_ms=500)
-    sut.postpone(1_000)  # cluster time jumped from 0 to 1000
+    sut.postpone(1_000)  # Cluster time jumps from 0 to 1000.
     sut.tick(1_099)
     assert take(sut, now=1_099) == [2, 3]
     sut.tick(1_100)

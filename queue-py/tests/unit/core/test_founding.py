@@ -1,4 +1,4 @@
-"""When a partition of which nobody shows a trace may be made: only with every founder there."""
+"""Tests for the rule that decides when a partition may be bootstrapped."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_a_new_cluster_waits_for_the_word_of_every_founder_about_the_first_ring(
     assert may_found(step) is BootstrapRule.NEVER
     core.receive_all(1, 5, beat(1), 0)
     core.receive_all(2, 5, beat(1), 0)
-    # The fourth is missing, then speaks without having heard this node, then knows a later ring.
+    # The fourth node is first missing, then unaware of this node, then on a later ring.
     assert may_found(step) is BootstrapRule.NEVER
     core.receive_all(3, 5, beat(1, heard=0), 0)
     assert may_found(step) is BootstrapRule.NEVER

@@ -1,4 +1,4 @@
-"""Message ids: what was issued is read back, nothing else is taken for issued."""
+"""Tests for message IDs and batch receipts: valid ones round-trip and all others are rejected."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def test_an_id_names_its_message(partition: int, epoch: int, seq: int) -> None:
     assert parse_id(message_id(partition, lsn)) == (partition, lsn)
 
 
-# With digits that are no ASCII, which `int` would take. (All of Unicode costs four seconds.)
+# The alphabet includes non-ASCII digits, which `int` accepts. Using all of Unicode would take four
+# seconds.
 @settings(deadline=None)
 @given(st.text("0123456789abcdefgABF-_.+ \n\0\u0660\u00b2\uff11", max_size=80))
 def test_made_up_ids_are_none(text: str) -> None:
@@ -59,7 +60,7 @@ def test_ids_of_neighbours_are_the_same_as_one_by_one(
 def test_ids_that_lie_far_apart_get_no_tables(
     monkeypatch: pytest.MonkeyPatch, together: int
 ) -> None:
-    """A thousand tables would stop the node for 150 ms."""
+    """Building a thousand tables would block the event loop for 150 ms."""
     monkeypatch.delattr("message_queue.core.ids._parse_table")
     names = [(1, pack_lsn(1, 256 * (1 + n // together) + n % together)) for n in range(1000)]
     assert parse_ids([message_id(*name) for name in names]) == names

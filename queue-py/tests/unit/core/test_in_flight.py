@@ -1,4 +1,4 @@
-"""Leases of many together: cut by an ack of some, taken apart by whoever names one, and by time."""
+"""Tests for in-flight batches: partial acks, single-message operations, expiry and failover."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def body(lsn: int) -> bytes:
 
 
 def machine(epoch: int = EPOCH, first: int = 1, **settings: int) -> PartitionQueues:
-    """Twenty messages that wait together."""
+    """Return queues with twenty messages in one backlog run."""
     sut = PartitionQueues(epoch)
     if settings:
         sut.configure("q", Settings(dead_letter="d", **settings), 0)
@@ -118,7 +118,7 @@ def test_a_nack_or_an_extend_in_the_middle_takes_one_out() -> None:
     check(sut)
     assert take(sut, limit=1) == [7]
     sut.tick(100)
-    # 7 is leased anew, 9 for longer.
+    # Message 7 has a new lease, and message 9 has a longer one.
     assert take(sut, now=100) == [*range(1, 7), 7, 8, *range(10, COUNT + 1)]
     sut.tick(500)
     assert take(sut, now=500, limit=30) == [*range(1, COUNT + 1)]
@@ -196,14 +196,14 @@ def test_a_jump_of_cluster_time_ends_no_batch_early() -> None:
 def test_a_successor_honours_a_batch_to_its_end_and_takes_its_receipt() -> None:
     sut = machine()
     take(sut)
-    sut.settle_span(1, 4, None)  # not stored when the owner went
+    sut.settle_span(1, 4, None)  # This ack is uncommitted when the leader fails.
     leases = decode_leases(encode_leases(sut.delivered.values(), sut.in_flight))
     assert [(lease.lsn, lease.count) for lease in leases] == [(1, 4), (5, 16)]
     later = machine(EPOCH + 1)
     for lease in leases:
         later.restore_lease(lease, 10)
         check(later)
-    # A lease that is not told of as running has ended: these were being acked.
+    # The messages that were being acked have no running lease, so they are redelivered.
     assert take(later, now=10) == [1, 2, 3, 4]
     assert later.settle_span(6, 8, "3.1") == [(6, 8, DONE)]
     later.tick(100)
@@ -227,17 +227,17 @@ def test_leases_of_more_messages_than_a_node_tells_of_are_not_taken_up() -> None
     ]
     leases = decode_leases(encode_leases([], batches))
     assert sum(lease.count for lease in leases) == MAX_LEASES
-    assert decode_leases(b"\x91\x97\x01\x03\x01\x09\x00\x00\xcd\x04\x01") == [], "1,025 in one"
+    assert decode_leases(b"\x91\x97\x01\x03\x01\x09\x00\x00\xcd\x04\x01") == [], "a lease of 1,025"
 
 
 def test_bodies_that_were_read_too_late_or_twice_are_not_kept() -> None:
     sut = machine()
     meta, bodies = MessageMeta("q", 0, 7), [body(lsn) for lsn in range(1, COUNT + 1)]
     before = sut.memory_bytes
-    assert not sut.cache_bodies("q", 1, meta, bodies), "they are here"
+    assert not sut.cache_bodies("q", 1, meta, bodies), "already cached"
     assert take(sut, limit=16) == list(range(1, 17))
-    assert not sut.cache_bodies("q", 1, meta, bodies[:16]), "they were delivered"
-    assert not sut.cache_bodies("q", 15, meta, bodies[14:18]), "some of them were"
+    assert not sut.cache_bodies("q", 1, meta, bodies[:16]), "already delivered"
+    assert not sut.cache_bodies("q", 15, meta, bodies[14:18]), "partly delivered"
     assert not sut.cache_bodies("other", 17, meta, bodies[16:])
     check(sut)
     assert take(sut) == [17, 18, 19, 20]

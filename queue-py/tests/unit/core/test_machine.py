@@ -1,4 +1,4 @@
-"""A partition at its owner: drafts out, answers back, nothing answered before it is stored."""
+"""Tests for `PartitionMachine`, which must not respond to a write before it has committed."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ EPOCH = 130
 
 
 def one_by_one(drafts: Iterable[Draft]) -> Iterator[Draft]:
-    """Runs as the puts that they are short for."""
+    """Yield the drafts, with each run expanded into individual puts."""
     for draft in drafts:
         if isinstance(draft, RunDraft):
             yield from (PutDraft(draft.meta, body) for body in draft.bodies)
@@ -46,7 +46,7 @@ def one_by_one(drafts: Iterable[Draft]) -> Iterator[Draft]:
 
 
 class Bench:
-    """An owner and the replication beneath it, reduced to a counter and a dict."""
+    """A delivery machine with replication replaced by a counter and a dict."""
 
     def __init__(self, machine: PartitionMachine | None = None) -> None:
         self.held: dict[int, tuple[bytes, bytes]] = {}
@@ -83,7 +83,7 @@ class Bench:
         self.drain()
 
     def store(self) -> None:
-        """Until nothing more comes of it."""
+        """Propose and commit batches until none is pending."""
         while self.machine.batched:
             self.propose()
             self.commit()
@@ -91,7 +91,7 @@ class Bench:
     def drain(self) -> None:
         self.machine.collect()
         for token, answer in self.machine.finished:
-            assert token not in self.answers, "answered twice"
+            assert token not in self.answers, "the operation got two responses"
             self.answers[token] = answer
         self.machine.finished.clear()
 
@@ -138,7 +138,7 @@ class Bench:
         self.drain()
 
     def successor(self, leases: bytes = b"") -> Bench:
-        """Another node takes over what is stored."""
+        """Return a harness for a new leader that restores the stored state."""
         bench = Bench(PartitionMachine(PARTITION, EPOCH + 1, lambda _: True))
         bench.now = self.now
         held = [(lsn, meta, len(body)) for lsn, (meta, body) in sorted(self.held.items())]
@@ -242,7 +242,7 @@ def test_two_simultaneous_produces_with_one_dedupe_id_store_one_message() -> Non
     third = bench.produce("q", text("a", dedupe_id="d"))
     assert second not in bench.answers
     bench.propose()
-    assert third not in bench.answers, "a repetition is not answered before its first is stored"
+    assert third not in bench.answers, "a duplicate must wait for the original's commit"
     bench.commit()
     assert bench.body(first)["http"] == 201
     for token in (second, third):
@@ -462,7 +462,7 @@ def test_a_new_retention_ends_a_slice_a_tick_and_delivers_none_of_the_rest(kind:
         assert queues.counts("q").in_flight < 2 * SLICE_SIZE
         bench.propose()
         bench.commit()
-        for _ in range(3):  # the disks are slower than the ticks
+        for _ in range(3):  # Simulate disks that are slower than the ticks.
             bench.machine.tick(bench.now)
     bench.store()
     taken += [entry for grant in bench.machine.grants for entry in flatten_entries(grant.entries)]
@@ -483,7 +483,7 @@ def test_leases_that_were_passed_on_are_honoured_by_the_successor() -> None:
     assert later.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
     later.store()
     assert later.statuses(later.token) == (200,)
-    # One that did not hear of the lease delivers again, and the old receipt is overtaken then.
+    # A successor that missed the lease delivers again, which makes the old receipt stale.
     deaf = bench.successor()
     assert len(deaf.take("q", 10)) == 2
     token = deaf.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
@@ -579,10 +579,10 @@ def test_attempts_that_were_passed_on_count_at_the_successor() -> None:
     later = bench.successor(leases)
     assert later.machine.dead_letters == []
     later.pass_ms(20)
-    # The one that had its last delivery is dead, the other one has one delivery left.
+    # The first message has used its last delivery, and the second has one left.
     assert [e.lsn for e in later.machine.dead_letters] == [first.lsn]
     assert [(e.lsn, e.attempt) for e in later.take("q", 2)] == [(second.lsn, 2)]
-    # Exhausted and not yet buried when the owner went: the successor buries it.
+    # The leader fails before it moves the exhausted message, so the successor moves it.
     bench.pass_ms(20)
     leases = bench.machine.leases()
     assert leases is not None

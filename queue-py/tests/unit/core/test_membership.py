@@ -1,4 +1,4 @@
-"""The ring as a configuration, and whose word decides about a partition."""
+"""Tests for ring transitions and joint quorums."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_joiner_gets_a_new_position_and_nobody_elses_is_given_twice() -> None:
     gone = accepted(finish(accepted(dismiss(four, "d:1"))))
     assert has_departed(gone, 3)
     assert not has_departed(gone, 2)
-    assert not has_departed(gone, -1)  # a joiner that waits for its position
+    assert not has_departed(gone, -1)  # A joining node that has no position yet.
     again = accepted(admit(gone, "d:1", "D"))
     assert again.joining == 4
 
@@ -63,7 +63,7 @@ def test_a_change_may_be_turned_round_midway() -> None:
     assert [p for p, _ in back.members] == [0, 1, 2]
     assert back.leaving == (3, Member("d:1"))
     forth = accepted(admit(back, "d:1"))
-    assert forth.joining == 3, "its data is still there: the same position"
+    assert forth.joining == 3, "the node keeps its position and its data"
     leaving = accepted(dismiss(finish(forth), "b:1"))
     assert accepted(admit(leaving, "b:1")).joining == 1
 

@@ -1,5 +1,4 @@
-"""A receipt names one delivery, for ever: no later one bears it, and one that was never given
-settles nothing."""
+"""Tests for receipts: each identifies one delivery, and invented ones are rejected."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ def machine() -> PartitionQueues:
 
 
 def take(sut: PartitionQueues, now: int = 0) -> tuple[Receipt, int]:
-    """The receipt, and the attempt that the consumer is told."""
+    """Lease the message, and return its receipt and the attempt number that the consumer sees."""
     (entry,) = sut.take("q", 1, 100, now)
     assert isinstance(entry, MessageEntry)
     check(sut)
@@ -36,9 +35,9 @@ def test_the_receipt_of_a_released_delivery_never_names_another_one() -> None:
     first, attempt = take(sut)
     assert sut.release(1, first, 0) is Verdict.DONE
     second, again = take(sut)
-    assert (attempt, again) == (1, 1), "nobody saw the first: it was no attempt"
+    assert (attempt, again) == (1, 1), "a released delivery is not an attempt"
     assert first < second
-    # The releasing client asks again, for it heard no answer; or does anything else with it.
+    # The first client retries its release after a lost response, or uses the receipt otherwise.
     assert sut.release(1, first, 0) is Verdict.OVERTAKEN
     assert sut.nack(1, first, 0, 0) is Verdict.OVERTAKEN
     assert sut.extend(1, first, 100, 0) is Verdict.OVERTAKEN
@@ -94,5 +93,5 @@ def test_a_receipt_of_an_owner_whose_deliveries_were_forgotten_is_good() -> None
     assert sut.settle_span(1, 1, "2.7") == [(1, 1, Verdict.DONE)]
     sut = machine()
     assert sut.settle_span(1, 1, "3.1") == [(1, 1, Verdict.OVERTAKEN)], (
-        "in this epoch it was not delivered"
+        "the message was not delivered in this epoch"
     )

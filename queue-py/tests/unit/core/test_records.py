@@ -1,4 +1,4 @@
-"""A partition's record set by example; `tests/property/test_sequence_sets.py` has its laws."""
+"""Examples for `RecordSet`. `tests/property/test_sequence_sets.py` checks its general laws."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whose answer to a heartbeat lengthens a lease: only that of nodes whose word counts."""
+"""Tests that only current replicas renew a leader's lease."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from message_queue.core.replication import PartitionState, ReplicationConfig, Re
 P = 0
 ME = 0
 OLD, NEW = 5 * MAX_NODES + 1, 7 * MAX_NODES + 2
-"""Epochs of the node that owned the partition when this one was a replica, and of the next one."""
+"""The epochs before and after the partition moved away from this node."""
 
 
 def answer(*records: LogRecord) -> HeartbeatReply:
-    """What node 0, of which the ring wants nothing any more, says to the leader of `OLD`."""
+    """Return the reply of node 0, which the ring no longer assigns, to the old leader."""
     state = PartitionState(P)
     for record in records:
         state.apply(record)
     config = ReplicationConfig(node=ME, nodes=4, incarnation=10, preference=((1, 2, 3),), seed=1)
     core = Replicator(config, {P: state}, 0, 1_000)
-    core.tick(5_000)  # whatever was granted before is over
+    core.tick(5_000)  # Let any earlier lease expire.
     beat = Heartbeat(1, 10, 1, ((P, OLD),), (), 1, ())
     (said,) = [
         message
@@ -44,8 +44,7 @@ def seal(epoch: int, replicas: tuple[int, ...], before: tuple[int, ...] = ()) ->
 
 
 def test_a_replica_that_was_replaced_does_not_renew_the_leader_that_it_had() -> None:
-    """It took part in the election of the next one and has settled: the old leader, which was cut
-    off meanwhile, may count neither on its vote nor on its silence."""
+    """The old leader was isolated during the move and must not count this node as a renewal."""
     handed_over = seal(NEW, (1, 2, 3), (0, 1, 2))
     settled = AppendRecord(P, NEW, (LeaveJoint(1),))
     assert answer(EpochRecord(P, NEW, 1), handed_over, settled).refused == ((P, OLD, NEW),)

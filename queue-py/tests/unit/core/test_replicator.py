@@ -1,4 +1,4 @@
-"""The replication core step by step: the rules that a random run meets too rarely."""
+"""Step-by-step tests of replication rules that random simulations rarely exercise."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def summary(
 
 
 def member(*records: LogRecord) -> PartitionState:
-    """A replica that sealed epoch A, and then logged these."""
+    """Return the state of a voter that sealed epoch A and then applied `records`."""
     state = PartitionState(P)
     state.apply(EpochRecord(P, EPOCH_A, 1))
     state.apply(SealRecord(P, EPOCH_A, 1, summary()))
@@ -73,7 +73,7 @@ def member(*records: LogRecord) -> PartitionState:
 
 
 class Bench:
-    """One node under test; the others are played by the test."""
+    """One node under test. The test plays the role of its peers."""
 
     def __init__(
         self,
@@ -119,15 +119,14 @@ class Bench:
         return [m for t, m in self.last.send if isinstance(m, kind) and to in (None, t)]
 
     def stand(self) -> int:
-        """Time passes until this node stands for election; how much."""
+        """Advance time until the node sends a pre-vote, and return the elapsed milliseconds."""
         began = self.now_ms
         while not any(isinstance(m, PreVote) for _, m in self.later(25).send):
             assert self.now_ms - began < 5_000
         return self.now_ms - began
 
     def sealed_alone(self) -> int:
-        """Node 1 has a majority's votes, and its own disk has its seal; no other has. The epoch,
-        which is B."""
+        """Win an election and sync the seal only on this node. Return the new epoch."""
         self.stand()
         for peer in (0, 2):
             self.hear(peer, PreVoteReply(P, EPOCH_A, True, EPOCH_A, ReplicaStatus.VOTER))
@@ -138,7 +137,7 @@ class Bench:
         return epoch
 
     def elected(self) -> None:
-        """Node 1 becomes the leader of epoch B, all others consenting."""
+        """Win an election and get a majority for the seal, so that the node serves."""
         epoch = self.sealed_alone()
         self.hear(0, AppendReply(P, epoch, 0, False))
         assert [g.epoch for g in self.last.acquired] == [epoch]
@@ -172,7 +171,7 @@ def test_the_leader_itself_ends_that_lease_by_naming_nothing() -> None:
     bench = Bench(member())
     bench.hear(0, Heartbeat(1, 9, 0, (), ()))
     bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1))
-    assert bench.sent(Refusal), "that heartbeat was meant for an earlier life of this node"
+    assert bench.sent(Refusal), "the heartbeat was for an earlier incarnation of this node"
     bench.hear(0, Heartbeat(2, 10, 0, (), ()))
     bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1))
     assert records(bench.last) == ["EpochRecord"]
@@ -181,11 +180,11 @@ def test_the_leader_itself_ends_that_lease_by_naming_nothing() -> None:
 def test_a_peer_that_comes_is_greeted_at_once_by_the_name_of_its_life() -> None:
     bench = Bench(member())
     bench.did(bench.core.peer_connected(0, bench.now_ms))
-    assert [b.peer_incarnation for b in bench.sent(Heartbeat, 0)] == [0], "nothing came from it yet"
+    assert [b.peer_incarnation for b in bench.sent(Heartbeat, 0)] == [0], "not known yet"
     assert not bench.sent(Heartbeat, 2)
     bench.hear(0, Heartbeat(1, 9, 0, (), ()), incarnation=5)
     assert [b.peer_incarnation for b in bench.sent(Heartbeat, 0)] == [5], (
-        "it need not wait for a round"
+        "the reply does not wait for the next round"
     )
     bench.hear(0, Heartbeat(2, 10, 0, (), ()), incarnation=5)
     assert not bench.sent(Heartbeat)
@@ -204,7 +203,7 @@ def test_a_peer_whose_link_was_not_up_is_asked_again() -> None:
     (request,) = bench.sent(RequestVote)
     bench.hear(2, Vote(P, request.epoch, ReplicaStatus.VOTER, summary()))
     bench.did(bench.core.peer_connected(2, bench.now_ms))
-    assert not bench.sent(RequestVote), "it has voted"
+    assert not bench.sent(RequestVote), "the peer has already voted"
 
 
 def test_who_refuses_while_all_are_starting_is_asked_again_soon() -> None:
@@ -239,7 +238,7 @@ def test_a_lease_is_renewed_by_heartbeats_and_given_to_nobody_else() -> None:
 def test_a_lease_needs_a_durable_epoch() -> None:
     bench = Bench(member())
     bench.hear(2, Heartbeat(1, 10, 0, ((P, EPOCH_C),), ()))
-    assert bench.sent(HeartbeatReply)[0].refused, "elected without this node: its epoch first"
+    assert bench.sent(HeartbeatReply)[0].refused, "the new epoch must be stored first"
     bench.hear(2, Heartbeat(2, 10, 0, ((P, EPOCH_C),), ()))
     assert bench.sent(HeartbeatReply)[0].refused, "not durable yet"
     bench.synced()
@@ -265,7 +264,7 @@ def test_a_batch_is_one_record_and_its_answer_waits_for_the_disk() -> None:
     bench.synced()
     assert bench.sent(AppendReply, 0) == [AppendReply(P, EPOCH_A, 2, False)]
     bench.hear(0, Append(P, EPOCH_A, entries))
-    assert not bench.last.persist, "a duplicate is answered, not stored again"
+    assert not bench.last.persist, "a duplicate is acknowledged but not stored again"
     assert bench.sent(AppendReply, 0) == [AppendReply(P, EPOCH_A, 2, False)]
 
 
@@ -310,7 +309,7 @@ def test_records_are_committed_by_a_majority_of_durable_copies() -> None:
     assert (accepted.epoch, accepted.first) == (bench.epoch, 1)
     assert [to for to, m in accepted.effects.send if isinstance(m, Append)] == [0]
     assert not bench.hear(0, AppendReply(P, bench.epoch, 2, False)).committed, (
-        "own copy not durable"
+        "the leader's copy is not durable yet"
     )
     assert [c.upto for c in bench.synced().committed] == [2]
 
@@ -323,7 +322,7 @@ def test_under_load_the_follower_that_the_last_commit_did_without_is_spare() -> 
     def spare() -> list[int]:
         accepted = bench.core.propose(P, (PutDraft(b"", b"x"),), bench.now_ms)
         assert isinstance(accepted, Accepted)
-        assert [to for to, _ in accepted.effects.send] == [0, 2], "both get it all the same"
+        assert [to for to, _ in accepted.effects.send] == [0, 2], "both followers still get it"
         return list(accepted.effects.spare)
 
     def committed_by(*peers: int, upto: int) -> None:
@@ -334,13 +333,13 @@ def test_under_load_the_follower_that_the_last_commit_did_without_is_spare() -> 
     assert spare() == []
     committed_by(0, upto=1)
     assert spare() == [2]
-    committed_by(2, upto=2)  # the other one has become slow
+    committed_by(2, upto=2)  # Now follower 0 is the slow one.
     assert spare() == [0]
-    committed_by(0, 2, upto=3)  # and now this node's own disk
+    committed_by(0, 2, upto=3)  # Now the leader's own disk is the slow one.
     assert spare() == []
     committed_by(0, upto=4)
     bench.now_ms += 10
-    assert spare() == [], "a message now and then goes to both at once"
+    assert spare() == [], "no follower is spare when the leader is idle"
 
 
 def test_neighbours_that_share_a_meta_leave_as_one_entry_and_count_one_by_one() -> None:
@@ -390,7 +389,7 @@ def test_a_blank_node_among_members_does_not_stand_for_election() -> None:
     bench.later(5_000)
     bench.stand()
     bench.hear(0, PreVoteReply(P, 0, True, EPOCH_A, ReplicaStatus.VOTER))
-    assert not bench.last.persist, "one member and a blank node are no majority"
+    assert not bench.last.persist, "one voter and an empty node are not a majority"
 
 
 def test_two_blank_nodes_never_found_a_cluster_without_the_third() -> None:
@@ -435,7 +434,7 @@ def test_a_lost_disk_counts_only_when_witnesses_attest() -> None:
     bench.hear(0, Copies(P, EPOCH_A, (Copy(EPOCH_A, 1, b"", b"x"),), ()))
     assert records(bench.last) == ["CopyRecord"]
     bench.hear(0, RecoveryReply(P, nonce, EPOCH_A, ReplicaStatus.VOTER))
-    assert not bench.last.persist, "one of two others may not know"
+    assert not bench.last.persist, "one witness is not enough"
     bench.hear(2, RecoveryReply(P, nonce, EPOCH_A, ReplicaStatus.VOTER))
     assert records(bench.last) == ["SealRecord"]
     assert not bench.sent(AppendReply)
@@ -470,7 +469,7 @@ def test_an_older_record_outside_the_sealed_union_is_void() -> None:
 
 
 def test_an_acked_message_of_an_absent_replica_does_not_come_back() -> None:
-    """It held the put, was away for the ack and for the election; nobody kept a tombstone."""
+    """The replica holds the put but missed its ack and the election. No tombstone exists."""
     bench = Bench(member(AppendRecord(P, EPOCH_A, (Put(1, b"", b"x"),))))
     bench.hear(2, Seal(P, EPOCH_C, 1, summary(EPOCH_C, ((EPOCH_A, 1, 2),), ())))
     assert not bench.core.state(P).held
@@ -498,12 +497,12 @@ def test_damage_takes_a_node_out_of_the_majority_and_a_leader_out_of_its_place()
 def test_hostile_messages_change_nothing() -> None:
     huge = 2**53
     for message in (
-        RequestVote(P, EPOCH_A, 1, False, 1),  # not the sender's epoch
+        RequestVote(P, EPOCH_A, 1, False, 1),  # The epoch is not the sender's.
         Append(P, EPOCH_C, (Put(1, b"", b""), Put(1, b"", b""))),
         Append(P, EPOCH_C, ()),
         Append(P, EPOCH_C, (Ack(1, ((EPOCH_C, 5, 3),)),)),
         Append(P, EPOCH_C, (Ack(2, ((huge, 1, 1),)),)),
-        Seal(P, EPOCH_C, 1, summary(EPOCH_C, (), ((EPOCH_A, 1, 1),))),  # held, not covered
+        Seal(P, EPOCH_C, 1, summary(EPOCH_C, (), ((EPOCH_A, 1, 1),))),  # Held but not covered.
         Seal(P, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, (), ((EPOCH_A, 2**43, b"\1"),), ())),
         Seal(P, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, ((EPOCH_A, 1, huge),), ((64, 0, b"\1"),), ())),
         Seal(P, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, ((EPOCH_A, 1, huge),), ((64, 0, b"\0"),), ())),
@@ -520,7 +519,7 @@ def test_hostile_messages_change_nothing() -> None:
 
 
 def test_a_silent_leader_is_replaced_within_two_seconds() -> None:
-    """At the lease's end if its connection broke; after some patience if it only hangs."""
+    """The election starts after the election timeout, or at lease expiry after a disconnect."""
     bench = Bench(member())
     bench.hear(0, Heartbeat(1, 10, 0, ((P, EPOCH_A),), ()))
     assert 900 <= bench.stand() < 1_500
@@ -538,12 +537,12 @@ def test_a_node_whose_clock_went_back_with_its_disk_is_told_so() -> None:
 
 
 def test_a_ring_that_nobody_can_tell_any_more_stops_no_election() -> None:
-    """Who knew it asked for this vote, and lost its disk before it told what is in that ring."""
+    """A candidate used this ring version and lost its disk before it shared the ring itself."""
     bench = Bench(member(EpochRecord(P, EPOCH_C, 4)))
     bench.later(600)
     bench.stand()
     bench.hear(0, PreVoteReply(P, EPOCH_A, True, EPOCH_C, ReplicaStatus.VOTER))
-    assert {m.ring for m in bench.sent(RequestVote)} == {4}, "replicas accept none below their own"
+    assert {m.ring for m in bench.sent(RequestVote)} == {4}, "replicas reject lower versions"
     (record,) = bench.last.persist
     assert isinstance(record, EpochRecord)
     assert record.ring == 4

@@ -1,4 +1,4 @@
-"""The ring: the same everywhere, even, and moved little by a join."""
+"""Tests for the hash ring: stable hashes, even load, and little movement on a join."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from message_queue.core.placement.ring import PARTITIONS, HashRing, partition_of
 
 
 def test_hashes_never_change() -> None:
-    """Fixed for ever: a node of another version must find the same queue in the same place."""
+    """Nodes of different releases must place a queue on the same partition and replicas."""
     assert stable_hash("queue/jobs") == 18081859006871735185
     assert partition_of("jobs") == stable_hash("queue/jobs") % PARTITIONS
     assert HashRing((0, 1, 2), 128, 3).preference[:4] == (
@@ -30,7 +30,7 @@ def test_every_partition_has_distinct_replicas() -> None:
 
 
 def test_load_is_even_enough() -> None:
-    """sigma of the share of the hash space is about 1/sqrt(virtual nodes)."""
+    """The standard deviation of a node's share is about 1/sqrt(virtual nodes)."""
     ring = HashRing((0, 1, 2), 128, 1)
     shares = [0] * 3
     for i in range(20_000):
@@ -41,7 +41,7 @@ def test_load_is_even_enough() -> None:
 def test_a_join_moves_about_one_nth() -> None:
     before, after = HashRing(range(4), 128, 1), HashRing(range(5), 128, 1)
     moved = [p for p in range(PARTITIONS) if before.preference[p] != after.preference[p]]
-    assert all(after.preference[p] == (4,) for p in moved), "only to the new node"
+    assert all(after.preference[p] == (4,) for p in moved), "partitions move only to the new node"
     assert 1 <= len(moved) <= 2 * PARTITIONS // 5
 
 
@@ -49,5 +49,5 @@ def test_a_join_moves_about_one_nth() -> None:
     ("members", "points", "copies"), [((), 1, 1), ((0, 0), 1, 1), ((0,), 0, 1), ((0,), 1, 0)]
 )
 def test_nonsense_is_refused(members: tuple[int, ...], points: int, copies: int) -> None:
-    with pytest.raises(ValueError, match=r"a ring needs|counted from"):
+    with pytest.raises(ValueError, match=r"a ring needs|must be at least 1"):
         HashRing(members, points, copies)

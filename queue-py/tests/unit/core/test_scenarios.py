@@ -1,4 +1,4 @@
-"""The scenario files (``tests/scenarios``) as tests, and the runner's own verdicts."""
+"""Tests that replay the files in `tests/scenarios`, and tests of the scenario runner."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Frames: every byte of a small log cut, flipped, and followed by more."""
+"""Tests for scanning frames in a segment that is truncated or corrupted at every byte."""
 
 from __future__ import annotations
 

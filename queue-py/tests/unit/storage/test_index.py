@@ -1,4 +1,4 @@
-"""The index by example; `tests/property/test_index_model.py` compares it with a dict."""
+"""Examples for the index. `tests/property/test_index_model.py` compares it with a dict."""
 
 from __future__ import annotations
 
@@ -21,4 +21,4 @@ def test_spans_are_dropped_with_their_first_and_their_last() -> None:
     assert index.count() == 13
     index.drop_spans(7, ((EPOCH, 1, 40),))
     assert index.count() == 0
-    assert not index.live, "nothing keeps the segment"
+    assert not index.live, "the segment has no live puts"

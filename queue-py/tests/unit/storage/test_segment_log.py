@@ -1,4 +1,4 @@
-"""The writer: order, group commit, rotation, and every way a disk says no."""
+"""Tests for `SegmentLog`: ordering, group commit, segment rotation and disk failures."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from message_queue.storage.segments import (
 
 
 class Bench:
-    """A log with everything it reported."""
+    """A log and everything that it has reported."""
 
     def __init__(
         self, directory: Path, segment_bytes: int = 1 << 20, fsync: Fsync = Fsync.ALWAYS
@@ -46,12 +46,11 @@ class Bench:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(10):
-            while not condition():  # noqa: ASYNC110 - polls what has no event
+            while not condition():  # noqa: ASYNC110 - There is no event to wait for.
                 await asyncio.sleep(0.005)
 
     def slow(self, disk: bool) -> None:
-        """As after syncs that took long: the thread writes (or else the loop, whatever the disk of
-        this machine is like)."""
+        """Force writes onto the writer thread or the event loop, whatever the disk's real speed."""
         self.log._threaded_batches_left = 1 << 30 if disk else 0
         self.log._slow_sync_fraction = -1e9
 
@@ -59,7 +58,7 @@ class Bench:
         await self.until(lambda: len(self.durable) >= count)
 
 
-SLOW = pytest.mark.parametrize("slow", [False, True], ids=["by the loop", "by the thread"])
+SLOW = pytest.mark.parametrize("slow", [False, True], ids=["inline", "threaded"])
 
 
 def on_disk(directory: Path) -> list[bytes]:
@@ -152,7 +151,7 @@ async def test_what_comes_while_the_thread_writes_follows_in_order(
     bench.log.append(b"fits", 9)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    # More than fits into this segment: the writer task is wanted, and has to wait its turn.
+    # These overflow the segment, so they need the writer task, which must wait for the thread.
     for n in range(1, 9):
         bench.log.append(b"%d" % n * 100, n)
         await asyncio.sleep(0)
@@ -174,7 +173,7 @@ async def test_a_listener_that_fails_halts_the_node(tmp_path: Path) -> None:
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
 
     def fails(written: list[WrittenRecord[int]]) -> None:
-        raise ValueError("a step of the core")
+        raise ValueError("simulated failure in the core")
 
     bench.log._on_durable = fails
     bench.log.append(b"stored", 0)
@@ -323,7 +322,7 @@ async def test_a_failed_sync_moves_the_batch_to_a_new_segment(
     await bench.written(2)
     assert segment_of(bench.durable[1].locator) > first
     await bench.log.close()
-    # The old file ends at its last synced byte: nothing in it is of doubtful standing.
+    # The old file is truncated to its last synced byte.
     assert segment_path(tmp_path, first).stat().st_size == len(HEADER) + len(b"one") + 10
     assert on_disk(tmp_path) == [b"one", b"two"]
     assert bench.halts == []

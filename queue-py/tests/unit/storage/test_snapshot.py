@@ -1,4 +1,4 @@
-"""The index snapshot: it spares a start the log, and is never believed against its segments."""
+"""Tests for index snapshots, which shorten recovery but must always agree with the segments."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from queue_support.queue_store import EPOCH, StoreBench, ack, plain_puts, puts, 
 
 
 async def write_with_snapshot(directory: Path) -> StoreBench:
-    """Two partitions, a snapshot in the middle, and records behind it; closed."""
+    """Write two partitions with a snapshot in the middle of the log, then close the store."""
     bench = await StoreBench(directory, segment_bytes=2048).open()
     bench.persist(EpochRecord(1, EPOCH, 1), seal(1), EpochRecord(2, EPOCH, 1), seal(2))
     bench.persist(plain_puts(1, 1, 3))
@@ -31,7 +31,7 @@ async def write_with_snapshot(directory: Path) -> StoreBench:
 
 
 def seen(found: RecoveryResult) -> tuple[object, ...]:
-    """What a start makes of a directory."""
+    """Return the recovered states and index in a form that can be compared."""
     return tuple(
         (p, found.states[p].summary(), found.states[p].status, list(found.index.lsns(p)))
         for p in sorted(found.states)
@@ -71,15 +71,14 @@ async def test_a_snapshot_with_any_byte_cut_or_flipped_is_ignored(tmp_path: Path
     assert found.has_unusable_snapshot
     assert "damaged" in found.warnings[0]
     assert seen(found) == expected
-    # A store that starts says so once and does without it.
+    # Opening the store deletes the damaged snapshot.
     bench = await StoreBench(tmp_path).open()
     assert not path.exists()
     await bench.store.close()
 
 
 async def test_segments_cut_behind_a_snapshot_withdraw_what_only_it_knew(tmp_path: Path) -> None:
-    """The promise, the seal, every put and every ack that it vouches for was durable: a log that
-    ends earlier is no torn tail."""
+    """Everything in a snapshot was durable, so a shorter log is data loss and not a torn write."""
     await write_with_snapshot(tmp_path)
     snapshot = read(snapshot_path(tmp_path))
     assert snapshot is not None
@@ -94,7 +93,7 @@ async def test_segments_cut_behind_a_snapshot_withdraw_what_only_it_knew(tmp_pat
         found = recover(tmp_path)
         assert any("ahead" in warning for warning in found.warnings)
         assert found.states[1].current_epoch == EPOCH
-        # The last record but the clock's is partition 1's ack: it may not be forgotten.
+        # The last record before the clock record is an ack in partition 1, which was lost.
         assert found.states[1].status is ReplicaStatus.RECOVERING
         assert any(record.partition == 1 for record in found.withdrawn)  # type: ignore[union-attr]
     segment_path(tmp_path, mark.segment).write_bytes(whole[: mark.size])
@@ -141,13 +140,13 @@ async def test_a_segment_goes_only_when_no_snapshot_rests_on_it(tmp_path: Path) 
     bench.persist(EpochRecord(1, EPOCH, 1), seal(1))
     for first in range(1, 201, 5):
         bench.persist(plain_puts(1, first, 4))
-        # Nothing is left of the first segments, and a part of the later ones.
+        # Ack all messages in the first segments and most of those in the later ones.
         bench.persist(ack(1, first + 4, *range(first, first + (4 if first < 120 else 3))))
         await bench.settled()
     assert await bench.store.compactor.snapshot()
     under = set(list_segments(tmp_path))
     await bench.store.compact()
-    assert under - set(list_segments(tmp_path)), "nothing was deleted under the snapshot"
+    assert under - set(list_segments(tmp_path)), "compaction deleted no segment"
     snapshot = read(snapshot_path(tmp_path))
     assert snapshot is not None
     assert {mark.segment for mark in snapshot.end.marks} <= set(list_segments(tmp_path))
@@ -180,7 +179,7 @@ async def test_a_full_disk_takes_no_snapshot_and_keeps_none(tmp_path: Path) -> N
 async def test_a_snapshot_is_worth_it_by_what_a_start_would_replay_and_by_what_was_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Batches cost a start little; a snapshot, which costs by the message, waits for many."""
+    """Runs are cheap to replay but not to snapshot, so a snapshot waits for many of them."""
     monkeypatch.setattr(compaction, "MIN_SNAPSHOT_REPLAY_COST", 100)
     bench = await StoreBench(tmp_path, segment_bytes=1 << 20).open()
     compactor = bench.store.compactor
@@ -190,8 +189,8 @@ async def test_a_snapshot_is_worth_it_by_what_a_start_would_replay_and_by_what_w
         bench.persist(plain_puts(1, at, 320))
         at += 320
     await bench.settled()
-    assert 100 < compactor.pending_replay_cost < 130, "ten for the puts of a run, one for the run"
-    assert not compactor.is_snapshot_due, "less was written than four snapshots take"
+    assert 100 < compactor.pending_replay_cost < 130, "each run costs 1 + 320 / 32"
+    assert not compactor.is_snapshot_due, "the log is smaller than four snapshots"
     for _ in range(10):
         bench.persist(plain_puts(1, at, 320, size=2_000))
         at += 320
@@ -203,7 +202,7 @@ async def test_a_snapshot_is_worth_it_by_what_a_start_would_replay_and_by_what_w
         bench.persist(plain_puts(1, at, 320, size=2_000))
         at += 320
     await bench.settled()
-    assert not compactor.is_snapshot_due, "a start would replay nine runs"
+    assert not compactor.is_snapshot_due, "recovery would replay only nine runs"
     await bench.store.close()
 
 
@@ -216,6 +215,6 @@ async def test_a_start_counts_what_it_replayed(tmp_path: Path) -> None:
     await bench.store.close()
     await bench.open()
     assert tail <= bench.store.compactor.pending_replay_cost <= tail + 3, (
-        "or it would never write one"
+        "otherwise a snapshot might never become due"
     )
     await bench.store.close()

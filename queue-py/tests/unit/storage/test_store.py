@@ -1,4 +1,4 @@
-"""The store: what was persisted is there after a restart, and compaction never changes that."""
+"""Tests for `Store`: persisted records survive restarts, compaction and damage."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_of_a_run_what_was_acked_before_it_was_written_is_not_indexed(
 ) -> None:
     bench = await StoreBench(tmp_path).open()
     bench.persist(seal(1))
-    bench.persist(plain_puts(1, 1020, 10))  # across two blocks of the index
+    bench.persist(plain_puts(1, 1020, 10))  # This spans two index blocks.
     bench.persist(ack(1, 1030, 1021, 1024, 1029))
     await bench.settled()
     left = {seq: b'"%d"' % seq for seq in (1020, 1022, 1023, 1025, 1026, 1027, 1028)}
@@ -88,7 +88,7 @@ async def test_compaction_gives_space_back_and_changes_nothing(tmp_path: Path) -
         for partition in (1, 2):
             first = seq[partition]
             bench.persist(puts(partition, first, 5))
-            # Every fourth message of partition 1 stays, nothing of partition 2.
+            # Keep one message in every fourth round of partition 1, and none of partition 2.
             keep = {first} if partition == 1 and round_ % 4 == 0 else set()
             gone = [s for s in range(first, first + 5) if s not in keep]
             bench.persist(ack(partition, first + 5, *gone))
@@ -106,7 +106,7 @@ async def test_compaction_gives_space_back_and_changes_nothing(tmp_path: Path) -
     assert {p: again.store.states[p].summary() for p in (1, 2)} == views
     assert again.store.states[1].current_epoch == EPOCH
     assert await again.bodies(1) == bodies
-    # Later records still fall into place, and a second round works on what the first one wrote.
+    # Later records still apply, and a second round compacts the output of the first.
     again.persist(ack(1, seq[1], *bodies))
     again.persist(puts(1, seq[1] + 1, 1))
     await again.settled()
@@ -155,10 +155,10 @@ async def test_a_cut_at_every_byte_recovers_a_prefix(tmp_path: Path) -> None:
         assert found.damaged == {}
         state = found.states.get(1)
         held = tuple(seq for _, seq in state.held.lsns()) if state else ()
-        assert held in ((), (1, 2, 3), (1, 3), (1, 3, 5, 6)), "a run is there as a whole or not"
+        assert held in ((), (1, 2, 3), (1, 3), (1, 3, 5, 6)), "a run is atomic"
         assert {unpack_lsn(lsn)[1] for lsn in found.index.lsns(1)} == set(held)
         assert not found.withdrawn
-        # What is cut stays cut: a second start finds a clean log.
+        # The truncation is permanent, so a second recovery finds a clean log.
         again = recover(directory)
         assert again.cut_bytes == 0
         assert again.frames == found.frames
@@ -178,7 +178,7 @@ async def test_a_flip_of_every_byte_withdraws_the_partition_or_cuts_the_tail(
     for at in range(len(data)):
         broken = bytearray(data)
         broken[at] ^= 0x10
-        # In a segment that is not the last one, nothing is ever taken for a torn tail.
+        # Add a second segment, because only the last one can have a torn end.
         segment_path(directory, 1).write_bytes(broken)
         segment_path(directory, 2).write_bytes(HEADER)
         found = recover(directory)
@@ -186,7 +186,7 @@ async def test_a_flip_of_every_byte_withdraws_the_partition_or_cuts_the_tail(
         assert segment_path(directory, 1).stat().st_size == len(data)
         assert 1 in found.damaged
         state = found.states[1]
-        # The seal that follows the promise says all that the promise said.
+        # The seal that follows the vote supersedes it.
         before_the_seal = at < promise.end
         assert state.status is (
             ReplicaStatus.VOTER if before_the_seal else ReplicaStatus.RECOVERING
@@ -209,7 +209,7 @@ async def test_a_damaged_segment_goes_to_quarantine_and_its_good_part_stays(
     assert list_segments(tmp_path / "quarantine") == [1]
     assert list(await bench.bodies(1)) == [5, 6]
     await bench.store.close()
-    # The next start finds no damage, and still knows that the partition is not whole.
+    # The next startup finds no damage, but the partition is still recovering.
     again = await StoreBench(tmp_path).open()
     assert not again.store.recovered.damaged
     assert again.store.states[1].status is ReplicaStatus.RECOVERING
@@ -230,7 +230,7 @@ async def test_damage_before_a_checkpoint_costs_nothing(tmp_path: Path) -> None:
     await bench.store.close()
     path = segment_path(tmp_path, 1)
     data = bytearray(path.read_bytes())
-    data[len(HEADER) + 12] ^= 1  # in the seal
+    data[len(HEADER) + 12] ^= 1  # This byte is in the seal.
     path.write_bytes(data)
     found = recover(tmp_path)
     assert found.damaged
@@ -274,14 +274,17 @@ async def test_a_segment_that_is_mostly_needed_stays_as_it_is(tmp_path: Path) ->
 async def test_the_disk_does_not_grow_while_all_but_one_message_a_segment_is_acked(
     tmp_path: Path,
 ) -> None:
-    """rabbitmq #13113. Sizes differ, so that counting messages instead of bytes would not do."""
+    """Regression test for the problem in rabbitmq #13113.
+
+    The message sizes differ, so counting messages instead of bytes would fail.
+    """
     bench = await StoreBench(tmp_path).open()
     bench.persist(seal(1))
     seq, kept, most = 1, 0, 0
     for round_ in range(60):
         bench.persist(puts(1, seq, 1, size=3000))
         bench.persist(puts(1, seq + 1, 9, size=10))
-        # Now the large one stays for good, now a small one.
+        # In some rounds the large message is never acked, and in others a small one.
         stays = seq if round_ % 20 == 0 else seq + 1 if round_ % 3 == 0 else None
         gone = [s for s in range(seq, seq + 10) if s != stays]
         bench.persist(ack(1, seq + 10, *gone))

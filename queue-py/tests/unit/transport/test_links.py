@@ -1,4 +1,4 @@
-"""Links between nodes of the queue: order, batching, refusals, loss, reconnection."""
+"""Tests for the queue's peer links: ordering, batching, rejection, loss and reconnection."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from testkit.cluster import free_port
 
 
 class Side:
-    """One node's links and what they told."""
+    """One node's transport and the events that it has reported."""
 
     def __init__(self, position: int, ports: Sequence[int], /, **changes: object) -> None:
         self.port = ports[position]
@@ -47,7 +47,7 @@ class Side:
             on_batch=lambda p, i, messages: self.frames.append((p, i, list(messages))),
             on_up=lambda hello: self.up.append(hello.addr),
             on_down=self.down.append,
-            secret=secret,  # type: ignore[arg-type]  # a test's keyword
+            secret=secret,  # type: ignore[arg-type]  # It comes from **changes.
             client_ssl=None,
             on_left=self.dismissed.append,
             has_left=self.departed.__contains__,
@@ -76,7 +76,7 @@ class Side:
 
 @asynccontextmanager
 async def pair(**changes: object) -> AsyncIterator[tuple[Side, Side]]:
-    """Two nodes; the changes are the second's."""
+    """Start two nodes. `changes` overrides the second node's identity or secret."""
     ports = [free_port(), free_port()]
     sides = Side(0, ports, secret=changes.pop("first_secret", None)), Side(1, ports, **changes)
     try:
@@ -90,7 +90,7 @@ async def pair(**changes: object) -> AsyncIterator[tuple[Side, Side]]:
 
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - the condition is not ours to signal
+        while not condition():  # noqa: ASYNC110 - There is no event to wait for.
             await asyncio.sleep(0.005)
 
 
@@ -102,7 +102,7 @@ async def test_messages_arrive_in_order_with_the_senders_incarnation() -> None:
         await until(lambda: len(b.received()) == 500)
         assert [m.epoch for m in b.received()] == list(range(500))  # type: ignore[union-attr]
         assert {(p, i) for p, i, _ in b.frames} == {(0, 10)}
-        assert len(b.frames) < 500, "what gathers leaves together"
+        assert len(b.frames) < 500, "messages are batched into frames"
 
 
 async def test_one_message_to_several_peers_is_encoded_once_and_announced_addresses_are_told() -> (
@@ -158,7 +158,7 @@ async def test_a_broken_link_is_told_and_mended() -> None:
 
 
 async def test_a_peer_that_dials_is_dialled_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However often it was tried in vain before."""
+    """The reconnection backoff from earlier failures must not apply."""
     monkeypatch.setattr(module, "RECONNECT_S", (60.0, 60.0))
     ports = [free_port(), free_port()]
     first, second = Side(0, ports), Side(1, ports)
@@ -202,14 +202,14 @@ async def test_strangers_are_refused(
     changes: dict[str, object], why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with pair(**changes) as (node, stranger):
-        await until(lambda: f"refused a link from 127.0.0.1: {why}" in caplog.text)
+        await until(lambda: f"rejected a link from 127.0.0.1: {why}" in caplog.text)
         assert not node.links.connected
         assert not stranger.links.connected
 
 
 async def test_who_may_have_joined_meanwhile_is_listened_to() -> None:
     ports = [free_port() for _ in range(4)]
-    # Node 0 knows of three; node 3 came later, and all of them know where node 0 is.
+    # Node 0 knows only three nodes. Node 3 joined later and knows node 0.
     old, new = Side(0, ports[:3]), Side(3, ports)
     old.new.add(3)
     await old.start()
@@ -219,7 +219,8 @@ async def test_who_may_have_joined_meanwhile_is_listened_to() -> None:
         new.links.send(0, PreVote(1, 2))
         await until(lambda: old.frames)
         assert old.frames == [(3, 13, [PreVote(1, 2)])]
-        assert not old.links.send(3, PreVote(1, 2))  # not before the ring says who that is
+        # Node 0 connects only once the ring names node 3.
+        assert not old.links.send(3, PreVote(1, 2))
         old.links.add(3, f"http://127.0.0.1:{ports[3]}")
         await until(lambda: len(old.up) == 1)
     finally:
@@ -248,8 +249,8 @@ async def test_a_peer_that_does_not_read_gets_a_bounded_number_of_messages_in_th
         piece, sent = bytes(module.OUTBOX_BYTES // 8), 0
         while a.links.send(1, ConsumerLeases(sent, 64, piece)):
             sent += 1
-            await asyncio.sleep(0)  # a turn of the loop writes what it can
-            assert sent < 100, "nobody takes them"
+            await asyncio.sleep(0)  # Let the event loop write what it can.
+            assert sent < 100, "the outbox must fill up"
         incoming.stream.transport.resume_reading()
         await until(lambda: len(b.received()) == sent)
         assert [m.partition for m in b.received()] == list(range(sent))  # type: ignore[union-attr]
@@ -263,8 +264,8 @@ async def test_who_meets_a_node_that_has_left_tells_it_so_and_does_not_take_it_f
         await member.start()
         await departed.start()
         async with asyncio.timeout(20):
-            # Both have dialled by then, again and again.
-            while len(departed.dismissed) < 3:  # noqa: ASYNC110 - a condition without an event
+            # By then, both nodes have tried to connect several times.
+            while len(departed.dismissed) < 3:  # noqa: ASYNC110 - There is no event to wait for.
                 await asyncio.sleep(0.01)
         assert set(departed.dismissed) == {0}
         assert member.dismissed == []
