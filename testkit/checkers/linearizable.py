@@ -90,8 +90,8 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
     entries.sort()
     size = len(entries)
     head, tail = size, size + 1  # Sentinel nodes.
-    following = [*range(1, size), tail, 0 if size else tail, tail]
-    previous = [head, *range(size - 1), head, size - 1 if size else head]
+    next_entry = [*range(1, size), tail, 0 if size else tail, tail]
+    previous_entry = [head, *range(size - 1), head, size - 1 if size else head]
     if size == 0:
         return _SearchResult(True, 0)
     positions_of: dict[int, list[int]] = {}
@@ -100,10 +100,10 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
     remaining = sum(1 for positions in positions_of.values() if len(positions) == 2)
 
     state: Any = model.initial()
-    linearized = 0
+    linearized = 0  # A bit set of operation numbers.
     seen = {(0, state)}
     stack: list[tuple[int, Any]] = []  # (position of the call, state before it)
-    cursor = following[head]
+    cursor = next_entry[head]
     while remaining:
         if cursor != tail and entries[cursor][1] == 0:
             number = entries[cursor][2]
@@ -116,13 +116,13 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
                     seen.add(configuration)
                     stack.append((cursor, state))
                     linearized, state = configuration
-                    for position_index in positions_of[number]:
-                        following[previous[position_index]] = following[position_index]
-                        previous[following[position_index]] = previous[position_index]
+                    for entry in positions_of[number]:
+                        next_entry[previous_entry[entry]] = next_entry[entry]
+                        previous_entry[next_entry[entry]] = previous_entry[entry]
                     remaining -= len(positions_of[number]) == 2
-                    cursor = following[head]
+                    cursor = next_entry[head]
                     continue
-            cursor = following[cursor]
+            cursor = next_entry[cursor]
             continue
         # This is the end of the list or the return of an operation that has not been linearized, so
         # the last choice was wrong. Backtrack.
@@ -131,11 +131,11 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
         cursor, state = stack.pop()
         number = entries[cursor][2]
         linearized &= ~(1 << number)
-        for position_index in reversed(positions_of[number]):
-            following[previous[position_index]] = position_index
-            previous[following[position_index]] = position_index
+        for entry in reversed(positions_of[number]):
+            next_entry[previous_entry[entry]] = entry
+            previous_entry[next_entry[entry]] = entry
         remaining += len(positions_of[number]) == 2
-        cursor = following[cursor]
+        cursor = next_entry[cursor]
     return _SearchResult(True, len(seen))
 
 

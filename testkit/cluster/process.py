@@ -7,7 +7,6 @@ import atexit
 import functools
 import os
 import shutil
-import signal
 import ssl
 import subprocess
 import sys
@@ -20,6 +19,7 @@ from typing import IO, Final
 from testkit.cluster import forked, windows
 from testkit.cluster.http import HttpClient, Reply
 from testkit.cluster.waiting import TIMEOUT_SCALE
+from testkit.vendor import process_control
 
 DEFAULT_TIMEOUT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.02
@@ -121,7 +121,7 @@ class NodeProcess:
             stderr=subprocess.STDOUT,
             cwd=self._cwd,
             env=env,
-            creationflags=windows.OWN_CONSOLE,
+            creationflags=process_control.OWN_CONSOLE,
         )
 
     @property
@@ -169,7 +169,7 @@ class NodeProcess:
         """
         assert self._child is not None, f"{self.name} was never started"
         if sys.platform == "win32":
-            await asyncio.to_thread(windows.interrupt, self.pid)
+            await asyncio.to_thread(process_control.terminate, self.pid)
         else:
             self._child.terminate()
         return await self.wait(timeout_s)
@@ -198,17 +198,11 @@ class NodeProcess:
 
     def pause(self) -> None:
         """Suspend the process with SIGSTOP or its Windows equivalent."""
-        if sys.platform == "win32":
-            windows.pause(self.pid)
-        else:
-            os.kill(self.pid, signal.SIGSTOP)
+        process_control.pause(self.pid)
 
     def resume(self) -> None:
         """Resume the process with SIGCONT or its Windows equivalent."""
-        if sys.platform == "win32":
-            windows.resume(self.pid)
-        else:
-            os.kill(self.pid, signal.SIGCONT)
+        process_control.resume(self.pid)
 
     # Waiting for output
 

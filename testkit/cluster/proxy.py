@@ -232,9 +232,9 @@ class LinkProxy:
                 pumps.create_task(_pump(target_reader, writer, self._backward))
             # Both sides have sent EOF. Close gracefully, because a reset would discard data that
             # has not been sent or read yet.
-            for each in (writer, target_writer):
-                each.close()
-                await each.wait_closed()
+            for stream in (writer, target_writer):
+                stream.close()
+                await stream.wait_closed()
         except* OSError:
             pass  # A side disconnected or the target refused. The finally block resets both sides.
         except* asyncio.CancelledError:

@@ -199,7 +199,7 @@ async def data_dir_of_other_node_is_rejected(service: Service, root: Path) -> No
         cluster.start(0)
         await node.wait_url(cluster.url(0, "/healthz"), tls=cluster.tls)
         assert await node.terminate() == 0
-        await _assert_startup_fails(service, _with_flag(flags, "--id", "somebody-else"), root)
+        await _assert_startup_fails(service, _with_flag(flags, "--id", "other-node"), root)
     finally:
         cluster.close()
 

@@ -1,8 +1,8 @@
 """A simulated cluster: its nodes, their disks and clocks, and the network between them.
 
-A node is any object that implements the `Node` protocol. It interacts with the world only through
-its `Host`. The world delivers no events to a crashed node, defers events for a paused node, and
-lets the harness check its invariants after each event.
+A node is any object that implements the `SimulatedNode` protocol. It interacts with the world only
+through its `Host`. The world delivers no events to a crashed node, defers events for a paused node,
+and lets the harness check its invariants after each event.
 """
 
 from __future__ import annotations
