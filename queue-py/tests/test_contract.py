@@ -16,7 +16,7 @@ def target(tmp_path_factory):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("check", contract.CHECKS, ids=contract.name)
-async def test_the_common_contract(check, target):
+async def test_common_contract(check, target):
     await check(target)
 
 

@@ -25,9 +25,12 @@ engine = pytest.importorskip("schemathesis.engine")
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
-STREAMS = ("/events", "/stream")  # These never end.
-MOVING = ("/admin/join", "/admin/leave")  # These would change the cluster under test.
-ALIKE = ("/extend", "/queues/{queue}/peek")  # Similar to /nack and /consume, so only fuzzed.
+STREAMING_PATHS = ("/events", "/stream")  # These never end.
+MEMBERSHIP_PATHS = ("/admin/join", "/admin/leave")  # These would change the cluster under test.
+REDUNDANT_PATHS = (
+    "/extend",
+    "/queues/{queue}/peek",
+)  # Similar to /nack and /consume, so only fuzzed.
 CHECKS = (
     "not_a_server_error",
     "status_code_conformance",
@@ -40,35 +43,35 @@ CHECKS = (
 )
 
 
-class Outcome:
+class ConformanceResult:
     """The request counts and the failures of a schemathesis run."""
 
     def __init__(self) -> None:
         self.sent = 0
-        self.refused = 0
-        self.wrong: set[str] = set()
+        self.rejected = 0
+        self.failures: set[str] = set()
 
-    def take(self, event: Any) -> None:
+    def record(self, event: Any) -> None:
         """Record the results of a finished scenario."""
         recorder = event.recorder
-        self.wrong |= {
+        self.failures |= {
             f"{event.label}: {check.name}: {check.failure_info.failure.message}"
             for checks in recorder.checks.values()
             for check in checks
             if check.failure_info is not None
         }
-        for each in recorder.interactions.values():
-            if each.response is None:
-                self.wrong.add(f"{event.label}: no response to {each.request.uri}")
+        for interaction in recorder.interactions.values():
+            if interaction.response is None:
+                self.failures.add(f"{event.label}: no response to {interaction.request.uri}")
                 continue
             self.sent += 1
-            self.refused += each.response.status_code >= 400
+            self.rejected += interaction.response.status_code >= 400
 
 
-def narrowed(document: Any) -> Any:
+def without_slow_operations(document: Any) -> Any:
     """Remove streams and long polls from the document, and also batches unless fuzzing."""
     paths, schemas = document["paths"], document["components"]["schemas"]
-    for path in (*STREAMS, *MOVING, *(() if EXAMPLES else ALIKE)):
+    for path in (*STREAMING_PATHS, *MEMBERSHIP_PATHS, *(() if EXAMPLES else REDUNDANT_PATHS)):
         del paths[path]
     query = paths["/consume"]["get"]["parameters"]
     query[:] = [parameter for parameter in query if parameter["name"] != "wait_ms"]
@@ -79,7 +82,7 @@ def narrowed(document: Any) -> Any:
     return document
 
 
-def conformance(url: str, document: Any) -> Outcome:
+def check_conformance(url: str, document: Any) -> ConformanceResult:
     """Test the operations in `document` against the node at `url`."""
     config = schemathesis.Config.from_dict(
         {
@@ -97,14 +100,14 @@ def conformance(url: str, document: Any) -> Outcome:
             "checks": {"enabled": False, **{name: {"enabled": True} for name in CHECKS}},
         }
     )
-    found = Outcome()
-    schema = schemathesis.openapi.from_dict(narrowed(document), config=config)
+    result = ConformanceResult()
+    schema = schemathesis.openapi.from_dict(without_slow_operations(document), config=config)
     for event in engine.from_schema(schema).execute():
         if isinstance(event, engine.events.NonFatalError | engine.events.FatalError):
-            found.wrong.add(str(event))
+            result.failures.add(str(event))
         elif isinstance(event, engine.events.ScenarioFinished):
-            found.take(event)
-    return found
+            result.record(event)
+    return result
 
 
 @pytest.fixture(scope="module")
@@ -114,12 +117,12 @@ def target(tmp_path_factory):
 
 
 @pytest.mark.timeout(300 + 5 * EXAMPLES)
-def test_every_answer_is_as_documented(target):
+def test_responses_match_openapi_document(target):
     async def document():
         async with target.cluster.client(0) as client:
             return (await client.get("/openapi.json")).json
 
-    found = conformance(target.cluster.url(0), asyncio.run(document()))
-    assert not found.wrong, "\n".join(sorted(found.wrong)[:20])
-    assert found.sent > 250
-    assert found.refused > 150
+    result = check_conformance(target.cluster.url(0), asyncio.run(document()))
+    assert not result.failures, "\n".join(sorted(result.failures)[:20])
+    assert result.sent > 250
+    assert result.rejected > 150

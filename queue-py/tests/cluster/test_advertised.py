@@ -15,29 +15,29 @@ from testkit.cluster import HttpClient, LinkProxy, NodeProcess, Reply, Reservati
 
 
 @pytest.mark.cluster
-async def test_nodes_are_named_as_they_advertise(tmp_path: Path) -> None:
+async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
     with ExitStack() as stack:
         inside = [Reservation(), Reservation()]
         outside = [stack.enter_context(closing(LinkProxy(each.address))).address for each in inside]
         nodes = []
-        for name, listens, advertised in zip("ab", inside, outside, strict=True):
-            stack.callback(listens.release)
+        for name, reservation, advertised in zip("ab", inside, outside, strict=True):
+            stack.callback(reservation.release)
             argv = [
                 sys.executable,
                 str(MAIN),
                 f"--id={name}",
-                f"--addr={listens.address}",
+                f"--addr={reservation.address}",
                 f"--advertise_addr={advertised}",
                 f"--peers={','.join(outside)}",
             ]
             node = NodeProcess(name, argv, log=tmp_path / f"{name}.log", cwd=tmp_path, fork=True)
             nodes.append(stack.enter_context(node))
-        for node, listens in zip(nodes, inside, strict=True):
-            await node.wait_url(f"http://{listens.address}/readyz")
+        for node, reservation in zip(nodes, inside, strict=True):
+            await node.wait_url(f"http://{reservation.address}/readyz")
 
-        async def is_sent_on() -> bool:
+        async def redirects_to_advertised_owner() -> bool:
             """Return whether the owner accepts a same-origin produce, and the other node names it."""
-            said = {}
+            responses = {}
             for address in outside:
                 async with HttpClient("127.0.0.1", int(address.partition(":")[2])) as client:
                     ring = await client.get("/ring")
@@ -51,13 +51,13 @@ async def test_nodes_are_named_as_they_advertise(tmp_path: Path) -> None:
                 assert isinstance(reply, Reply)
                 assert [each["addr"] for each in ring.json["nodes"]] == outside
                 assert reply.status != 403
-                said[reply.status] = address, reply.json
-            return said.keys() == {201, 421} and said[201][0] in str(said[421][1])
+                responses[reply.status] = address, reply.json
+            return responses.keys() == {201, 421} and responses[201][0] in str(responses[421][1])
 
-        await until("421 names the owner's advertised address", is_sent_on)
+        await until("421 names the owner's advertised address", redirects_to_advertised_owner)
 
 
-def test_a_node_that_listens_everywhere_finds_its_place_by_what_it_advertises() -> None:
+def test_wildcard_listener_finds_position_by_advertised_address() -> None:
     flags = ["--id=b", "--addr=0.0.0.0:8000", "--peers=a:8000,b:8000", "--insecure"]
     assert parse([*flags, "--advertise_addr=b:8000"], {}).position == 1
     with pytest.raises(ConfigError, match="see --advertise_addr"):

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from queue_support.nodes import configure, consumer, drained, judged, producer, queue_cluster
+from queue_support.nodes import check_history, configure, consumer, drain, producer, queue_cluster
 from testkit.cluster import Cluster
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
@@ -32,54 +32,54 @@ pytestmark = [
 QUEUES = ("alpha", "beta")
 
 
-class Chaos:
+class FaultInjector:
     """A source of random faults, each of which is repaired before the next."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.cluster = cluster
         self.rng = random.Random(seed)
-        self.doomed = self.rng.randrange(3)
+        self.wipe_target = self.rng.randrange(3)
         """The only node whose disk is wiped."""
-        self.met: dict[str, int] = {}
+        self.counts: dict[str, int] = {}
 
-    async def strike(self) -> None:
+    async def inject_fault(self) -> None:
         rng, cluster = self.rng, self.cluster
         kinds = ("kill", "wipe", "stop", "pause", "cut", "blackhole", "isolate", "power")
         kind = rng.choice(kinds)
-        self.met[kind] = self.met.get(kind, 0) + 1
+        self.counts[kind] = self.counts.get(kind, 0) + 1
         victim, other = rng.sample(range(3), 2)
-        for_s = rng.uniform(0.2, 1.8)
+        duration_s = rng.uniform(0.2, 1.8)
         match kind:
             case "kill":
                 cluster.kill(victim)
-                await asyncio.sleep(for_s / 2)
+                await asyncio.sleep(duration_s / 2)
                 cluster.start(victim)
             case "wipe":
                 # Always wipe the same node. Another replica then has every confirmed record, even
                 # if the previous recovery was incomplete.
-                cluster.kill(self.doomed)
-                shutil.rmtree(cluster.views[self.doomed].data_dir, ignore_errors=True)
-                await asyncio.sleep(for_s / 2)
-                cluster.start(self.doomed)
+                cluster.kill(self.wipe_target)
+                shutil.rmtree(cluster.views[self.wipe_target].data_dir, ignore_errors=True)
+                await asyncio.sleep(duration_s / 2)
+                cluster.start(self.wipe_target)
             case "stop":
                 await cluster.ready(victim)  # Wait until its signal handlers are installed.
                 assert await cluster.nodes[victim].terminate() == 0
                 cluster.start(victim)
             case "pause":
                 cluster.pause(victim)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.resume(victim)
             case "cut":
                 cluster.cut(victim, other, one_way=rng.random() < 0.5)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.heal()
             case "blackhole":
                 cluster.blackhole(victim, other, one_way=rng.random() < 0.5)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.heal()
             case "isolate":
                 cluster.partition({victim}, {0, 1, 2} - {victim}, silent=rng.random() < 0.5)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.heal()
             case "power":
                 cluster.power_cut()
@@ -87,12 +87,12 @@ class Chaos:
                     cluster.start(index)
         await asyncio.sleep(rng.uniform(0.1, 1.0))
 
-    async def mend(self) -> None:
+    async def repair_all(self) -> None:
         self.cluster.heal()
         await self.cluster.start_all()
 
 
-async def test_chaos_loses_nothing_and_brings_nothing_back(tmp_path: Path) -> None:
+async def test_chaos_loses_and_resurrects_no_message(tmp_path: Path) -> None:
     soak_minutes = float(os.environ.get("SOAK", "0"))
     seed = int(os.environ.get("CHAOS_SEED", "1"))
     history = History()
@@ -100,22 +100,24 @@ async def test_chaos_loses_nothing_and_brings_nothing_back(tmp_path: Path) -> No
     async with queue_cluster(tmp_path, proxied=True) as cluster:
         for queue in QUEUES:
             await configure(cluster, queue)
-        work = [
+        clients = [
             asyncio.create_task(producer(cluster, history, n, stop, QUEUES, range(3)))
             for n in range(3)
         ]
-        work += [
+        clients += [
             asyncio.create_task(consumer(cluster, history, n, stop, QUEUES, range(3)))
             for n in range(3)
         ]
-        chaos = Chaos(cluster, seed)
-        until_s = time.monotonic() + (60 * soak_minutes or 5)
+        chaos = FaultInjector(cluster, seed)
+        deadline_s = time.monotonic() + (60 * soak_minutes or 5)
         try:
-            while time.monotonic() < until_s:
-                await chaos.strike()
-            await chaos.mend()
+            while time.monotonic() < deadline_s:
+                await chaos.inject_fault()
+            await chaos.repair_all()
         finally:
             stop.set()
-            await asyncio.gather(*work)
-        stored = await drained(cluster, QUEUES)
-        judged(history, stored, tmp_path / "chaos.jsonl", f"seed {seed}, faults {chaos.met}")
+            await asyncio.gather(*clients)
+        stored = await drain(cluster, QUEUES)
+        check_history(
+            history, stored, tmp_path / "chaos.jsonl", f"seed {seed}, faults {chaos.counts}"
+        )

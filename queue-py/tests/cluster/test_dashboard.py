@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from queue_support.nodes import MAIN
-from queue_support.ring_cluster import FOUNDERS, ask, founded, ring
+from queue_support.ring_cluster import INITIAL_NODES, bootstrapped, get_ring, post_with_retry
 from testkit.browser import PHONE, Visitor, tokens_file, wait_until_idle
 from testkit.cluster import Cluster, NodeView, Reply
 
@@ -27,7 +27,7 @@ NUMBERS = '{"body":[12345678901234567.89,18446744073709551616,1.10]}'
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with founded(tmp_path_factory.mktemp("queues")) as started:
+    async with bootstrapped(tmp_path_factory.mktemp("queues")) as started:
         yield started
 
 
@@ -52,9 +52,11 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
 
     async with cluster.client(0) as client:
         await client.request("PUT", "/queues/mail", body=b'{"max_deliveries": 1}')
-    await ask(cluster, 0, "/produce", {"queue": "mail", "body": {"to": "<b>ann</b>"}})
+    await post_with_retry(cluster, 0, "/produce", {"queue": "mail", "body": {"to": "<b>ann</b>"}})
     letter = await consume(cluster, "mail")
-    await ask(cluster, 0, "/nack", {"message_id": letter["id"], "receipt": letter["receipt"]})
+    await post_with_retry(
+        cluster, 0, "/nack", {"message_id": letter["id"], "receipt": letter["receipt"]}
+    )
 
     page = await look(visitor, cluster)
     await page.get_by_role("link", name="mail", exact=True).press("Enter")
@@ -98,7 +100,9 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
 
     for number in range(120):
         some = [{"body": "x" * 2000 + "the end"}] + [{"body": number}] * (100 * (number == 77))
-        await ask(cluster, 0, "/produce", {"queue": f"tenant/{number:03}", "messages": some})
+        await post_with_retry(
+            cluster, 0, "/produce", {"queue": f"tenant/{number:03}", "messages": some}
+        )
     page = await look(visitor, cluster, phone=True, dark=True)
     rows = page.get_by_role("table", name="queues").locator("tbody tr")
     await expect(rows).to_have_count(100)
@@ -137,12 +141,12 @@ async def test_queues_are_asked_for_only_when_something_has_happened_on_some_nod
         return bool(reply.json["partitions"][0]["owner"] != cluster.views[1].bind())
 
     queue = await anext(f"far{n}" for n in range(100) if await is_led_elsewhere(f"far{n}"))
-    await ask(cluster, 0, "/produce", {"queue": queue, "body": 1})
+    await post_with_retry(cluster, 0, "/produce", {"queue": queue, "body": 1})
     page = await visitor.open(cluster.url(1, f"/#{queue}"))
     await expect(page.get_by_role("button", name="Ready 1")).to_be_visible()
     await wait_until_idle(page, "/queues", poll_path="/nodes")
     # The end of a delay is nobody's request.
-    await ask(cluster, 0, "/produce", {"queue": queue, "body": 2, "delay_ms": 1500})
+    await post_with_retry(cluster, 0, "/produce", {"queue": queue, "body": 2, "delay_ms": 1500})
     await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
     await page.get_by_role("link", name="All queues").click()
     await wait_until_idle(page, "/overview", poll_path="/nodes")
@@ -206,12 +210,12 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
 
     page = await look(visitor, cluster)
     nodes = page.get_by_role("table", name="nodes").locator("tbody tr")
-    await expect(nodes).to_have_count(FOUNDERS)
+    await expect(nodes).to_have_count(INITIAL_NODES)
     drawn = page.locator("svg.ring")
-    await expect(drawn.locator("g")).to_have_count(len((await ring(cluster, 1))["partitions"]))
+    await expect(drawn.locator("g")).to_have_count(len((await get_ring(cluster, 1))["partitions"]))
     await expect(drawn.get_by_text("led by node3")).to_have_count(0)
     # It is let in before it runs, so the change lasts until the page has shown it.
-    addr = cluster.url(FOUNDERS, "/").split("/")[2]
+    addr = cluster.url(INITIAL_NODES, "/").split("/")[2]
     async with cluster.client(0) as client:
         admitted = await client.post("/admin/join", {"addr": addr})
     assert isinstance(admitted, Reply), admitted
@@ -219,11 +223,13 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
     await expect(page.get_by_text(f"{addr} is joining: ")).to_be_visible()
     await expect(drawn.get_by_text("moved", exact=True)).to_be_visible()
     await expect(nodes.filter(has_text=addr)).to_contain_text("Unreachable")
-    await ask(cluster, 0, "/produce", {"queue": "meanwhile", "messages": [{"body": 1}] * 2})
+    await post_with_retry(
+        cluster, 0, "/produce", {"queue": "meanwhile", "messages": [{"body": 1}] * 2}
+    )
     await expect(page.get_by_role("link", name="meanwhile")).to_be_visible()
     await expect(page.get_by_text("Cannot list the queues")).to_have_count(
         0
     )  # it has no queues yet
-    cluster.start(FOUNDERS)
+    cluster.start(INITIAL_NODES)
     await expect(nodes.filter(has_text="node3")).to_contain_text("Member")
     await expect(drawn.get_by_text("led by node3")).not_to_have_count(0)

@@ -13,13 +13,12 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.placement.ring import partition_of
+from queue_support.nodes import Recorder, is_stored, leftovers, owner_of, queue_cluster, until
+from queue_support.pipelining import Pipeline, post_request
 from testkit.checkers import total_queue
 from testkit.cluster import Cluster, Reply
 from testkit.cluster.files import flip_bit
 from testkit.history import History
-
-from .nodes import Recorder, is_stored, leftovers, owner_of, queue_cluster, until
-from .pipelining import Pipeline, post_request
 
 pytestmark = pytest.mark.cluster
 
@@ -285,7 +284,7 @@ async def test_a_node_that_lost_its_disk_is_filled_again_before_it_counts(tmp_pa
             await end_of_absence(cluster, index)
         found = set()
         for n in range(7):
-            found |= await leftovers(cluster, f"disk{n}", ask=2)
+            found |= await leftovers(cluster, f"disk{n}", via=2)
         assert found == set(kept[10:])
 
 
@@ -332,7 +331,7 @@ async def test_a_flipped_bit_is_reported_quarantined_and_healed_from_the_peers(
         await end_of_absence(cluster, 0)
         found = set()
         for n in range(5):
-            found |= await leftovers(cluster, f"flip{n}", ask=1)
+            found |= await leftovers(cluster, f"flip{n}", via=1)
         assert found == kept
 
 
@@ -350,7 +349,7 @@ async def test_a_stop_hands_over_without_loss_or_duplicate(tmp_path: Path) -> No
             assert isinstance(reply, Reply)
             leased = reply.json["messages"]
             assert await cluster.nodes[owner].terminate() == 0
-            again = await leftovers(cluster, "handover", ask=other)
+            again = await leftovers(cluster, "handover", via=other)
             # What is leased stays leased at the new owner, and its receipts are good.
             assert again == set(produced[5:])
             for message in leased:

@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from queue_support.http_calls import delete, get, post, produce, put, somebody_waits
+from queue_support.http_calls import delete, get, has_waiting_consumer, post, produce, put
 from queue_support.nodes import owner_of, queue_cluster, until
 from testkit.cluster import Cluster, HttpClient, Reply
 
@@ -472,6 +472,6 @@ async def test_a_waiting_consumer_of_a_configured_queue_is_shown(
     await put(client, "/queues/patience", {"visibility_ms": 30_000})
     async with cluster.client(0) as other:
         poll = asyncio.create_task(get(other, "/consume?queue=patience&wait_ms=20000"))
-        await until("it waits", lambda: somebody_waits(client, "patience"))
+        await until("it waits", lambda: has_waiting_consumer(client, "patience"))
         await produce(client, "patience", 1)
         assert (await poll).status == 200

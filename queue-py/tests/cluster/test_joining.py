@@ -10,13 +10,19 @@ from pathlib import Path
 
 import pytest
 
+from queue_support.nodes import Recorder, leftovers, until
+from queue_support.ring_cluster import (
+    INITIAL_NODES,
+    bootstrapped,
+    get_ring,
+    post_with_retry,
+    wait_for_members,
+    wait_for_preferred_owners,
+)
 from testkit.checkers import total_queue
 from testkit.checkers.verdict import Verdict
 from testkit.cluster import Cluster, Reply
 from testkit.history import History
-
-from .nodes import Recorder, leftovers, until
-from .ring_cluster import FOUNDERS, ask, at_rest, changed, founded, ring
 
 pytestmark = pytest.mark.cluster
 
@@ -31,7 +37,7 @@ class Load:
         self.cluster = cluster
         self.planned = planned
         self.history = History()
-        self.targets = list(range(FOUNDERS))
+        self.targets = list(range(INITIAL_NODES))
         self._stop = asyncio.Event()
         self._work: list[asyncio.Task[None]] = []
 
@@ -95,28 +101,30 @@ class Load:
 async def test_a_node_joins_and_another_leaves_without_a_loss_or_a_duplicate(
     tmp_path: Path,
 ) -> None:
-    async with founded(tmp_path) as cluster:
-        before = await at_rest(cluster, 0)
+    async with bootstrapped(tmp_path) as cluster:
+        before = await wait_for_preferred_owners(cluster, 0)
         with Load(cluster) as load:
             await load.some()
             cluster.start(3)
-            await changed(cluster, 0, 3, {0, 1, 2, 3})
+            await wait_for_members(cluster, 0, 3, {0, 1, 2, 3})
             await cluster.ready(3)
-            after = await at_rest(cluster, 0)
+            after = await wait_for_preferred_owners(cluster, 0)
             moved = sum(before[p] != after[p] for p in before)
             assert 0 < moved <= 32, f"{moved} of 64 owners changed; about 16 should"
             load.targets = [0, 1, 2, 3]
             await load.some()
 
-            again = await ask(cluster, 2, "/admin/join", {"addr": cluster.views[3].bind()})
+            again = await post_with_retry(
+                cluster, 2, "/admin/join", {"addr": cluster.views[3].bind()}
+            )
             assert again.status == 200
             assert again.json["status"] == "member"
             load.targets = [1, 2, 3]
             leaver = {"addr": cluster.views[0].bind()}
-            accepted = await ask(cluster, 0, "/admin/leave", leaver)
+            accepted = await post_with_retry(cluster, 0, "/admin/leave", leaver)
             assert accepted.status == 202, accepted
             assert accepted.json["status"] == "leaving"
-            await changed(cluster, 1, 5, {1, 2, 3})
+            await wait_for_members(cluster, 1, 5, {1, 2, 3})
             await load.some()
             await left(cluster, 0)
             assert await cluster.nodes[0].terminate() == 0
@@ -132,11 +140,11 @@ async def test_a_node_joins_and_another_leaves_without_a_loss_or_a_duplicate(
             assert await cluster.nodes[index].terminate() == 0
     # All start at new addresses: who joined is found, and finds the others, though the ring that
     # each of them stored knows only where they were.
-    async with founded(tmp_path, starting=(1, 2, 3)) as moved:
+    async with bootstrapped(tmp_path, starting=(1, 2, 3)) as moved:
         addresses = {view.bind() for view in moved.views[1:]}
 
         async def found() -> bool:
-            return {node["addr"] for node in (await ring(moved, 3))["nodes"]} == addresses
+            return {node["addr"] for node in (await get_ring(moved, 3))["nodes"]} == addresses
 
         await until("each knows where the others are", found)
 
@@ -162,28 +170,28 @@ async def left(cluster: Cluster, index: int) -> None:
 async def test_a_change_survives_the_death_of_everybody_in_the_middle_of_it(
     tmp_path: Path,
 ) -> None:
-    async with founded(tmp_path) as cluster:
+    async with bootstrapped(tmp_path) as cluster:
         with Load(cluster, planned=False) as load:
             await load.some()
             cluster.start(3)
 
             async def begun() -> bool:
-                return (await ring(cluster, 0))["version"] >= 2
+                return (await get_ring(cluster, 0))["version"] >= 2
 
             await until("the join was accepted", begun)
             cluster.power_cut()
             await load.end()
         await cluster.start_all()
-        await changed(cluster, 2, 3, {0, 1, 2, 3})
+        await wait_for_members(cluster, 2, 3, {0, 1, 2, 3})
         cluster.kill(3)  # with its place by now, and the same --join
         cluster.start(3)
         await cluster.ready(3)
         # And one that leaves, with what it still has to hand over: it comes back to do so.
         leaver = {"addr": cluster.views[0].bind()}
-        assert (await ask(cluster, 1, "/admin/leave", leaver)).status == 202
+        assert (await post_with_retry(cluster, 1, "/admin/leave", leaver)).status == 202
         cluster.kill(0)
         cluster.start(0)
-        await changed(cluster, 2, 5, {1, 2, 3})
+        await wait_for_members(cluster, 2, 5, {1, 2, 3})
         verdict = await load.judge(3)
         print(verdict)
         verdict.require()
@@ -192,28 +200,28 @@ async def test_a_change_survives_the_death_of_everybody_in_the_middle_of_it(
 async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_replaced(
     tmp_path: Path,
 ) -> None:
-    async with founded(tmp_path) as cluster:
+    async with bootstrapped(tmp_path) as cluster:
         nobody = {"addr": cluster.views[3].bind()}
-        accepted = await ask(cluster, 1, "/admin/join", nobody)
+        accepted = await post_with_retry(cluster, 1, "/admin/join", nobody)
         assert accepted.status == 202
         # Who looks where it asked takes no change for over that has not come there yet.
-        seen = await ring(cluster, 1)
+        seen = await get_ring(cluster, 1)
         assert (seen["version"], seen["change"]["kind"]) == (accepted.json["version"], "join")
         assert accepted.json["status"] == "joining"
         assert accepted.json["position"] == 3
-        other = await ask(cluster, 0, "/admin/join", {"addr": "127.0.0.1:9"})
+        other = await post_with_retry(cluster, 0, "/admin/join", {"addr": "127.0.0.1:9"})
         assert other.status == 409
         assert other.json["error"] == "Another ring change is in progress"
         assert other.json["change"]["addr"] == nobody["addr"]
-        assert (await ask(cluster, 2, "/admin/join", nobody)).status == 202  # a retry
-        assert (await ask(cluster, 2, "/admin/leave", nobody)).status == 202
-        await changed(cluster, 0, 4, {0, 1, 2})
+        assert (await post_with_retry(cluster, 2, "/admin/join", nobody)).status == 202  # a retry
+        assert (await post_with_retry(cluster, 2, "/admin/leave", nobody)).status == 202
+        await wait_for_members(cluster, 0, 4, {0, 1, 2})
 
-        assert (await ask(cluster, 0, "/admin/leave", nobody)).status == 404
-        wrong = await ask(cluster, 0, "/admin/join", {"addr": "nonsense"})
+        assert (await post_with_retry(cluster, 0, "/admin/leave", nobody)).status == 404
+        wrong = await post_with_retry(cluster, 0, "/admin/join", {"addr": "nonsense"})
         assert wrong.status == 400
         assert wrong.json["field"] == "addr"
-        assert (await ask(cluster, 0, "/admin/join", {})).status == 400
+        assert (await post_with_retry(cluster, 0, "/admin/join", {})).status == 400
 
         # Now the first one stops, stays away, and is replaced.
         address = cluster.views[0].bind()
@@ -221,7 +229,7 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         stopping = asyncio.create_task(cluster.nodes[0].terminate())
 
         async def handed_over() -> bool:
-            found = await ring(cluster, 1)
+            found = await get_ring(cluster, 1)
             return all(p["owner"] not in (None, address) for p in found["partitions"])
 
         await until("all partitions have other owners", handed_over)
@@ -230,13 +238,13 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         print(f"handed over after {handed_over_s * 1000:.0f} ms")
         assert handed_over_s < 5  # a second, on a machine that is not busy with other tests
 
-        assert (await ask(cluster, 1, "/admin/leave", {"addr": address})).status == 202
-        await changed(cluster, 1, 6, {1, 2})
-        last = await ask(cluster, 1, "/admin/leave", {"addr": cluster.views[1].bind()})
+        assert (await post_with_retry(cluster, 1, "/admin/leave", {"addr": address})).status == 202
+        await wait_for_members(cluster, 1, 6, {1, 2})
+        last = await post_with_retry(cluster, 1, "/admin/leave", {"addr": cluster.views[1].bind()})
         assert last.status == 409
         assert last.json["error"] == "Too few nodes would be left"
         cluster.start(3)
-        await changed(cluster, 2, 8, {1, 2, 4})
+        await wait_for_members(cluster, 2, 8, {1, 2, 4})
         await cluster.ready(3)
         # The one that was away learns that it is no member any more.
         cluster.start(0)

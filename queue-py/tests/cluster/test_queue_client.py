@@ -28,9 +28,8 @@ from message_queue.client import (
     Unavailable,
     connection,
 )
+from queue_support.nodes import MAIN, leftovers, owner_of, queue_cluster, until
 from testkit.cluster import Cluster, Reply
-
-from .nodes import MAIN, leftovers, owner_of, queue_cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
 
@@ -294,7 +293,7 @@ async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(
         eating = asyncio.create_task(consumer())
         await fifty_more("it begins")
         for round_ in range(2):
-            victim = 0 if round_ == 0 else await owner_of(cluster, "jobs", ask=0)
+            victim = 0 if round_ == 0 else await owner_of(cluster, "jobs", via=0)
             if round_ == 0:
                 cluster.kill(victim)  # the one that the client talks to
             else:

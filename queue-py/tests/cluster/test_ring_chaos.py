@@ -19,11 +19,10 @@ from typing import Any
 
 import pytest
 
+from queue_support.nodes import check_history, configure, consumer, drain, producer
+from queue_support.ring_cluster import INITIAL_NODES, bootstrapped, configure_to_join
 from testkit.cluster import Cluster, Reply
 from testkit.history import History
-
-from .nodes import configure, consumer, drained, judged, producer
-from .ring_cluster import FOUNDERS, founded, joins
 
 SOAK_MINUTES = float(os.environ.get("SOAK", "0"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
@@ -47,7 +46,7 @@ class Operator:
         self.rng = random.Random(seed)
         self.doomed = self.rng.randrange(MACHINES)
         """Whose disk is lost, again and again: of every confirmed record another has a copy."""
-        self.members = set(range(FOUNDERS))
+        self.members = set(range(INITIAL_NODES))
         """Machines of the ring as last seen, whoever comes or goes included."""
         self.new: set[int] = set()
         """Started with an empty disk, and not yet seen in the ring."""
@@ -102,13 +101,13 @@ class Operator:
             for machine in waiting:
                 if machine not in self.new:
                     self.erase(machine)
-            if waiting and (len(self.members) <= FOUNDERS or rng.random() < 0.5):
+            if waiting and (len(self.members) <= INITIAL_NODES or rng.random() < 0.5):
                 machine = rng.choice(waiting)
                 if rng.random() < 0.5 or machine in self.new:
                     await self.ask("join", machine)
                 if machine not in self.new:
                     self.new.add(machine)
-                    joins(self.cluster, machine, sorted(self.members))
+                    configure_to_join(self.cluster, machine, sorted(self.members))
                     self.cluster.start(machine)
                     self.hit("join")
             else:
@@ -176,7 +175,7 @@ class Operator:
                 cluster.heal()
             case _:
                 for machine in running:
-                    cluster.nodes[machine].kill_later()
+                    cluster.nodes[machine].kill_nowait()
                 for machine in running:
                     cluster.kill(machine)
                 await asyncio.sleep(for_s / 4)
@@ -204,7 +203,7 @@ async def test_a_ring_that_changes_all_the_time_loses_nothing_and_brings_nothing
 ) -> None:
     history = History()
     stop = asyncio.Event()
-    async with founded(tmp_path, MACHINES, proxied=True) as cluster:
+    async with bootstrapped(tmp_path, MACHINES, proxied=True) as cluster:
         for queue in QUEUES:
             await configure(cluster, queue)
         operator = Operator(cluster, SEED)
@@ -227,6 +226,6 @@ async def test_a_ring_that_changes_all_the_time_loses_nothing_and_brings_nothing
         finally:
             stop.set()
             await asyncio.gather(*tasks)
-        stored = await drained(cluster, QUEUES, min(operator.members))
+        stored = await drain(cluster, QUEUES, min(operator.members))
         told = f"seed {SEED}, {turns} turns, ring {operator.version}, {operator.met}"
-        judged(history, stored, tmp_path / "ring_chaos.jsonl", told)
+        check_history(history, stored, tmp_path / "ring_chaos.jsonl", told)

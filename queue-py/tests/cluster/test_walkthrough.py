@@ -10,11 +10,10 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from queue_support.http_calls import get, has_waiting_consumer, post, produce, put
+from queue_support.nodes import owner_of, queue_cluster, until
+from queue_support.pipelining import Pipeline, get_request, post_request
 from testkit.cluster import Cluster, Reply
-
-from .http_calls import get, post, produce, put, somebody_waits
-from .nodes import owner_of, queue_cluster, until
-from .pipelining import Pipeline, get_request, post_request
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
 
@@ -141,13 +140,13 @@ async def test_a_long_poll_is_woken_by_produce_delay_and_lease_end(cluster: Clus
         await put(client, "/queues/poll", {"visibility_ms": 30_000})
         for fields in ({}, {"delay_ms": 300}):
             poll = asyncio.create_task(get(waiting, "/consume?queue=poll&wait_ms=15000"))
-            await until("somebody waits", lambda: somebody_waits(client, "poll"))
+            await until("somebody waits", lambda: has_waiting_consumer(client, "poll"))
             await produce(client, "poll", "x", **fields)
             assert (await poll).status == 200
             first = (await poll).json
             nack = {"message_id": first["id"], "receipt": first["receipt"], "delay_ms": 200}
             poll = asyncio.create_task(get(waiting, "/consume?queue=poll&wait_ms=15000"))
-            await until("somebody waits", lambda: somebody_waits(client, "poll"))
+            await until("somebody waits", lambda: has_waiting_consumer(client, "poll"))
             assert (await post(client, "/nack", nack)).status == 200
             second = (await poll).json
             assert second["id"] == first["id"]
@@ -162,7 +161,7 @@ async def test_a_consumer_that_hung_up_has_leased_nothing(cluster: Cluster) -> N
             await put(client, "/queues/hang-up", {"visibility_ms": 30_000})
             gone = cluster.client(index)
             poll = asyncio.create_task(gone.get("/consume?queue=hang-up&wait_ms=15000"))
-            await until("it waits", lambda: somebody_waits(client, "hang-up"))
+            await until("it waits", lambda: has_waiting_consumer(client, "hang-up"))
             gone.close()
             poll.cancel()
             name = await produce(client, "hang-up", "x")
@@ -202,7 +201,7 @@ async def test_who_hung_up_with_more_behind_a_poll_has_leased_nothing(cluster: C
         for index in (owner, (owner + 1) % 3):
             gone = await Pipeline.open(cluster, index)
             gone.write([get_request(poll)] * 5)
-            await until("it waits", lambda: somebody_waits(client, "hang-up-behind"))
+            await until("it waits", lambda: has_waiting_consumer(client, "hang-up-behind"))
             await gone.close()
             name = await produce(client, "hang-up-behind", "x")
             got = (await get(client, "/consume?queue=hang-up-behind&wait_ms=10000")).json

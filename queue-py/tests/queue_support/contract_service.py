@@ -7,7 +7,7 @@ from pathlib import Path
 from testkit import contract
 from testkit.cluster import NodeView
 
-FOLDER = Path(__file__).resolve().parents[2]
+SERVICE_DIR = Path(__file__).resolve().parents[2]
 
 
 def flags(view: NodeView) -> list[str]:
@@ -21,7 +21,7 @@ def flags(view: NodeView) -> list[str]:
 
 SERVICE = contract.Service(
     name="queue",
-    directory=FOLDER,
+    directory=SERVICE_DIR,
     flags=flags,
     post=("/produce", {"queue": "contract", "body": "x"}),
     # The checks put huge numbers in the last field, so it must not be `body`, which accepts them.

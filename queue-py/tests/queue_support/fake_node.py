@@ -35,11 +35,16 @@ from message_queue.node.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.server import Connection, HttpServer
-from queue_support.http_requests import NOWHERE, ODD, WAIT, name
+from queue_support.http_requests import (
+    GARBLED_PARTITION,
+    UNAVAILABLE_PARTITION,
+    WAITING_PARTITION,
+    fake_id,
+)
 
 WRONG_NODE = error_response(421, "Wrong node", owner="127.0.0.1:8001")
 Address = tuple[str, int]
-Seen = tuple[bytes, dict[bytes, bytes], bytes]
+RawResponse = tuple[bytes, dict[bytes, bytes], bytes]
 
 
 class FakeNode:
@@ -51,7 +56,7 @@ class FakeNode:
     """
 
     def __init__(self) -> None:
-        self.asked: list[Operation] = []
+        self.operations: list[Operation] = []
         self.metrics = Metrics()
         self.waiting: asyncio.Queue[Callable[[Response], None]] = asyncio.Queue()
         self.leased = 0
@@ -74,41 +79,41 @@ class FakeNode:
         if not forward:
             done(WRONG_NODE)
             return
-        self.asked.append(operation)
-        self._answer(operation, done)
+        self.operations.append(operation)
+        self._complete(operation, done)
 
     def consume_now(self, operation: Consume) -> Delivered | None:
         if not operation.queue.startswith("ready"):
             return None
-        self.asked.append(operation)
+        self.operations.append(operation)
         return self._delivered(operation)
 
     async def _route(self, operation: Operation, forward: bool) -> Delivered:
         if not forward:
             return Delivered(WRONG_NODE)
-        self.asked.append(operation)
+        self.operations.append(operation)
         if isinstance(operation, Consume):
             return await self._consume(operation)
         done: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        self._answer(cast("DirectOperation", operation), done.set_result)
+        self._complete(cast("DirectOperation", operation), done.set_result)
         return Delivered(await done)
 
     # --- Canned responses -------------------------------------------------------------------------
 
-    def _answer(self, operation: DirectOperation, done: Callable[[Response], None]) -> None:
+    def _complete(self, operation: DirectOperation, done: Callable[[Response], None]) -> None:
         queue = operation.queue if isinstance(operation, Produce) else ""
         if queue == "boom":
             raise RuntimeError("planted")
         if queue.startswith("wait") or (
-            isinstance(operation, Settle) and operation.partition == WAIT
+            isinstance(operation, Settle) and operation.partition == WAITING_PARTITION
         ):
             self.waiting.put_nowait(done)
         elif queue == "at-once":
             done(error_response(429, "Queue is full", 5, queue=queue, limit=3))
         else:
-            asyncio.get_running_loop().call_soon(done, self._reply(operation))
+            asyncio.get_running_loop().call_soon(done, self._response_for(operation))
 
-    def _reply(self, operation: DirectOperation) -> Response:
+    def _response_for(self, operation: DirectOperation) -> Response:
         match operation:
             case Produce(queue="gone"):
                 return unknown_outcome("No answer from the owner")
@@ -119,14 +124,18 @@ class FakeNode:
             case Produce(queue="bad"):
                 return Response(507, b"no json")
             case Produce(queue, messages, batch):
-                ids = [name(1, n + 1) for n in range(len(messages))]
-                shown = {"ids": ids} if batch else {"id": ids[0], "queue": queue}
-                return Response(201, msgspec.json.encode(shown | {"status": "created"}))
-            case Settle(partition=part):
-                if part == NOWHERE:
+                ids = [fake_id(1, n + 1) for n in range(len(messages))]
+                fields = {"ids": ids} if batch else {"id": ids[0], "queue": queue}
+                return Response(201, msgspec.json.encode(fields | {"status": "created"}))
+            case Settle(partition=partition):
+                if partition == UNAVAILABLE_PARTITION:
                     return unknown_outcome("No quorum")
-                statuses = tuple(self._status(one) for one in operation.lsns)
-                body = b"?" if part == ODD else msgspec.msgpack.encode(AckStatuses(statuses))
+                statuses = tuple(self._status(item) for item in operation.lsns)
+                body = (
+                    b"?"
+                    if partition == GARBLED_PARTITION
+                    else msgspec.msgpack.encode(AckStatuses(statuses))
+                )
                 return Response(200, body)
             case Nack():
                 status = self._status(operation.lsn)
@@ -150,7 +159,7 @@ class FakeNode:
             return Delivered(definite_failure("No quorum"))
         if queue.startswith("wait"):
             done: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-            self.waiting.put_nowait(lambda answer: done.done() or done.set_result(answer))
+            self.waiting.put_nowait(lambda response: done.done() or done.set_result(response))
             self.polls += 1
             try:
                 await done
@@ -160,11 +169,11 @@ class FakeNode:
 
     def _delivered(self, operation: Consume) -> Delivered:
         self.leased += 1
-        one = b'{"id":"i","queue":%b,"body":%b}' % (
+        item = b'{"id":"i","queue":%b,"body":%b}' % (
             msgspec.json.encode(operation.queue),
             self.body,
         )
-        body = b'{"messages":[%b]}' % one if operation.batch else one
+        body = b'{"messages":[%b]}' % item if operation.batch else item
         return Delivered(Response(200, body, messages=1), self._undo)
 
     def _undo(self) -> None:
@@ -181,30 +190,30 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.001)
 
 
-class Wire:
+class RawConnection:
     """A raw client connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
 
-    async def answer(self) -> Seen:
+    async def read_response(self) -> RawResponse:
         """Read one response, and return its status line, headers and body."""
         async with asyncio.timeout(20):
             head = await self.reader.readuntil(b"\r\n\r\n")
-            first, *lines = head.rstrip().split(b"\r\n")
+            status_line, *lines = head.rstrip().split(b"\r\n")
             headers = {k.lower(): v for k, v in (line.split(b": ", 1) for line in lines)}
             size = int(headers.get(b"content-length", b"0"))
-            return first, headers, await self.reader.readexactly(size)
+            return status_line, headers, await self.reader.readexactly(size)
 
-    async def ask(self, *chunks: bytes) -> Seen:
+    async def request(self, *chunks: bytes) -> RawResponse:
         for chunk in chunks:
             self.writer.write(chunk)
             await self.writer.drain()
             await asyncio.sleep(0.005)  # Make each chunk arrive separately.
-        return await self.answer()
+        return await self.read_response()
 
 
-class Served(HttpServer):
+class RecordingServer(HttpServer):
     """An HTTP server that records its connections and counts those handed over to aiohttp."""
 
     def __init__(self, node: FakeNode) -> None:
@@ -224,7 +233,7 @@ class Served(HttpServer):
 
 
 @asynccontextmanager
-async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator[Served]:
+async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator[RecordingServer]:
     config = parse(
         [
             "--id=a",
@@ -236,24 +245,24 @@ async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator
     )
     node = FakeNode()
     service = cast("Service", node)
-    served = Served(node)
+    server = RecordingServer(node)
     streams = Streams(service, node.metrics, config.max_body_bytes, StepScheduler())
-    served.serve(build_api(service, config, node.metrics, EventHub(), streams, tokens))
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        served.address = listening.getsockname()
-        await served.listen(listening, None)
+    server.serve(build_api(service, config, node.metrics, EventHub(), streams, tokens))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        server.address = listener.getsockname()
+        await server.listen(listener, None)
         try:
-            yield served
+            yield server
         finally:
-            await served.stop(20.0)
+            await server.stop(20.0)
 
 
 @asynccontextmanager
-async def connected(served: Served) -> AsyncIterator[Wire]:
-    wire = Wire(*await asyncio.open_connection(*served.address))
+async def connected(server: RecordingServer) -> AsyncIterator[RawConnection]:
+    connection = RawConnection(*await asyncio.open_connection(*server.address))
     try:
-        yield wire
+        yield connection
     finally:
-        wire.writer.close()
+        connection.writer.close()
         with suppress(ConnectionError):
-            await wire.writer.wait_closed()
+            await connection.writer.wait_closed()

@@ -39,7 +39,7 @@ async def delete(client: HttpClient, path: str) -> Reply:
     return reply
 
 
-async def somebody_waits(client: HttpClient, queue: str) -> bool:
+async def has_waiting_consumer(client: HttpClient, queue: str) -> bool:
     """Return whether a long poll is waiting. The queue must be configured, or it is not listed."""
     listed = (await get(client, "/queues")).json["queues"]
     return any(q["queue"] == queue and q["waiting_consumers"] > 0 for q in listed)

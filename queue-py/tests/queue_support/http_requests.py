@@ -8,9 +8,9 @@ import msgspec
 
 from message_queue.core.ids import message_id
 
-HEAD = b"Host: 127.0.0.1:8000\r\nAccept: */*\r\nX-Request-Id: r-1\r\n"
-PROBLEM = b"Host: x\r\nAccept: application/problem+json\r\n"
-NOWHERE, ODD, WAIT = 62, 61, 60
+HEADERS = b"Host: 127.0.0.1:8000\r\nAccept: */*\r\nX-Request-Id: r-1\r\n"
+PROBLEM_JSON_HEADERS = b"Host: x\r\nAccept: application/problem+json\r\n"
+UNAVAILABLE_PARTITION, GARBLED_PARTITION, WAITING_PARTITION = 62, 61, 60
 """Partitions for which `FakeNode` reports an unknown outcome, returns a malformed response, or
 waits for the test, respectively.
 """
@@ -20,32 +20,32 @@ def lsn(seq: int) -> int:
     return 5 << 40 | seq
 
 
-def name(partition: int, seq: int) -> str:
+def fake_id(partition: int, seq: int) -> str:
     """Return a message ID. `FakeNode` acks multiples of 5 with 404, and multiples of 7 with 409."""
     return message_id(partition, lsn(seq))
 
 
-def get(path: bytes, head: bytes = HEAD) -> bytes:
-    return b"GET %s HTTP/1.1\r\n%s\r\n" % (path, head)
+def get(path: bytes, headers: bytes = HEADERS) -> bytes:
+    return b"GET %s HTTP/1.1\r\n%s\r\n" % (path, headers)
 
 
-def post(path: bytes, body: object, head: bytes = HEAD) -> bytes:
+def post(path: bytes, body: object, headers: bytes = HEADERS) -> bytes:
     text = body if isinstance(body, bytes) else msgspec.json.encode(body)
-    return b"POST %s HTTP/1.1\r\n%sContent-Length: %d\r\n\r\n%s" % (path, head, len(text), text)
+    return b"POST %s HTTP/1.1\r\n%sContent-Length: %d\r\n\r\n%s" % (path, headers, len(text), text)
 
 
-def produce(queue: str, head: bytes = HEAD, **fields: object) -> bytes:
-    return post(b"/produce", {"queue": queue, "body": [1, "ü"], **fields}, head)
+def produce(queue: str, headers: bytes = HEADERS, **fields: object) -> bytes:
+    return post(b"/produce", {"queue": queue, "body": [1, "ü"], **fields}, headers)
 
 
-def ack(*named: tuple[int, int], **fields: object) -> bytes:
-    ids: Sequence[str] = [name(*each) for each in named]
-    which = {"message_id": ids[0]} if len(ids) == 1 else {"message_ids": ids}
-    return post(b"/ack", which | fields)
+def ack(*targets: tuple[int, int], **fields: object) -> bytes:
+    ids: Sequence[str] = [fake_id(*each) for each in targets]
+    id_fields = {"message_id": ids[0]} if len(ids) == 1 else {"message_ids": ids}
+    return post(b"/ack", id_fields | fields)
 
 
 NEXT = {"queue": "ready", "max": 3, "wait_ms": 5}
-PLAIN = {
+COMMON_REQUESTS = {
     "produce": produce("q"),
     "batch": post(b"/produce", {"queue": "q", "messages": [{"body": 1}, {"body": {"a": []}}]}),
     "all fields": produce(
@@ -68,10 +68,10 @@ PLAIN = {
     "lone surrogate": post(b"/produce", b'{"queue":"q","body":"\\ud800"}'),
     "long name": produce("ü" * 200),
     "own request id": produce("q", b"host: a\r\nX-REQUEST-ID: a.b:c-\r\n"),
-    "kept alive": produce("q", HEAD + b"Connection: Keep-Alive\r\n"),
+    "kept alive": produce("q", HEADERS + b"Connection: Keep-Alive\r\n"),
     "no request id": produce("q", b"Host: a\r\nUser-Agent: x\r\nContent-Type: text/plain\r\n"),
-    "behind a proxy": produce("q", HEAD + b"Via: 1.1 x\r\nX-Forwarded-For: 1.2.3.4, 5\r\n"),
-    "traced": produce("q", HEAD + b"traceparent: 00-1-2-01\r\n"),
+    "behind a proxy": produce("q", HEADERS + b"Via: 1.1 x\r\nX-Forwarded-For: 1.2.3.4, 5\r\n"),
+    "traced": produce("q", HEADERS + b"traceparent: 00-1-2-01\r\n"),
     "ready": get(b"/consume?queue=ready"),
     "ready, many": get(b"/consume?queue=ready&max=10&wait_ms=0&visibility_ms=5"),
     "escaped": get(b"/consume?queue=ready%20%C3%A4+x%2541"),
@@ -80,18 +80,18 @@ PLAIN = {
     "empty": get(b"/consume?queue=empty"),
     "consume 503": get(b"/consume?queue=gone"),
     "consume crashes": get(b"/consume?queue=boom"),
-    "consume, length 0": get(b"/consume?queue=ready", HEAD + b"Content-Length: 0\r\n"),
+    "consume, length 0": get(b"/consume?queue=ready", HEADERS + b"Content-Length: 0\r\n"),
     "ack": ack((1, 1)),
     "ack with receipt": ack((1, 1), receipt="5.1"),
     "ack 404": ack((1, 5)),
     "ack 409": ack((1, 7)),
     "ack, no id": post(b"/ack", {"message_id": "nobody"}),
-    "ack, strange partition": post(b"/ack", {"message_id": name(100, 1)}),
-    "ack, unknown outcome": ack((NOWHERE, 1)),
-    "ack, nonsense": ack((ODD, 1)),
+    "ack, strange partition": post(b"/ack", {"message_id": fake_id(100, 1)}),
+    "ack, unknown outcome": ack((UNAVAILABLE_PARTITION, 1)),
+    "ack, nonsense": ack((GARBLED_PARTITION, 1)),
     "acks": ack((1, 1), (2, 5), (1, 7), (3, 1), (2, 2)),
-    "acks, one unknown": ack((1, 1), (NOWHERE, 1), (3, 5)),
-    "acks, one nonsense": ack((1, 1), (ODD, 1), (3, 5)),
+    "acks, one unknown": ack((1, 1), (UNAVAILABLE_PARTITION, 1), (3, 5)),
+    "acks, one nonsense": ack((1, 1), (GARBLED_PARTITION, 1), (3, 5)),
     "acks, no ids": post(b"/ack", {"message_ids": ["a", "b"]}),
     "acks with a receipt": ack((1, 1), (1, 2), receipt="5.1"),
     "ack nothing": post(b"/ack", {}),
@@ -101,17 +101,17 @@ PLAIN = {
     "ack, overtaken, fetches nothing": ack((1, 7), next=NEXT),
     "ack and fetch a long name": ack((1, 1), next={"queue": "ü" * 200}),
     "ack and fetch crashes": ack((1, 1), next={"queue": "boom"}),
-    "nack": post(b"/nack", {"message_id": name(1, 1), "receipt": "5.1", "delay_ms": 9}),
-    "nack 404": post(b"/nack", {"message_id": name(1, 5)}),
+    "nack": post(b"/nack", {"message_id": fake_id(1, 1), "receipt": "5.1", "delay_ms": 9}),
+    "nack 404": post(b"/nack", {"message_id": fake_id(1, 5)}),
     "nack, no id": post(b"/nack", {"message_id": "nobody"}),
-    "nack, bad": post(b"/nack", {"message_id": name(1, 1), "delay_ms": -1}),
-    "extend": post(b"/extend", {"message_id": name(1, 1), "visibility_ms": 9}),
+    "nack, bad": post(b"/nack", {"message_id": fake_id(1, 1), "delay_ms": -1}),
+    "extend": post(b"/extend", {"message_id": fake_id(1, 1), "visibility_ms": 9}),
     "extend, no id": post(b"/extend", {"message_id": "nobody", "visibility_ms": 9}),
-    "extend, no time": post(b"/extend", {"message_id": name(1, 1)}),
+    "extend, no time": post(b"/extend", {"message_id": fake_id(1, 1)}),
 }
 """Requests that the HTTP server handles on its fast path, without aiohttp."""
 
-UNUSUAL = {
+UNUSUAL_REQUESTS = {
     "not to be forwarded": get(b"/consume?queue=ready&forward=false"),
     "produce here only": post(b"/produce?forward=false", {"queue": "q", "body": 1}),
     "produce, may be forwarded": post(b"/produce?forward=true", {"queue": "q", "body": 1}),
@@ -123,7 +123,7 @@ UNUSUAL = {
     "bad parameter": get(b"/consume?queue=ready&max=0"),
     "nul": get(b"/consume?queue=ready%00"),
     "long query": get(b"/consume?queue=ready" + b"y" * 600),
-    "consume with a body": get(b"/consume?queue=ready", HEAD + b"Content-Length: 2\r\n") + b"{}",
+    "consume with a body": get(b"/consume?queue=ready", HEADERS + b"Content-Length: 2\r\n") + b"{}",
     "head": get(b"/consume?queue=ready").replace(b"GET", b"HEAD"),
     "wrong verb": get(b"/produce"),
     "post consume": post(b"/consume?queue=ready", b"{}"),
@@ -131,27 +131,27 @@ UNUSUAL = {
     "escaped path": post(b"/%70roduce", {"queue": "q", "body": 1}),
     "unknown": get(b"/nothing"),
     "status": get(b"/status"),
-    "problem": post(b"/produce", b"{", PROBLEM),
-    "page": produce("q", HEAD + b"Origin: http://127.0.0.1:8000\r\n"),
-    "foreign page": produce("q", HEAD + b"Origin: http://evil\r\n"),
+    "problem": post(b"/produce", b"{", PROBLEM_JSON_HEADERS),
+    "page": produce("q", HEADERS + b"Origin: http://127.0.0.1:8000\r\n"),
+    "foreign page": produce("q", HEADERS + b"Origin: http://evil\r\n"),
     "odd request id": produce("q", b"Host: x\r\nX-Request-Id: a b\r\n"),
     "empty request id": produce("q", b"Host: x\r\nX-Request-Id:\r\n"),
-    "two request ids": produce("q", HEAD + b"x-request-id: r-2\r\n"),
-    "to be closed": produce("q", HEAD + b"Connection: close\r\n"),
+    "two request ids": produce("q", HEADERS + b"x-request-id: r-2\r\n"),
+    "to be closed": produce("q", HEADERS + b"Connection: close\r\n"),
     "old": produce("q").replace(b"HTTP/1.1", b"HTTP/1.0"),
-    "waits for its go": produce("q", HEAD + b"Expect: 100-continue\r\n"),
-    "unknown header": produce("q", HEAD + b"Colour: red\r\n"),
-    "packed": produce("q", HEAD + b"Content-Encoding: gzip\r\n"),
+    "waits for its go": produce("q", HEADERS + b"Expect: 100-continue\r\n"),
+    "unknown header": produce("q", HEADERS + b"Colour: red\r\n"),
+    "packed": produce("q", HEADERS + b"Content-Encoding: gzip\r\n"),
     "empty body": post(b"/produce", b""),
     "too big": post(b"/produce", b'{"queue":"q","body":"%b"}' % (b"x" * 2000)),
     "chunked": b"POST /produce HTTP/1.1\r\n%sTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
-    % (HEAD, b'12\r\n{"queue":"q","body\r\n4\r\n":1}\r\n'),
+    % (HEADERS, b'12\r\n{"queue":"q","body\r\n4\r\n":1}\r\n'),
     "no host": post(b"/produce", {"queue": "q", "body": 1}, b""),
-    "two lengths": produce("q", HEAD + b"Content-Length: 3\r\n"),
-    "stream": get(b"/stream", HEAD + b"Connection: upgrade\r\nUpgrade: websocket\r\n"),
+    "two lengths": produce("q", HEADERS + b"Content-Length: 3\r\n"),
+    "stream": get(b"/stream", HEADERS + b"Connection: upgrade\r\nUpgrade: websocket\r\n"),
 }
 
-ANSWERED = {
+UNUSUAL_STATUSES = {
     100: ("waits for its go",),
     200: ("consume with a body", "status"),
     400: ("no queue", "empty query", "twice", "unknown parameter", "bad parameter", "nul",

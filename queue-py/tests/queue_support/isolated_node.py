@@ -15,15 +15,15 @@ from message_queue.vendor.nodekit.http.events import EventHub
 
 
 @asynccontextmanager
-async def lone_node(directory: Path) -> AsyncIterator[QueueNode]:
+async def isolated_node(directory: Path) -> AsyncIterator[QueueNode]:
     """Open the first node of a three-node cluster without starting it."""
     peers = "--peers=127.0.0.1:1,127.0.0.1:2,127.0.0.1:3"
     argv = ["--id=a", "--addr=127.0.0.1:1", f"--dataDir={directory}", peers]
     config = parse(argv, {})
-    place = initial_assignment(config)
-    assert place is not None
-    its = open_data_dir(directory, identity(config, place))
-    node = await QueueNode.open(config, place, Metrics(), EventHub(), its)
+    assignment = initial_assignment(config)
+    assert assignment is not None
+    data_dir = open_data_dir(directory, identity(config, assignment))
+    node = await QueueNode.open(config, assignment, Metrics(), EventHub(), data_dir)
     yield node
     await node.store.close()
-    its.close()
+    data_dir.close()

@@ -22,21 +22,25 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 @cache
-def later(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
+def with_extra_field(message_type: type[msgspec.Struct]) -> type[msgspec.Struct]:
     """Return a subclass of a message type with one more field at the end."""
     return msgspec.defstruct(
-        kind.__name__,
+        message_type.__name__,
         [("more", str, "of a later release")],
-        bases=(kind,),
+        bases=(message_type,),
         frozen=True,
         array_like=True,
-        tag=kind.__struct_config__.tag,
+        tag=message_type.__struct_config__.tag,
     )
 
 
 def encode(_: object, message: Any) -> bytes:
-    kind = type(message)
-    return _encode(later(kind)(*(getattr(message, name) for name in kind.__struct_fields__)))
+    message_type = type(message)
+    return _encode(
+        with_extra_field(message_type)(
+            *(getattr(message, name) for name in message_type.__struct_fields__)
+        )
+    )
 
 
 if __name__ == "__main__":

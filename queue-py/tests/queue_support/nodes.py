@@ -19,8 +19,8 @@ from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History, Operation
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
-LATER = Path(__file__).with_name("later_release.py")
-REROUTED = Path(testkit.cluster.__file__).with_name("proxy_launcher.py")
+LATER_RELEASE = Path(__file__).with_name("later_release.py")
+PROXY_LAUNCHER = Path(testkit.cluster.__file__).with_name("proxy_launcher.py")
 DEADLINE_S = 20.0 * TIMEOUT_SCALE
 VISIBILITY_MS = 1_000
 CLOCK_SLACK_MS = 50
@@ -50,8 +50,8 @@ def queue_cluster(
     def argv(view: NodeView) -> list[str]:
         return [
             sys.executable,
-            *rerouted(view),
-            *((str(LATER),) if view.index in later else main),
+            *proxy_launcher_args(view),
+            *((str(LATER_RELEASE),) if view.index in later else main),
             f"--id=node{view.index}",
             f"--addr={view.bind()}",
             f"--peers={','.join(view.real_addresses())}",
@@ -63,7 +63,7 @@ def queue_cluster(
     return Cluster(argv, size, root=root, cwd=root, proxied=channels, env={"CLUSTER_SECRET": ""})
 
 
-def rerouted(view: NodeView) -> list[str]:
+def proxy_launcher_args(view: NodeView) -> list[str]:
     """Return the command prefix that routes all peer connections through the proxies, if any.
 
     This also covers connections to addresses that the node only learns at run time.
@@ -71,18 +71,20 @@ def rerouted(view: NodeView) -> list[str]:
     routes = ",".join(
         f"{view.real(n)}={view.dial(n)}" for n in view.others() if view.real(n) != view.dial(n)
     )
-    return [str(REROUTED), routes] if routes else []
+    return [str(PROXY_LAUNCHER), routes] if routes else []
 
 
-async def until(what: str, condition: Callable[[], Awaitable[bool]]) -> None:
+async def until(description: str, condition: Callable[[], Awaitable[bool]]) -> None:
     """Poll until `condition` is true, and fail after `DEADLINE_S`."""
-    give_up = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + DEADLINE_S
     while not await condition():
-        assert time.monotonic() < give_up, f"timed out after {DEADLINE_S} s waiting until {what}"
+        assert time.monotonic() < deadline, (
+            f"timed out after {DEADLINE_S} s waiting until {description}"
+        )
         await asyncio.sleep(0.05)
 
 
-def judged(history: History, stored: Set[str], save_as: Path, told: str) -> None:
+def check_history(history: History, stored: Set[str], save_as: Path, label: str) -> None:
     """Assert that no message was lost and that every duplicate delivery has a cause.
 
     The verdict is printed. A failing history is saved to `save_as`.
@@ -92,19 +94,19 @@ def judged(history: History, stored: Set[str], save_as: Path, told: str) -> None
     )
     if not verdict.valid:
         history.save(save_as)
-    done = sum(o.status == "ok" for o in history)
-    doubt = sum(o.status == "unknown" for o in history)
-    print(f"{told}: {done} ok, {doubt} in doubt, {verdict}")
+    succeeded = sum(o.status == "ok" for o in history)
+    unknown = sum(o.status == "unknown" for o in history)
+    print(f"{label}: {succeeded} ok, {unknown} in doubt, {verdict}")
     verdict.require()
-    assert done > 50
+    assert succeeded > 50
 
 
-async def owner_of(cluster: Cluster, queue: str, ask: int = 0) -> int:
+async def owner_of(cluster: Cluster, queue: str, via: int = 0) -> int:
     """Return the index of the queue's owner, according to node `via`."""
     found: list[int] = []
 
-    async def known() -> bool:
-        async with cluster.client(ask) as client:
+    async def has_owner() -> bool:
+        async with cluster.client(via) as client:
             reply = await client.get(f"/ring?queue={queue}")
         assert isinstance(reply, Reply), reply
         owner = reply.json["partitions"][0]["owner"]
@@ -113,7 +115,7 @@ async def owner_of(cluster: Cluster, queue: str, ask: int = 0) -> int:
             found.append(addresses.index(owner))
         return bool(found)
 
-    await until(f"{queue} has an owner", known)
+    await until(f"{queue} has an owner", has_owner)
     return found[-1]
 
 
@@ -133,7 +135,7 @@ class Recorder:
         self._client: HttpClient | None = None
         self._connected = -1
 
-    async def _ask(self, method: str, path: str, body: object = None) -> Outcome:
+    async def _request(self, method: str, path: str, body: object = None) -> Outcome:
         if self._client is None or self._connected != self.target:
             if self._client is not None:
                 self._client.close()
@@ -166,30 +168,30 @@ class Recorder:
         message = {"queue": queue, "body": body}
         if dedupe:
             message["dedupe_id"] = body
-        outcome = await self._ask("POST", "/produce", message)
+        outcome = await self._request("POST", "/produce", message)
         result = outcome.json["id"] if is_stored(outcome) else None
         self._record(operation, outcome, result, {"dedupe": dedupe, "retry": retry})
         return outcome
 
     async def consume(
-        self, queue: str, most: int = 10, wait_ms: int = 0, visibility_ms: int = 30_000
+        self, queue: str, limit: int = 10, wait_ms: int = 0, visibility_ms: int = 30_000
     ) -> list[dict[str, object]]:
         operation = self.history.invoke(
             self.name, "consume", queue, {"visibility_ms": visibility_ms}
         )
-        path = f"/consume?queue={queue}&max={most}&wait_ms={wait_ms}"
+        path = f"/consume?queue={queue}&max={limit}&wait_ms={wait_ms}"
         path += f"&visibility_ms={visibility_ms}"
-        outcome = await self._ask("GET", path)
-        found = []
+        outcome = await self._request("GET", path)
+        messages = []
         if isinstance(outcome, Reply) and outcome.status == 200:
-            found = outcome.json["messages"]
-        self._record(operation, outcome, found, {})
-        return found
+            messages = outcome.json["messages"]
+        self._record(operation, outcome, messages, {})
+        return messages
 
     async def ack(self, queue: str, message: dict[str, object]) -> bool:
         operation = self.history.invoke(self.name, "ack", queue, message["id"])
         body = {"message_id": message["id"], "receipt": message["receipt"]}
-        outcome = await self._ask("POST", "/ack", body)
+        outcome = await self._request("POST", "/ack", body)
         self._record(operation, outcome, None, {})
         return isinstance(outcome, Reply) and outcome.status == 200
 
@@ -198,17 +200,17 @@ class Recorder:
             self._client.close()
 
 
-async def leftovers(cluster: Cluster, queue: str, ask: int = 0) -> set[str]:
+async def leftovers(cluster: Cluster, queue: str, via: int = 0) -> set[str]:
     """Lease all ready messages in a queue, and return their IDs."""
-    async with cluster.client(ask) as client:
-        found: set[str] = set()
+    async with cluster.client(via) as client:
+        ids: set[str] = set()
         while True:
             reply = await client.get(f"/consume?queue={queue}&max=1000")
             assert isinstance(reply, Reply), reply
             if reply.status == 204:
-                return found
+                return ids
             assert reply.status == 200, reply
-            found |= {message["id"] for message in reply.json["messages"]}
+            ids |= {message["id"] for message in reply.json["messages"]}
 
 
 async def configure(cluster: Cluster, queue: str) -> None:
@@ -244,9 +246,9 @@ async def producer(
         retry = False
         while not stop.is_set() or not retry:
             recorder.target = rng.choice(nodes)
-            sent = await recorder.produce(queue, f"{number}/{count}", dedupe=dedupe, retry=retry)
-            retry = retry or not sent.definite
-            if is_stored(sent) or not retry or rng.random() < 0.3:
+            outcome = await recorder.produce(queue, f"{number}/{count}", dedupe=dedupe, retry=retry)
+            retry = retry or not outcome.definite
+            if is_stored(outcome) or not retry or rng.random() < 0.3:
                 break
             await asyncio.sleep(0.05)
         count += 1
@@ -277,16 +279,16 @@ async def consumer(
     recorder.close()
 
 
-async def drained(cluster: Cluster, queues: Sequence[str], ask: int = 0) -> set[str]:
+async def drain(cluster: Cluster, queues: Sequence[str], via: int = 0) -> set[str]:
     """Wait until all leases have expired, and return the IDs of the remaining messages."""
-    found: set[str] = set()
+    ids: set[str] = set()
     for queue in queues:
 
-        async def at_rest(queue: str = queue) -> bool:
-            async with cluster.client(ask) as client:
-                shown = await client.get(f"/queues/{queue}")
-            return isinstance(shown, Reply) and shown.status == 200 and not shown.json["in_flight"]
+        async def has_no_leases(queue: str = queue) -> bool:
+            async with cluster.client(via) as client:
+                reply = await client.get(f"/queues/{queue}")
+            return isinstance(reply, Reply) and reply.status == 200 and not reply.json["in_flight"]
 
-        await until(f"{queue} has no messages in flight", at_rest)
-        found |= await leftovers(cluster, queue, ask)
-    return found
+        await until(f"{queue} has no messages in flight", has_no_leases)
+        ids |= await leftovers(cluster, queue, via)
+    return ids

@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from queue_support.nodes import MAIN, rerouted, until
+from queue_support.nodes import MAIN, proxy_launcher_args, until
 from testkit.cluster import Cluster, NodeView, Reply
 
-FOUNDERS = 3
+INITIAL_NODES = 3
 
 
 def argv(view: NodeView) -> list[str]:
@@ -19,22 +19,30 @@ def argv(view: NodeView) -> list[str]:
 
     The first three bootstrap the cluster, and the others join it.
     """
-    founders = view.real_addresses()[:FOUNDERS]
-    place = f"--peers={','.join(founders)}" if view.index < FOUNDERS else f"--join={founders[1]}"
+    initial_addresses = view.real_addresses()[:INITIAL_NODES]
+    ring_flag = (
+        f"--peers={','.join(initial_addresses)}"
+        if view.index < INITIAL_NODES
+        else f"--join={initial_addresses[1]}"
+    )
     return [
         sys.executable,
-        *rerouted(view),
+        *proxy_launcher_args(view),
         str(MAIN),
         f"--id=node{view.index}",
         f"--addr={view.bind()}",
-        place,
+        ring_flag,
         f"--dataDir={view.data_dir}",
     ]
 
 
 @asynccontextmanager
-async def founded(
-    root: Path, size: int = 4, *, proxied: bool = False, starting: Sequence[int] = range(FOUNDERS)
+async def bootstrapped(
+    root: Path,
+    size: int = 4,
+    *,
+    proxied: bool = False,
+    starting: Sequence[int] = range(INITIAL_NODES),
 ) -> AsyncIterator[Cluster]:
     """Run the nodes in `starting`, keeping any data already in `root`. The others stay stopped."""
     channels = ("http",) if proxied else ()
@@ -50,60 +58,63 @@ async def founded(
         cluster.close()
 
 
-def joins(cluster: Cluster, index: int, members: Sequence[int]) -> None:
+def configure_to_join(cluster: Cluster, index: int, members: Sequence[int]) -> None:
     """Make a node use `--join` from its next start on."""
-    asked = ",".join(cluster.views[member].bind() for member in members)
-    place = [f"--join={asked}"]
+    addresses = ",".join(cluster.views[member].bind() for member in members)
+    ring_flag = [f"--join={addresses}"]
     node = cluster.nodes[index]
-    node.argv = [*(arg for arg in node.argv if not arg.startswith(("--peers", "--join"))), *place]
+    node.argv = [
+        *(arg for arg in node.argv if not arg.startswith(("--peers", "--join"))),
+        *ring_flag,
+    ]
 
 
-async def ask(cluster: Cluster, index: int, path: str, body: object) -> Reply:
-    found: list[Reply] = []
+async def post_with_retry(cluster: Cluster, index: int, path: str, body: object) -> Reply:
+    replies: list[Reply] = []
 
-    async def answered() -> bool:
+    async def is_available() -> bool:
         # A 503 means that a partition is changing leaders, so try again.
         async with cluster.client(index) as client:
             reply = await client.post(path, body)
         assert isinstance(reply, Reply), reply
-        found.append(reply)
+        replies.append(reply)
         return reply.status != 503
 
-    await until(f"{path} is available", answered)
-    return found[-1]
+    await until(f"{path} is available", is_available)
+    return replies[-1]
 
 
-async def ring(cluster: Cluster, index: int) -> dict[str, Any]:
+async def get_ring(cluster: Cluster, index: int) -> dict[str, Any]:
     async with cluster.client(index) as client:
         reply = await client.get("/ring")
     assert isinstance(reply, Reply), reply
     assert reply.status == 200, reply
-    found: dict[str, Any] = reply.json
-    return found
+    body: dict[str, Any] = reply.json
+    return body
 
 
-async def changed(cluster: Cluster, index: int, version: int, members: set[int]) -> None:
+async def wait_for_members(cluster: Cluster, index: int, version: int, members: set[int]) -> None:
     """Wait until node `index` reports a completed ring change with exactly these members."""
 
-    async def over() -> bool:
+    async def is_complete() -> bool:
         try:
-            found = await ring(cluster, index)
+            ring = await get_ring(cluster, index)
         except AssertionError:
             return False
-        positions = {node["position"] for node in found["nodes"]}
-        return found["version"] >= version and found["change"] is None and positions == members
+        positions = {node["position"] for node in ring["nodes"]}
+        return ring["version"] >= version and ring["change"] is None and positions == members
 
-    await until(f"the ring has version {version} and members {members}", over)
+    await until(f"the ring has version {version} and members {members}", is_complete)
 
 
-async def at_rest(cluster: Cluster, index: int) -> dict[int, str]:
+async def wait_for_preferred_owners(cluster: Cluster, index: int) -> dict[int, str]:
     """Wait until each partition is led by its first replica, and return the owners."""
-    found: dict[int, str] = {}
+    owners: dict[int, str] = {}
 
-    async def best() -> bool:
-        partitions = (await ring(cluster, index))["partitions"]
-        found.update({p["partition"]: p["owner"] for p in partitions})
+    async def has_preferred_owners() -> bool:
+        partitions = (await get_ring(cluster, index))["partitions"]
+        owners.update({p["partition"]: p["owner"] for p in partitions})
         return all(p["owner"] == p["replicas"][0] for p in partitions)
 
-    await until("every partition has its preferred owner", best)
-    return found
+    await until("every partition has its preferred owner", has_preferred_owners)
+    return owners

@@ -62,7 +62,7 @@ class SoloNode:
         self.memory = MemoryBudget(1 << 27)
         self.now_ms = 1_000
         self.epoch = 65
-        self.refuse: Callable[[Operation], Response | None] = lambda _: None
+        self.reject: Callable[[Operation], Response | None] = lambda _: None
         self.tasks: set[asyncio.Task[None]] = set()
         self.batch = 0
         self.waiting: dict[int, tuple[PartitionLeader, int]] = {}
@@ -147,17 +147,17 @@ class SoloNode:
     def report_damage(self, partition: int, lost: Spans) -> None:
         pytest.fail(f"partition {partition} lacks {lost}")
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(coroutine)
         self.tasks.add(task)
 
     async def execute(self, operation: Operation) -> Response:
-        refused = self.refuse(operation)
-        if refused is not None:
-            return refused
+        rejection = self.reject(operation)
+        if rejection is not None:
+            return rejection
         assert isinstance(operation, Produce | Redrive | Configure | Purge | Consume)
-        answer = await perform(await self.leader(operation.queue), operation)
-        return answer if answer is not None else error_response(503, "moved")
+        response = await perform(await self.leader(operation.queue), operation)
+        return response if response is not None else error_response(503, "moved")
 
     def flush_soon(self, leader: PartitionLeader) -> None:
         if not leader.flushing:
@@ -171,7 +171,7 @@ class SoloNode:
             return
         state = self.store.states[leader.partition]
         first = state.records.context.last(leader.machine.epoch) + 1
-        entries = stamped(drafts, first)
+        entries = to_log_entries(drafts, first)
         if entries:
             record = AppendRecord(leader.partition, leader.machine.epoch, entries)
             gone = state.apply(record)
@@ -190,12 +190,12 @@ class SoloNode:
 
 
 async def perform(leader: PartitionLeader, operation: Operation) -> Response | None:
-    answered: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
-    leader.begin(operation, lambda answer: None if answered.done() else answered.set_result(answer))
-    return await answered
+    future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
+    leader.begin(operation, lambda response: None if future.done() else future.set_result(response))
+    return await future
 
 
-def stamped(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
+def to_log_entries(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
     entries: list[LogEntry] = []
     for draft in drafts:
         match draft:
@@ -219,18 +219,18 @@ async def until(condition: Callable[[], bool]) -> None:
 
 async def fill(node: SoloNode, queue: str, count: int, **fields: Any) -> list[str]:
     messages = tuple(NewMessage(b"%d" % n, b'{"n":%d}' % n, **fields) for n in range(count))
-    answer = await node.execute(Produce(queue, messages, batch=True))
-    assert answer.status == 201, answer
-    ids: list[str] = msgspec.json.decode(answer.body)["ids"]
+    response = await node.execute(Produce(queue, messages, batch=True))
+    assert response.status == 201, response
+    ids: list[str] = msgspec.json.decode(response.body)["ids"]
     return ids
 
 
-async def consume(node: SoloNode, queue: str, most: int) -> list[dict[str, Any]]:
-    answer = await node.execute(Consume(queue, most, batch=True))
-    found: list[dict[str, Any]] = (
-        msgspec.json.decode(answer.body)["messages"] if answer.body else []
+async def consume(node: SoloNode, queue: str, limit: int) -> list[dict[str, Any]]:
+    response = await node.execute(Consume(queue, limit, batch=True))
+    messages: list[dict[str, Any]] = (
+        msgspec.json.decode(response.body)["messages"] if response.body else []
     )
-    return found
+    return messages
 
 
 async def exhaust(node: SoloNode, queue: str, count: int) -> None:
@@ -240,9 +240,9 @@ async def exhaust(node: SoloNode, queue: str, count: int) -> None:
     for message in await consume(node, queue, count):
         name = parse_id(message["id"])
         assert name is not None
-        answer = await perform(leader, Nack(name.partition, name.lsn))
-        assert answer is not None
-        assert answer.status == 200
+        response = await perform(leader, Nack(name.partition, name.lsn))
+        assert response is not None
+        assert response.status == 200
 
 
 def length(node: SoloNode, queue: str) -> int:

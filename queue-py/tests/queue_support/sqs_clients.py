@@ -56,13 +56,13 @@ def sqs_cluster(root: Path, size: int, *flags: str) -> Iterator[Cluster]:
             cluster.close()
 
 
-def client_of(url: str, **options: Any) -> Any:
+def sqs_client(url: str, **options: Any) -> Any:
     return boto3.client("sqs", endpoint_url=url, **options)
 
 
-def curl(url: str, body: object = None, method: str | None = None) -> Any:
+def native_request(url: str, body: object = None, method: str | None = None) -> Any:
     """Send a request to the native HTTP API, and return the decoded response."""
     data = None if body is None else json.dumps(body).encode()
-    asked = urllib.request.Request(url, data, method=method)  # noqa: S310 - the tests' own nodes
-    with urllib.request.urlopen(asked, timeout=20) as answer:  # noqa: S310
-        return json.loads(answer.read() or b"null")
+    request = urllib.request.Request(url, data, method=method)  # noqa: S310 - the tests' own nodes
+    with urllib.request.urlopen(request, timeout=20) as response:  # noqa: S310
+        return json.loads(response.read() or b"null")

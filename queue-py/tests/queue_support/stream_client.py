@@ -24,13 +24,13 @@ class StreamClient:
         self._headers = headers
         self._session = aiohttp.ClientSession()
         self.ws: aiohttp.ClientWebSocketResponse
-        self.answers: dict[Any, dict[str, Any]] = {}
-        self.uncalled: list[dict[str, Any]] = []
+        self.responses: dict[Any, dict[str, Any]] = {}
+        self.anonymous_errors: list[dict[str, Any]] = []
         """Responses without a `cid`."""
         self.delivered: list[dict[str, Any]] = []
         self.receipts: list[tuple[str | None, int]] = []
         """The receipt and the message count of each delivery."""
-        self.troubles: list[dict[str, Any]] = []
+        self.subscription_errors: list[dict[str, Any]] = []
         self._cid = 0
 
     async def __aenter__(self) -> StreamClient:
@@ -41,9 +41,9 @@ class StreamClient:
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         await self.ws.close()
         await self._session.close()
@@ -52,7 +52,7 @@ class StreamClient:
         """Send the items as one frame."""
         await self.ws.send_str(msgspec.json.encode(list(items)).decode())
 
-    async def take(self) -> bool:
+    async def read_frame(self) -> bool:
         """Read one frame and sort its items. Return False if the connection has closed."""
         async with asyncio.timeout(DEADLINE_S):
             frame = await self.ws.receive()
@@ -63,36 +63,38 @@ class StreamClient:
                 self.delivered += item["messages"]
                 self.receipts.append((item.get("receipt"), len(item["messages"])))
             elif "subscription" in item:
-                self.troubles.append(item)
+                self.subscription_errors.append(item)
             elif item["cid"] is None:
-                self.uncalled.append(item)
+                self.anonymous_errors.append(item)
             else:
-                self.answers[item["cid"]] = item
+                self.responses[item["cid"]] = item
         return True
 
-    async def ask(self, op: str, **fields: Any) -> dict[str, Any]:
+    async def request(self, op: str, **fields: Any) -> dict[str, Any]:
         """Send an item and return its response.
 
         Retry while the queue has no owner, which can happen briefly on a slow machine.
         """
-        give_up = time.monotonic() + DEADLINE_S
+        deadline = time.monotonic() + DEADLINE_S
         while True:
             self._cid += 1
             await self.send({"op": op, "cid": self._cid, **fields})
-            answer = await self.answer(self._cid)
-            ownerless = answer["status"] == 503 and answer["body"].get("definite")
-            if not ownerless or time.monotonic() > give_up:
-                return answer
+            response = await self.response(self._cid)
+            ownerless = response["status"] == 503 and response["body"].get("definite")
+            if not ownerless or time.monotonic() > deadline:
+                return response
 
-    async def answer(self, cid: Any) -> dict[str, Any]:
+    async def response(self, cid: Any) -> dict[str, Any]:
         """Wait for the response to an item that has been sent."""
-        while cid not in self.answers:
-            assert await self.take(), f"closed ({self.ws.close_code}) before the response to {cid}"
-        return self.answers.pop(cid)
+        while cid not in self.responses:
+            assert await self.read_frame(), (
+                f"closed ({self.ws.close_code}) before the response to {cid}"
+            )
+        return self.responses.pop(cid)
 
     async def messages(self, count: int) -> list[dict[str, Any]]:
         """Wait for `count` delivered messages and return them."""
         while len(self.delivered) < count:
-            assert await self.take(), f"closed with {len(self.delivered)} of {count} messages"
+            assert await self.read_frame(), f"closed with {len(self.delivered)} of {count} messages"
         taken, self.delivered = self.delivered[:count], self.delivered[count:]
         return taken

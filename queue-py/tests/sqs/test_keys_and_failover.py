@@ -13,11 +13,10 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
+from queue_support.sqs_clients import KEY, SECRET, sqs_client, sqs_cluster
 from testkit.cluster import Cluster
 
-from .clients import KEY, SECRET, client_of, sqs_cluster
-
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 PATIENT = Config(retries={"total_max_attempts": 10})
 TOKENS = [
     {"name": "shop", "right": "write", "access_key": KEY, "secret_key": SECRET},
@@ -36,12 +35,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_a_key_does_what_its_right_allows_in_both_protocols(cluster: Cluster) -> None:
     address = cluster.urls[0]
-    shop = client_of(address, config=PATIENT)
+    shop = sqs_client(address, config=PATIENT)
     url = shop.create_queue(QueueName="guarded")["QueueUrl"]
     shop.send_message(QueueUrl=url, MessageBody="a")
-    scaler = client_of(address, aws_access_key_id="SCALER", aws_secret_access_key="other")
-    wrong = client_of(address, aws_access_key_id=KEY, aws_secret_access_key="other")
-    unknown = client_of(address, aws_access_key_id="NOBODY", aws_secret_access_key="other")
+    scaler = sqs_client(address, aws_access_key_id="SCALER", aws_secret_access_key="other")
+    wrong = sqs_client(address, aws_access_key_id=KEY, aws_secret_access_key="other")
+    unknown = sqs_client(address, aws_access_key_id="NOBODY", aws_secret_access_key="other")
     for call, code in (
         (shop.purge_queue, "AccessDenied"),
         (scaler.receive_message, "AccessDenied"),
@@ -59,7 +58,7 @@ def test_a_key_does_what_its_right_allows_in_both_protocols(cluster: Cluster) ->
 
 def test_queues_order_and_deduplication_outlive_their_leader(cluster: Cluster) -> None:
     name = "kept.fifo"
-    sqs = client_of(cluster.urls[0], config=PATIENT)
+    sqs = sqs_client(cluster.urls[0], config=PATIENT)
     sqs.create_queue(QueueName=name, Attributes={"FifoQueue": "true"}, tags={"team": "a"})
 
     def send(body: str) -> int:
@@ -73,7 +72,7 @@ def test_queues_order_and_deduplication_outlive_their_leader(cluster: Cluster) -
     with urlopen(ring, timeout=20) as answer:  # noqa: S310
         (place,) = json.load(answer)["partitions"]
     leader = cluster.urls.index(f"http://{place['owner'] or place['replicas'][0]}")
-    sqs = client_of(cluster.urls[leader - 1], config=PATIENT)
+    sqs = sqs_client(cluster.urls[leader - 1], config=PATIENT)
     cluster.kill(leader)
     assert len(sqs.list_queues(QueueNamePrefix=name).get("QueueUrls", [])) == 1
     assert first < second == send("b") < send("c")

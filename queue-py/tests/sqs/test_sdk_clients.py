@@ -16,7 +16,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from queue_support.sqs_clients import KEY, client_of, curl, sqs_cluster
+from queue_support.sqs_clients import KEY, native_request, sqs_client, sqs_cluster
 from testkit.cluster import Cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -53,7 +53,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def nodes(cluster: Cluster) -> list[Any]:
     """A client of each node."""
-    return [client_of(url) for url in cluster.urls]
+    return [sqs_client(url) for url in cluster.urls]
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def test_a_message_passes_through_any_nodes(nodes: list[Any]) -> None:
 def test_what_curl_sends_boto3_receives_and_the_other_way_round(cluster: Cluster, sqs: Any) -> None:
     url = cluster.urls[1]
     headers = {"trace": "abc", "n": 1}
-    curl(f"{url}/produce", {"queue": "both", "body": {"a": [1]}, "headers": headers})
+    native_request(f"{url}/produce", {"queue": "both", "body": {"a": [1]}, "headers": headers})
     (got,) = sqs.receive_message(QueueUrl="both", MessageAttributeNames=["All"])["Messages"]
     assert got["Body"] == '{"a": [1]}'
     assert got["MessageAttributes"] == {
@@ -97,7 +97,7 @@ def test_what_curl_sends_boto3_receives_and_the_other_way_round(cluster: Cluster
     sqs.send_message(
         QueueUrl="both", MessageBody="plain", MessageAttributes=got["MessageAttributes"]
     )
-    message = curl(f"{url}/consume?queue=both")
+    message = native_request(f"{url}/consume?queue=both")
     assert (message["body"], message["headers"]) == ("plain", headers)
 
 
@@ -296,24 +296,24 @@ def test_lists_that_sqs_requires_are_there_when_empty(sqs: Any) -> None:
 
 
 def test_a_full_queue_throttles_its_senders(cluster: Cluster) -> None:
-    sqs = client_of(cluster.urls[0], config=Config(retries={"total_max_attempts": 1}))
-    curl(f"{cluster.urls[0]}/queues/full", {"max_length": 1}, "PUT")
+    sqs = sqs_client(cluster.urls[0], config=Config(retries={"total_max_attempts": 1}))
+    native_request(f"{cluster.urls[0]}/queues/full", {"max_length": 1}, "PUT")
     sqs.send_message(QueueUrl="full", MessageBody="a")
     with pytest.raises(sqs.exceptions.RequestThrottled):
         sqs.send_message(QueueUrl="full", MessageBody="b")
 
 
 def test_creating_a_queue_that_curl_has_filled_ends_no_message(cluster: Cluster, sqs: Any) -> None:
-    curl(f"{cluster.urls[0]}/produce", {"queue": "older", "body": 1})
+    native_request(f"{cluster.urls[0]}/produce", {"queue": "older", "body": 1})
     sqs.create_queue(QueueName="older", Attributes={"VisibilityTimeout": "5"})
-    settings = curl(f"{cluster.urls[0]}/queues/older")["settings"]
+    settings = native_request(f"{cluster.urls[0]}/queues/older")["settings"]
     assert (settings["visibility_ms"], settings["retention_ms"]) == (5000, None)
 
 
 def test_the_query_protocol_answers_xml_whatever_curl_has_sent(cluster: Cluster) -> None:
     url = cluster.urls[2]
     headers = {"a": "no base64!", "AWS.DataType.a": "Binary"}
-    curl(f"{url}/produce", {"queue": "xml", "body": "<&\r\x00", "headers": headers})
+    native_request(f"{url}/produce", {"queue": "xml", "body": "<&\r\x00", "headers": headers})
     form = b"Action=ReceiveMessage&MessageAttributeName.1=All"
     with urlopen(f"{url}/000000000000/xml", form, timeout=20) as answer:  # noqa: S310
         found = ElementTree.parse(answer)  # noqa: S314

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from message_queue.api.schemas import MAX_JSON_DEPTH, ProduceBody, decode_json, may_be_deep
 from message_queue.vendor.nodekit.http.errors import ApiError
 
-_produce = msgspec.json.Decoder(ProduceBody)
+_produce_decoder = msgspec.json.Decoder(ProduceBody)
 _texts = st.text('[]{}"\\,:ab', max_size=6)
 _values = st.recursive(
     st.none() | st.integers(-9, 9) | _texts,
@@ -36,51 +36,55 @@ def wrapped(value: Any, levels: int) -> Any:
 
 @settings(max_examples=60)
 @given(values=st.lists(_values, max_size=5), levels=st.integers(MAX_JSON_DEPTH - 8, 70))
-def test_a_text_may_be_deep_if_it_is(values: list[Any], levels: int) -> None:
+def test_depth_check_matches_actual_depth(values: list[Any], levels: int) -> None:
     value = [wrapped(values, levels), [[]] * MAX_JSON_DEPTH]
     assert may_be_deep(json.dumps(value).encode()) == (depth(value) > MAX_JSON_DEPTH)
 
 
-def test_a_batch_of_many_small_objects_is_not_deep_and_a_deep_one_among_them_is_found() -> None:
+def test_depth_check_distinguishes_wide_from_deep_batches() -> None:
     small = [{"body": {"a": [1, "]]", {"b": '\\"}'}]}} for _ in range(100)]
     text = json.dumps({"queue": "q", "messages": small}).encode()
     assert not may_be_deep(text)
-    decode_json(text, _produce)
-    for levels, refused in ((50, False), (80, True)):
+    decode_json(text, _produce_decoder)
+    for levels, is_rejected in ((50, False), (80, True)):
         messages = [*small, {"body": wrapped(["]" * 100], levels)}]
         text = json.dumps({"queue": "q", "messages": messages}).encode()
-        if not refused:
-            decode_json(text, _produce)
+        if not is_rejected:
+            decode_json(text, _produce_decoder)
             continue
         with pytest.raises(ApiError, match="JSON nested too deeply"):
-            decode_json(text, _produce)
+            decode_json(text, _produce_decoder)
 
 
 @pytest.mark.parametrize("bad", [b"NaN", rb'"\ud800"', b"[1,]", b'"\x01"', b'"\xff"'])
-def test_what_no_message_may_hold_is_found_in_a_batch_too(bad: bytes) -> None:
+def test_invalid_json_in_batch_is_rejected(bad: bytes) -> None:
     many = b'{"body":[{}]},' * 100
     with pytest.raises(ApiError, match="Invalid JSON"):
-        decode_json(b'{"queue":"q","messages":[%b{"body":%b}]}' % (many, bad), _produce)
+        decode_json(b'{"queue":"q","messages":[%b{"body":%b}]}' % (many, bad), _produce_decoder)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
-def test_a_body_is_read_whatever_program_saved_it(encoding: str) -> None:
+def test_body_is_decoded_from_common_encodings(encoding: str) -> None:
     text = '{"queue":"caf\u00e9","body":{"a":["\u00e9",1.50]}}'
-    asked = decode_json(text.encode(encoding), _produce)
-    assert asked.queue == "café"
-    assert isinstance(asked.body, msgspec.Raw)
-    assert bytes(asked.body).decode() == '{"a":["é",1.50]}'
+    request = decode_json(text.encode(encoding), _produce_decoder)
+    assert request.queue == "café"
+    assert isinstance(request.body, msgspec.Raw)
+    assert bytes(request.body).decode() == '{"a":["é",1.50]}'
 
 
-def test_what_is_no_json_is_told_why() -> None:
-    for body, why in ((b"", "empty"), (b"queue=a&body=b", "form"), (b'{"body":"\xe9"}', "UTF-8")):
-        with pytest.raises(ApiError, match="Invalid JSON") as refused:
-            decode_json(body, _produce)
-        assert why in str(refused.value.details["detail"])
+def test_invalid_json_error_gives_reason() -> None:
+    for body, reason in (
+        (b"", "empty"),
+        (b"queue=a&body=b", "form"),
+        (b'{"body":"\xe9"}', "UTF-8"),
+    ):
+        with pytest.raises(ApiError, match="Invalid JSON") as exc_info:
+            decode_json(body, _produce_decoder)
+        assert reason in str(exc_info.value.details["detail"])
 
 
 @pytest.mark.parametrize("others", [0, 1, 200])
-def test_one_deep_message_is_found_in_a_batch_of_any_size(others: int) -> None:
+def test_depth_limit_is_independent_of_batch_size(others: int) -> None:
     def batch(depth: int) -> bytes:
         body = b"[" * depth + b"]" * depth
         return b'{"queue":"q","messages":[%b{"body":%b}]}' % (b'{"body":1},' * others, body)

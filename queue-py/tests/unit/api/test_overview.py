@@ -11,25 +11,25 @@ from message_queue.vendor.nodekit.http.request import NO_HEADERS, Request
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
 
-class Others(PeerProxy):
+class FakePeers(PeerProxy):
     """Two peers, of which one responds and one times out."""
 
-    def __init__(self, theirs: Overview) -> None:
+    def __init__(self, peer_overview: Overview) -> None:
         super().__init__(dict)
-        self.theirs = msgspec.to_builtins(theirs)
-        self.asked = ""
+        self.peer_overview = msgspec.to_builtins(peer_overview)
+        self.last_target = ""
 
     async def query_all(
-        self, call: Request, target: str, within_s: float = 1.0
+        self, request: Request, target: str, timeout_s: float = 1.0
     ) -> list[tuple[str, str, Any]]:
-        self.asked = target
+        self.last_target = target
         return [
-            ("b", "http://b", self.theirs),
+            ("b", "http://b", self.peer_overview),
             ("c", "http://c", PeerQueryError("timed out")),
         ]
 
 
-def figures(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
+def queue_stats(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
     return {
         "queue": queue,
         "ready": ready,
@@ -40,9 +40,9 @@ def figures(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
     }
 
 
-async def overview(here: list[dict[str, Any]], others: Others, query: str) -> Overview:
-    answers: list[bytes] = []
-    call = Request(
+async def overview(local_stats: list[dict[str, Any]], peers: FakePeers, query: str) -> Overview:
+    bodies: list[bytes] = []
+    request = Request(
         "GET",
         f"/overview?{query}",
         {},
@@ -50,23 +50,25 @@ async def overview(here: list[dict[str, Any]], others: Others, query: str) -> Ov
         "1",
         NO_HEADERS,
         "",
-        lambda status, headers, kind, body: answers.append(body),
+        lambda status, headers, kind, body: bodies.append(body),
     )
-    await OverviewHandler("a", lambda: here, others).answer(call)
-    return msgspec.json.decode(answers[0], type=Overview)
+    await OverviewHandler("a", lambda: local_stats, peers).answer(request)
+    return msgspec.json.decode(bodies[0], type=Overview)
 
 
-async def test_the_fullest_queues_of_all_nodes_come_first() -> None:
-    mine = [figures(f"jobs{n:03}", n, 5) for n in range(250)]
-    theirs = await overview(
-        [figures("Jobs of b", 1000, 9), figures("mail", 0, None)], Others(Overview([])), "here=true"
+async def test_overview_merges_and_sorts_queues_of_all_nodes() -> None:
+    local_stats = [queue_stats(f"jobs{n:03}", n, 5) for n in range(250)]
+    peer_overview = await overview(
+        [queue_stats("Jobs of b", 1000, 9), queue_stats("mail", 0, None)],
+        FakePeers(Overview([])),
+        "here=true",
     )
-    others = Others(theirs)
-    found = await overview(mine, others, "search=JOBS&most=3")
-    assert [queue.queue for queue in found.queues] == ["Jobs of b", "jobs249", "jobs248"]
-    assert [queue.leader for queue in found.queues] == ["a", "a", "a"]
-    assert found.missing == {"c": "timed out"}
-    assert "search=JOBS&by=depth&most=3&here=true" in others.asked
-    oldest = await overview(mine, others, "by=age&most=1")
+    peers = FakePeers(peer_overview)
+    result = await overview(local_stats, peers, "search=JOBS&most=3")
+    assert [queue.queue for queue in result.queues] == ["Jobs of b", "jobs249", "jobs248"]
+    assert [queue.leader for queue in result.queues] == ["a", "a", "a"]
+    assert result.missing == {"c": "timed out"}
+    assert "search=JOBS&by=depth&most=3&here=true" in peers.last_target
+    oldest = await overview(local_stats, peers, "by=age&most=1")
     assert oldest.queues[0].queue == "Jobs of b"
     assert (oldest.matching, oldest.messages) == (252, sum(range(250)) + 250 + 1002)

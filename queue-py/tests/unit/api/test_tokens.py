@@ -15,62 +15,71 @@ from message_queue.client.connection import AUTH_ERRORS
 from message_queue.config import parse
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED, Tokens
-from queue_support.fake_node import Served, connected, serving
-from queue_support.http_requests import HEAD, get, post, produce
+from queue_support.fake_node import RecordingServer, connected, serving
+from queue_support.http_requests import HEADERS, get, post, produce
 
-RIGHTS = ("read", "write", "admin")
+PERMISSIONS = ("read", "write", "admin")
 
 
 @pytest_asyncio.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Served]:
+async def served(tmp_path: Path) -> AsyncIterator[RecordingServer]:
     """A server with one token per permission. Each token is the name of its permission."""
-    listed = [
-        {"name": right, "right": right, "sha256": hashlib.sha256(right.encode()).hexdigest()}
-        for right in RIGHTS
+    entries = [
+        {
+            "name": permission,
+            "right": permission,
+            "sha256": hashlib.sha256(permission.encode()).hexdigest(),
+        }
+        for permission in PERMISSIONS
     ]
     path = tmp_path / "tokens.json"
-    path.write_bytes(msgspec.json.encode(listed))
+    path.write_bytes(msgspec.json.encode(entries))
     async with serving(tmp_path, Tokens.load(path, "message-queue")) as served:
         yield served
 
 
-def shown(token: str) -> bytes:
-    return HEAD + b"Authorization: Bearer %b\r\n" % token.encode()
+def auth_headers(token: str) -> bytes:
+    return HEADERS + b"Authorization: Bearer %b\r\n" % token.encode()
 
 
-async def test_each_right_holds_those_before_it_and_nothing_more(served: Served) -> None:
-    asked = {
-        "read": [get(b"/status", shown("?"))],
-        "write": [produce("q", shown("?")), get(b"/consume?queue=ready", shown("?"))],
+async def test_each_permission_includes_only_lower_ones(served: RecordingServer) -> None:
+    requests = {
+        "read": [get(b"/status", auth_headers("?"))],
+        "write": [produce("q", auth_headers("?")), get(b"/consume?queue=ready", auth_headers("?"))],
         "admin": [
-            get(b"/queues/q/messages", shown("?")).replace(b"GET", b"DELETE"),
-            get(b"/queues/q", shown("?")).replace(b"GET", b"DELETE"),
-            post(b"/admin/leave", {"addr": "?"}, shown("?")),
-            post(b"/admin/join", {"addr": "?"}, shown("?")),
+            get(b"/queues/q/messages", auth_headers("?")).replace(b"GET", b"DELETE"),
+            get(b"/queues/q", auth_headers("?")).replace(b"GET", b"DELETE"),
+            post(b"/admin/leave", {"addr": "?"}, auth_headers("?")),
+            post(b"/admin/join", {"addr": "?"}, auth_headers("?")),
         ],
     }
-    async with connected(served) as wire:
-        for place, needed in enumerate(RIGHTS):
-            for request in asked[needed]:
-                for at, held in enumerate(RIGHTS):
-                    first, _, _ = await wire.ask(
+    async with connected(served) as connection:
+        for needed_rank, needed in enumerate(PERMISSIONS):
+            for request in requests[needed]:
+                for held_rank, held in enumerate(PERMISSIONS):
+                    status_line, _, _ = await connection.request(
                         request.replace(b"Bearer ?", f"Bearer {held}".encode())
                     )
-                    assert (b"403" not in first) is (at >= place), (request, held)
-                assert b"401" in (await wire.ask(request))[0], "an unknown token"
-        assert b"401" in (await wire.ask(produce("q")))[0], "none"
-        assert b"200" in (await wire.ask(get(b"/healthz")))[0], "health checks need no token"
+                    assert (b"403" not in status_line) is (held_rank >= needed_rank), (
+                        request,
+                        held,
+                    )
+                assert b"401" in (await connection.request(request))[0], "an unknown token"
+        assert b"401" in (await connection.request(produce("q")))[0], "none"
+        assert b"200" in (await connection.request(get(b"/healthz")))[0], (
+            "health checks need no token"
+        )
 
 
-async def test_a_client_shows_its_token_and_is_told_when_no_node_takes_it(served: Served) -> None:
+async def test_client_sends_token_and_raises_when_rejected(served: RecordingServer) -> None:
     url = "http://{}:{}".format(*served.address)
     async with QueueClient(url, token="write") as q:
         assert await q.produce("q", 1)
     for token, status in ((None, 401), ("wrong", 401), ("read", 403)):
         async with QueueClient(url, token=token) as q:
-            with pytest.raises(Refused) as refused:
+            with pytest.raises(Refused) as exc_info:
                 await q.produce("q", 1)
-            assert refused.value.status == status
+            assert exc_info.value.status == status
             with pytest.raises(Refused):
                 await anext(q.consume("q"))
     assert {401: UNAUTHORIZED, 403: FORBIDDEN} == AUTH_ERRORS
@@ -78,7 +87,7 @@ async def test_a_client_shows_its_token_and_is_told_when_no_node_takes_it(served
         QueueClient(url, token="")
 
 
-def test_peers_need_a_secret_beyond_loopback_with_or_without_tokens(tmp_path: Path) -> None:
+def test_non_loopback_address_requires_secret_even_with_tokens(tmp_path: Path) -> None:
     path = tmp_path / "tokens.json"
     path.write_text("[]")
     flags = ["--id=a", "--addr=10.0.0.1:80", "--peers=10.0.0.1:80", f"--tokens_file={path}"]

@@ -26,27 +26,27 @@ def masked(
     plain = encode_frame(payload, opcode)
     head = plain[: len(plain) - len(payload)]
     first = head[0] if last else head[0] & 0x7F
-    text = bytes(byte ^ mask[at % 4] for at, byte in enumerate(payload))
+    text = bytes(byte ^ mask[offset % 4] for offset, byte in enumerate(payload))
     return bytes((first, head[1] | 0x80)) + head[2:] + mask + text
 
 
-def test_frames_of_all_sizes_are_read_whatever_pieces_they_come_in() -> None:
-    draw = random.Random(7)
+def test_frames_are_parsed_from_arbitrary_chunks() -> None:
+    rng = random.Random(7)
     sent = []
     for size in (0, 1, 2, 125, 126, 127, 300, 65_535, 65_536, 70_001):
-        mask = draw.choice((b"\0\0\0\0", draw.randbytes(4)))
-        sent.append((draw.choice((TEXT, BINARY)), draw.randbytes(size), mask))
+        mask = rng.choice((b"\0\0\0\0", rng.randbytes(4)))
+        sent.append((rng.choice((TEXT, BINARY)), rng.randbytes(size), mask))
     stream = b"".join(masked(payload, opcode, mask) for opcode, payload, mask in sent)
-    for most in (1, 3, 7, 1000, 1 << 20):
-        reader, got, at = FrameReader(1 << 20), [], 0
-        while at < len(stream):
-            step = draw.randint(1, most) if most > 1 or at < 3000 else 5000
-            got += reader.feed(stream[at : at + step])
-            at += step
-        assert got == [(opcode, payload) for opcode, payload, _ in sent]
+    for max_chunk in (1, 3, 7, 1000, 1 << 20):
+        reader, received, offset = FrameReader(1 << 20), [], 0
+        while offset < len(stream):
+            step = rng.randint(1, max_chunk) if max_chunk > 1 or offset < 3000 else 5000
+            received += reader.feed(stream[offset : offset + step])
+            offset += step
+        assert received == [(opcode, payload) for opcode, payload, _ in sent]
 
 
-def test_a_continued_message_is_put_together_and_a_ping_may_come_between() -> None:
+def test_fragmented_message_is_reassembled_around_ping() -> None:
     reader = FrameReader(10)
     assert reader.feed(masked(b"abc", TEXT, last=False)) == []
     assert reader.feed(masked(b"now", PING)) == [(PING, b"now")]
@@ -57,7 +57,7 @@ def test_a_continued_message_is_put_together_and_a_ping_may_come_between() -> No
     ]
 
 
-def test_a_peer_may_close_with_a_code_and_a_reason_or_without() -> None:
+def test_valid_close_payloads_are_accepted() -> None:
     for payload in (b"", b"\x03\xe8", b"\x0f\xa1" + "é".encode()):
         reader = FrameReader(10)
         assert reader.feed(masked(payload, CLOSE)) == [(CLOSE, payload)]
@@ -87,8 +87,8 @@ def test_a_peer_may_close_with_a_code_and_a_reason_or_without() -> None:
         ),
     ],
 )
-def test_what_breaks_the_protocol_is_named(data: bytes, code: int) -> None:
+def test_protocol_violation_raises_with_close_code(data: bytes, code: int) -> None:
     reader = FrameReader(100)
-    with pytest.raises(ProtocolError) as refused:
+    with pytest.raises(ProtocolError) as exc_info:
         reader.feed(data)
-    assert refused.value.code == code
+    assert exc_info.value.code == code

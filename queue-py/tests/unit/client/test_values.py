@@ -21,17 +21,17 @@ from message_queue.vendor.nodekit.formats.json_codec import encode
 produce_decoder = msgspec.json.Decoder(ProduceBody)
 
 
-class Client(QueueClient):
+class FakeClient(QueueClient):
     """A client that records its last request instead of sending it."""
 
     def __init__(self) -> None:
         super().__init__("nowhere")
-        self.asked = b""
-        self.answer = Reply(201, {"id": "a", "ids": ["a"]})
+        self.last_request = b""
+        self.reply = Reply(201, {"id": "a", "ids": ["a"]})
 
     async def request(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
-        self.asked = encode(item)
-        return self.answer
+        self.last_request = encode(item)
+        return self.reply
 
 
 NUMBERS = [
@@ -46,19 +46,21 @@ NUMBERS = [
 
 
 @pytest.mark.parametrize("number", NUMBERS)
-async def test_the_text_of_a_number_goes_through_at_any_size(number: str) -> None:
+async def test_numbers_of_any_size_keep_their_digits(number: str) -> None:
     text = b'{"queue":"q","body":[%b]}' % number.encode()
     body = decode_json(text, produce_decoder).body
     assert isinstance(body, msgspec.Raw)
     assert bytes(body) == b"[%b]" % number.encode()
     [item] = parse(b'{"op":"produce","queue":"q","body":%b}' % number.encode())
     assert bytes(item.body) == number.encode()  # type: ignore[union-attr]
-    client = Client()
+    client = FakeClient()
     await client.produce("q", Decimal(number))
-    assert Decimal(msgspec.json.decode(client.asked, type=Told).body) == Decimal(number)
+    assert Decimal(msgspec.json.decode(client.last_request, type=DecimalBody).body) == Decimal(
+        number
+    )
 
 
-class Told(msgspec.Struct):
+class DecimalBody(msgspec.Struct):
     """A produce request whose body is a number."""
 
     body: Decimal
@@ -67,18 +69,18 @@ class Told(msgspec.Struct):
 @pytest.mark.parametrize(
     "body", [None, 0, False, "", "é😀", [], {}, {"a": [1, {"b": 1.5}]}, (1, (2,)), 1 << 70]
 )
-async def test_what_json_can_say_is_sent(body: object) -> None:
-    client = Client()
+async def test_json_values_are_sent_unchanged(body: object) -> None:
+    client = FakeClient()
     await client.produce("q", body)
-    assert b'"body":' + msgspec.json.encode(body) in client.asked
+    assert b'"body":' + msgspec.json.encode(body) in client.last_request
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
 
 
 @pytest.mark.parametrize(
-    ("body", "told"),
+    ("body", "pattern"),
     [
         (float("nan"), "body: JSON cannot represent nan"),
         ({"a": [1, float("inf")]}, r"body\.a\[1\]: JSON cannot represent inf"),
@@ -86,48 +88,48 @@ class Colour(enum.Enum):
         ({"at": datetime.datetime.now(datetime.UTC)}, "body.at: JSON cannot represent datetime"),
         ({1: 2}, "body: JSON keys must be strings, got 1"),
         ({1, 2}, "body: JSON cannot represent set"),
-        ([Colour.RED], r"body\[0\]: JSON cannot represent Color"),
+        ([Color.RED], r"body\[0\]: JSON cannot represent Color"),
         ("\ud800", "body: .*surrogates"),
         (object(), "body: .*object"),
     ],
 )
-async def test_what_json_cannot_say_is_refused_by_name(body: object, told: str) -> None:
-    client = Client()
+async def test_non_json_value_raises_with_its_path(body: object, pattern: str) -> None:
+    client = FakeClient()
     for call in (client.produce("q", body), client.produce_many("q", [body])):
-        with pytest.raises((TypeError, ValueError), match=told):
+        with pytest.raises((TypeError, ValueError), match=pattern):
             await call
-    assert not client.asked
+    assert not client.last_request
 
 
-async def test_no_argument_is_dropped_or_turned_into_another() -> None:
-    client = Client()
+async def test_falsy_arguments_are_not_dropped_or_coerced() -> None:
+    client = FakeClient()
     await client.produce("q", 1, ttl_ms=0, group_id="", priority=False, delay_ms=0.0)  # type: ignore[arg-type]
-    for given in (b'"ttl_ms":0', b'"group_id":""', b'"priority":false', b'"delay_ms":0.0'):
-        assert given in client.asked
+    for expected in (b'"ttl_ms":0', b'"group_id":""', b'"priority":false', b'"delay_ms":0.0'):
+        assert expected in client.last_request
     await client.produce("q", 1, delay_ms=0, priority=0, headers=None)
-    assert b"delay_ms" not in client.asked
+    assert b"delay_ms" not in client.last_request
     with pytest.raises(TypeError, match="queue: JSON cannot represent bytes"):
         await client.produce(b"q", 1)  # type: ignore[arg-type]
 
 
-async def test_a_repeated_job_id_is_told() -> None:
-    client = Client()
+async def test_duplicate_attribute_reports_deduplication() -> None:
+    client = FakeClient()
     assert (await client.produce("q", 1, dedupe_id="d")).duplicate is False
-    client.answer = Reply(200, {"id": "a", "duplicate": True})
+    client.reply = Reply(200, {"id": "a", "duplicate": True})
     again = await client.produce("q", 1, dedupe_id="d")
     assert (again, again.duplicate) == ("a", True)
     # After a resend, the duplicate may be this client's own first attempt.
-    client.answer = Reply(200, {"id": "a", "duplicate": True}, again=True)
+    client.reply = Reply(200, {"id": "a", "duplicate": True}, again=True)
     assert (await client.produce("q", 1, dedupe_id="d")).duplicate is None
 
 
 async def test_headers_may_be_any_mapping() -> None:
-    client = Client()
+    client = FakeClient()
     await client.produce("q", 1, headers=MappingProxyType({"a": "b"}))
-    assert b'"headers":{"a":"b"}' in client.asked
+    assert b'"headers":{"a":"b"}' in client.last_request
 
 
 @pytest.mark.parametrize("error", [Refused(429, {"error": "x"}), LeaseLost("a"), Unavailable("x")])
-def test_an_error_crosses_a_process_pool_unchanged(error: QueueError) -> None:
+def test_exceptions_survive_pickling(error: QueueError) -> None:
     copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - pickled on this line
     assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))

@@ -14,16 +14,16 @@ from message_queue.node.partition_leader import (
     MAX_BATCH_WAIT_ITERATIONS,
     BatchingPolicy,
 )
-from queue_support.isolated_node import lone_node
+from queue_support.isolated_node import isolated_node
 
 
-def test_a_lone_client_waits_for_nobody() -> None:
+def test_single_client_is_not_delayed() -> None:
     batching = BatchingPolicy()
     assert not batching.should_wait(1, 0)
     assert not batching.should_wait(1, 0)
 
 
-def test_a_batch_waits_while_each_turn_brings_more_and_no_longer() -> None:
+def test_batch_waits_only_while_it_grows() -> None:
     batching = BatchingPolicy()
     assert not batching.should_wait(8, 0), "the first batch does not wait"
     assert batching.should_wait(2, 0)
@@ -34,7 +34,7 @@ def test_a_batch_waits_while_each_turn_brings_more_and_no_longer() -> None:
     ] * MAX_BATCH_WAIT_ITERATIONS + [False]
 
 
-class Machine:
+class FakeMachine:
     """A delivery machine that only counts its pending operations."""
 
     epoch, assigned, batched, batched_bytes = 64, 0, 0, 0
@@ -47,7 +47,7 @@ class Machine:
         self.assigned = first + len(batched) - 1
 
 
-class Core:
+class FakeCore:
     """A replication core that accepts every proposal and has no effects."""
 
     def __init__(self) -> None:
@@ -66,10 +66,10 @@ class Core:
         return nullcontext()
 
 
-async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_stored(
+async def test_operations_accumulate_while_two_batches_are_in_flight(
     tmp_path: Path,
 ) -> None:
-    core, machine = Core(), Machine()
+    core, machine = FakeCore(), FakeMachine()
     leader = SimpleNamespace(
         partition=3,
         machine=machine,
@@ -79,24 +79,24 @@ async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_store
         batching=BatchingPolicy(),
     )
 
-    async def ask() -> None:
+    async def submit() -> None:
         machine.batched += 1
         node.flush_soon(leader)  # type: ignore[arg-type]  # partial fake
         for _ in range(MAX_BATCH_WAIT_ITERATIONS + 2):
             await asyncio.sleep(0)
 
-    async with lone_node(tmp_path) as node:
+    async with isolated_node(tmp_path) as node:
         node.replicator = node.links = core  # type: ignore[assignment]  # partial fake
         for _ in range(5):
-            await ask()
+            await submit()
         assert core.batches == [1, 1]
         assert list(leader.batches) == [1, 2]
         leader.batches.popleft()
-        await ask()
+        await submit()
         assert core.batches == [1, 1, 4], "the waiting operations form one batch"
 
 
-def test_a_large_batch_waits_for_nobody() -> None:
+def test_large_batch_does_not_wait() -> None:
     batching = BatchingPolicy()
     assert not batching.should_wait(8, 0)
     assert batching.should_wait(2, LARGE_BATCH_BYTES - 1)

@@ -33,16 +33,16 @@ from message_queue.vendor.nodekit.http.errors import Headers
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.server import HttpServer
 
-THREE = initial_ring(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
+THREE_NODES = initial_ring(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
 
 
-def made(changed: object) -> Membership:
+def as_ring(changed: object) -> Membership:
     assert isinstance(changed, Membership)
     return changed
 
 
-FOUR = finish(made(admit(THREE, "127.0.0.1:4", "d")))
-WITHOUT_B = finish(made(dismiss(FOUR, "127.0.0.1:2")))
+FOUR_NODES = finish(as_ring(admit(THREE_NODES, "127.0.0.1:4", "d")))
+WITHOUT_B = finish(as_ring(dismiss(FOUR_NODES, "127.0.0.1:2")))
 
 
 def config(tmp_path: Path, *flags: str, node_id: str = "b", port: int = 2) -> Config:
@@ -59,91 +59,91 @@ def peers(*ports: int) -> str:
     return "--peers=" + ",".join(f"127.0.0.1:{port}" for port in ports)
 
 
-def stored(config: Config, ring: Membership | None) -> None:
+def simulate_earlier_run(config: Config, ring: Membership | None) -> None:
     """Create the node's data directory, and store `ring` in it."""
-    place = initial_assignment(config)
-    assert place is not None
-    open_data_dir(config.data_dir, identity(config, place)).close()
+    assignment = initial_assignment(config)
+    assert assignment is not None
+    open_data_dir(config.data_dir, identity(config, assignment)).close()
     if ring is not None:
         save_ring(config.data_dir, ring)
 
 
-def test_a_founder_stands_where_peers_names_it(tmp_path: Path) -> None:
-    place = initial_assignment(config(tmp_path, peers(1, 2, 3)))
-    assert place is not None
-    assert place.position == 1
-    assert place.ring.version == 1
-    assert [member.addr for _, member in place.ring.members] == [
+def test_initial_node_takes_position_from_peers(tmp_path: Path) -> None:
+    assignment = initial_assignment(config(tmp_path, peers(1, 2, 3)))
+    assert assignment is not None
+    assert assignment.position == 1
+    assert assignment.ring.version == 1
+    assert [member.addr for _, member in assignment.ring.members] == [
         "127.0.0.1:1",
         "127.0.0.1:2",
         "127.0.0.1:3",
     ]
 
 
-def test_a_joiner_has_to_be_admitted(tmp_path: Path) -> None:
+def test_joining_node_has_no_initial_assignment(tmp_path: Path) -> None:
     assert initial_assignment(config(tmp_path, "--join=127.0.0.1:1,127.0.0.1:3")) is None
 
 
-def test_the_stored_ring_overrides_peers_and_join(tmp_path: Path) -> None:
+def test_stored_ring_overrides_peers_and_join(tmp_path: Path) -> None:
     first = config(tmp_path, peers(1, 2, 3))
-    stored(first, FOUR)
+    simulate_earlier_run(first, FOUR_NODES)
     for flags in (peers(1, 2, 3), peers(2, 3, 4), "--join=127.0.0.1:1"):
-        place = initial_assignment(config(tmp_path, flags))
-        assert place == RingAssignment(1, fingerprint(first), FOUR)
+        assignment = initial_assignment(config(tmp_path, flags))
+        assert assignment == RingAssignment(1, fingerprint(first), FOUR_NODES)
 
 
-def test_a_ring_that_was_never_changed_is_not_kept(tmp_path: Path) -> None:
+def test_initial_ring_is_not_stored(tmp_path: Path) -> None:
     first = config(tmp_path, peers(1, 2, 3))
-    stored(first, THREE)
+    simulate_earlier_run(first, THREE_NODES)
     assert read_ring(first.data_dir) is None
 
 
-def test_a_node_that_has_left_does_not_start(tmp_path: Path) -> None:
+def test_departed_node_does_not_start(tmp_path: Path) -> None:
     first = config(tmp_path, peers(1, 2, 3))
-    stored(first, WITHOUT_B)
+    simulate_earlier_run(first, WITHOUT_B)
     with pytest.raises(ConfigError, match="has left the cluster"):
         initial_assignment(first)
 
 
-def test_a_ring_that_cannot_be_one_is_refused(tmp_path: Path) -> None:
+def test_invalid_stored_ring_is_rejected(tmp_path: Path) -> None:
     first = config(tmp_path, peers(1, 2, 3))
-    stored(first, FOUR)
-    for content in (b"", b"{", msgspec.json.encode(FOUR)[:-4], b"[2,3,128,3,[],null,null,4]"):
+    simulate_earlier_run(first, FOUR_NODES)
+    for content in (b"", b"{", msgspec.json.encode(FOUR_NODES)[:-4], b"[2,3,128,3,[],null,null,4]"):
         (first.data_dir / "ring.json").write_bytes(content)
         with pytest.raises(ConfigError, match=r"ring\.json"):
             initial_assignment(first)
 
 
-def test_without_peers_or_join_nothing_starts(tmp_path: Path) -> None:
+def test_peers_or_join_is_required(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--peers"):
         config(tmp_path)
 
 
-async def test_a_joiner_asks_until_a_member_lets_it_in(tmp_path: Path) -> None:
-    asked: list[tuple[str, str]] = []
+async def test_join_is_retried_until_admitted(tmp_path: Path) -> None:
+    requests: list[tuple[str, str]] = []
 
-    async def let_in(request: JoinRequest) -> RingAssignment | Response:
-        asked.append((request.addr, request.id))
-        if len(asked) == 1:
+    async def admit_on_second_try(request: JoinRequest) -> RingAssignment | Response:
+        requests.append((request.addr, request.id))
+        if len(requests) == 1:
             return error_response(409, "Another ring change is in progress")
-        return RingAssignment(3, "c", FOUR)
+        return RingAssignment(3, "c", FOUR_NODES)
 
     member = HttpServer("queue")
-    member.serve(Api("queue", (route(b"s3cret", let_in),), Metrics()))
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        await member.listen(listening, None)
-        port = listening.getsockname()[1]
+    member.serve(Api("queue", (route(b"s3cret", admit_on_second_try),), Metrics()))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        await member.listen(listener, None)
+        port = listener.getsockname()[1]
         joiner = config(tmp_path, f"--join=127.0.0.1:{port}", node_id="d", port=4)
         try:
             async with asyncio.timeout(20):
-                place = await wait_for_admission(joiner, None, asyncio.Event())
+                assignment = await wait_for_admission(joiner, None, asyncio.Event())
         finally:
             await member.stop(1.0)
-    assert place == RingAssignment(3, "c", FOUR)
-    assert asked == [("127.0.0.1:4", "d")] * 2
+    assert assignment == RingAssignment(3, "c", FOUR_NODES)
+    assert requests == [("127.0.0.1:4", "d")] * 2
 
 
-async def test_a_joiner_that_is_told_to_stop_gives_up(tmp_path: Path) -> None:
+async def test_stop_aborts_join(tmp_path: Path) -> None:
     stop = asyncio.Event()
     stop.set()
     joiner = config(tmp_path, "--join=127.0.0.1:9", node_id="d", port=4)
@@ -159,8 +159,10 @@ async def test_a_joiner_that_is_told_to_stop_gives_up(tmp_path: Path) -> None:
         ("s3cret", b'{"id": "d", "addr": "x:1", "more": 1}', 400),
     ],
 )
-async def test_strangers_and_nonsense_are_not_let_in(secret: str, body: bytes, status: int) -> None:
-    async def never(request: JoinRequest) -> RingAssignment | Response:
+async def test_join_with_wrong_secret_or_invalid_body_is_rejected(
+    secret: str, body: bytes, status: int
+) -> None:
+    async def fail_if_called(request: JoinRequest) -> RingAssignment | Response:
         raise AssertionError(request)
 
     statuses: asyncio.Queue[int] = asyncio.Queue()
@@ -169,6 +171,6 @@ async def test_strangers_and_nonsense_are_not_let_in(secret: str, body: bytes, s
         statuses.put_nowait(status)
 
     headers = {SECRET_HEADER: secret}
-    call = Request("POST", "/peer/join", {}, body, "r-1", headers, "127.0.0.1", reply)
-    run_handler(route(b"s3cret", never).handler, call)  # type: ignore[arg-type]  # not a streaming route
+    request = Request("POST", "/peer/join", {}, body, "r-1", headers, "127.0.0.1", reply)
+    run_handler(route(b"s3cret", fail_if_called).handler, request)  # type: ignore[arg-type]  # not a streaming route
     assert await statuses.get() == status

@@ -7,14 +7,14 @@ from itertools import accumulate
 from message_queue.node.dead_letters import next_pause_s
 
 
-def test_who_had_no_owner_tries_again_at_once_and_who_found_no_room_more_and_more_rarely() -> None:
+def test_backoff_grows_for_full_queue_but_not_for_missing_owner() -> None:
     """A request that fails with 503 has already waited nearly two seconds for an owner.
 
     Backing off further would only stall a large redrive after the owner is back.
     """
-    absent = accumulate([503] * 20, next_pause_s, initial=0.1)
-    assert max(absent) == 0.1
-    full = list(accumulate([429] * 20, next_pause_s, initial=0.1))
-    assert full == sorted(full)
-    assert full[-1] == 5.0
+    no_owner_delays = accumulate([503] * 20, next_pause_s, initial=0.1)
+    assert max(no_owner_delays) == 0.1
+    queue_full_delays = list(accumulate([429] * 20, next_pause_s, initial=0.1))
+    assert queue_full_delays == sorted(queue_full_delays)
+    assert queue_full_delays[-1] == 5.0
     assert next_pause_s(5.0, 503) == 0.1

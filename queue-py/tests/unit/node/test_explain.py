@@ -15,25 +15,25 @@ QUEUES = {11: ["nama-antrean"], 12: ["a", "b", "c", "d", "e"]}
 NAMES = ("nodeA", "nodeB", "nodeC")
 
 
-def commentary(connected: set[int]) -> ReplicationExplainer:
-    lecture = Explainer(logging.getLogger("queue"), lambda *_, **__: None)
+def make_explainer(connected: set[int]) -> ReplicationExplainer:
+    output = Explainer(logging.getLogger("queue"), lambda *_, **__: None)
     return ReplicationExplainer(
-        lecture, 1, NAMES.__getitem__, lambda: connected, lambda p: QUEUES.get(p, [])
+        output, 1, NAMES.__getitem__, lambda: connected, lambda p: QUEUES.get(p, [])
     )
 
 
-def test_another_leader_is_told_with_the_reason(caplog: pytest.LogCaptureFixture) -> None:
+def test_leader_change_is_logged_with_reason(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     connected = {0, 2}
-    told = commentary(connected)
+    explainer = make_explainer(connected)
     for partition in (11, 12, 13):
-        told.observe_leader(partition, 0)
-    told.observe_leader(11, 0)
+        explainer.observe_leader(partition, 0)
+    explainer.observe_leader(11, 0)
     assert not caplog.messages
     connected.discard(0)
     for partition in (11, 12, 13):
-        told.observe_leader(partition, 2)
-    told.observe_leader(11, 1)
+        explainer.observe_leader(partition, 2)
+    explainer.observe_leader(11, 1)
     assert caplog.messages == [
         "nama-antrean: leader nodeA -> nodeC, nodeA is not responding",
         "a, b, c and 2 more: leader nodeA -> nodeC, nodeA is not responding",
@@ -41,35 +41,35 @@ def test_another_leader_is_told_with_the_reason(caplog: pytest.LogCaptureFixture
     ]
 
 
-def test_a_lecture_hears_of_the_election(caplog: pytest.LogCaptureFixture) -> None:
+def test_election_steps_are_explained(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(LECTURE)
-    told = commentary({0, 2})
-    told.observe_leader(11, 0)
-    told.observe_message(0, 100.0)
+    explainer = make_explainer({0, 2})
+    explainer.observe_leader(11, 0)
+    explainer.observe_message(0, 100.0)
     for now_s in (101.0, 103.2, 103.4, 104.0):
-        told.report_silent_leaders(now_s)
+        explainer.report_silent_leaders(now_s)
     for name in ("takeover_started", "owner_elected", "copied"):
-        told.explain_election_step(CoreEvent(name, 11, 2049, ""))
-        told.explain_election_step(CoreEvent(name, 13, 2049, ""))
-    told.explain_commit(Committed(11, 2049, 4))
-    patience = "and will be replaced after 9 s"
+        explainer.explain_election_step(CoreEvent(name, 11, 2049, ""))
+        explainer.explain_election_step(CoreEvent(name, 13, 2049, ""))
+    explainer.explain_commit(Committed(11, 2049, 4))
+    suffix = "and will be replaced after 9 s"
     assert caplog.messages == [
-        f"nama-antrean: nodeA, its leader, has been silent for 3 s {patience}",
-        f"nama-antrean: nodeA, its leader, has been silent for 4 s {patience}",
+        f"nama-antrean: nodeA, its leader, has been silent for 3 s {suffix}",
+        f"nama-antrean: nodeA, its leader, has been silent for 4 s {suffix}",
         "nama-antrean: epoch 2049: nodeB requests votes from the other replicas",
         "nama-antrean: epoch 2049: a majority votes for nodeB",
         "nama-antrean: record 4 of epoch 2049 is on a majority of the replicas",
     ]
 
 
-def test_a_follower_that_knows_no_queue_counts_down_too(caplog: pytest.LogCaptureFixture) -> None:
+def test_silent_leader_is_reported_without_queue_names(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(LECTURE)
-    told = commentary({2})
+    explainer = make_explainer({2})
     for partition in (13, 14):
-        told.observe_leader(partition, 0)
-    told.observe_message(0, 100.0)
-    told.report_silent_leaders(103.0)
-    told.observe_leader(13, 2)
+        explainer.observe_leader(partition, 0)
+    explainer.observe_message(0, 100.0)
+    explainer.report_silent_leaders(103.0)
+    explainer.observe_leader(13, 2)
     assert caplog.messages == [
         "nodeA, leader of 2 partitions, has been silent for 3 s and will be replaced after 9 s",
         "partition 13: leader nodeA -> nodeC, nodeA is not responding",

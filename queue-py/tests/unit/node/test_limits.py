@@ -22,7 +22,7 @@ from message_queue.core.operations import MAX_RESPONSE_BYTES
 MEGABYTE = 1 << 20
 
 
-class Disk:
+class FakeIndex:
     """An index in which every message exists and has the given size."""
 
     def __init__(self, size: int) -> None:
@@ -35,124 +35,126 @@ class Disk:
         return array("I", [self.size]) * count
 
 
-def lsns(taken: list[Leased]) -> list[int]:
-    found: list[int] = []
-    for each in taken:
-        found += range(each.first, each.last + 1) if isinstance(each, InFlightBatch) else [each.lsn]
-    return found
+def lsns(leased: list[Leased]) -> list[int]:
+    result: list[int] = []
+    for item in leased:
+        result += (
+            range(item.first, item.last + 1) if isinstance(item, InFlightBatch) else [item.lsn]
+        )
+    return result
 
 
 @pytest.mark.parametrize("on_disk", [False, True])
-@pytest.mark.parametrize("together", [1, 20])
-def test_who_asks_for_a_thousand_large_messages_gets_what_an_answer_can_carry(
-    on_disk: bool, together: int
-) -> None:
-    size = MEGABYTE // together
-    sut = PartitionQueues(3, Disk(size))  # type: ignore[arg-type]  # partial fake
+@pytest.mark.parametrize("run_length", [1, 20])
+def test_large_consume_is_limited_by_response_size(on_disk: bool, run_length: int) -> None:
+    size = MEGABYTE // run_length
+    queues = PartitionQueues(3, FakeIndex(size))  # type: ignore[arg-type]  # partial fake
     body = bytes(size)
     meta = MessageMeta("q", 0, 0)
     first = pack_lsn(3, 1)
-    for n in range(0, 10 * together, together):
-        sut.put_run(first + n, meta, [body] * together, not on_disk, 0)
+    for n in range(0, 10 * run_length, run_length):
+        queues.put_run(first + n, meta, [body] * run_length, not on_disk, 0)
     if not on_disk:
-        check(sut)
+        check(queues)
     seen: list[int] = []
-    answers = 0
-    while taken := sut.take("q", 1000, 60_000, 0):
-        answers += 1
-        assert size * len(lsns(taken)) <= MAX_RESPONSE_BYTES + MEGABYTE
-        seen += lsns(taken)
-    assert seen == list(range(first, first + 10 * together)), (
+    responses = 0
+    while leased := queues.take("q", 1000, 60_000, 0):
+        responses += 1
+        assert size * len(lsns(leased)) <= MAX_RESPONSE_BYTES + MEGABYTE
+        seen += lsns(leased)
+    assert seen == list(range(first, first + 10 * run_length)), (
         "each message is delivered once, in order"
     )
-    assert answers in (2, 3)
+    assert responses in (2, 3)
     if not on_disk:
-        check(sut)
+        check(queues)
 
 
-def test_one_message_is_delivered_however_large() -> None:
-    sut = PartitionQueues(3)
-    sut.put_run(
+def test_oversized_message_is_delivered_alone() -> None:
+    queues = PartitionQueues(3)
+    queues.put_run(
         pack_lsn(3, 1), MessageMeta("q", 0, 0), [bytes(2 * MAX_RESPONSE_BYTES)] * 2, True, 0
     )
     for lsn in (pack_lsn(3, 1), pack_lsn(3, 2)):
-        assert lsns(sut.take("q", 10, 60_000, 0)) == [lsn]
+        assert lsns(queues.take("q", 10, 60_000, 0)) == [lsn]
 
 
-def test_queues_are_counted_and_those_that_fell_empty_do_not_pile_up() -> None:
+def test_queues_count_toward_memory_and_idle_ones_are_dropped() -> None:
     tracemalloc.start()
-    sut = PartitionQueues(3)
+    queues = PartitionQueues(3)
     for n in range(900):
-        sut.put_run(pack_lsn(3, n + 1), MessageMeta(f"q{n}", n, n), [b""], True, 0)
-    takes, _ = tracemalloc.get_traced_memory()
+        queues.put_run(pack_lsn(3, n + 1), MessageMeta(f"q{n}", n, n), [b""], True, 0)
+    allocated, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert takes / 2 < sut.memory_bytes < takes * 2
+    assert allocated / 2 < queues.memory_bytes < allocated * 2
     for n in range(900, 3_000):
         lsn = pack_lsn(3, n + 1)
-        sut.put_run(lsn, MessageMeta(f"q{n}", n, n), [b""], True, 0)
-        assert sut.settle(lsn, None) is Verdict.DONE
-        sut.remove_all([(lsn, lsn)], 0)
-    assert len(sut.queue_names()) <= MAX_IDLE_QUEUES
-    assert {f"q{n}" for n in range(900)} <= set(sut.queue_names()), "non-empty queues are kept"
+        queues.put_run(lsn, MessageMeta(f"q{n}", n, n), [b""], True, 0)
+        assert queues.settle(lsn, None) is Verdict.DONE
+        queues.remove_all([(lsn, lsn)], 0)
+    assert len(queues.queue_names()) <= MAX_IDLE_QUEUES
+    assert {f"q{n}" for n in range(900)} <= set(queues.queue_names()), "non-empty queues are kept"
 
 
-def test_a_lease_that_is_extended_for_hours_leaves_no_timers_behind() -> None:
-    sut = PartitionQueues(3)
+def test_repeated_extends_do_not_leak_timers() -> None:
+    queues = PartitionQueues(3)
     for n in range(1, 6):
-        sut.put_run(pack_lsn(3, n), MessageMeta("q", 0, 0, expires_ms=99_999_999), [b""], True, 0)
-    taken = lsns(sut.take("q", 3, 1_000, 0))
+        queues.put_run(
+            pack_lsn(3, n), MessageMeta("q", 0, 0, expires_ms=99_999_999), [b""], True, 0
+        )
+    leased = lsns(queues.take("q", 3, 1_000, 0))
     for now in range(10_000):
-        assert sut.extend(taken[now % 3], None, 30_000_000, now) is Verdict.DONE
-    assert len(sut.timers.all()) < 2_000
-    check(sut)
-    sut.tick(30_000_000 + 9_999)
-    check(sut)
-    assert sut.counts("q").ready == 5, "the leases have expired"
-    sut.tick(99_999_999)
-    assert len(sut.drain()[1]) == 5, "the messages have expired"
+        assert queues.extend(leased[now % 3], None, 30_000_000, now) is Verdict.DONE
+    assert len(queues.timers.all()) < 2_000
+    check(queues)
+    queues.tick(30_000_000 + 9_999)
+    check(queues)
+    assert queues.counts("q").ready == 5, "the leases have expired"
+    queues.tick(99_999_999)
+    assert len(queues.drain()[1]) == 5, "the messages have expired"
 
 
-def test_a_group_forgets_those_that_left_behind_a_head_that_stays() -> None:
-    sut = PartitionQueues(3)
-    sut.put_run(
+def test_blocked_group_does_not_leak_removed_messages() -> None:
+    queues = PartitionQueues(3)
+    queues.put_run(
         pack_lsn(3, 1), MessageMeta("q", 0, 0, group="g", ready_at_ms=1 << 40), [b""], True, 0
     )
-    kept = pack_lsn(3, 2)
-    sut.put_run(kept, MessageMeta("q", 0, 0, group="g"), [b""], True, 0)
+    survivor = pack_lsn(3, 2)
+    queues.put_run(survivor, MessageMeta("q", 0, 0, group="g"), [b""], True, 0)
     for n in range(3, 800):
         lsn = pack_lsn(3, n)
-        sut.put_run(lsn, MessageMeta("q", 0, 0, group="g"), [b""], True, 0)
-        assert sut.settle(lsn, None) is Verdict.DONE
-        sut.remove_all([(lsn, lsn)], 0)
-    check(sut)
-    assert len(sut.by_name["q"].groups["g"].behind) < 200
-    sut.settle(pack_lsn(3, 1), None)
-    sut.remove_all([(pack_lsn(3, 1), pack_lsn(3, 1))], 0)
-    assert lsns(sut.take("q", 9, 1_000, 0)) == [kept]
+        queues.put_run(lsn, MessageMeta("q", 0, 0, group="g"), [b""], True, 0)
+        assert queues.settle(lsn, None) is Verdict.DONE
+        queues.remove_all([(lsn, lsn)], 0)
+    check(queues)
+    assert len(queues.by_name["q"].groups["g"].behind) < 200
+    queues.settle(pack_lsn(3, 1), None)
+    queues.remove_all([(pack_lsn(3, 1), pack_lsn(3, 1))], 0)
+    assert lsns(queues.take("q", 9, 1_000, 0)) == [survivor]
 
 
 @pytest.mark.parametrize("headers", [None, bytes(1000)])
-@pytest.mark.parametrize("together", [1, 100])
-def test_what_waits_in_memory_is_counted_with_all_that_hangs_on_it(
-    headers: bytes | None, together: int
+@pytest.mark.parametrize("run_length", [1, 100])
+def test_memory_estimate_includes_headers_and_overhead(
+    headers: bytes | None, run_length: int
 ) -> None:
     tracemalloc.start()
     waiting_batches = WaitingBatches()
-    for n in range(0, 1000, together):
-        own = headers + b"%d" % n if headers is not None else None
-        meta = MessageMeta("q", 1_000_000 + n, 1_000_000 + n, headers=own)
+    for n in range(0, 1000, run_length):
+        unique_headers = headers + b"%d" % n if headers is not None else None
+        meta = MessageMeta("q", 1_000_000 + n, 1_000_000 + n, headers=unique_headers)
         waiting_batches.add(
-            pack_lsn(3, n + 1), meta, [b"body %d" % (n + k) for k in range(together)]
+            pack_lsn(3, n + 1), meta, [b"body %d" % (n + k) for k in range(run_length)]
         )
-    takes, _ = tracemalloc.get_traced_memory()
+    allocated, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert takes / 2 < waiting_batches.bytes < takes * 2
+    assert allocated / 2 < waiting_batches.bytes < allocated * 2
     for lsn in list(waiting_batches.lsns()):
         assert waiting_batches.take_batch("q", 0, lsn, lsn).bodies is not None
     assert waiting_batches.bytes == 0
 
 
-BUFFERS = """
+PAGE_FAULT_SCRIPT = """
 from resource import RUSAGE_SELF, getpagesize, getrusage
 from message_queue.node.memory_budget import retain_freed_memory
 
@@ -166,7 +168,9 @@ print((getrusage(RUSAGE_SELF).ru_minflt - before) * getpagesize() >> 20)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the setting applies only to glibc")
-def test_the_buffers_of_one_batch_serve_the_next() -> None:
+def test_freed_buffers_are_reused() -> None:
     service = Path(__file__).parents[3]
-    fresh_mib = subprocess.check_output([sys.executable, "-c", BUFFERS], cwd=service, timeout=60)
-    assert int(fresh_mib) < 40  # The script allocates 400 MiB in total.
+    faulted_mib = subprocess.check_output(
+        [sys.executable, "-c", PAGE_FAULT_SCRIPT], cwd=service, timeout=60
+    )
+    assert int(faulted_mib) < 40  # The script allocates 400 MiB in total.

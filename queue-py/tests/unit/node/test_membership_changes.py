@@ -17,10 +17,10 @@ from message_queue.core.placement.membership import initial_ring
 from message_queue.node.bootstrap import JoinRequest, RingAssignment, read_ring, save_ring
 from message_queue.node.membership import ClusterMembership
 
-FOUNDING = initial_ring(("a:1", "b:1", "c:1"), 8, 3)
+INITIAL_RING = initial_ring(("a:1", "b:1", "c:1"), 8, 3)
 
 
-class Around(SimpleNamespace):
+class FakeNode(SimpleNamespace):
     """The parts of a node that `ClusterMembership` uses."""
 
     def __init__(self, ring: Membership) -> None:
@@ -35,104 +35,106 @@ class Around(SimpleNamespace):
             tasks=[],
         )
 
-    def spawn(self, work: Any) -> None:
-        self.tasks.append(asyncio.ensure_future(work))
+    def spawn(self, coroutine: Any) -> None:
+        self.tasks.append(asyncio.ensure_future(coroutine))
 
     def adopt(self, membership: ClusterMembership, version: int) -> None:
-        self.replicator.ring = replace(FOUNDING, version=version)
+        self.replicator.ring = replace(INITIAL_RING, version=version)
         membership.on_ring_committed(self.replicator.ring)
 
 
-async def test_who_was_told_of_a_change_waits_until_its_ring_is_here(tmp_path: Path) -> None:
-    around = Around(FOUNDING)
-    looks = 0
+async def test_wait_for_ring_returns_when_version_arrives(tmp_path: Path) -> None:
+    node = FakeNode(INITIAL_RING)
+    polls = 0
 
-    async def changes(_: float) -> None:
-        nonlocal looks
-        looks += 1
-        if looks == 3:
-            around.replicator.ring = replace(FOUNDING, version=4)
+    async def wait_for_change(_: float) -> None:
+        nonlocal polls
+        polls += 1
+        if polls == 3:
+            node.replicator.ring = replace(INITIAL_RING, version=4)
 
-    around.wait_for_change = changes
-    membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
+    node.wait_for_change = wait_for_change
+    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # a part
     assert await membership.wait_for_ring(Response(202, b'{"version":4}'))
-    assert looks == 3
+    assert polls == 3
     assert not await membership.wait_for_ring(Response(202, b'{"version":5}'), timeout_s=0.0)
 
 
-async def test_rings_that_come_while_one_is_written_wait_and_the_latest_is_kept(
+async def test_ring_writes_are_serialized_and_latest_wins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writing = threading.Lock()
     written: list[int] = []
-    go_on = threading.Event()
+    proceed = threading.Event()
 
-    def slow(data_dir: Path, ring: Membership) -> None:
+    def slow_save(data_dir: Path, ring: Membership) -> None:
         assert writing.acquire(blocking=False), "two threads are writing the file"
-        with_result = go_on.wait(10)
+        released = proceed.wait(10)
         written.append(ring.version)
         save_ring(data_dir, ring)
         writing.release()
-        assert with_result
+        assert released
 
-    monkeypatch.setattr("message_queue.node.membership.save_ring", slow)
-    around = Around(FOUNDING)
-    membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
+    monkeypatch.setattr("message_queue.node.membership.save_ring", slow_save)
+    node = FakeNode(INITIAL_RING)
+    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # a part
     for version in (2, 3, 4):
-        around.adopt(membership, version)
+        node.adopt(membership, version)
         await asyncio.sleep(0)
-    go_on.set()
-    await asyncio.gather(*around.tasks)
+    proceed.set()
+    await asyncio.gather(*node.tasks)
     assert written[-1] == 4
     stored = read_ring(tmp_path)
     assert stored is not None
     assert stored.version == 4
 
 
-async def test_a_ring_that_could_not_be_kept_is_kept_with_the_next(
+async def test_failed_ring_write_is_retried_on_next_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(data_dir: Path, ring: Membership) -> None:
+    def failing_save(data_dir: Path, ring: Membership) -> None:
         raise OSError(28, "No space left on device")
 
-    around = Around(FOUNDING)
-    membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
+    node = FakeNode(INITIAL_RING)
+    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # a part
     with monkeypatch.context() as patched:
-        patched.setattr("message_queue.node.membership.save_ring", full)
-        around.adopt(membership, 2)
-        await asyncio.gather(*around.tasks)
+        patched.setattr("message_queue.node.membership.save_ring", failing_save)
+        node.adopt(membership, 2)
+        await asyncio.gather(*node.tasks)
     assert read_ring(tmp_path) is None
-    around.adopt(membership, 3)
-    await asyncio.gather(*around.tasks)
+    node.adopt(membership, 3)
+    await asyncio.gather(*node.tasks)
     stored = read_ring(tmp_path)
     assert stored is not None
     assert stored.version == 3
 
 
-async def test_a_member_that_moved_is_told_where_the_others_are(tmp_path: Path) -> None:
-    ring = replace(FOUNDING, version=4, members=((0, Member("a:1", "a")), (3, Member("d:1", "d"))))
-    around = Around(ring)
-    around.config.peers = ()
+async def test_moved_member_receives_addresses_of_others(tmp_path: Path) -> None:
+    ring = replace(
+        INITIAL_RING, version=4, members=((0, Member("a:1", "a")), (3, Member("d:1", "d")))
+    )
+    node = FakeNode(ring)
+    node.config.peers = ()
     moves: list[tuple[int, str]] = []
-    around.links = SimpleNamespace(connected=set(), add_urls=lambda *move: moves.append(move))
-    membership = ClusterMembership(around, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
-    place = await membership.admit(JoinRequest("d", "d:2", 3))
-    assert isinstance(place, RingAssignment)
-    assert dict(place.ring.members) == {0: Member("a:1"), 3: Member("d:2", "d")}
+    node.links = SimpleNamespace(connected=set(), add_urls=lambda *move: moves.append(move))
+    membership = ClusterMembership(node, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
+    assignment = await membership.admit(JoinRequest("d", "d:2", 3))
+    assert isinstance(assignment, RingAssignment)
+    assert dict(assignment.ring.members) == {0: Member("a:1"), 3: Member("d:2", "d")}
     assert moves == [(3, "http://d:2", "http://d:2")]
-    for stranger in (JoinRequest("x", "x:1", 3), JoinRequest("b", "b:1", 1)):
-        assert isinstance(await membership.admit(stranger), Response)
-    around.links.connected = {3}
+    for impostor in (JoinRequest("x", "x:1", 3), JoinRequest("b", "b:1", 1)):
+        assert isinstance(await membership.admit(impostor), Response)
+    node.links.connected = {3}
     await membership.admit(JoinRequest("d", "d:3", 3))
     assert len(moves) == 1, "a connected member keeps its address"
 
 
-async def test_where_peers_are_is_kept_for_the_next_start(tmp_path: Path) -> None:
-    ring = replace(FOUNDING, version=4)
-    around = Around(ring)
-    membership = ClusterMembership(around, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
+async def test_announced_addresses_are_stored(tmp_path: Path) -> None:
+    ring = replace(INITIAL_RING, version=4)
+    node = FakeNode(ring)
+    membership = ClusterMembership(node, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
     membership.record_announcement(2, "c:9", "c")
-    await asyncio.gather(*around.tasks)
+    await asyncio.gather(*node.tasks)
     stored = read_ring(tmp_path)
     assert stored is not None
     assert (stored.version, dict(stored.members)[2]) == (4, Member("c:9", "c"))

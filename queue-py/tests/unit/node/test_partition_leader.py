@@ -41,7 +41,7 @@ async def node(tmp_path: Path) -> AsyncIterator[SoloNode]:
         yield node
 
 
-async def test_messages_without_memory_are_delivered_in_order_with_their_headers(
+async def test_disk_only_messages_are_delivered_in_order_with_headers(
     node: SoloNode,
 ) -> None:
     (await node.leader("q")).machine.keep_bodies = node.memory.keep_bodies = False
@@ -52,12 +52,12 @@ async def test_messages_without_memory_are_delivered_in_order_with_their_headers
     node.memory.keep_bodies = True
     ids += await fill(node, "q", 300)
     for first in range(0, 1000, 90):
-        got = await consume(node, "q", 90)
-        assert [m["id"] for m in got] == ids[first : first + 90]
-        assert all(m["headers"] == {"n": m["body"]} for m in got)
+        messages = await consume(node, "q", 90)
+        assert [m["id"] for m in messages] == ids[first : first + 90]
+        assert all(m["headers"] == {"n": m["body"]} for m in messages)
 
 
-async def test_what_is_ready_is_leased_at_once_and_what_lies_on_disk_is_left_to_those_who_wait(
+async def test_consume_now_serves_only_messages_in_memory(
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
@@ -80,43 +80,43 @@ async def test_what_is_ready_is_leased_at_once_and_what_lies_on_disk_is_left_to_
     ids += await fill(node, "p", 3)
     for _ in range(3):
         assert other.consume_now(Consume("p", 6, True)) is None
-    got = await consume(node, "p", 6)
-    assert [m["id"] for m in got] == ids
-    assert {m["attempt"] for m in got} == {1}
+    messages = await consume(node, "p", 6)
+    assert [m["id"] for m in messages] == ids
+    assert {m["attempt"] for m in messages} == {1}
 
 
-async def test_who_stops_waiting_in_the_moment_of_the_grant_leaves_nothing_leased(
+async def test_cancel_after_delivery_releases_message(
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
-    answers: list[Response | None] = []
-    cancel = leader.begin(Consume("q", 1, False, 10_000), answers.append)
+    responses: list[Response | None] = []
+    cancel = leader.begin(Consume("q", 1, False, 10_000), responses.append)
     assert cancel is not None
     await fill(node, "q", 1)
-    assert [answer and answer.status for answer in answers] == [200]
+    assert [response and response.status for response in responses] == [200]
     cancel()
     (message,) = await consume(node, "q", 1)
     assert message["attempt"] == 1
-    timed = await perform(leader, Consume("q", 1, False, 1))
-    assert timed is not None
-    assert timed.status == 204
+    timed_out = await perform(leader, Consume("q", 1, False, 1))
+    assert timed_out is not None
+    assert timed_out.status == 204
     assert not leader.machine.queues.waiting()
 
 
-async def test_a_purge_ends_what_lies_only_on_disk_for_the_next_owner_too(node: SoloNode) -> None:
+async def test_purge_of_disk_only_messages_survives_failover(node: SoloNode) -> None:
     await node.leader("q")
     node.leaders[partition_of("q")].machine.keep_bodies = node.memory.keep_bodies = False
     await fill(node, "q", 300)
     await fill(node, "q", 5, group_id="g")
-    answer = await node.execute(Purge("q"))
-    assert msgspec.json.decode(answer.body)["messages"] == 305
+    response = await node.execute(Purge("q"))
+    assert msgspec.json.decode(response.body)["messages"] == 305
     assert length(node, "q") == 0
     node.crash()
     assert (await node.leader("q")).machine.queues.length("q") == 0
     assert node.store.stats()["stored_records"] == 0
 
 
-async def test_a_consumer_gets_what_lies_behind_a_purge_under_way(
+async def test_consumer_receives_message_produced_during_purge(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
@@ -127,27 +127,27 @@ async def test_a_consumer_gets_what_lies_behind_a_purge_under_way(
     assert [message["id"] for message in await consume(node, "q", 1)] == late
 
 
-async def test_a_purge_is_overdue_only_when_its_last_slice_is(
+async def test_purge_timeout_restarts_with_each_slice(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
     await fill(node, "q", 10, group_id="g")
     leader, loop = await node.leader("q"), asyncio.get_running_loop()
-    answers: list[Response | None] = []
+    responses: list[Response | None] = []
     with monkeypatch.context() as patch:
         patch.setattr(node, "flush_soon", lambda _: None)
         patch.setattr(loop, "time", lambda: 0.0)
-        leader.begin(Purge("q"), answers.append)
+        leader.begin(Purge("q"), responses.append)
         leader.machine.proposed(leader.machine.take_batch(1 << 20)[1], 11, node.now_ms)
         patch.setattr(loop, "time", lambda: 1.0)
         leader.committed(11, node.now_ms)
         leader.tick(2.0, node.now_ms)
-        assert answers == []
+        assert responses == []
         leader.tick(3.0, node.now_ms)
-    assert [answer and answer.status for answer in answers] == [503]
+    assert [response and response.status for response in responses] == [503]
 
 
-async def test_an_ack_of_what_is_being_purged_waits_for_the_purge(node: SoloNode) -> None:
+async def test_ack_of_message_being_purged_waits_for_purge(node: SoloNode) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     name = parse_id((await fill(node, "q", 3))[1])
@@ -159,18 +159,18 @@ async def test_an_ack_of_what_is_being_purged_waits_for_the_purge(node: SoloNode
     assert length(node, "q") == 0
 
 
-async def test_a_letter_stays_at_its_source_until_its_target_has_it(node: SoloNode) -> None:
-    refused = 0
+async def test_dead_letter_stays_at_source_until_target_stores_it(node: SoloNode) -> None:
+    attempts = 0
 
-    def refuse_some(operation: Operation) -> Response | None:
-        nonlocal refused
-        refused += isinstance(operation, Produce) and operation.queue == "s.dead"
-        return error_response(503, "not now") if 0 < refused <= 2 else None
+    def reject_twice(operation: Operation) -> Response | None:
+        nonlocal attempts
+        attempts += isinstance(operation, Produce) and operation.queue == "s.dead"
+        return error_response(503, "not now") if 0 < attempts <= 2 else None
 
-    node.refuse = refuse_some
+    node.reject = reject_twice
     ids = await fill(node, "s", 150)
     await exhaust(node, "s", 150)
-    await until(lambda: refused == 2)
+    await until(lambda: attempts == 2)
     assert length(node, "s") == 150
     await until(lambda: length(node, "s") == 0)
     letters = await consume(node, "s.dead", 1000)
@@ -180,21 +180,21 @@ async def test_a_letter_stays_at_its_source_until_its_target_has_it(node: SoloNo
     assert all(m["headers"] == {"n": m["body"]} for m in letters)
 
 
-async def test_a_move_cut_short_by_a_failover_is_taken_up_and_leaves_one_copy(
+async def test_interrupted_dead_letter_move_resumes_without_duplicates(
     node: SoloNode,
 ) -> None:
     await fill(node, "s", 40)
     stored = asyncio.Event()
-    begun = node.execute
+    real_execute = node.execute
 
-    async def cut(operation: Operation) -> Response:
-        answer = await begun(operation)
+    async def crash_after_store(operation: Operation) -> Response:
+        response = await real_execute(operation)
         if isinstance(operation, Produce) and operation.queue == "s.dead" and not stored.is_set():
             stored.set()
             node.crash()  # The target has the messages, but the source has not removed them.
-        return answer
+        return response
 
-    node.execute = cut  # type: ignore[method-assign]
+    node.execute = crash_after_store  # type: ignore[method-assign]
     await exhaust(node, "s", 40)
     await stored.wait()
     # The next owner resumes the move without waiting for another failed delivery.
@@ -204,7 +204,7 @@ async def test_a_move_cut_short_by_a_failover_is_taken_up_and_leaves_one_copy(
     assert [m["body"] for m in letters] == list(range(40))
 
 
-async def test_a_clients_dedupe_id_does_not_swallow_a_letter(node: SoloNode) -> None:
+async def test_client_dedupe_id_cannot_suppress_dead_letter(node: SoloNode) -> None:
     (source_id,) = await fill(node, "s", 1)
     decoy = NewMessage(b'"decoy"', dedupe_id=f"dead/{source_id}")
     assert (await node.execute(Produce("s.dead", (decoy,)))).status == 201
@@ -213,7 +213,7 @@ async def test_a_clients_dedupe_id_does_not_swallow_a_letter(node: SoloNode) -> 
     assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["decoy", 0]
 
 
-async def test_one_redrive_at_a_time_all_letters_and_nothing_else(node: SoloNode) -> None:
+async def test_redrive_is_exclusive_and_moves_only_dead_letters(node: SoloNode) -> None:
     await fill(node, "s", 250)
     await exhaust(node, "s", 250)
     await until(lambda: length(node, "s") == 0)
@@ -226,28 +226,28 @@ async def test_one_redrive_at_a_time_all_letters_and_nothing_else(node: SoloNode
     assert (first.status, body["status"], body["messages"]) == (200, "redriven", 250)
     assert sorted(m["body"] for m in await consume(node, "s", 1000)) == list(range(250))
     assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["stays"]
-    some = await node.execute(Redrive("s.dead", "s", 3))
-    assert msgspec.json.decode(some.body)["messages"] == 0
+    limited = await node.execute(Redrive("s.dead", "s", 3))
+    assert msgspec.json.decode(limited.body)["messages"] == 0
 
 
-async def test_a_redrive_cut_short_by_a_failover_is_finished_by_the_next_owner(
+async def test_interrupted_redrive_is_finished_by_next_owner(
     node: SoloNode,
 ) -> None:
     await fill(node, "s", 350)
     await exhaust(node, "s", 350)
     await until(lambda: length(node, "s") == 0)
-    begun, sent = node.execute, 0
+    real_execute, sent = node.execute, 0
 
-    async def cut(operation: Operation) -> Response:
+    async def crash_on_second_batch(operation: Operation) -> Response:
         nonlocal sent
-        answer = await begun(operation)
+        response = await real_execute(operation)
         if isinstance(operation, Produce) and operation.queue == "s":
             sent += 1
             if sent == 2:
                 node.crash()
-        return answer
+        return response
 
-    node.execute = cut  # type: ignore[method-assign]
+    node.execute = crash_on_second_batch  # type: ignore[method-assign]
     await node.execute(Redrive("s.dead", "s"))
     leader = await node.leader("s.dead")
     assert leader.mover.redriving == {"s.dead"}
@@ -257,26 +257,26 @@ async def test_a_redrive_cut_short_by_a_failover_is_finished_by_the_next_owner(
     assert leader.machine.queues.length("s.dead") == 0
 
 
-async def test_letters_whose_note_could_not_be_kept_at_once_are_moved_all_the_same(
+async def test_dead_letter_move_retries_failed_note(
     node: SoloNode,
 ) -> None:
     await fill(node, "s", 2)
     leader = await node.leader("s")
-    keeps, failed = leader.store_note, 0
+    real_store_note, calls = leader.store_note, 0
 
     async def fails_once(key: str, value: bytes) -> bool:
-        nonlocal failed
-        failed += 1
-        return failed > 1 and await keeps(key, value)
+        nonlocal calls
+        calls += 1
+        return calls > 1 and await real_store_note(key, value)
 
     leader.store_note = fails_once  # type: ignore[method-assign]  # no quorum for a moment
     await exhaust(node, "s", 2)
     await until(lambda: (length(node, "s.dead"), length(node, "s")) == (2, 0))
 
 
-async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloNode) -> None:
+async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode) -> None:
     other = next(name for n in range(999) if partition_of(name := f"o{n}") == partition_of("s"))
-    node.refuse = lambda op: (
+    node.reject = lambda op: (
         error_response(429, "Queue is full", 1)
         if isinstance(op, Produce) and op.queue == "s.dead"
         else None
@@ -289,12 +289,12 @@ async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloN
     assert length(node, "s") == 3
     # Removing the dead-letter queue makes the messages deliverable again.
     await node.execute(Configure("s", b'{"dead_letter":null}'))
-    got: list[dict[str, Any]] = []
+    messages: list[dict[str, Any]] = []
     async with asyncio.timeout(20):
-        while len(got) < 3:
-            got += await consume(node, "s", 9)
+        while len(messages) < 3:
+            messages += await consume(node, "s", 9)
             await asyncio.sleep(0.01)
-    assert [m["body"] for m in got] == [0, 1, 2]
+    assert [m["body"] for m in messages] == [0, 1, 2]
     node.crash()
     await node.leader("s")
     assert length(node, "s") == 3
@@ -302,27 +302,27 @@ async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloN
 
 
 @pytest.mark.parametrize(
-    ("trouble", "status"),
+    ("block_reason", "status"),
     [(WriteBlockReason.FULL, 507), (WriteBlockReason.FAILING, 503), (None, 429)],
 )
-async def test_without_room_messages_are_refused_and_acks_are_taken(
-    node: SoloNode, trouble: WriteBlockReason | None, status: int
+async def test_full_node_rejects_produces_but_accepts_acks(
+    node: SoloNode, block_reason: WriteBlockReason | None, status: int
 ) -> None:
     await fill(node, "q", 3)
-    once = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert (await node.execute(once)).status == 201
-    node.store.log.block_reason = trouble
-    node.memory.full = trouble is None
-    answer = await node.execute(Produce("q", (NewMessage(b"1"),)))
-    assert answer.status == status
-    assert answer.retry_after_s
-    assert (await node.execute(once)).status == 200, (
+    idempotent = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
+    assert (await node.execute(idempotent)).status == 201
+    node.store.log.block_reason = block_reason
+    node.memory.full = block_reason is None
+    response = await node.execute(Produce("q", (NewMessage(b"1"),)))
+    assert response.status == status
+    assert response.retry_after_s
+    assert (await node.execute(idempotent)).status == 200, (
         "a duplicate is confirmed even when the node is full"
     )
-    got = await consume(node, "q", 9)
-    assert len(got) == 4
+    messages = await consume(node, "q", 9)
+    assert len(messages) == 4
     leader = await node.leader("q")
-    for message in got:
+    for message in messages:
         name = parse_id(message["id"])
         assert name is not None
         acked = await perform(leader, Settle(name.partition, (name.lsn,), (None,)))
@@ -330,7 +330,7 @@ async def test_without_room_messages_are_refused_and_acks_are_taken(
     assert length(node, "q") == 0
 
 
-async def test_retention_ends_messages_that_lie_only_on_disk(node: SoloNode) -> None:
+async def test_retention_expires_disk_only_messages(node: SoloNode) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     await node.execute(Configure("q", b'{"retention_ms":5000}'))
@@ -345,7 +345,7 @@ async def test_retention_ends_messages_that_lie_only_on_disk(node: SoloNode) -> 
     assert len(await consume(node, "q", 100)) == 10
 
 
-def test_memory_is_full_only_of_what_cannot_leave_it() -> None:
+def test_memory_is_full_only_from_unevictable_state() -> None:
     memory = MemoryBudget(1 << 20)
     memory.update(message_bytes=2 << 20, index_bytes=100 << 20)
     assert not memory.keep_bodies

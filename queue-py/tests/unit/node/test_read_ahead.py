@@ -19,27 +19,27 @@ async def node(tmp_path: Path) -> AsyncIterator[SoloNode]:
         yield node
 
 
-async def test_what_lies_on_disk_is_read_before_its_turn_where_there_is_memory(
+async def test_bodies_are_read_ahead_when_memory_is_available(
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids = await fill(node, "q", 900)
-    got = await consume(node, "q", 50)
+    messages = await consume(node, "q", 50)
     assert leader.machine.queues.waiting_batches.bytes == 0, "memory is full"
     node.memory.keep_bodies = True
-    got += await consume(node, "q", 50)
-    while len(got) < 900:
+    messages += await consume(node, "q", 50)
+    while len(messages) < 900:
         await until(lambda: leader.machine.queues.is_next_body_cached("q"))
         delivered = leader.consume_now(Consume("q", 50, True))
         assert delivered is not None
-        got += msgspec.json.decode(delivered.response.body)["messages"]
-    assert [m["id"] for m in got] == ids
-    assert all(m["headers"] == {"n": m["body"]} and m["attempt"] == 1 for m in got)
+        messages += msgspec.json.decode(delivered.response.body)["messages"]
+    assert [m["id"] for m in messages] == ids
+    assert all(m["headers"] == {"n": m["body"]} and m["attempt"] == 1 for m in messages)
     assert leader.machine.queues.waiting_batches.bytes == 0
 
 
-async def test_what_is_half_in_memory_is_left_to_those_who_wait_and_not_leased_meanwhile(
+async def test_consume_now_leases_nothing_if_some_bodies_are_on_disk(
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
@@ -47,12 +47,12 @@ async def test_what_is_half_in_memory_is_left_to_those_who_wait_and_not_leased_m
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids += await fill(node, "q", 20)
     assert leader.consume_now(Consume("q", 40, True)) is None
-    got = await consume(node, "q", 40)
-    assert [m["id"] for m in got] == ids
-    assert {m["attempt"] for m in got} == {1}
+    messages = await consume(node, "q", 40)
+    assert [m["id"] for m in messages] == ids
+    assert {m["attempt"] for m in messages} == {1}
 
 
-async def test_no_more_is_read_ahead_than_there_is_room_for_whatever_most_messages_are_like(
+async def test_read_ahead_respects_byte_limit_with_skewed_sizes(
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
@@ -69,5 +69,5 @@ async def test_no_more_is_read_ahead_than_there_is_room_for_whatever_most_messag
         <= leader.machine.queues.waiting_batches.bytes
         < READ_AHEAD_BYTES + 1_000_000
     )
-    got = await consume(node, "q", 50)
-    assert len(got[0]["body"]) == 999_998
+    messages = await consume(node, "q", 50)
+    assert len(messages[0]["body"]) == 999_998

@@ -26,31 +26,31 @@ from message_queue.core.operations import (
 from message_queue.metrics import Metrics
 from message_queue.node.routing import ForwardHandler, Router
 
-HERE, THERE = 0, 1
+LOCAL, REMOTE = 0, 1
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Prevent operations from timing out on a slow machine."""
     monkeypatch.setattr("message_queue.node.routing.LEADER_WAIT_S", 60.0)
     monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 60.0)
 
 
-class Leader:
+class FakeLeader:
     """A leader that stores messages while it has its lease, and leaves long polls to the test."""
 
     def __init__(self, stored: list[int]) -> None:
-        self.leased = False
+        self.has_lease = False
         self.stored = stored
         self.polls: list[tuple[Consume, ResponseCallback]] = []
-        self.cancelled: list[Operation] = []
+        self.canceled: list[Operation] = []
 
     def begin(self, _: int, op: Operation, done: ResponseCallback) -> Cancel | None:
-        if not self.leased:
+        if not self.has_lease:
             done(None)
         elif isinstance(op, Consume):
             self.polls.append((op, done))
-            return lambda: self.cancelled.append(op)
+            return lambda: self.canceled.append(op)
         else:
             assert isinstance(op, Produce)
             self.stored.append(int(op.messages[0].body))
@@ -58,29 +58,29 @@ class Leader:
         return None
 
 
-class Cluster:
+class FakeCluster:
     """A local and a remote node. Messages between them wait until the test delivers them."""
 
     def __init__(self) -> None:
         self.stored: list[int] = []
-        self.here, self.there = Leader(self.stored), Leader(self.stored)
-        self.route: int | None = None
+        self.local, self.remote = FakeLeader(self.stored), FakeLeader(self.stored)
+        self.owner: int | None = None
         """The owner according to the local node."""
-        self.refused: str | None = None
+        self.rejection: str | None = None
         self.wire: list[tuple[int, NodeMessage]] = []
-        self.answers: dict[int, int] = {}
-        self.position, self.addresses, self.metrics = HERE, {THERE: "there:1"}, Metrics()
-        self.begin = self.here.begin
+        self.statuses: dict[int, int] = {}
+        self.position, self.addresses, self.metrics = LOCAL, {REMOTE: "there:1"}, Metrics()
+        self.begin = self.local.begin
         self.router = Router(self)
-        self.serving = ForwardHandler(self.send, self.there.begin)
+        self.handler = ForwardHandler(self.send, self.remote.begin)
         self.tasks: list[asyncio.Task[None]] = []
-        self._asked = 0
+        self.produced = 0
 
     def leader(self, _: int) -> int | None:
-        return self.route
+        return self.owner
 
     def rejection_reason(self) -> str | None:
-        return self.refused
+        return self.rejection
 
     def unreachable_members(self) -> list[str]:
         return []
@@ -94,173 +94,171 @@ class Cluster:
         for _ in range(min(count, len(self.wire))):
             _, message = self.wire.pop(0)
             if isinstance(message, Forward):
-                self.serving.serve(HERE, message)
+                self.handler.serve(LOCAL, message)
             elif isinstance(message, ForwardResponse):
-                self.router.forwards.on_response(THERE, message.number, message.response)
+                self.router.forwards.on_response(REMOTE, message.number, message.response)
             else:
-                self.serving.cancel(HERE, message.number)
+                self.handler.cancel(LOCAL, message.number)
 
     async def wait_for_change(self, _: float) -> None:
         await asyncio.sleep(0)
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        self.tasks.append(asyncio.create_task(work))
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self.tasks.append(asyncio.create_task(coroutine))
 
-    def ask(self) -> None:
+    def produce(self) -> None:
         """Produce the next numbered message."""
-        self._asked += 1
-        number = self._asked
+        self.produced += 1
+        number = self.produced
         op = Produce("q", (NewMessage(b"%d" % number),))
 
-        def answered(answer: Response) -> None:
-            assert number not in self.answers, "received two responses"
-            self.answers[number] = answer.status
+        def on_response(response: Response) -> None:
+            assert number not in self.statuses, "received two responses"
+            self.statuses[number] = response.status
 
-        self.router.begin(op, answered)
+        self.router.begin(op, on_response)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SIM_SEEDS", "12"))))
-async def test_what_one_stream_asks_for_is_stored_in_its_order_whatever_owners_do(
+async def test_pipelined_produces_keep_order_across_leader_changes(
     seed: int,
 ) -> None:
-    draw = random.Random(seed)
-    cluster = Cluster()
+    rng = random.Random(seed)
+    cluster = FakeCluster()
     for _ in range(300):
-        for _ in range(draw.choice((0, 1, 3))):
-            cluster.ask()
-        if draw.random() < 0.3:
-            cluster.deliver(draw.randint(0, 5))
-        if draw.random() < 0.1:
-            cluster.there.leased = not cluster.there.leased
-        if draw.random() < 0.1:
-            cluster.here.leased = not cluster.here.leased
-        if draw.random() < 0.1:
-            cluster.route = draw.choice((HERE, THERE, THERE, None))
-        if draw.random() < 0.3:
+        for _ in range(rng.choice((0, 1, 3))):
+            cluster.produce()
+        if rng.random() < 0.3:
+            cluster.deliver(rng.randint(0, 5))
+        if rng.random() < 0.1:
+            cluster.remote.has_lease = not cluster.remote.has_lease
+        if rng.random() < 0.1:
+            cluster.local.has_lease = not cluster.local.has_lease
+        if rng.random() < 0.1:
+            cluster.owner = rng.choice((LOCAL, REMOTE, REMOTE, None))
+        if rng.random() < 0.3:
             await asyncio.sleep(0)
-    cluster.there.leased, cluster.here.leased, cluster.route = True, True, THERE
+    cluster.remote.has_lease, cluster.local.has_lease, cluster.owner = True, True, REMOTE
     for _ in range(2000):
         cluster.deliver(9)
         await asyncio.sleep(0)
-        if len(cluster.answers) == cluster._asked:
+        if len(cluster.statuses) == cluster.produced:
             break
-    assert set(cluster.answers.values()) == {201}
-    assert len(cluster.answers) == cluster._asked
-    assert cluster.stored == list(range(1, cluster._asked + 1))
+    assert set(cluster.statuses.values()) == {201}
+    assert len(cluster.statuses) == cluster.produced
+    assert cluster.stored == list(range(1, cluster.produced + 1))
     assert not cluster.router.retries
 
 
-async def test_who_waits_too_long_is_refused_and_so_is_everybody_when_the_node_stops() -> None:
-    cluster = Cluster()
-    cluster.ask()
-    cluster.refused = "Node is stopping"
+async def test_waiting_operations_are_rejected_when_node_stops() -> None:
+    cluster = FakeCluster()
+    cluster.produce()
+    cluster.rejection = "Node is stopping"
     async with asyncio.timeout(20):
-        while not cluster.answers:  # noqa: ASYNC110 - a condition without an event
+        while not cluster.statuses:  # noqa: ASYNC110 - a condition without an event
             await asyncio.sleep(0)
-    assert cluster.answers == {1: 503}
+    assert cluster.statuses == {1: 503}
     await asyncio.gather(*cluster.tasks)
     assert not cluster.router.retries
 
 
-async def test_what_waits_for_an_owner_has_room_for_so_many_bytes(
+async def test_retry_queue_is_limited_by_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("message_queue.node.routing.MAX_WAITING_BYTES", 5)
-    cluster = Cluster()
+    cluster = FakeCluster()
     for _ in range(8):
-        cluster.ask()
-    assert cluster.answers == {6: 503, 7: 503, 8: 503}
-    cluster.route, cluster.here.leased = HERE, True
+        cluster.produce()
+    assert cluster.statuses == {6: 503, 7: 503, 8: 503}
+    cluster.owner, cluster.local.has_lease = LOCAL, True
     async with asyncio.timeout(20):
-        while len(cluster.answers) < 8:  # noqa: ASYNC110 - a condition without an event
+        while len(cluster.statuses) < 8:  # noqa: ASYNC110 - a condition without an event
             await asyncio.sleep(0)
     assert cluster.stored == [1, 2, 3, 4, 5]
-    cluster.route = None
-    cluster.here.leased = False
-    cluster.ask()
-    assert 9 not in cluster.answers, "the retry queue has space again"
-    cluster.refused = "Node is stopping"
+    cluster.owner = None
+    cluster.local.has_lease = False
+    cluster.produce()
+    assert 9 not in cluster.statuses, "the retry queue has space again"
+    cluster.rejection = "Node is stopping"
     await asyncio.gather(*cluster.tasks)
 
 
-async def turns(cluster: Cluster) -> None:
+async def run_iterations(cluster: FakeCluster) -> None:
     for _ in range(5):
         await asyncio.sleep(0)
         cluster.deliver(9)
 
 
-@pytest.mark.parametrize("route", [HERE, THERE])
-async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
-    route: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("owner", [LOCAL, REMOTE])
+async def test_wait_for_leader_counts_toward_response_timeout(
+    owner: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
-    cluster = Cluster()
-    late: list[ResponseCallback] = []
-    cluster.begin = lambda _partition, _op, done: late.append(done)
-    cluster.ask()
-    cluster.route, cluster.there.leased = route, True
+    cluster = FakeCluster()
+    callbacks: list[ResponseCallback] = []
+    cluster.begin = lambda _partition, _op, done: callbacks.append(done)
+    cluster.produce()
+    cluster.owner, cluster.remote.has_lease = owner, True
     async with asyncio.timeout(20):
-        while not cluster.answers:  # noqa: ASYNC110 - a condition without an event
+        while not cluster.statuses:  # noqa: ASYNC110 - a condition without an event
             await asyncio.sleep(0)
-    assert len(late) + len(cluster.wire) == 1
-    for done in late:
+    assert len(callbacks) + len(cluster.wire) == 1
+    for done in callbacks:
         done(Response(201))
-    await turns(cluster)
-    assert cluster.answers == {1: 503}, "a late response is dropped"
+    await run_iterations(cluster)
+    assert cluster.statuses == {1: 503}, "a late response is dropped"
 
 
-async def test_a_purge_is_waited_for_as_long_as_its_leader_is_heard_of(
+async def test_purge_does_not_time_out_while_leader_is_unchanged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
-    cluster = Cluster()
-    routes = [THERE, THERE, THERE, None]
-    cluster.leader = lambda _partition: routes.pop(0)
-    answer = await asyncio.wait_for(cluster.router.execute(Purge("q")), 20)
-    assert (answer.status, routes) == (503, [])
+    cluster = FakeCluster()
+    owners = [REMOTE, REMOTE, REMOTE, None]
+    cluster.leader = lambda _partition: owners.pop(0)
+    response = await asyncio.wait_for(cluster.router.execute(Purge("q")), 20)
+    assert (response.status, owners) == (503, [])
 
 
-@pytest.mark.parametrize("route", [HERE, THERE])
-@pytest.mark.parametrize("answered", [False, True])
-async def test_a_consumer_that_goes_away_is_cancelled_at_its_leader(
-    route: int, answered: bool
-) -> None:
-    cluster = Cluster()
-    leader = cluster.here if route == HERE else cluster.there
-    cluster.route, leader.leased = route, True
+@pytest.mark.parametrize("owner", [LOCAL, REMOTE])
+@pytest.mark.parametrize("responded", [False, True])
+async def test_canceled_consume_is_canceled_at_leader(owner: int, responded: bool) -> None:
+    cluster = FakeCluster()
+    leader = cluster.local if owner == LOCAL else cluster.remote
+    cluster.owner, leader.has_lease = owner, True
     polling = asyncio.create_task(cluster.router.consume(Consume("q", wait_ms=20_000)))
-    await turns(cluster)
+    await run_iterations(cluster)
     [(op, done)] = leader.polls
-    if answered:  # The response arrives in the same event loop iteration as the cancellation.
+    if responded:  # The response arrives in the same event loop iteration as the cancellation.
         done(Response(200))
         cluster.deliver(1)
     polling.cancel()
-    await turns(cluster)
-    assert leader.cancelled == [op]
+    await run_iterations(cluster)
+    assert leader.canceled == [op]
 
 
-async def test_a_long_poll_follows_its_leader_and_holds_no_produce_up() -> None:
-    cluster = Cluster()
-    cluster.route, cluster.here.leased, cluster.there.leased = THERE, True, True
+async def test_long_poll_follows_leader_and_does_not_block_produce() -> None:
+    cluster = FakeCluster()
+    cluster.owner, cluster.local.has_lease, cluster.remote.has_lease = REMOTE, True, True
     polling = asyncio.create_task(cluster.router.execute(Consume("q", wait_ms=20_000)))
-    await turns(cluster)
-    cluster.route = HERE
-    cluster.ask()
-    assert cluster.answers == {1: 201}
-    cluster.router.forwards.peer_lost(THERE)
-    await turns(cluster)
-    [(_, done)] = cluster.here.polls
+    await run_iterations(cluster)
+    cluster.owner = LOCAL
+    cluster.produce()
+    assert cluster.statuses == {1: 201}
+    cluster.router.forwards.peer_lost(REMOTE)
+    await run_iterations(cluster)
+    [(_, done)] = cluster.local.polls
     done(Response(200))
     assert await polling == Response(200)
 
 
-async def test_a_consumer_that_went_away_before_there_was_a_leader_is_not_served() -> None:
-    cluster = Cluster()
+async def test_consume_canceled_before_election_is_not_served() -> None:
+    cluster = FakeCluster()
     polling = asyncio.create_task(cluster.router.consume(Consume("q")))
-    await turns(cluster)
+    await run_iterations(cluster)
     polling.cancel()
-    await turns(cluster)
-    cluster.route, cluster.here.leased = HERE, True
-    await turns(cluster)
-    assert not cluster.here.polls
+    await run_iterations(cluster)
+    cluster.owner, cluster.local.has_lease = LOCAL, True
+    await run_iterations(cluster)
+    assert not cluster.local.polls
     assert not cluster.router.retries

@@ -9,57 +9,57 @@ import pytest
 from message_queue.node.step_scheduler import StepScheduler
 
 
-async def test_what_a_step_asked_for_is_called_when_it_is_over() -> None:
-    turn, said = StepScheduler(), []
+async def test_callback_runs_when_outermost_step_ends() -> None:
+    scheduler, calls = StepScheduler(), []
 
-    def step(word: str) -> None:
-        turn.at_end(lambda: said.append(f"after {word}"))
-        turn.step(said.append, f"within {word}")
-        said.append(word)
+    def step(name: str) -> None:
+        scheduler.at_end(lambda: calls.append(f"after {name}"))
+        scheduler.step(calls.append, f"within {name}")
+        calls.append(name)
 
-    turn.step(step, "one")
-    assert said == ["within one", "one", "after one"]
+    scheduler.step(step, "one")
+    assert calls == ["within one", "one", "after one"]
 
 
-async def test_outside_of_steps_it_is_called_when_the_turn_of_the_loop_is_over() -> None:
-    turn, said = StepScheduler(), []
-    turn.at_end(lambda: said.append(1))
-    turn.at_end(lambda: said.append(2))
-    assert said == []
+async def test_callback_outside_step_runs_in_next_iteration() -> None:
+    scheduler, calls = StepScheduler(), []
+    scheduler.at_end(lambda: calls.append(1))
+    scheduler.at_end(lambda: calls.append(2))
+    assert calls == []
     await asyncio.sleep(0)
-    assert said == [1, 2]
+    assert calls == [1, 2]
 
 
-async def test_a_step_takes_along_what_waited_before_it_in_order_and_once() -> None:
-    turn, said = StepScheduler(), []
-    turn.at_end(lambda: said.append(1))
-    turn.step(turn.at_end, lambda: said.append(2))
-    assert said == [1, 2]
+async def test_step_runs_earlier_callbacks_in_order_and_once() -> None:
+    scheduler, calls = StepScheduler(), []
+    scheduler.at_end(lambda: calls.append(1))
+    scheduler.step(scheduler.at_end, lambda: calls.append(2))
+    assert calls == [1, 2]
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert said == [1, 2]
-    turn.at_end(lambda: said.append(3))
+    assert calls == [1, 2]
+    scheduler.at_end(lambda: calls.append(3))
     await asyncio.sleep(0)
-    assert said == [1, 2, 3]
+    assert calls == [1, 2, 3]
 
 
-async def test_what_the_end_asks_for_is_done_as_well() -> None:
-    turn, said = StepScheduler(), []
-    turn.step(turn.at_end, lambda: turn.at_end(lambda: said.append("more")))
+async def test_callback_added_by_callback_also_runs() -> None:
+    scheduler, calls = StepScheduler(), []
+    scheduler.step(scheduler.at_end, lambda: scheduler.at_end(lambda: calls.append("more")))
     await asyncio.sleep(0)
-    assert said == ["more"]
+    assert calls == ["more"]
 
 
-async def test_a_step_that_fails_has_an_end_too() -> None:
-    turn, said = StepScheduler(), []
+async def test_callbacks_run_when_step_raises() -> None:
+    scheduler, calls = StepScheduler(), []
 
-    def fails() -> None:
-        turn.at_end(lambda: said.append("first"))
+    def failing_step() -> None:
+        scheduler.at_end(lambda: calls.append("first"))
         raise ValueError("a step of the core")
 
     with pytest.raises(ValueError, match="a step"):
-        turn.step(fails)
-    assert said == ["first"]
-    turn.at_end(lambda: said.append("later"))
+        scheduler.step(failing_step)
+    assert calls == ["first"]
+    scheduler.at_end(lambda: calls.append("later"))
     await asyncio.sleep(0)
-    assert said == ["first", "later"]
+    assert calls == ["first", "later"]

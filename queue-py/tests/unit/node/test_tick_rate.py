@@ -14,10 +14,10 @@ from message_queue.clock import monotonic_ms
 from message_queue.core.replication import Effects, LeadershipLost
 from message_queue.node import node as node_module
 from message_queue.node.node import QueueNode
-from queue_support.isolated_node import lone_node
+from queue_support.isolated_node import isolated_node
 
 
-class Core:
+class FakeCore:
     """A replication core that counts its ticks."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Core:
         return now_ms
 
 
-class Waiting:
+class LeaderWithTimer:
     """A leader with a timer that is due in a minute."""
 
     ended = False
@@ -51,55 +51,55 @@ class Waiting:
 @pytest_asyncio.fixture
 async def idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[tuple[QueueNode, Core]]:
+) -> AsyncIterator[tuple[QueueNode, FakeCore]]:
     """A node that has just ticked and, if nothing happens, will not tick again for an hour."""
     monkeypatch.setattr(node_module, "IDLE_TICK_MS", 3_600_000)
     monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 3_600_000)
-    async with lone_node(tmp_path) as node:
-        node.replicator = core = Core()  # type: ignore[assignment]  # partial fake
+    async with isolated_node(tmp_path) as node:
+        node.replicator = core = FakeCore()  # type: ignore[assignment]  # partial fake
         node.leaderless_since.clear()
         ticker = asyncio.create_task(node._tick_loop())
-        await again(core)
+        await next_tick(core)
         yield node, core
         ticker.cancel()
         with suppress(asyncio.CancelledError):
             await ticker
 
 
-async def again(core: Core) -> None:
+async def next_tick(core: FakeCore) -> None:
     core.ticked.clear()
     async with asyncio.timeout(20):
         await core.ticked.wait()
 
 
-async def test_a_link_that_breaks_brings_the_next_tick(idle: tuple[QueueNode, Core]) -> None:
+async def test_lost_connection_triggers_ticks(idle: tuple[QueueNode, FakeCore]) -> None:
     node, core = idle
     node.on_down(1)
-    await again(core)
-    await again(core)  # An election needs more than one tick.
+    await next_tick(core)
+    await next_tick(core)  # An election needs more than one tick.
 
 
-async def test_an_owner_that_goes_brings_the_next_tick(idle: tuple[QueueNode, Core]) -> None:
+async def test_lost_leadership_triggers_tick(idle: tuple[QueueNode, FakeCore]) -> None:
     node, core = idle
     node.apply(Effects(lost=[LeadershipLost(3, 1025, clean=True)]))
-    await again(core)
+    await next_tick(core)
 
 
-async def test_leases_that_run_are_told_more_often(idle: tuple[QueueNode, Core]) -> None:
+async def test_pending_timer_triggers_regular_ticks(idle: tuple[QueueNode, FakeCore]) -> None:
     node, core = idle
-    node.schedule_ticks(Waiting())  # type: ignore[arg-type]  # partial fake
-    await again(core)
-    await again(core)
+    node.schedule_ticks(LeaderWithTimer())  # type: ignore[arg-type]  # partial fake
+    await next_tick(core)
+    await next_tick(core)
 
 
-async def test_a_node_with_nothing_to_do_is_left_alone(
-    idle: tuple[QueueNode, Core], monkeypatch: pytest.MonkeyPatch
+async def test_idle_node_stops_ticking(
+    idle: tuple[QueueNode, FakeCore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, core = idle
     monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 150)
     node.on_down(1)
     while node._core_due_ms < monotonic_ms() + 60_000:
-        await again(core)  # Wait until the settling period is over.
+        await next_tick(core)  # Wait until the settling period is over.
     ticks = core.ticks
     await asyncio.sleep(0.3)
     assert core.ticks == ticks
