@@ -41,7 +41,7 @@ MESSAGES = st.lists(
 
 
 @dataclass
-class Naive:
+class ModelMessage:
     """A message in the model. `state` is "ready", "delayed", "leased" or "settling"."""
 
     lsn: int
@@ -50,67 +50,72 @@ class Naive:
     group: str | None
     ready_at: int
     expires: int
-    where: str = "ready"
+    state: str = "ready"
     due: int = 0
     """When the lease or delay ends, or when the last lease ended. 0 means that the consumer
     returned the message and cannot resume the lease.
     """
     acked: bool = False
     attempt: int = 0
-    number: int = 0
+    deliveries: int = 0
     """The number of deliveries, including released ones."""
 
 
 @dataclass
 class Model:
-    messages: list[Naive] = field(default_factory=list)
+    messages: list[ModelMessage] = field(default_factory=list)
     max_deliveries: dict[str, int | None] = field(default_factory=lambda: dict.fromkeys(QUEUES, 5))
     ended: list[tuple[int, RemovalReason]] = field(default_factory=list)
 
-    def blocked(self, m: Naive) -> bool:
-        return m.group is not None and any(
-            o.lsn < m.lsn and o.queue == m.queue and o.group == m.group for o in self.messages
+    def is_blocked(self, message: ModelMessage) -> bool:
+        return message.group is not None and any(
+            other.lsn < message.lsn
+            and other.queue == message.queue
+            and other.group == message.group
+            for other in self.messages
         )
 
     def tick(self, now: int) -> None:
-        for m in self.messages:
-            if m.where == "leased" and m.due <= now:
-                self.give_back(m, now)
-            elif m.where == "delayed" and m.due <= now:
-                m.where, m.due = "ready", 0
-            if m.where in ("ready", "delayed") and m.expires and m.expires <= now:
-                m.where = "settling"
-                self.ended.append((m.lsn, RemovalReason.EXPIRED))
+        for message in self.messages:
+            if message.state == "leased" and message.due <= now:
+                self.requeue(message, now)
+            elif message.state == "delayed" and message.due <= now:
+                message.state, message.due = "ready", 0
+            if message.state in ("ready", "delayed") and message.expires and message.expires <= now:
+                message.state = "settling"
+                self.ended.append((message.lsn, RemovalReason.EXPIRED))
 
-    def give_back(self, m: Naive, now: int, delay: int = 0) -> None:
-        most = self.max_deliveries[m.queue]
-        if most is not None and m.attempt >= most:
-            m.where = "settling"
-            self.ended.append((m.lsn, RemovalReason.EXHAUSTED))
+    def requeue(self, message: ModelMessage, now: int, delay: int = 0) -> None:
+        limit = self.max_deliveries[message.queue]
+        if limit is not None and message.attempt >= limit:
+            message.state = "settling"
+            self.ended.append((message.lsn, RemovalReason.EXHAUSTED))
         else:
-            m.where, m.due = ("delayed", now + delay) if delay else ("ready", m.due)
-            self.expire(m, now)
+            message.state, message.due = (
+                ("delayed", now + delay) if delay else ("ready", message.due)
+            )
+            self.expire(message, now)
 
-    def expire(self, m: Naive, now: int) -> None:
+    def expire(self, message: ModelMessage, now: int) -> None:
         """Expire a ready message immediately, without waiting for the next tick."""
-        if m.where == "ready" and m.expires and m.expires <= now:
-            m.where = "settling"
-            self.ended.append((m.lsn, RemovalReason.EXPIRED))
+        if message.state == "ready" and message.expires and message.expires <= now:
+            message.state = "settling"
+            self.ended.append((message.lsn, RemovalReason.EXPIRED))
 
-    def order(self, queue: str) -> list[Naive]:
+    def delivery_order(self, queue: str) -> list[ModelMessage]:
         ready = [
-            m
-            for m in self.messages
-            if m.queue == queue and m.where == "ready" and not self.blocked(m)
+            message
+            for message in self.messages
+            if message.queue == queue and message.where == "ready" and not self.is_blocked(message)
         ]
-        return sorted(ready, key=lambda m: (-m.priority, m.lsn))
+        return sorted(ready, key=lambda message: (-message.priority, message.lsn))
 
 
 SIZES = st.sampled_from([1, 1, 3, 20])
 """The number of messages in a run."""
 
 
-class FakeShelf:
+class FakeIndex:
     """An in-memory stand-in for the storage index."""
 
     def __init__(self) -> None:
@@ -131,8 +136,8 @@ class DeliveryMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.now = 1_000
-        self.index_view = FakeShelf()
-        self.sut = PartitionQueues(3, self.index_view)
+        self.index_view = FakeIndex()
+        self.queues = PartitionQueues(3, self.index_view)
         self.model = Model()
         self.next_lsn = 1
         self.receipts: list[tuple[int, Receipt]] = []
@@ -140,19 +145,19 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.lagging: dict[int, IndexEntry] = {}
         """Plain messages that are committed but not yet on the leader's own disk."""
 
-    def settle_endings(self) -> None:
-        grants, endings = self.sut.drain()
+    def check_removals(self) -> None:
+        grants, removals = self.queues.drain()
         assert not grants
-        found = [(e.entry.lsn, e.reason) for e in endings]
+        found = [(e.entry.lsn, e.reason) for e in removals]
         assert sorted(found) == sorted(self.model.ended)
         self.model.ended.clear()
 
-    def pick(self, draw: st.DataObject) -> Naive:
+    def pick(self, draw: st.DataObject) -> ModelMessage:
         return draw.draw(st.sampled_from(self.model.messages))
 
     @rule()
-    def the_own_disk_catches_up(self) -> None:
-        held = {m.lsn for m in self.model.messages}
+    def local_disk_catches_up(self) -> None:
+        held = {message.lsn for message in self.model.messages}
         self.index_view.entries |= {
             lsn: index_entry for lsn, index_entry in self.lagging.items() if lsn in held
         }
@@ -189,69 +194,73 @@ class DeliveryMachine(RuleBasedStateMachine):
                 for lsn in range(first, self.next_lsn):
                     entries[lsn] = IndexEntry(queue, priority, 1, self.now)
             bodies = [b"%d" % (lsn % 10) for lsn in range(first, self.next_lsn)]
-            self.sut.put_run(first, meta, bodies, not memory_full, self.now)
-            where = "delayed" if delay else "ready"
+            self.queues.put_run(first, meta, bodies, not memory_full, self.now)
+            state = "delayed" if delay else "ready"
             for lsn in range(first, self.next_lsn):
                 due = meta.ready_at_ms
                 self.model.messages.append(
-                    Naive(lsn, queue, priority, group, due, meta.expires_ms, where, due)
+                    ModelMessage(lsn, queue, priority, group, due, meta.expires_ms, state, due)
                 )
 
     @rule(
         queue=st.sampled_from(QUEUES),
-        most=st.sampled_from([1, 2, 3, 17, 30]),
+        limit=st.sampled_from([1, 2, 3, 17, 30]),
         visibility=st.sampled_from([5, 20]),
     )
-    def take(self, queue: str, most: int, visibility: int) -> None:
+    def take(self, queue: str, limit: int, visibility: int) -> None:
         expected = []
-        while len(expected) < most and (line := self.model.order(queue)):
-            m = line[0]
-            m.where, m.due = "leased", self.now + visibility
-            m.attempt, m.number = m.attempt + 1, m.number + 1
-            expected.append(m.lsn)
-        batches = self.sut.take(queue, most, visibility, self.now)
+        while len(expected) < limit and (expected_order := self.model.delivery_order(queue)):
+            message = expected_order[0]
+            message.state, message.due = "leased", self.now + visibility
+            message.attempt, message.deliveries = message.attempt + 1, message.deliveries + 1
+            expected.append(message.lsn)
+        batches = self.queues.take(queue, limit, visibility, self.now)
         taken = flatten_entries(batches)
         assert [e.lsn for e in taken] == expected
-        told = {m.lsn: m.attempt for m in self.model.messages}
-        assert all(e.counted_attempts == told[e.lsn] for e in taken)
+        attempts = {message.lsn: message.attempt for message in self.model.messages}
+        assert all(e.counted_attempts == attempts[e.lsn] for e in taken)
         assert all(e.body in (None, b"%d" % (e.lsn % 10)) for e in taken)
         self.receipts += [(e.lsn, Receipt(e.epoch, e.attempt)) for e in taken]
         self.deliveries.append(receipts_of(batches))
 
-    @rule(queue=st.sampled_from(QUEUES), most=st.integers(1, 4))
-    def browse(self, queue: str, most: int) -> None:
-        expected = [m.lsn for m in self.model.order(queue)][:most]
-        assert [e.lsn for e in self.sut.browse(queue, most)] == expected
+    @rule(queue=st.sampled_from(QUEUES), limit=st.integers(1, 4))
+    def browse(self, queue: str, limit: int) -> None:
+        expected = [message.lsn for message in self.model.delivery_order(queue)][:limit]
+        assert [e.lsn for e in self.queues.browse(queue, limit)] == expected
 
-    @rule(queue=st.sampled_from(QUEUES), most=st.sampled_from([3, 40]), late=st.booleans())
-    def read_ahead(self, queue: str, most: int, late: bool) -> None:
+    @rule(queue=st.sampled_from(QUEUES), limit=st.sampled_from([3, 40]), late=st.booleans())
+    def read_ahead(self, queue: str, limit: int, late: bool) -> None:
         """Cache bodies from disk, possibly after their messages were already delivered."""
-        head = self.sut.backlog_head(queue)
+        head = self.queues.backlog_head(queue)
         if head is None:
             return
         priority, lsn, _ = head
-        line = [m.lsn for m in self.model.order(queue) if m.priority == priority and m.lsn >= lsn]
+        expected_order = [
+            message.lsn
+            for message in self.model.delivery_order(queue)
+            if message.priority == priority and message.lsn >= lsn
+        ]
         found: list[int] = []
-        for first, last in self.sut.backlog_spans_after(queue, priority, lsn - 1, most):
+        for first, last in self.queues.backlog_spans_after(queue, priority, lsn - 1, limit):
             found += range(first, last + 1)
-            if self.sut.waiting_batches.find(first) is not None:
+            if self.queues.waiting_batches.find(first) is not None:
                 continue
             meta = MessageMeta(
                 queue, self.index_view.entries[first].enqueued_ms, 7, priority=priority
             )
             if late:
                 self.take(queue, 17, 5)
-            waits = all(
-                self.sut.waiting_batches.entry(n) is not None for n in range(first, last + 1)
+            are_known = all(
+                self.queues.waiting_batches.entry(n) is not None for n in range(first, last + 1)
             )
-            filled = self.sut.cache_bodies(
+            cached = self.queues.cache_bodies(
                 queue, first, meta, [b"%d" % (n % 10) for n in range(first, last + 1)]
             )
-            assert waits
-            assert filled or late
+            assert are_known
+            assert cached or late
             if late:
                 return
-        assert found == [n for n in line if n in set(found)][:most]
+        assert found == [n for n in expected_order if n in set(found)][:limit]
 
     @rule(step=st.integers(1, 12))
     def pass_time(self, step: int) -> None:
@@ -259,202 +268,233 @@ class DeliveryMachine(RuleBasedStateMachine):
         for _ in range(step):
             self.now += 1
             self.model.tick(self.now)
-            self.sut.tick(self.now)
-        self.settle_endings()
+            self.queues.tick(self.now)
+        self.check_removals()
 
     @precondition(lambda self: self.receipts)
     @rule(data=st.data(), delay=st.sampled_from([0, 7]))
     def nack(self, data: st.DataObject, delay: int) -> None:
         lsn, receipt = data.draw(st.sampled_from(self.receipts))
-        verdict = self.sut.nack(lsn, receipt, delay, self.now)
-        m = next((m for m in self.model.messages if m.lsn == lsn), None)
-        if m is None:
+        verdict = self.queues.nack(lsn, receipt, delay, self.now)
+        message = next((message for message in self.model.messages if message.lsn == lsn), None)
+        if message is None:
             assert verdict is Verdict.UNKNOWN
-        elif m.where == "settling":
+        elif message.state == "settling":
             assert verdict is Verdict.SETTLING
-        elif receipt.attempt < m.number:
+        elif receipt.attempt < message.deliveries:
             assert verdict is Verdict.OVERTAKEN
         else:
             assert verdict is Verdict.DONE
-            if m.where == "leased":
-                self.model.give_back(m, self.now, delay)
-            elif m.where == "ready" and delay:
-                m.where, m.due = "delayed", self.now + delay
-            if m.where == "ready":
-                m.due = 0
-        self.settle_endings()
+            if message.state == "leased":
+                self.model.requeue(message, self.now, delay)
+            elif message.state == "ready" and delay:
+                message.state, message.due = "delayed", self.now + delay
+            if message.state == "ready":
+                message.due = 0
+        self.check_removals()
 
     @precondition(lambda self: self.receipts)
-    @rule(data=st.data(), more=st.sampled_from([3, 15]))
-    def extend(self, data: st.DataObject, more: int) -> None:
+    @rule(data=st.data(), extension_ms=st.sampled_from([3, 15]))
+    def extend(self, data: st.DataObject, extension_ms: int) -> None:
         lsn, receipt = data.draw(st.sampled_from(self.receipts))
-        verdict = self.sut.extend(lsn, receipt, more, self.now)
-        m = next((m for m in self.model.messages if m.lsn == lsn), None)
-        if m is None:
+        verdict = self.queues.extend(lsn, receipt, extension_ms, self.now)
+        message = next((message for message in self.model.messages if message.lsn == lsn), None)
+        if message is None:
             assert verdict is Verdict.UNKNOWN
-        elif m.where == "settling":
+        elif message.state == "settling":
             assert verdict is Verdict.SETTLING
-        elif receipt.attempt < m.number:
+        elif receipt.attempt < message.deliveries:
             assert verdict is Verdict.OVERTAKEN
-        elif m.where == "delayed" or not m.due:
+        elif message.state == "delayed" or not message.due:
             assert verdict is Verdict.NOT_LEASED
         else:
             assert verdict is Verdict.DONE
-            m.where, m.due = "leased", self.now + more
+            message.state, message.due = "leased", self.now + extension_ms
 
     @precondition(lambda self: self.model.messages)
     @rule(data=st.data())
     def settle_without_receipt(self, data: st.DataObject) -> None:
-        m = self.pick(data)
-        verdict = self.sut.settle(m.lsn, None)
-        assert verdict is (Verdict.SETTLING if m.where == "settling" else Verdict.DONE)
-        m.acked = m.acked or m.where != "settling"
-        m.where = "settling"
+        message = self.pick(data)
+        verdict = self.queues.settle(message.lsn, None)
+        assert verdict is (Verdict.SETTLING if message.state == "settling" else Verdict.DONE)
+        message.acked = message.acked or message.state != "settling"
+        message.state = "settling"
 
-    def held(self, lsn: int) -> Naive | None:
-        return next((m for m in self.model.messages if m.lsn == lsn), None)
+    def find(self, lsn: int) -> ModelMessage | None:
+        return next((message for message in self.model.messages if message.lsn == lsn), None)
 
     @precondition(lambda self: self.receipts)
     @rule(data=st.data(), strict=st.booleans(), width=st.sampled_from([0, 1, 5, 19, 40]))
     def settle_span(self, data: st.DataObject, strict: bool, width: int) -> None:
         """Ack a range of LSNs, which may include unknown messages and messages in any state."""
         first, receipt = data.draw(st.sampled_from(self.receipts))
-        self.settled(first, first + width, receipt if strict else None)
+        self.check_settle(first, first + width, receipt if strict else None)
 
     @precondition(lambda self: self.deliveries)
     @rule(data=st.data())
     def settle_delivery(self, data: st.DataObject) -> None:
         """Ack a whole earlier delivery, whatever has happened to its messages since."""
         for first, last, receipt in data.draw(st.sampled_from(self.deliveries)):
-            self.settled(first, last, receipt)
+            self.check_settle(first, last, receipt)
 
-    def settled(self, first: int, last: int, receipt: Receipt | None) -> None:
-        at = first
+    def check_settle(self, first: int, last: int, receipt: Receipt | None) -> None:
+        next_lsn = first
         text = str(receipt) if receipt is not None else None
-        for low, high, verdict in self.sut.settle_span(first, last, text):
-            assert low == at <= high
-            at = high + 1
+        for low, high, verdict in self.queues.settle_span(first, last, text):
+            assert low == next_lsn <= high
+            next_lsn = high + 1
             for lsn in range(low, high + 1):
-                m = self.held(lsn)
-                if m is None:
+                message = self.find(lsn)
+                if message is None:
                     assert verdict is Verdict.UNKNOWN
-                elif m.where == "settling":
+                elif message.state == "settling":
                     assert verdict is Verdict.SETTLING
-                elif receipt is not None and receipt.attempt != m.number:
+                elif receipt is not None and receipt.attempt != message.deliveries:
                     assert verdict is Verdict.OVERTAKEN
                 else:
                     assert verdict is Verdict.DONE
-                    m.where, m.acked = "settling", True
-        assert at == last + 1
+                    message.state, message.acked = "settling", True
+        assert next_lsn == last + 1
 
     @precondition(lambda self: self.deliveries)
     @rule(data=st.data())
     def release_delivery(self, data: st.DataObject) -> None:
         """Release an earlier delivery, some of whose messages may have been acked since."""
         spans = data.draw(st.sampled_from(self.deliveries))
-        self.sut.release_all(spans, self.now)
+        self.queues.release_all(spans, self.now)
         for first, last, receipt in spans:
             for lsn in range(first, last + 1):
-                m = self.held(lsn)
-                if m is not None and m.where == "leased" and m.number == receipt.attempt:
-                    m.where, m.due, m.attempt = "ready", 0, m.attempt - 1
-                    self.model.expire(m, self.now)
-        self.settle_endings()
+                message = self.find(lsn)
+                if (
+                    message is not None
+                    and message.state == "leased"
+                    and message.deliveries == receipt.attempt
+                ):
+                    message.state, message.due, message.attempt = "ready", 0, message.attempt - 1
+                    self.model.expire(message, self.now)
+        self.check_removals()
 
-    @precondition(lambda self: any(m.acked for m in self.model.messages))
+    @precondition(lambda self: any(message.acked for message in self.model.messages))
     @rule(data=st.data(), width=st.sampled_from([0, 3, 25]))
-    def end_is_refused(self, data: st.DataObject, width: int) -> None:
+    def reject_acks(self, data: st.DataObject, width: int) -> None:
         """Reject uncommitted acks, which restores their messages."""
-        acked = {m.lsn: m for m in self.model.messages if m.acked and not (m.group or m.expires)}
+        acked = {
+            message.lsn: message
+            for message in self.model.messages
+            if message.acked and not (message.group or message.expires)
+        }
         if not acked:
             return
         first = last = data.draw(st.sampled_from(sorted(acked)))
         while last + 1 in acked and last < first + width:
             last += 1
-        self.sut.unsettle_all([(first, last)], self.now)
+        self.queues.unsettle_all([(first, last)], self.now)
         for lsn in range(first, last + 1):
-            m = acked[lsn]
-            m.acked = False
-            m.where = "leased" if m.number and m.due > self.now else "ready"
-        self.settle_endings()
+            message = acked[lsn]
+            message.acked = False
+            message.state = "leased" if message.deliveries and message.due > self.now else "ready"
+        self.check_removals()
 
-    @rule(by=st.sampled_from([1, 30]))
-    def cluster_time_jumps(self, by: int) -> None:
-        self.sut.postpone(by)
-        for m in self.model.messages:
-            if m.where in ("leased", "settling") and m.number:
-                m.due += by
+    @rule(jump_ms=st.sampled_from([1, 30]))
+    def cluster_time_jumps(self, jump_ms: int) -> None:
+        self.queues.postpone(jump_ms)
+        for message in self.model.messages:
+            if message.state in ("leased", "settling") and message.deliveries:
+                message.due += jump_ms
 
-    @precondition(lambda self: any(m.where == "settling" for m in self.model.messages))
+    @precondition(lambda self: any(message.state == "settling" for message in self.model.messages))
     @rule()
-    def all_ends_are_stored(self) -> None:
-        ended = [m.lsn for m in self.model.messages if m.where == "settling"]
-        self.sut.remove_all(
+    def commit_all_removals(self) -> None:
+        ended = [message.lsn for message in self.model.messages if message.where == "settling"]
+        self.queues.remove_all(
             merge_lsn_spans((lsn, lsn) for lsn in (*ended, self.next_lsn)), self.now
         )
-        self.model.messages = [m for m in self.model.messages if m.where != "settling"]
-        self.settle_endings()
+        self.model.messages = [
+            message for message in self.model.messages if message.where != "settling"
+        ]
+        self.check_removals()
 
-    @precondition(lambda self: any(m.where == "settling" for m in self.model.messages))
+    @precondition(lambda self: any(message.state == "settling" for message in self.model.messages))
     @rule(data=st.data())
-    def end_is_stored(self, data: st.DataObject) -> None:
-        m = data.draw(st.sampled_from([m for m in self.model.messages if m.where == "settling"]))
-        self.model.messages.remove(m)
-        self.sut.remove_all([(m.lsn, m.lsn)], self.now)
+    def commit_one_removal(self, data: st.DataObject) -> None:
+        message = data.draw(
+            st.sampled_from(
+                [message for message in self.model.messages if message.where == "settling"]
+            )
+        )
+        self.model.messages.remove(message)
+        self.queues.remove_all([(message.lsn, message.lsn)], self.now)
         # The next message of the group may have expired while it was blocked.
-        self.settle_endings()
+        self.check_removals()
 
-    @precondition(lambda self: any(m.where == "leased" for m in self.model.messages))
+    @precondition(lambda self: any(message.state == "leased" for message in self.model.messages))
     @rule(data=st.data())
     def release(self, data: st.DataObject) -> None:
-        m = data.draw(st.sampled_from([m for m in self.model.messages if m.where == "leased"]))
-        assert self.sut.release(m.lsn, Receipt(3, m.number), self.now) is Verdict.DONE
-        m.where, m.due, m.attempt = "ready", 0, m.attempt - 1
-        if m.expires and m.expires <= self.now:
-            m.where = "settling"
-            self.model.ended.append((m.lsn, RemovalReason.EXPIRED))
-        self.settle_endings()
+        message = data.draw(
+            st.sampled_from(
+                [message for message in self.model.messages if message.where == "leased"]
+            )
+        )
+        assert (
+            self.queues.release(message.lsn, Receipt(3, message.deliveries), self.now)
+            is Verdict.DONE
+        )
+        message.state, message.due, message.attempt = "ready", 0, message.attempt - 1
+        if message.expires and message.expires <= self.now:
+            message.state = "settling"
+            self.model.ended.append((message.lsn, RemovalReason.EXPIRED))
+        self.check_removals()
 
-    @rule(queue=st.sampled_from(QUEUES), most=st.sampled_from([None, 1, 2, 5]))
-    def configure(self, queue: str, most: int | None) -> None:
-        self.sut.configure(queue, Settings(max_deliveries=most, dead_letter="d"), self.now)
-        self.model.max_deliveries[queue] = most
+    @rule(queue=st.sampled_from(QUEUES), limit=st.sampled_from([None, 1, 2, 5]))
+    def configure(self, queue: str, limit: int | None) -> None:
+        self.queues.configure(queue, Settings(max_deliveries=limit, dead_letter="d"), self.now)
+        self.model.max_deliveries[queue] = limit
 
-    @rule(queue=st.sampled_from(QUEUES), refused=st.booleans())
-    def purge(self, queue: str, refused: bool) -> None:
-        expected = [m for m in self.model.messages if m.queue == queue and m.where != "settling"]
-        spans, waiting, _ = self.sut.purge(queue, self.next_lsn, 1 << 30)
+    @rule(queue=st.sampled_from(QUEUES), rejected=st.booleans())
+    def purge(self, queue: str, rejected: bool) -> None:
+        expected = [
+            message
+            for message in self.model.messages
+            if message.queue == queue and message.where != "settling"
+        ]
+        spans, waiting, _ = self.queues.purge(queue, self.next_lsn, 1 << 30)
         lsns = [lsn for first, last in spans for lsn in range(first, last + 1)]
         backlog = [pack_lsn(*lsn) for lsn in waiting.all().lsns()] if waiting is not None else []
-        assert sorted(lsns + backlog) == sorted(m.lsn for m in expected)
-        assert self.sut.counts(queue).ready == 0
-        for m in expected:
-            if m.lsn not in backlog:
-                m.where = "settling"
+        assert sorted(lsns + backlog) == sorted(message.lsn for message in expected)
+        assert self.queues.counts(queue).ready == 0
+        for message in expected:
+            if message.lsn not in backlog:
+                message.state = "settling"
         if waiting is None:
             return
-        assert all(self.sut.settle(lsn, None) is Verdict.SETTLING for lsn in backlog)
-        if refused:
-            self.sut.restore_purged(waiting, self.now)
+        assert all(self.queues.settle(lsn, None) is Verdict.SETTLING for lsn in backlog)
+        if rejected:
+            self.queues.restore_purged(waiting, self.now)
         else:
-            self.sut.commit_purged(waiting)
-            self.model.messages = [m for m in self.model.messages if m.lsn not in backlog]
+            self.queues.commit_purged(waiting)
+            self.model.messages = [
+                message for message in self.model.messages if message.lsn not in backlog
+            ]
 
     @invariant()
     def counts_agree(self) -> None:
-        check(self.sut)
+        check(self.queues)
         for queue in QUEUES:
-            counts = self.sut.counts(queue)
-            mine = [m for m in self.model.messages if m.queue == queue]
-            assert counts.bytes == len(mine)
-            assert self.sut.length(queue) == len(mine)
-            assert counts.in_flight == sum(m.where in ("leased", "settling") for m in mine)
-            assert counts.oldest_ms is None or mine
-        held = {e.lsn for e in self.sut.entries.values() if e.state is not State.GONE}
-        held |= {lsn for batch in self.sut.in_flight for lsn in range(batch.first, batch.last + 1)}
-        held |= {lsn for queue in self.sut.by_name.values() for _, lsn in queue.backlog.lsns()}
-        assert self.sut.held == len(held)
-        assert held == {m.lsn for m in self.model.messages}
+            counts = self.queues.counts(queue)
+            queue_messages = [message for message in self.model.messages if message.queue == queue]
+            assert counts.bytes == len(queue_messages)
+            assert self.queues.length(queue) == len(queue_messages)
+            assert counts.in_flight == sum(
+                message.state in ("leased", "settling") for message in queue_messages
+            )
+            assert counts.oldest_ms is None or queue_messages
+        held = {e.lsn for e in self.queues.entries.values() if e.state is not State.GONE}
+        held |= {
+            lsn for batch in self.queues.in_flight for lsn in range(batch.first, batch.last + 1)
+        }
+        held |= {lsn for queue in self.queues.by_name.values() for _, lsn in queue.backlog.lsns()}
+        assert self.queues.held == len(held)
+        assert held == {message.lsn for message in self.model.messages}
 
 
 TestDelivery = DeliveryMachine.TestCase

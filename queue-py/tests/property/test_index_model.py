@@ -44,7 +44,7 @@ METAS = st.sampled_from(
 class IndexMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.sut = Index()
+        self.index = Index()
         self.model: dict[int, tuple[int, bytes, int]] = {}
 
     @rule(
@@ -56,7 +56,7 @@ class IndexMachine(RuleBasedStateMachine):
     def put(self, lsns: list[int], segment: int, meta: bytes, size: int) -> None:
         for lsn in lsns:
             locator = pack_locator(segment, lsn % 1000, size + 50)
-            self.sut.put(7, lsn, locator, meta, size)
+            self.index.put(7, lsn, locator, meta, size)
             self.model[lsn] = locator, meta, size
 
     @rule(
@@ -67,54 +67,54 @@ class IndexMachine(RuleBasedStateMachine):
     )
     def put_run(self, lsn: int, segment: int, meta: bytes, sizes: list[int]) -> None:
         locator = pack_locator(segment, lsn % 1000, sum(sizes) + 50)
-        self.sut.put_run(7, lsn, locator, meta, array("I", sizes))
+        self.index.put_run(7, lsn, locator, meta, array("I", sizes))
         for offset, size in enumerate(sizes):
             self.model[lsn + offset] = locator, meta, size
 
     @rule(lsn=LSNS)
     def drop(self, lsn: int) -> None:
-        self.sut.drop(7, lsn)
+        self.index.drop(7, lsn)
         self.model.pop(lsn, None)
 
     @rule(low=LSNS, width=st.sampled_from([0, 3, 9, 1200, 1 << 38]))
     def drop_span(self, low: int, width: int) -> None:
         epoch, first = unpack_lsn(low)
-        self.sut.drop_spans(7, ((epoch, first, first + width),))
+        self.index.drop_spans(7, ((epoch, first, first + width),))
         self.model = {d: p for d, p in self.model.items() if not low <= d <= low + width}
 
     @rule()
     def restart(self) -> None:
         """Replace the index with one that was written to a snapshot and read back."""
-        frames = [encode(page) for page in pages(self.sut)]
+        frames = [encode(page) for page in pages(self.index)]
         end = SnapshotEnd(len(frames), sys.byteorder, (1, 8), (), 0)
-        self.sut = parse(MAGIC + b"".join(frames) + encode(end)).index
+        self.index = parse(MAGIC + b"".join(frames) + encode(end)).index
 
     @invariant()
-    def agree(self) -> None:
-        sut = self.sut
-        assert list(sut.lsns(7)) == sorted(self.model)
-        assert sut.count() == len(self.model)
+    def matches_model(self) -> None:
+        index = self.index
+        assert list(index.lsns(7)) == sorted(self.model)
+        assert index.count() == len(self.model)
         live: dict[int, tuple[int, int]] = {}
         for lsn, (locator, meta, size) in self.model.items():
-            place = sut.get(7, lsn)
-            assert place is not None
-            assert place.locator == locator == sut.locator(7, lsn)
-            assert place.body_bytes == size
+            location = index.get(7, lsn)
+            assert location is not None
+            assert location.locator == locator == index.locator(7, lsn)
+            assert location.body_bytes == size
             index_entry = digest(meta)
-            assert index_entry == (place.plain if place.plain is not None else place.meta)
+            assert index_entry == (location.plain if location.plain is not None else location.meta)
             puts, total = live.get(segment_of(locator), (0, 0))
             live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES
-        assert {s: (found.puts, found.bytes) for s, found in sut.live.items()} == live
+        assert {s: (found.puts, found.bytes) for s, found in index.live.items()} == live
         used = {c.queue for _, m, _ in self.model.values() if isinstance(c := digest(m), PlainMeta)}
-        assert len(sut.names) == len(used), "unused queue names must be freed"
+        assert len(index.names) == len(used), "unused queue names must be freed"
 
     @invariant()
-    def a_takeover_sees_every_message_once(self) -> None:
+    def chunks_describe_every_put_once(self) -> None:
         held = SequenceSet()
         for lsn in self.model:
             held.add(*unpack_lsn(lsn))
         held.add(65, 900)  # This put is held but not indexed.
-        index_view = PartitionIndexView(self.sut, 7)
+        index_view = PartitionIndexView(self.index, 7)
         seen: dict[int, int] = {}
         missing = []
         for chunk in held.iter_chunks():
@@ -149,45 +149,45 @@ STEPS = st.lists(
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(STEPS, st.booleans())
-def test_a_backlog_is_a_list_sorted_by_priority_and_lsn(
-    steps: list[tuple[str, int, int]], refused: bool
+def test_backlog_is_ordered_by_priority_and_lsn(
+    steps: list[tuple[str, int, int]], rejected: bool
 ) -> None:
-    sut, model = Backlog(), set[tuple[int, int]]()
-    for what, priority, lsn in steps:
-        if what == "add" and all(lsn != other for _, other in model):
-            sut.add_run(lsn, 1, priority, 3)
+    backlog, model = Backlog(), set[tuple[int, int]]()
+    for action, priority, lsn in steps:
+        if action == "add" and all(lsn != other for _, other in model):
+            backlog.add_run(lsn, 1, priority, 3)
             model.add((-priority, lsn))
-        elif what == "first" and model:
-            head = sut.head()
+        elif action == "first" and model:
+            head = backlog.head()
             assert head is not None
             assert (-head[0], head[1]) == min(model)
-            assert sut.take_first(head[0], 1, None) == [(head[1], head[1])]
-            sut.bytes -= 3
+            assert backlog.take_first(head[0], 1, None) == [(head[1], head[1])]
+            backlog.bytes -= 3
             model.remove(min(model))
-        elif what == "name":
-            assert sut.has(lsn, priority) == ((-priority, lsn) in model)
-            left = sut.take_span(priority, lsn, lsn)
-            assert left == ((-priority, lsn) in model)
-            sut.bytes -= 3 * left
+        elif action == "name":
+            assert backlog.has(lsn, priority) == ((-priority, lsn) in model)
+            removed = backlog.take_span(priority, lsn, lsn)
+            assert removed == ((-priority, lsn) in model)
+            backlog.bytes -= 3 * removed
             model.discard((-priority, lsn))
-        elif what == "purge":
+        elif action == "purge":
             levels: dict[int, SequenceSet] = {}
-            for base, level, bits in sut.chunks(1 << 99):
+            for base, level, bits in backlog.chunks(1 << 99):
                 levels.setdefault(level, SequenceSet()).add_chunk(base, bits)
-            purged = PurgedBacklog("q", tuple(levels.items()), sut.bytes)
-            sut.begin_purge(purged)
+            purged = PurgedBacklog("q", tuple(levels.items()), backlog.bytes)
+            backlog.begin_purge(purged)
             assert purged.messages == len(model)
-            assert sut.count == 0
-            assert sut.held == len(model)
-            if refused:
-                sut.cancel_purge(purged)
+            assert backlog.count == 0
+            assert backlog.held == len(model)
+            if rejected:
+                backlog.cancel_purge(purged)
             else:
                 model.clear()
-                sut.finish_purge(purged)
-        assert sut.count == sut.held == len(model)
-        assert sut.bytes == 3 * len(model)
-        assert sut.purging_bytes == 0
-        assert sut.oldest() == min((d for _, d in model), default=None)
+                backlog.finish_purge(purged)
+        assert backlog.count == backlog.held == len(model)
+        assert backlog.bytes == 3 * len(model)
+        assert backlog.purging_bytes == 0
+        assert backlog.oldest() == min((d for _, d in model), default=None)
         for priority in range(10):
-            mine = sorted(d for p, d in model if p == -priority)
-            assert sut.first(priority, 3) == mine[:3]
+            lsns = sorted(d for p, d in model if p == -priority)
+            assert backlog.first(priority, 3) == lsns[:3]

@@ -51,45 +51,45 @@ def fold(entries: list[LogEntry]) -> RecordSet:
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_a_run_means_what_its_puts_mean_in_any_order_and_twice(data: st.DataObject) -> None:
+def test_run_equals_its_puts_in_any_order_and_with_duplicates(data: st.DataObject) -> None:
     history = data.draw(histories())
-    seen = data.draw(st.lists(st.sampled_from(history), max_size=20))
-    short, long = fold(seen), fold(list(expand_runs(seen)))
-    assert short.held == long.held
-    assert short.context == long.context
+    received = data.draw(st.lists(st.sampled_from(history), max_size=20))
+    from_runs, from_puts = fold(received), fold(list(expand_runs(received)))
+    assert from_runs.held == from_puts.held
+    assert from_runs.context == from_puts.context
     assert sum(map(seq_count, history)) == len(list(expand_runs(history)))
 
 
 @settings(max_examples=100, deadline=None)
 @given(histories())
-def test_every_body_of_a_record_is_found_by_its_lsn(history: list[LogEntry]) -> None:
+def test_every_body_is_found_by_lsn(history: list[LogEntry]) -> None:
     record = decode(encode(AppendRecord(3, EPOCH, tuple(history))))
     bodies = RecordPuts(record)
-    wanted = {
+    expected = {
         EPOCH << 40 | e.seq: (e.meta, e.body) for e in expand_runs(history) if isinstance(e, Put)
     }
     for lsn in range((EPOCH << 40) + history[0].seq - 1, (EPOCH << 40) + last_seq(history[-1]) + 2):
         try:
-            assert bodies.find(lsn) == wanted.pop(lsn)
+            assert bodies.find(lsn) == expected.pop(lsn)
         except KeyError:
-            assert lsn not in wanted
-    assert not wanted
+            assert lsn not in expected
+    assert not expected
 
 
-def test_sizes_that_do_not_add_up_are_refused_from_peers_and_files() -> None:
+def test_inconsistent_sizes_are_rejected_from_peers_and_files() -> None:
     good = put_entry(1, b"", [b"ab", b"c"])
     assert isinstance(good, Puts)
     assert well_formed_run(good)
-    owner = EPOCH  # The leader's position is epoch % 1024.
-    assert is_valid_message(owner, Append(1, EPOCH, (good, Ack(3, ((EPOCH, 1, 2),)))))
-    assert not is_valid_message(owner, Append(1, EPOCH, (good, Ack(2, ((EPOCH, 1, 1),)))))
+    leader = EPOCH  # The leader's position is epoch % 1024.
+    assert is_valid_message(leader, Append(1, EPOCH, (good, Ack(3, ((EPOCH, 1, 2),)))))
+    assert not is_valid_message(leader, Append(1, EPOCH, (good, Ack(2, ((EPOCH, 1, 1),)))))
     for bad in (
         Puts(1, b"", b"", b""),
         Puts(1, b"", b"\x02\0\0", b"ab"),
         Puts(1, b"", b"\x02\0\0\0", b"a"),
         Puts(1, b"", b"\xff\xff\xff\xff", b"a"),
     ):
-        assert not is_valid_message(owner, Append(1, EPOCH, (bad,)))
+        assert not is_valid_message(leader, Append(1, EPOCH, (bad,)))
         try:
             decode(encode(AppendRecord(1, EPOCH, (bad,))))
         except UnreadableRecordError:

@@ -24,44 +24,44 @@ SPANS = st.lists(
 )
 
 
-def flat(spans: object) -> set[tuple[int, int]]:
+def as_set(spans: object) -> set[tuple[int, int]]:
     return {(e, s) for e, first, last in spans for s in range(first, last + 1)}
 
 
 @settings(deadline=None)
 @given(SPANS, SPANS, SPANS)
-def test_an_lsn_set_is_a_set_of_lsns(added: list, removed: list, other: list) -> None:
+def test_sequence_set_matches_python_set(added: list, removed: list, other: list) -> None:
     lsns = SequenceSet(added)
-    model = flat(added)
+    model = as_set(added)
     for span in removed:
-        assert flat(lsns.remove_range(*span)) == model & flat([span])
-        model -= flat([span])
+        assert as_set(lsns.remove_range(*span)) == model & as_set([span])
+        model -= as_set([span])
     assert len(lsns) == len(model)
     assert set(lsns.lsns()) == model
     assert well_formed(lsns.spans())
-    assert flat(lsns.difference(SequenceSet(other)).spans()) == model - flat(other)
+    assert as_set(lsns.difference(SequenceSet(other)).spans()) == model - as_set(other)
     for span in other:
-        assert flat(lsns.within(span)) == model & flat([span])
-        assert flat(lsns.outside((span,))) == flat([span]) - model
-    assert set(lsns.intersection(SequenceSet(other)).lsns()) == model & flat(other)
+        assert as_set(lsns.within(span)) == model & as_set([span])
+        assert as_set(lsns.outside((span,))) == as_set([span]) - model
+    assert set(lsns.intersection(SequenceSet(other)).lsns()) == model & as_set(other)
     assert well_formed_chunks(lsns.chunks())
     assert SequenceSet.from_chunks(lsns.chunks()) == lsns
     assert len(SequenceSet.from_chunks(lsns.chunks())) == len(lsns)
     union = lsns.copy()
     union.update(SequenceSet(other))
-    assert set(union.lsns()) == model | flat(other)
-    assert len(union) == len(model | flat(other))
+    assert set(union.lsns()) == model | as_set(other)
+    assert len(union) == len(model | as_set(other))
 
 
 @settings(deadline=None)
 @given(SPANS, SPANS)
-def test_intervals_are_a_set_of_lsns(added: list, removed: list) -> None:
+def test_intervals_match_python_set(added: list, removed: list) -> None:
     intervals = Intervals(added)
-    model = flat(added)
+    model = as_set(added)
     for span in removed:
         intervals.remove(*span)
-        model -= flat([span])
-    assert flat(intervals.spans()) == model
+        model -= as_set([span])
+    assert as_set(intervals.spans()) == model
     assert join_spans(intervals.spans()) == intervals.spans(), "adjacent intervals are merged"
     for epoch in (65, 130):
         run = 0
@@ -69,10 +69,10 @@ def test_intervals_are_a_set_of_lsns(added: list, removed: list) -> None:
             run += 1
         assert intervals.contiguous(epoch) == run
     for span in added:
-        assert flat(intervals.within(span)) == model & flat([span])
+        assert as_set(intervals.within(span)) == model & as_set([span])
 
 
-def test_a_hostile_span_costs_no_more_than_what_is_there() -> None:
+def test_huge_span_is_processed_quickly() -> None:
     lsns = SequenceSet([(65, 1, 10)])
     assert lsns.remove_range(65, 1, 2**53) == ((65, 1, 10),)
     assert lsns.within((65, 1, 2**53)) == ()
@@ -106,7 +106,7 @@ def fold(entries: list[LogEntry]) -> RecordSet:
 
 @settings(max_examples=200, deadline=None)
 @given(st.data())
-def test_the_union_is_what_somebody_who_saw_everything_holds(data: st.DataObject) -> None:
+def test_merge_equals_applying_all_received_entries(data: st.DataObject) -> None:
     """Each replica may have any subset of the history, in any order and with duplicates."""
     history = data.draw(histories())
     parts, seen = [], set()
@@ -121,7 +121,7 @@ def test_the_union_is_what_somebody_who_saw_everything_holds(data: st.DataObject
     assert union.settings == whole.settings
 
 
-def test_an_ack_that_overtakes_its_put_voids_it() -> None:
+def test_ack_before_put_voids_the_put() -> None:
     records = RecordSet()
     records.apply(65, Ack(2, ((65, 1, 1),)))
     records.apply(65, Put(1, b"", b""))
@@ -129,7 +129,7 @@ def test_an_ack_that_overtakes_its_put_voids_it() -> None:
     assert records.context.contiguous(65) == 2
 
 
-def test_a_withdrawn_put_is_neither_held_nor_acked() -> None:
+def test_withdrawn_put_is_neither_held_nor_acked() -> None:
     lost, whole = fold([Put(1, b"", b""), Put(2, b"", b"")]), fold([Put(1, b"", b"")])
     lost.withdraw(((65, 1, 1),))
     assert merge_records([lost, whole]).held.spans() == ((65, 1, 2),)

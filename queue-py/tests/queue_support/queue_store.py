@@ -25,7 +25,7 @@ from message_queue.storage.store import Store
 EPOCH = 65
 
 
-class StoreBench:
+class StoreHarness:
     """A store that is driven like a node drives it: each record updates the state, then the log."""
 
     def __init__(self, directory: Path, segment_bytes: int = 4096) -> None:
@@ -35,7 +35,7 @@ class StoreBench:
         self.batch = 0
         self.store: Store
 
-    async def open(self) -> StoreBench:
+    async def open(self) -> StoreHarness:
         """Open or reopen the store."""
         self.store = await Store.open(
             self.directory,
@@ -65,7 +65,7 @@ class StoreBench:
             while not condition():  # noqa: ASYNC110 - There is no event to wait for.
                 await asyncio.sleep(0.005)
 
-    async def settled(self) -> None:
+    async def wait_durable(self) -> None:
         """Wait until every batch is durable."""
         await self.until(lambda: self.durable == self.batch)
 

@@ -18,136 +18,148 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.partition_queues import PartitionQueues
 
 EPOCH = 3
-LEASE = 100
+LEASE_MS = 100
 
 
-class Bench:
+class Harness:
     """A queue with `max_deliveries=3` that holds one message."""
 
     def __init__(self) -> None:
-        self.sut = PartitionQueues(EPOCH)
-        self.sut.configure("q", Settings(max_deliveries=3, dead_letter="d"), 0)
-        self.sut.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+        self.queues = PartitionQueues(EPOCH)
+        self.queues.configure("q", Settings(max_deliveries=3, dead_letter="d"), 0)
+        self.queues.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
         self.now = 0
 
     def take(self, *, prefetch: bool = True) -> MessageEntry:
-        [entry] = flatten_entries(self.sut.take("q", 1, LEASE, self.now, prefetch))
-        check(self.sut)
+        [entry] = flatten_entries(self.queues.take("q", 1, LEASE_MS, self.now, prefetch))
+        check(self.queues)
         return entry
 
-    def lapse(self) -> None:
-        self.now += LEASE
-        self.sut.tick(self.now)
-        check(self.sut)
+    def expire_lease(self) -> None:
+        self.now += LEASE_MS
+        self.queues.tick(self.now)
+        check(self.queues)
 
-    def begin(self, entry: MessageEntry) -> Verdict:
+    def begin_work(self, entry: MessageEntry) -> Verdict:
         receipt = Receipt(entry.epoch, entry.attempt)
-        return self.sut.extend(1, receipt, LEASE, self.now, begun=True)
+        return self.queues.extend(1, receipt, LEASE_MS, self.now, begun=True)
 
     @property
-    def dead(self) -> bool:
-        return bool(self.sut.drain()[1])
+    def is_dead_lettered(self) -> bool:
+        return bool(self.queues.drain()[1])
 
 
-def test_what_waited_at_a_client_that_vanished_was_not_attempted() -> None:
-    bench = Bench()
+def test_expired_prefetch_is_not_an_attempt() -> None:
+    harness = Harness()
     for _ in range(10):
-        assert bench.take().counted_attempts == 1
-        bench.lapse()
-    assert not bench.dead
+        assert harness.take().counted_attempts == 1
+        harness.expire_lease()
+    assert not harness.is_dead_lettered
 
 
-def test_work_that_had_begun_when_its_client_vanished_was_an_attempt() -> None:
-    bench = Bench()
+def test_expired_lease_counts_once_work_has_begun() -> None:
+    harness = Harness()
     for attempt in (1, 2, 3):
-        entry = bench.take()
+        entry = harness.take()
         assert (entry.counted_attempts, entry.suspect) == (attempt, attempt == 3), (
             "the last attempt is flagged"
         )
-        assert bench.begin(entry) is Verdict.DONE
-        assert not bench.dead
-        bench.lapse()
-    assert bench.dead
+        assert harness.begin_work(entry) is Verdict.DONE
+        assert not harness.is_dead_lettered
+        harness.expire_lease()
+    assert harness.is_dead_lettered
 
 
-def test_work_can_begin_under_the_longest_lease_until_that_is_over() -> None:
-    bench = Bench()
-    entry = bench.take()
+def test_work_can_begin_under_maximum_lease() -> None:
+    harness = Harness()
+    entry = harness.take()
     receipt = Receipt(entry.epoch, entry.attempt)
-    assert bench.sut.extend(1, receipt, MAX_LEASE_MS, 1, begun=True) is Verdict.DONE
+    assert harness.queues.extend(1, receipt, MAX_LEASE_MS, 1, begun=True) is Verdict.DONE
     assert entry.due_ms == MAX_LEASE_MS
-    assert bench.sut.extend(1, receipt, 1, MAX_LEASE_MS, begun=True) is Verdict.TOO_LONG
+    assert harness.queues.extend(1, receipt, 1, MAX_LEASE_MS, begun=True) is Verdict.TOO_LONG
 
 
-def test_who_does_not_fetch_ahead_has_begun() -> None:
-    bench = Bench()
+def test_delivery_without_prefetch_is_an_attempt() -> None:
+    harness = Harness()
     for attempt in (1, 2, 3):
-        assert bench.take(prefetch=False).counted_attempts == attempt
-        bench.lapse()
-    assert bench.dead
+        assert harness.take(prefetch=False).counted_attempts == attempt
+        harness.expire_lease()
+    assert harness.is_dead_lettered
 
 
-def test_a_message_that_is_given_back_as_failed_is_no_suspect() -> None:
-    bench = Bench()
+def test_nack_clears_suspect_flag() -> None:
+    harness = Harness()
     for _ in range(2):
-        bench.begin(bench.take())
-        bench.lapse()
-    assert bench.take().suspect
-    bench.sut.configure("q", Settings(max_deliveries=4, dead_letter="d"), 0)
-    bench.sut.nack(1, None, 0, bench.now)
-    assert not bench.take().suspect
+        harness.begin_work(harness.take())
+        harness.expire_lease()
+    assert harness.take().suspect
+    harness.queues.configure("q", Settings(max_deliveries=4, dead_letter="d"), 0)
+    harness.queues.nack(1, None, 0, harness.now)
+    assert not harness.take().suspect
 
 
-def test_a_lease_that_is_taken_up_again_can_be_released_or_end_again() -> None:
-    bench = Bench()
-    for last in ("release", "lapse"):
-        entry = bench.take()
+def test_resumed_lease_can_be_released_or_expire() -> None:
+    harness = Harness()
+    for ending in ("release", "lapse"):
+        entry = harness.take()
         receipt = Receipt(entry.epoch, entry.attempt)
-        bench.lapse()
-        assert bench.sut.extend(1, receipt, LEASE, bench.now) is Verdict.DONE
-        check(bench.sut)
-        if last == "release":
-            bench.sut.release(1, receipt, bench.now)
+        harness.expire_lease()
+        assert harness.queues.extend(1, receipt, LEASE_MS, harness.now) is Verdict.DONE
+        check(harness.queues)
+        if ending == "release":
+            harness.queues.release(1, receipt, harness.now)
         else:
-            bench.lapse()
-        check(bench.sut)
+            harness.expire_lease()
+        check(harness.queues)
         assert entry.counted_attempts == 0
 
 
-def test_what_was_given_back_cannot_be_taken_up_again() -> None:
+def test_returned_message_cannot_be_extended() -> None:
     """The extension may still be in flight on another connection when the message is returned."""
-    bench = Bench()
-    for given_back in (bench.sut.release, lambda lsn, its, now: bench.sut.nack(lsn, its, 0, now)):
-        entry = bench.take()
+    harness = Harness()
+    for return_message in (
+        harness.queues.release,
+        lambda lsn, returned_receipt, now: harness.queues.nack(lsn, returned_receipt, 0, now),
+    ):
+        entry = harness.take()
         receipt = Receipt(entry.epoch, entry.attempt)
-        given_back(1, receipt, bench.now)
-        assert bench.sut.extend(1, receipt, LEASE, bench.now) is Verdict.NOT_LEASED
-        assert bench.sut.counts("q").ready == 1
+        return_message(1, receipt, harness.now)
+        assert harness.queues.extend(1, receipt, LEASE_MS, harness.now) is Verdict.NOT_LEASED
+        assert harness.queues.counts("q").ready == 1
 
 
-def test_a_successor_counts_as_its_predecessor_would() -> None:
-    for begun, seen in ((False, 1), (True, 2)):
-        bench = Bench()
-        entry = bench.take()
+def test_successor_counts_attempts_like_previous_leader() -> None:
+    for begun, expected_attempt in ((False, 1), (True, 2)):
+        harness = Harness()
+        entry = harness.take()
         if begun:
-            bench.begin(entry)
-        leases = decode_leases(encode_leases(bench.sut.delivered.values(), bench.sut.in_flight))
-        later = Bench()
-        later.sut = PartitionQueues(EPOCH + 1)
-        later.sut.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+            harness.begin_work(entry)
+        leases = decode_leases(
+            encode_leases(harness.queues.delivered.values(), harness.queues.in_flight)
+        )
+        successor = Harness()
+        successor.queues = PartitionQueues(EPOCH + 1)
+        successor.queues.put(
+            MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0
+        )
         for lease in leases:
-            later.sut.restore_lease(lease, 0)
-        later.lapse()
-        assert later.take().counted_attempts == seen
+            successor.queues.restore_lease(lease, 0)
+        successor.expire_lease()
+        assert successor.take().counted_attempts == expected_attempt
 
 
-def test_a_successor_that_knows_no_lease_lets_its_holder_go_on() -> None:
-    later = Bench()
-    later.now = 1
-    assert later.sut.extend(1, Receipt(EPOCH - 1, 2), LEASE, later.now) is Verdict.DONE
-    check(later.sut)
-    assert later.sut.counts("q").in_flight == 1
-    later.lapse()
-    assert later.take().attempt == 3
+def test_successor_accepts_extension_of_unknown_lease() -> None:
+    successor = Harness()
+    successor.now = 1
+    assert (
+        successor.queues.extend(1, Receipt(EPOCH - 1, 2), LEASE_MS, successor.now) is Verdict.DONE
+    )
+    check(successor.queues)
+    assert successor.queues.counts("q").in_flight == 1
+    successor.expire_lease()
+    assert successor.take().attempt == 3
     for forged in (None, Receipt(EPOCH, 1), Receipt(-1, -1)):
-        assert Bench().sut.extend(1, forged, LEASE, 0) in (Verdict.NOT_LEASED, Verdict.OVERTAKEN)
+        assert Harness().queues.extend(1, forged, LEASE_MS, 0) in (
+            Verdict.NOT_LEASED,
+            Verdict.OVERTAKEN,
+        )

@@ -12,32 +12,32 @@ from message_queue.core.replication.clock import (
     stopped_ms,
 )
 
-BORN_MS = 1_000_000
+START_MS = 1_000_000
 
 
-def replicator() -> Replicator:
+def make_replicator() -> Replicator:
     config = ReplicationConfig(
-        node=0, nodes=2, incarnation=1, preference=((0, 1),), fresh=False, seed=1, wall_ms=BORN_MS
+        node=0, nodes=2, incarnation=1, preference=((0, 1),), fresh=False, seed=1, wall_ms=START_MS
     )
-    return Replicator(config, {}, BORN_MS, 0)
+    return Replicator(config, {}, START_MS, 0)
 
 
-def beat(number: int, cluster_ms: int) -> tuple[Heartbeat, ...]:
+def heartbeat(number: int, cluster_ms: int) -> tuple[Heartbeat, ...]:
     return (Heartbeat(number, 1, cluster_ms, (), (), 1, ()),)
 
 
-def test_peers_with_the_same_time_do_not_push_each_other_on() -> None:
-    sut = replicator()
+def test_synchronized_peers_do_not_speed_up_time() -> None:
+    core = make_replicator()
     for round_ms in range(200, 10_001, 200):
         # The heartbeat arrives between two ticks, when the local reading is already stale.
-        sut.tick(round_ms - 80)
-        effects = sut.receive_all(1, 1, beat(round_ms, BORN_MS + round_ms), round_ms)
+        core.tick(round_ms - 80)
+        effects = core.receive_all(1, 1, heartbeat(round_ms, START_MS + round_ms), round_ms)
         assert effects.jumped_ms == 0
-        assert sut.cluster_ms(round_ms) == BORN_MS + round_ms
+        assert core.cluster_ms(round_ms) == START_MS + round_ms
 
 
-def test_clocks_that_tick_at_different_moments_of_a_millisecond_do_not_push_each_other_on() -> None:
-    clocks = [ClusterClock(BORN_MS, 0) for _ in range(3)]
+def test_sub_millisecond_phase_differences_do_not_speed_up_time() -> None:
+    clocks = [ClusterClock(START_MS, 0) for _ in range(3)]
     phases_us = (0, 300, 600)
     for now_us in range(0, 1_000_000, 100):
         for clock, phase_us in zip(clocks, phases_us, strict=True):
@@ -46,30 +46,30 @@ def test_clocks_that_tick_at_different_moments_of_a_millisecond_do_not_push_each
         for clock in clocks:
             for other in clocks:
                 clock.observe(other.ms)
-    assert all(clock.ms - BORN_MS <= 1_000 for clock in clocks)
+    assert all(clock.ms - START_MS <= 1_000 for clock in clocks)
 
 
-def test_a_jump_is_told_once_and_small_ones_when_they_add_up() -> None:
-    sut = replicator()
-    assert sut.receive_all(1, 1, beat(1, BORN_MS + 5_001), 0).jumped_ms == 5_000
-    assert sut.tick(10).jumped_ms == 0
-    told = [
-        sut.receive_all(1, 1, beat(2 + n, BORN_MS + 5_011 + n), 10).jumped_ms
+def test_jumps_are_reported_once_and_small_ones_accumulate() -> None:
+    core = make_replicator()
+    assert core.receive_all(1, 1, heartbeat(1, START_MS + 5_001), 0).jumped_ms == 5_000
+    assert core.tick(10).jumped_ms == 0
+    jumps = [
+        core.receive_all(1, 1, heartbeat(2 + n, START_MS + 5_011 + n), 10).jumped_ms
         for n in range(1, MIN_JUMP_MS + 1)
     ]
-    assert told == [0] * (MIN_JUMP_MS - 1) + [MIN_JUMP_MS]
+    assert jumps == [0] * (MIN_JUMP_MS - 1) + [MIN_JUMP_MS]
 
 
-def test_what_a_paused_node_missed_comes_from_its_peers_and_a_first_time_is_no_jump() -> None:
+def test_paused_node_catches_up_and_first_reading_is_no_jump() -> None:
     clock = ClusterClock(0, 0)
-    clock.observe(BORN_MS + 1)
+    clock.observe(START_MS + 1)
     assert clock.take_jump() == 0
     clock.advance(10_000)
-    assert clock.ms == BORN_MS + MAX_STEP_MS
-    clock.observe(BORN_MS + 10_001)
+    assert clock.ms == START_MS + MAX_STEP_MS
+    clock.observe(START_MS + 10_001)
     assert clock.take_jump() == 10_000 - MAX_STEP_MS
-    clock.observe(BORN_MS)
-    assert clock.ms == BORN_MS + 10_000
+    clock.observe(START_MS)
+    assert clock.ms == START_MS + 10_000
 
 
 # Missed time
@@ -77,14 +77,14 @@ def test_what_a_paused_node_missed_comes_from_its_peers_and_a_first_time_is_no_j
 HOUR_MS = 3_600_000
 
 
-def test_time_for_which_all_stood_still_goes_by_and_one_wrong_clock_moves_nothing() -> None:
-    for claims, agreed in (
+def test_missed_time_needs_a_majority() -> None:
+    for missed_times, expected_ms in (
         ((HOUR_MS, HOUR_MS, HOUR_MS), HOUR_MS),
         ((HOUR_MS, HOUR_MS, 0), HOUR_MS),
         ((1000 * HOUR_MS, HOUR_MS, 0), HOUR_MS),
         ((1000 * HOUR_MS, 0, 0), 0),
     ):
-        clocks = [ClusterClock(BORN_MS, 0, missed) for missed in claims]
+        clocks = [ClusterClock(START_MS, 0, missed) for missed in missed_times]
         for clock in clocks:
             clock.apply_missed_time(
                 [other.uncapped_ms for other in clocks if other is not clock], 2
@@ -92,34 +92,34 @@ def test_time_for_which_all_stood_still_goes_by_and_one_wrong_clock_moves_nothin
         latest = max(clock.ms for clock in clocks)
         for clock in clocks:
             clock.observe(latest)
-            assert abs(clock.ms - BORN_MS - agreed) <= 2
+            assert abs(clock.ms - START_MS - expected_ms) <= 2
 
 
-def test_who_hears_too_few_counts_nothing_that_it_missed() -> None:
-    clock = ClusterClock(BORN_MS, 0, HOUR_MS)
-    clock.apply_missed_time([BORN_MS + HOUR_MS], 3)
-    assert clock.ms == BORN_MS
+def test_missed_time_is_ignored_with_too_few_peers() -> None:
+    clock = ClusterClock(START_MS, 0, HOUR_MS)
+    clock.apply_missed_time([START_MS + HOUR_MS], 3)
+    assert clock.ms == START_MS
 
 
-def test_a_cluster_whose_machines_slept_goes_on_with_the_time_on_the_wall() -> None:
+def test_time_passes_while_whole_cluster_is_suspended() -> None:
     """The gap is reported as a jump, so that consumer leases keep their remaining time."""
-    sut = replicator()
-    sut.tick(10)
-    effects = sut.tick(HOUR_MS)
-    assert sut.cluster_ms(HOUR_MS) == BORN_MS + MAX_STEP_MS + 10
-    asleep = Heartbeat(1, 1, BORN_MS + MAX_STEP_MS + 10, (), (), 1, (), BORN_MS + HOUR_MS)
-    effects = sut.receive_all(1, 1, (asleep,), HOUR_MS)
-    effects = sut.tick(HOUR_MS + 10)
-    assert sut.cluster_ms(HOUR_MS + 10) - BORN_MS - HOUR_MS in range(-1, 11)
+    core = make_replicator()
+    core.tick(10)
+    effects = core.tick(HOUR_MS)
+    assert core.cluster_ms(HOUR_MS) == START_MS + MAX_STEP_MS + 10
+    asleep = Heartbeat(1, 1, START_MS + MAX_STEP_MS + 10, (), (), 1, (), START_MS + HOUR_MS)
+    effects = core.receive_all(1, 1, (asleep,), HOUR_MS)
+    effects = core.tick(HOUR_MS + 10)
+    assert core.cluster_ms(HOUR_MS + 10) - START_MS - HOUR_MS in range(-1, 11)
     assert HOUR_MS - MAX_STEP_MS - 30 <= effects.jumped_ms <= HOUR_MS - MAX_STEP_MS
 
 
-def test_how_long_a_node_was_stopped_is_what_its_clocks_agree_on() -> None:
-    kept = ClockRecord(5, monotonic_ms=10 * HOUR_MS, wall_ms=MIN_VALID_WALL_MS + HOUR_MS)
+def test_stopped_time_is_bounded_by_both_clocks() -> None:
+    record = ClockRecord(5, monotonic_ms=10 * HOUR_MS, wall_ms=MIN_VALID_WALL_MS + HOUR_MS)
 
     def stopped(monotonic_h: float, wall_h: float, *, alone: bool = False) -> float:
         now_ms = int(monotonic_h * HOUR_MS), int(MIN_VALID_WALL_MS + wall_h * HOUR_MS)
-        return stopped_ms(kept, *now_ms, alone=alone) / HOUR_MS
+        return stopped_ms(record, *now_ms, alone=alone) / HOUR_MS
 
     assert stopped(12, 3) == 2
     assert stopped(12, 1000) == 2, "the wall clock jumped ahead"

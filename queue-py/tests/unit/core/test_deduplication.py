@@ -14,7 +14,7 @@ NOW = 1_000
 WALL = 1_700_000_000_000
 
 
-class Bench:
+class Harness:
     """A delivery machine whose batches commit only when the test calls `store`."""
 
     def __init__(self) -> None:
@@ -43,84 +43,84 @@ class Bench:
         return dict(finished)
 
 
-def status(answer: Response | None) -> int:
-    assert answer is not None
-    return answer.status
+def status(response: Response | None) -> int:
+    assert response is not None
+    return response.status
 
 
-def full(bench: Bench, most: int) -> None:
-    bench.machine.configure(90, Configure("q", b'{"max_length":%d}' % most))
-    bench.store()
+def set_max_length(harness: Harness, limit: int) -> None:
+    harness.machine.configure(90, Configure("q", b'{"max_length":%d}' % limit))
+    harness.store()
 
 
-def test_a_full_queue_answers_a_repetition_with_the_first_id() -> None:
-    bench = Bench()
-    full(bench, 1)
-    bench.produce(1, "k")
-    first = bench.store()[1]
-    assert status(bench.produce(2, None)) == 429
-    assert status(bench.produce(3, "other")) == 429
-    assert bench.produce(4, "k") is None
-    again = bench.store()[4]
-    assert (status(first), status(again)) == (201, 200)
+def test_full_queue_returns_original_id_for_duplicate() -> None:
+    harness = Harness()
+    set_max_length(harness, 1)
+    harness.produce(1, "k")
+    first = harness.store()[1]
+    assert status(harness.produce(2, None)) == 429
+    assert status(harness.produce(3, "other")) == 429
+    assert harness.produce(4, "k") is None
+    retry = harness.store()[4]
+    assert (status(first), status(retry)) == (201, 200)
     assert first is not None
-    assert again is not None
-    assert first.body[:-1] in again.body
+    assert retry is not None
+    assert first.body[:-1] in retry.body
     # This also holds while the original is still being stored.
-    bench = Bench()
-    full(bench, 1)
-    assert bench.produce(1, "k") is bench.produce(2, "k") is None
-    answers = bench.store()
-    assert (status(answers[1]), status(answers[2])) == (201, 200)
+    harness = Harness()
+    set_max_length(harness, 1)
+    assert harness.produce(1, "k") is harness.produce(2, "k") is None
+    responses = harness.store()
+    assert (status(responses[1]), status(responses[2])) == (201, 200)
 
 
-def test_only_what_is_new_in_a_batch_needs_room() -> None:
-    bench = Bench()
-    full(bench, 2)
-    bench.produce(1, "a")
-    bench.store()
-    assert status(bench.produce(2, "a", "b", "c")) == 429
-    assert bench.produce(3, "a", "b", "b") is None
-    assert status(bench.store()[3]) == 201
-    assert status(bench.produce(4, "a", "b", None)) == 429
+def test_duplicates_do_not_count_toward_max_length() -> None:
+    harness = Harness()
+    set_max_length(harness, 2)
+    harness.produce(1, "a")
+    harness.store()
+    assert status(harness.produce(2, "a", "b", "c")) == 429
+    assert harness.produce(3, "a", "b", "b") is None
+    assert status(harness.store()[3]) == 201
+    assert status(harness.produce(4, "a", "b", None)) == 429
 
 
-def test_what_repeats_is_known_without_storing() -> None:
-    bench = Bench()
+def test_is_all_duplicates() -> None:
+    harness = Harness()
     op = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert not is_all_duplicates(op, bench.machine.window, NOW)
-    bench.produce(1, "k")
-    assert is_all_duplicates(op, bench.machine.window, NOW)
+    assert not is_all_duplicates(op, harness.machine.window, NOW)
+    harness.produce(1, "k")
+    assert is_all_duplicates(op, harness.machine.window, NOW)
     assert not is_all_duplicates(
-        Produce("q", (*op.messages, NewMessage(b"2"))), bench.machine.window, NOW
+        Produce("q", (*op.messages, NewMessage(b"2"))), harness.machine.window, NOW
     )
-    assert not is_all_duplicates(Produce("other", op.messages), bench.machine.window, NOW)
+    assert not is_all_duplicates(Produce("other", op.messages), harness.machine.window, NOW)
 
 
-def test_a_purge_leaves_the_dedupe_id_of_a_message_that_it_did_not_reach() -> None:
-    bench = Bench()
-    bench.produce(1, "early")
-    bench.store()
-    bench.produce(2, "proposed")
-    bench.propose()
-    bench.produce(3, "batched")
-    bench.machine.purge(4, Purge("q", delete=False), NOW)
-    answers = bench.store()
-    assert [status(answers[token]) for token in (2, 3, 4)] == [201, 201, 200]
-    assert bench.acked == 2, "the first message and its mark"
-    assert bench.machine.queues.length("q") == 2
+def test_purge_keeps_dedupe_ids_of_uncommitted_messages() -> None:
+    harness = Harness()
+    harness.produce(1, "early")
+    harness.store()
+    harness.produce(2, "proposed")
+    harness.propose()
+    harness.produce(3, "batched")
+    harness.machine.purge(4, Purge("q", delete=False), NOW)
+    responses = harness.store()
+    assert [status(responses[token]) for token in (2, 3, 4)] == [201, 201, 200]
+    assert harness.acked == 2, "the first message and its mark"
+    assert harness.machine.queues.length("q") == 2
     for token, name in ((5, "proposed"), (6, "batched"), (7, "early")):
-        bench.produce(token, name)
-    answers = bench.store()
-    assert [status(answers[token]) for token in (5, 6, 7)] == [200, 200, 201]
+        harness.produce(token, name)
+    responses = harness.store()
+    assert [status(responses[token]) for token in (5, 6, 7)] == [200, 200, 201]
 
 
-def test_a_jump_of_cluster_time_takes_nothing_from_the_window() -> None:
-    bench = Bench()
-    bench.produce(1, "k")
-    bench.store()
+def test_time_jump_does_not_shorten_dedupe_window() -> None:
+    harness = Harness()
+    harness.produce(1, "k")
+    harness.store()
     jump_ms = 10 * DEDUPE_WINDOW_MS
-    bench.machine.postpone(jump_ms)
-    again = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert is_all_duplicates(again, bench.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS - 1)
-    assert not is_all_duplicates(again, bench.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS)
+    harness.machine.postpone(jump_ms)
+    retry = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
+    assert is_all_duplicates(retry, harness.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS - 1)
+    assert not is_all_duplicates(retry, harness.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS)

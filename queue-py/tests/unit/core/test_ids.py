@@ -21,7 +21,7 @@ from message_queue.core.ids import (
 
 @settings(deadline=None)
 @given(st.integers(0, 4095), st.integers(1, 2**53), st.integers(1, 2**40 - 1))
-def test_an_id_names_its_message(partition: int, epoch: int, seq: int) -> None:
+def test_id_round_trip(partition: int, epoch: int, seq: int) -> None:
     lsn = pack_lsn(epoch, seq)
     assert unpack_lsn(lsn) == (epoch, seq)
     assert parse_id(message_id(partition, lsn)) == (partition, lsn)
@@ -31,7 +31,7 @@ def test_an_id_names_its_message(partition: int, epoch: int, seq: int) -> None:
 # seconds.
 @settings(deadline=None)
 @given(st.text("0123456789abcdefgABF-_.+ \n\0\u0660\u00b2\uff11", max_size=80))
-def test_made_up_ids_are_none(text: str) -> None:
+def test_only_canonical_ids_parse(text: str) -> None:
     name = parse_id(text)
     assert name is None or message_id(*name) == text
 
@@ -44,25 +44,23 @@ def test_made_up_ids_are_none(text: str) -> None:
     st.integers(1, 600),
     st.sets(st.integers(0, 599), max_size=3),
 )
-def test_ids_of_neighbours_are_the_same_as_one_by_one(
-    partition: int, epoch: int, seq: int, count: int, wrong: set[int]
+def test_bulk_functions_match_single_id_functions(
+    partition: int, epoch: int, seq: int, count: int, corrupted: set[int]
 ) -> None:
     first = pack_lsn(epoch, seq)
     ids = ids_of(partition, first, count)
     assert ids == [id_bytes(partition, lsn) for lsn in range(first, first + count)]
     texts = [name.decode() for name in ids]
-    for at in wrong:
-        texts[at % count] += "0"
+    for index in corrupted:
+        texts[index % count] += "0"
     assert parse_ids(texts) == [parse_id(text) for text in texts]
 
 
-@pytest.mark.parametrize("together", [1, 2, 8, 50])
-def test_ids_that_lie_far_apart_get_no_tables(
-    monkeypatch: pytest.MonkeyPatch, together: int
-) -> None:
+@pytest.mark.parametrize("group_size", [1, 2, 8, 50])
+def test_scattered_ids_build_no_tables(monkeypatch: pytest.MonkeyPatch, group_size: int) -> None:
     """Building a thousand tables would block the event loop for 150 ms."""
     monkeypatch.delattr("message_queue.core.ids._parse_table")
-    names = [(1, pack_lsn(1, 256 * (1 + n // together) + n % together)) for n in range(1000)]
+    names = [(1, pack_lsn(1, 256 * (1 + n // group_size) + n % group_size)) for n in range(1000)]
     assert parse_ids([message_id(*name) for name in names]) == names
 
 
@@ -80,24 +78,24 @@ def test_ids_that_lie_far_apart_get_no_tables(
         max_size=4,
     ),
 )
-def test_a_delivery_is_named_and_no_other_text_names_it(
-    partition: int, named: list[tuple[tuple[int, int], int, int, int]]
+def test_batch_receipt_round_trips_and_detects_changes(
+    partition: int, deliveries: list[tuple[tuple[int, int], int, int, int]]
 ) -> None:
-    runs = [(pack_lsn(*lsn), count, epoch, attempt) for lsn, count, epoch, attempt in named]
+    runs = [(pack_lsn(*lsn), count, epoch, attempt) for lsn, count, epoch, attempt in deliveries]
     text = format_batch_receipt(partition, runs)
     assert parse_batch_receipt(text) == (partition, runs)
-    for at in range(len(text)):
+    for index in range(len(text)):
         for other in "0f-.+_ x":
-            changed = text[:at] + other + text[at + 1 :]
+            changed = text[:index] + other + text[index + 1 :]
             assert changed == text or parse_batch_receipt(changed) is None
     assert parse_batch_receipt(text.upper()) in (None, (partition, runs))
     assert parse_batch_receipt(f"{text}.{format_batch_receipt(partition ^ 1, runs)}") is None
 
 
-def test_a_changed_character_is_noticed() -> None:
+def test_id_detects_changed_character() -> None:
     name = message_id(0x3F, pack_lsn(0x1C2, 7))
-    for at in range(len(name)):
+    for index in range(len(name)):
         for other in "0123456789abcdef-+_ x":
-            changed = name[:at] + other + name[at + 1 :]
+            changed = name[:index] + other + name[index + 1 :]
             if changed != name:
                 assert parse_id(changed) is None

@@ -36,7 +36,7 @@ PARTITION = 5
 EPOCH = 130
 
 
-def one_by_one(drafts: Iterable[Draft]) -> Iterator[Draft]:
+def expand_runs(drafts: Iterable[Draft]) -> Iterator[Draft]:
     """Yield the drafts, with each run expanded into individual puts."""
     for draft in drafts:
         if isinstance(draft, RunDraft):
@@ -45,7 +45,7 @@ def one_by_one(drafts: Iterable[Draft]) -> Iterator[Draft]:
             yield draft
 
 
-class Bench:
+class Harness:
     """A delivery machine with replication replaced by a counter and a dict."""
 
     def __init__(self, machine: PartitionMachine | None = None) -> None:
@@ -54,7 +54,7 @@ class Bench:
         self.issued = 0
         self.now = 1_000
         self.token = 0
-        self.answers: dict[int, Response | None] = {}
+        self.responses: dict[int, Response | None] = {}
         self.machine = machine or PartitionMachine(PARTITION, EPOCH, self.covers)
         self.proposed: list[tuple[Draft, ...]] = []
 
@@ -64,7 +64,7 @@ class Bench:
     def propose(self) -> None:
         drafts, batched = self.machine.take_batch(1 << 20)
         first = self.issued + 1 if drafts else 0
-        for draft in one_by_one(drafts):
+        for draft in expand_runs(drafts):
             self.issued += 1
             match draft:
                 case PutDraft(meta, body):
@@ -90,36 +90,36 @@ class Bench:
 
     def drain(self) -> None:
         self.machine.collect()
-        for token, answer in self.machine.finished:
-            assert token not in self.answers, "the operation got two responses"
-            self.answers[token] = answer
+        for token, response in self.machine.finished:
+            assert token not in self.responses, "the operation got two responses"
+            self.responses[token] = response
         self.machine.finished.clear()
 
     def produce(self, queue: str, *messages: NewMessage, batch: bool = False) -> int:
         self.token += 1
         op = Produce(queue, messages, batch)
-        answer = self.machine.produce(self.token, op, self.now, 1_700_000_000_000)
-        if answer is not None:
-            self.answers[self.token] = answer
+        response = self.machine.produce(self.token, op, self.now, 1_700_000_000_000)
+        if response is not None:
+            self.responses[self.token] = response
         return self.token
 
     def settle(self, *lsns: int, receipt: str | None = None) -> int:
         self.token += 1
         op = Settle(PARTITION, lsns, tuple(receipt for _ in lsns))
-        answer = self.machine.settle(self.token, op)
-        if answer is not None:
-            self.answers[self.token] = answer
+        response = self.machine.settle(self.token, op)
+        if response is not None:
+            self.responses[self.token] = response
         return self.token
 
     def statuses(self, token: int) -> tuple[int, ...]:
-        answer = self.answers[token]
-        assert answer is not None
-        return ack_statuses_decoder.decode(answer.body).statuses
+        response = self.responses[token]
+        assert response is not None
+        return ack_statuses_decoder.decode(response.body).statuses
 
     def body(self, token: int) -> dict[str, Any]:
-        answer = self.answers[token]
-        assert answer is not None
-        return {"http": answer.status, **msgspec.json.decode(answer.body)}
+        response = self.responses[token]
+        assert response is not None
+        return {"http": response.status, **msgspec.json.decode(response.body)}
 
     def lsn(self, token: int) -> int:
         name = parse_id(self.body(token)["id"])
@@ -132,267 +132,273 @@ class Bench:
         self.drain()
         return taken
 
-    def pass_ms(self, ms: int) -> None:
+    def advance_ms(self, ms: int) -> None:
         self.now += ms
         self.machine.tick(self.now)
         self.drain()
 
-    def successor(self, leases: bytes = b"") -> Bench:
+    def fail_over(self, leases: bytes = b"") -> Harness:
         """Return a harness for a new leader that restores the stored state."""
-        bench = Bench(PartitionMachine(PARTITION, EPOCH + 1, lambda _: True))
-        bench.now = self.now
+        harness = Harness(PartitionMachine(PARTITION, EPOCH + 1, lambda _: True))
+        harness.now = self.now
         held = [(lsn, meta, len(body)) for lsn, (meta, body) in sorted(self.held.items())]
-        assert bench.machine.restore(held, self.settings, leases, self.now) == []
-        bench.drain()
-        return bench
+        assert harness.machine.restore(held, self.settings, leases, self.now) == []
+        harness.drain()
+        return harness
 
 
-def text(value: str, **fields: Any) -> NewMessage:
+def message(value: str, **fields: Any) -> NewMessage:
     return NewMessage(msgspec.json.encode(value), **fields)
 
 
-def test_a_produce_is_answered_and_delivered_only_when_stored() -> None:
-    bench = Bench()
-    token = bench.produce("q", text("a"))
-    assert bench.answers == {}
-    bench.propose()
-    assert bench.answers == {}
-    assert bench.take("q") == []
-    bench.commit()
-    assert bench.body(token) == {
+def test_produce_is_confirmed_and_delivered_only_after_commit() -> None:
+    harness = Harness()
+    token = harness.produce("q", message("a"))
+    assert harness.responses == {}
+    harness.propose()
+    assert harness.responses == {}
+    assert harness.take("q") == []
+    harness.commit()
+    assert harness.body(token) == {
         "http": 201,
         "id": message_id(PARTITION, pack_lsn(EPOCH, 1)),
         "queue": "q",
         "status": "created",
     }
-    [entry] = bench.take("q")
+    [entry] = harness.take("q")
     assert entry.body == b'"a"'
 
 
-def test_what_gathers_goes_out_as_one_batch_bounded_in_bytes() -> None:
-    bench = Bench()
+def test_batch_size_is_limited() -> None:
+    harness = Harness()
     tokens = [
-        bench.produce("q", NewMessage(b'"' + b"x" * MAX_PRODUCE_BATCH_BYTES + b'"'))
+        harness.produce("q", NewMessage(b'"' + b"x" * MAX_PRODUCE_BATCH_BYTES + b'"'))
         for _ in range(5)
     ]
-    drafts, batched = bench.machine.take_batch(5 * MAX_PRODUCE_BATCH_BYTES // 2)
+    drafts, batched = harness.machine.take_batch(5 * MAX_PRODUCE_BATCH_BYTES // 2)
     assert (len(drafts), len(batched)) == (2, 2)
-    bench.machine.proposed(batched, 1, bench.now)
-    bench.issued = 2
-    bench.store()
-    assert [bench.lsn(t) & 0xFF for t in tokens] == [1, 2, 3, 4, 5]
+    harness.machine.proposed(batched, 1, harness.now)
+    harness.issued = 2
+    harness.store()
+    assert [harness.lsn(t) & 0xFF for t in tokens] == [1, 2, 3, 4, 5]
 
 
-def test_a_single_message_larger_than_a_batch_still_goes_out() -> None:
-    bench = Bench()
-    token = bench.produce("q", NewMessage(b'"' + b"x" * 5_000 + b'"'))
-    drafts, batched = bench.machine.take_batch(100)
+def test_oversized_message_gets_its_own_batch() -> None:
+    harness = Harness()
+    token = harness.produce("q", NewMessage(b'"' + b"x" * 5_000 + b'"'))
+    drafts, batched = harness.machine.take_batch(100)
     assert len(drafts) == 1
-    bench.machine.proposed(batched, 1, bench.now)
-    bench.issued = 1
-    bench.commit()
-    assert bench.body(token)["http"] == 201
+    harness.machine.proposed(batched, 1, harness.now)
+    harness.issued = 1
+    harness.commit()
+    assert harness.body(token)["http"] == 201
 
 
-def test_an_ack_is_answered_when_stored_and_a_retry_says_the_same() -> None:
-    bench = Bench()
-    produced = bench.produce("q", text("a"))
-    bench.store()
-    [entry] = bench.take("q")
-    first = bench.settle(entry.lsn, receipt=f"{EPOCH}.1")
-    second = bench.settle(entry.lsn, receipt=f"{EPOCH}.1")
-    assert first not in bench.answers
-    assert second not in bench.answers
-    bench.store()
-    assert bench.statuses(first) == bench.statuses(second) == (200,)
-    third = bench.settle(bench.lsn(produced), receipt=f"{EPOCH}.1")
-    assert bench.statuses(third) == (200,)
-    assert bench.held == {}
+def test_ack_waits_for_commit_and_is_idempotent() -> None:
+    harness = Harness()
+    produced = harness.produce("q", message("a"))
+    harness.store()
+    [entry] = harness.take("q")
+    first = harness.settle(entry.lsn, receipt=f"{EPOCH}.1")
+    second = harness.settle(entry.lsn, receipt=f"{EPOCH}.1")
+    assert first not in harness.responses
+    assert second not in harness.responses
+    harness.store()
+    assert harness.statuses(first) == harness.statuses(second) == (200,)
+    third = harness.settle(harness.lsn(produced), receipt=f"{EPOCH}.1")
+    assert harness.statuses(third) == (200,)
+    assert harness.held == {}
 
 
-def test_acks_of_never_issued_and_overtaken_deliveries_settle_nothing() -> None:
-    bench = Bench()
-    bench.produce("q", text("a"))
-    bench.store()
-    [entry] = bench.take("q", visibility_ms=10)
-    bench.pass_ms(11)
-    assert len(bench.take("q")) == 1
-    token = bench.settle(entry.lsn, pack_lsn(EPOCH, 99), receipt=f"{EPOCH}.1")
-    assert bench.statuses(token) == (409, 404)
-    assert not bench.machine.batched
-    assert len(bench.held) == 1
+def test_unknown_and_stale_acks_remove_nothing() -> None:
+    harness = Harness()
+    harness.produce("q", message("a"))
+    harness.store()
+    [entry] = harness.take("q", visibility_ms=10)
+    harness.advance_ms(11)
+    assert len(harness.take("q")) == 1
+    token = harness.settle(entry.lsn, pack_lsn(EPOCH, 99), receipt=f"{EPOCH}.1")
+    assert harness.statuses(token) == (409, 404)
+    assert not harness.machine.batched
+    assert len(harness.held) == 1
 
 
-def test_a_message_whose_ack_is_in_doubt_is_not_delivered_again() -> None:
-    bench = Bench()
-    bench.produce("q", text("a"))
-    bench.store()
-    [entry] = bench.take("q", visibility_ms=10)
-    bench.settle(entry.lsn)
-    bench.propose()
-    bench.pass_ms(1_000)
-    assert bench.take("q") == []
+def test_message_is_not_redelivered_while_ack_is_uncommitted() -> None:
+    harness = Harness()
+    harness.produce("q", message("a"))
+    harness.store()
+    [entry] = harness.take("q", visibility_ms=10)
+    harness.settle(entry.lsn)
+    harness.propose()
+    harness.advance_ms(1_000)
+    assert harness.take("q") == []
 
 
-def test_two_simultaneous_produces_with_one_dedupe_id_store_one_message() -> None:
-    bench = Bench()
-    first = bench.produce("q", text("a", dedupe_id="d"))
-    second = bench.produce("q", text("a", dedupe_id="d"))
-    bench.propose()
-    third = bench.produce("q", text("a", dedupe_id="d"))
-    assert second not in bench.answers
-    bench.propose()
-    assert third not in bench.answers, "a duplicate must wait for the original's commit"
-    bench.commit()
-    assert bench.body(first)["http"] == 201
+def test_concurrent_duplicates_store_one_message() -> None:
+    harness = Harness()
+    first = harness.produce("q", message("a", dedupe_id="d"))
+    second = harness.produce("q", message("a", dedupe_id="d"))
+    harness.propose()
+    third = harness.produce("q", message("a", dedupe_id="d"))
+    assert second not in harness.responses
+    harness.propose()
+    assert third not in harness.responses, "a duplicate must wait for the original's commit"
+    harness.commit()
+    assert harness.body(first)["http"] == 201
     for token in (second, third):
-        assert bench.body(token)["http"] == 200
-        assert bench.body(token)["duplicate"] is True
-        assert bench.lsn(token) == bench.lsn(first)
-    assert len(bench.take("q", 10)) == 1
+        assert harness.body(token)["http"] == 200
+        assert harness.body(token)["duplicate"] is True
+        assert harness.lsn(token) == harness.lsn(first)
+    assert len(harness.take("q", 10)) == 1
 
 
-def test_the_dedupe_window_outlives_its_message_a_failover_and_then_closes() -> None:
-    bench = Bench()
-    first = bench.produce("q", text("a", dedupe_id="d"))
-    bench.store()
-    bench.settle(bench.lsn(first))
-    bench.store()
-    later = bench.successor()
-    later.pass_ms(299_000)
-    repeated = later.produce("q", text("a", dedupe_id="d"))
-    later.propose()
-    assert later.body(repeated)["duplicate"] is True
-    assert later.lsn(repeated) == bench.lsn(first)
-    later.pass_ms(2_000)
-    later.store()
-    again = later.produce("q", text("a", dedupe_id="d"))
-    later.store()
-    assert later.body(again)["http"] == 201
+def test_dedupe_window_survives_ack_and_failover_then_expires() -> None:
+    harness = Harness()
+    first = harness.produce("q", message("a", dedupe_id="d"))
+    harness.store()
+    harness.settle(harness.lsn(first))
+    harness.store()
+    successor = harness.fail_over()
+    successor.advance_ms(299_000)
+    duplicate = successor.produce("q", message("a", dedupe_id="d"))
+    successor.propose()
+    assert successor.body(duplicate)["duplicate"] is True
+    assert successor.lsn(duplicate) == harness.lsn(first)
+    successor.advance_ms(2_000)
+    successor.store()
+    again = successor.produce("q", message("a", dedupe_id="d"))
+    successor.store()
+    assert successor.body(again)["http"] == 201
 
 
-def test_a_batch_with_repetitions_names_them_and_stores_the_rest() -> None:
-    bench = Bench()
-    first = bench.produce("q", text("a", dedupe_id="d"))
-    token = bench.produce(
+def test_batch_reports_duplicates_and_stores_the_rest() -> None:
+    harness = Harness()
+    first = harness.produce("q", message("a", dedupe_id="d"))
+    token = harness.produce(
         "q",
-        text("b"),
-        text("a", dedupe_id="d"),
-        text("c", dedupe_id="e"),
-        text("c", dedupe_id="e"),
+        message("b"),
+        message("a", dedupe_id="d"),
+        message("c", dedupe_id="e"),
+        message("c", dedupe_id="e"),
         batch=True,
     )
-    bench.store()
-    body = bench.body(token)
+    harness.store()
+    body = harness.body(token)
     assert body["http"] == 201
     assert body["duplicates"] == [1, 3]
-    assert body["ids"][1] == bench.body(first)["id"]
+    assert body["ids"][1] == harness.body(first)["id"]
     assert body["ids"][2] == body["ids"][3]
-    assert [e.body for e in bench.take("q", 10)] == [b'"a"', b'"b"', b'"c"']
+    assert [e.body for e in harness.take("q", 10)] == [b'"a"', b'"b"', b'"c"']
 
 
-def test_marks_of_a_batch_name_their_own_messages_after_a_failover() -> None:
-    bench = Bench()
-    first = bench.produce("q", *(text(n, dedupe_id=n) for n in "abc"), text("d"), batch=True)
-    bench.store()
-    later = bench.successor()
+def test_dedupe_marks_keep_their_ids_after_failover() -> None:
+    harness = Harness()
+    first = harness.produce(
+        "q", *(message(n, dedupe_id=n) for n in "abc"), message("d"), batch=True
+    )
+    harness.store()
+    successor = harness.fail_over()
     for n, name in enumerate("abc"):
-        repeated = later.produce("q", text(name, dedupe_id=name))
-        later.store()
-        assert later.body(repeated)["duplicate"] is True
-        assert later.body(repeated)["id"] == bench.body(first)["ids"][n]
+        duplicate = successor.produce("q", message(name, dedupe_id=name))
+        successor.store()
+        assert successor.body(duplicate)["duplicate"] is True
+        assert successor.body(duplicate)["id"] == harness.body(first)["ids"][n]
 
 
-def test_a_batch_of_unlike_messages_keeps_order_bodies_and_ids() -> None:
-    bench = Bench()
+def test_mixed_batch_keeps_order_bodies_and_ids() -> None:
+    harness = Harness()
     kinds: list[dict[str, Any]] = [{}, {}, {"priority": 3}, {"headers": b'{"a":1}'}, {}, {}]
-    token = bench.produce("q", *(text(str(n), **kind) for n, kind in enumerate(kinds)), batch=True)
-    bench.store()
-    ids = [parse_id(name) for name in bench.body(token)["ids"]]
-    taken = bench.take("q", 50)
+    token = harness.produce(
+        "q", *(message(str(n), **kind) for n, kind in enumerate(kinds)), batch=True
+    )
+    harness.store()
+    ids = [parse_id(name) for name in harness.body(token)["ids"]]
+    taken = harness.take("q", 50)
     assert [entry.body for entry in taken] == [b'"2"', b'"0"', b'"1"', b'"3"', b'"4"', b'"5"']
     assert [entry.headers for entry in taken] == [None, None, None, b'{"a":1}', None, None]
     names = {entry.body: entry.lsn for entry in taken}
     assert ids == [(PARTITION, names[b'"%d"' % n]) for n in range(6)]
 
 
-def test_a_refused_batch_asks_elsewhere_and_frees_its_dedupe_ids() -> None:
-    bench = Bench()
-    token = bench.produce("q", text("a", dedupe_id="d"))
-    _, batched = bench.machine.take_batch(1 << 20)
-    bench.machine.rejected(batched, bench.now)
-    bench.drain()
-    assert bench.answers == {token: None}
-    again = bench.produce("q", text("a", dedupe_id="d"))
-    bench.store()
-    assert bench.body(again)["http"] == 201
+def test_rejected_batch_can_be_retried_and_frees_dedupe_ids() -> None:
+    harness = Harness()
+    token = harness.produce("q", message("a", dedupe_id="d"))
+    _, batched = harness.machine.take_batch(1 << 20)
+    harness.machine.rejected(batched, harness.now)
+    harness.drain()
+    assert harness.responses == {token: None}
+    again = harness.produce("q", message("a", dedupe_id="d"))
+    harness.store()
+    assert harness.body(again)["http"] == 201
 
 
-def test_losing_the_ownership_says_what_is_known_and_no_more() -> None:
-    bench = Bench()
-    flying = bench.produce("q", text("a"))
-    bench.propose()
-    waiting = bench.produce("q", text("b"))
-    bench.machine.on_leadership_lost(clean=False)
-    bench.drain()
-    assert bench.answers[waiting] is None
-    assert bench.body(flying)["http"] == 503
-    assert bench.body(flying)["definite"] is False
+def test_leadership_loss_reports_only_proposed_writes_as_unknown() -> None:
+    harness = Harness()
+    proposed = harness.produce("q", message("a"))
+    harness.propose()
+    waiting = harness.produce("q", message("b"))
+    harness.machine.on_leadership_lost(clean=False)
+    harness.drain()
+    assert harness.responses[waiting] is None
+    assert harness.body(proposed)["http"] == 503
+    assert harness.body(proposed)["definite"] is False
 
 
-def test_a_full_queue_counts_what_is_still_being_stored() -> None:
-    bench = Bench()
-    bench.machine.configure(100, Configure("q", b'{"max_length":2}'))
-    bench.store()
-    assert bench.body(100)["settings"]["max_length"] == 2
-    bench.produce("q", text("a"))
-    bench.propose()
-    bench.produce("q", text("b"))
-    third = bench.produce("q", text("c"))
-    assert bench.body(third)["http"] == 429
-    bench.store()
-    [entry] = bench.take("q")
-    bench.settle(entry.lsn)
-    bench.store()
-    fourth = bench.produce("q", text("d"))
-    bench.store()
-    assert bench.body(fourth)["http"] == 201
+def test_max_length_counts_uncommitted_messages() -> None:
+    harness = Harness()
+    harness.machine.configure(100, Configure("q", b'{"max_length":2}'))
+    harness.store()
+    assert harness.body(100)["settings"]["max_length"] == 2
+    harness.produce("q", message("a"))
+    harness.propose()
+    harness.produce("q", message("b"))
+    third = harness.produce("q", message("c"))
+    assert harness.body(third)["http"] == 429
+    harness.store()
+    [entry] = harness.take("q")
+    harness.settle(entry.lsn)
+    harness.store()
+    fourth = harness.produce("q", message("d"))
+    harness.store()
+    assert harness.body(fourth)["http"] == 201
 
 
-def test_settings_survive_a_failover_and_deletion_forgets_them() -> None:
-    bench = Bench()
-    bench.machine.configure(100, Configure("q", b'{"visibility_ms":77}'))
-    bench.produce("q", text("a"))
-    bench.store()
-    later = bench.successor()
-    assert later.machine.queues.settings("q").visibility_ms == 77
-    assert later.machine.queues.settings("q").max_deliveries == 5
-    later.settings = dict(bench.settings)
-    later.machine.purge(7, Purge("q", delete=True), later.now)
-    later.store()
-    assert later.body(7) == {"http": 200, "status": "deleted", "queue": "q", "messages": 1}
-    assert later.settings[SETTINGS_PREFIX + "q"] == b""
-    assert not later.machine.queues.exists("q")
+def test_settings_survive_failover_until_deleted() -> None:
+    harness = Harness()
+    harness.machine.configure(100, Configure("q", b'{"visibility_ms":77}'))
+    harness.produce("q", message("a"))
+    harness.store()
+    successor = harness.fail_over()
+    assert successor.machine.queues.settings("q").visibility_ms == 77
+    assert successor.machine.queues.settings("q").max_deliveries == 5
+    successor.settings = dict(harness.settings)
+    successor.machine.purge(7, Purge("q", delete=True), successor.now)
+    successor.store()
+    assert successor.body(7) == {"http": 200, "status": "deleted", "queue": "q", "messages": 1}
+    assert successor.settings[SETTINGS_PREFIX + "q"] == b""
+    assert not successor.machine.queues.exists("q")
 
 
-def test_a_purge_ends_everything_and_opens_the_dedupe_window() -> None:
-    bench = Bench()
-    bench.produce("q", text("a", dedupe_id="d"), text("b", delay_ms=50), text("c"), batch=True)
-    bench.produce("other", text("x"))
-    bench.store()
-    bench.take("q")
-    bench.machine.purge(7, Purge("q", delete=False), bench.now)
-    bench.store()
-    assert bench.body(7)["messages"] == 3
-    assert len(bench.held) == 1
-    bench.pass_ms(1_000)
-    assert bench.take("q") == []
-    again = bench.produce("q", text("a", dedupe_id="d"))
-    bench.store()
-    assert bench.body(again)["http"] == 201
+def test_purge_removes_messages_and_dedupe_ids() -> None:
+    harness = Harness()
+    harness.produce(
+        "q", message("a", dedupe_id="d"), message("b", delay_ms=50), message("c"), batch=True
+    )
+    harness.produce("other", message("x"))
+    harness.store()
+    harness.take("q")
+    harness.machine.purge(7, Purge("q", delete=False), harness.now)
+    harness.store()
+    assert harness.body(7)["messages"] == 3
+    assert len(harness.held) == 1
+    harness.advance_ms(1_000)
+    assert harness.take("q") == []
+    again = harness.produce("q", message("a", dedupe_id="d"))
+    harness.store()
+    assert harness.body(again)["http"] == 201
 
 
-MANY = 5 * SLICE_SIZE
+LARGE_COUNT = 5 * SLICE_SIZE
 KINDS: dict[str, Callable[[int], dict[str, Any]]] = {
     "mortal": lambda _: {"ttl_ms": 10**6},
     "delayed": lambda _: {"delay_ms": 10**6},
@@ -402,161 +408,164 @@ KINDS: dict[str, Callable[[int], dict[str, Any]]] = {
 }
 
 
-def filled(kind: str) -> Bench:
-    bench = Bench()
-    bench.produce("q", *[text("old", **KINDS[kind](n)) for n in range(MANY)], batch=True)
-    bench.store()
-    return bench
+def filled_harness(kind: str) -> Harness:
+    harness = Harness()
+    harness.produce(
+        "q", *[message("old", **KINDS[kind](n)) for n in range(LARGE_COUNT)], batch=True
+    )
+    harness.store()
+    return harness
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_large_purge_goes_in_slices_and_spares_what_comes_meanwhile(kind: str) -> None:
-    bench = filled(kind)
-    bench.take("q", 40)
-    bench.machine.purge(77, Purge("q"), bench.now)
-    late = bench.produce("q", text("new"))
-    assert bench.take("q") == []
-    bench.machine.queues.wait(78, "q", 10, None)
-    while 77 not in bench.answers:
-        before = len(bench.held)
-        bench.propose()
-        bench.commit()
-        assert 0 <= before - len(bench.held) < MANY
-        check(bench.machine.queues)
-    assert bench.body(77)["messages"] == MANY
-    [grant] = bench.machine.grants
+def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
+    harness = filled_harness(kind)
+    harness.take("q", 40)
+    harness.machine.purge(77, Purge("q"), harness.now)
+    late = harness.produce("q", message("new"))
+    assert harness.take("q") == []
+    harness.machine.queues.wait(78, "q", 10, None)
+    while 77 not in harness.responses:
+        before = len(harness.held)
+        harness.propose()
+        harness.commit()
+        assert 0 <= before - len(harness.held) < LARGE_COUNT
+        check(harness.machine.queues)
+    assert harness.body(77)["messages"] == LARGE_COUNT
+    [grant] = harness.machine.grants
     assert (
         [entry.lsn for entry in flatten_entries(grant.entries)]
-        == list(bench.held)
-        == [bench.lsn(late)]
+        == list(harness.held)
+        == [harness.lsn(late)]
     )
-    assert bench.machine.queues.counts("q").bytes == len(text("new").body)
+    assert harness.machine.queues.counts("q").bytes == len(message("new").body)
 
 
 @pytest.mark.parametrize("kind", ["mortal", "backlog"])
 @pytest.mark.parametrize("stored", [0, 1])
-def test_a_purge_that_is_refused_midway_is_in_doubt(kind: str, stored: int) -> None:
-    bench = filled(kind)
-    bench.machine.purge(77, Purge("q"), bench.now)
+def test_purge_rejected_midway_has_unknown_outcome(kind: str, stored: int) -> None:
+    harness = filled_harness(kind)
+    harness.machine.purge(77, Purge("q"), harness.now)
     for _ in range(stored):
-        bench.propose()
-        bench.commit()
-    bench.machine.rejected(bench.machine.take_batch(1 << 20)[1], bench.now)
-    bench.drain()
-    assert bench.body(77)["definite"] is False if stored else bench.answers[77] is None
-    check(bench.machine.queues)
-    assert sorted(entry.lsn for entry in bench.take("q", MANY)) == list(bench.held) != []
+        harness.propose()
+        harness.commit()
+    harness.machine.rejected(harness.machine.take_batch(1 << 20)[1], harness.now)
+    harness.drain()
+    assert harness.body(77)["definite"] is False if stored else harness.responses[77] is None
+    check(harness.machine.queues)
+    assert sorted(entry.lsn for entry in harness.take("q", LARGE_COUNT)) == list(harness.held) != []
 
 
 @pytest.mark.parametrize("kind", ["mortal", "delayed", "grouped", "backlog"])
-def test_a_new_retention_ends_a_slice_a_tick_and_delivers_none_of_the_rest(kind: str) -> None:
-    bench = filled(kind)
-    queues = bench.machine.queues
-    bench.now += 100
-    bench.machine.configure(77, Configure("q", b'{"retention_ms":50}'))
-    late = bench.produce("q", text("new"))
-    bench.store()
-    taken = bench.take("q")
+def test_new_retention_expires_in_slices_without_delivering(kind: str) -> None:
+    harness = filled_harness(kind)
+    queues = harness.machine.queues
+    harness.now += 100
+    harness.machine.configure(77, Configure("q", b'{"retention_ms":50}'))
+    late = harness.produce("q", message("new"))
+    harness.store()
+    taken = harness.take("q")
     queues.wait(78, "q", 10, None)
-    while bench.machine.is_due(bench.now):
+    while harness.machine.is_due(harness.now):
         assert queues.counts("q").in_flight < 2 * SLICE_SIZE
-        bench.propose()
-        bench.commit()
+        harness.propose()
+        harness.commit()
         for _ in range(3):  # Simulate disks that are slower than the ticks.
-            bench.machine.tick(bench.now)
-    bench.store()
-    taken += [entry for grant in bench.machine.grants for entry in flatten_entries(grant.entries)]
-    assert [entry.lsn for entry in taken] == list(bench.held) == [bench.lsn(late)]
+            harness.machine.tick(harness.now)
+    harness.store()
+    taken += [entry for grant in harness.machine.grants for entry in flatten_entries(grant.entries)]
+    assert [entry.lsn for entry in taken] == list(harness.held) == [harness.lsn(late)]
     check(queues)
 
 
-def test_leases_that_were_passed_on_are_honoured_by_the_successor() -> None:
-    bench = Bench()
-    bench.produce("q", text("a"), text("b"), batch=True)
-    bench.store()
-    [entry] = bench.take("q", visibility_ms=500)
-    leases = bench.machine.leases()
+def test_successor_honors_shared_leases() -> None:
+    harness = Harness()
+    harness.produce("q", message("a"), message("b"), batch=True)
+    harness.store()
+    [entry] = harness.take("q", visibility_ms=500)
+    leases = harness.machine.leases()
     assert leases is not None
-    assert bench.machine.leases() is None, "nothing changed since"
-    later = bench.successor(leases)
-    assert [e.body for e in later.take("q", 10)] == [None]
-    assert later.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
-    later.store()
-    assert later.statuses(later.token) == (200,)
+    assert harness.machine.leases() is None, "nothing changed since"
+    successor = harness.fail_over(leases)
+    assert [e.body for e in successor.take("q", 10)] == [None]
+    assert successor.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
+    successor.store()
+    assert successor.statuses(successor.token) == (200,)
     # A successor that missed the lease delivers again, which makes the old receipt stale.
-    deaf = bench.successor()
-    assert len(deaf.take("q", 10)) == 2
-    token = deaf.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
-    assert deaf.statuses(token) == (409,)
+    uninformed = harness.fail_over()
+    assert len(uninformed.take("q", 10)) == 2
+    token = uninformed.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
+    assert uninformed.statuses(token) == (409,)
 
 
-def test_leases_that_are_no_leases_are_ignored() -> None:
-    bench = Bench()
-    bench.produce("q", text("a"))
-    bench.store()
+def test_invalid_lease_data_is_ignored() -> None:
+    harness = Harness()
+    harness.produce("q", message("a"))
+    harness.store()
     for leases in (b"\xff\x00", encode_leases([], []), b"\x91\x91\x01"):
-        assert len(bench.successor(leases).take("q")) == 1
+        assert len(harness.fail_over(leases).take("q")) == 1
 
 
-def test_expired_messages_are_removed_for_good() -> None:
-    bench = Bench()
-    bench.produce("q", text("a", ttl_ms=50))
-    bench.store()
-    assert bench.machine.is_due(bench.now) is False
-    bench.pass_ms(60)
-    bench.store()
-    assert bench.held == {}
-    assert bench.take("q") == []
+def test_expired_messages_are_removed_durably() -> None:
+    harness = Harness()
+    harness.produce("q", message("a", ttl_ms=50))
+    harness.store()
+    assert harness.machine.is_due(harness.now) is False
+    harness.advance_ms(60)
+    harness.store()
+    assert harness.held == {}
+    assert harness.take("q") == []
 
 
-def test_an_exhausted_message_waits_for_its_burial() -> None:
-    bench = Bench()
-    bench.machine.configure(100, Configure("q", b'{"max_deliveries":1}'))
-    bench.produce("q", text("a"))
-    bench.store()
-    [entry] = bench.take("q", visibility_ms=10)
-    bench.pass_ms(20)
-    assert bench.machine.dead_letters == [entry]
-    bench.store()
-    assert len(bench.held) == 1, "not removed before it is stored elsewhere"
-    bench.machine.remove([entry.lsn])
-    bench.store()
-    assert bench.held == {}
+def test_exhausted_message_is_kept_until_dead_lettered() -> None:
+    harness = Harness()
+    harness.machine.configure(100, Configure("q", b'{"max_deliveries":1}'))
+    harness.produce("q", message("a"))
+    harness.store()
+    [entry] = harness.take("q", visibility_ms=10)
+    harness.advance_ms(20)
+    assert harness.machine.dead_letters == [entry]
+    harness.store()
+    assert len(harness.held) == 1, "not removed before it is stored elsewhere"
+    harness.machine.remove([entry.lsn])
+    harness.store()
+    assert harness.held == {}
 
 
-def test_nack_and_extend_need_a_delivery_that_is_the_last_one() -> None:
-    bench = Bench()
-    token = bench.produce("q", text("a"))
-    bench.store()
-    lsn = bench.lsn(token)
+def test_nack_and_extend_statuses() -> None:
+    harness = Harness()
+    token = harness.produce("q", message("a"))
+    harness.store()
+    lsn = harness.lsn(token)
     unknown = pack_lsn(EPOCH, 77)
-    now = bench.now
-    assert bench.machine.nack(Nack(PARTITION, unknown), now).status == 404
-    assert bench.machine.extend(Extend(PARTITION, lsn, None, 10), now).status == 409
-    bench.take("q")
+    now = harness.now
+    assert harness.machine.nack(Nack(PARTITION, unknown), now).status == 404
+    assert harness.machine.extend(Extend(PARTITION, lsn, None, 10), now).status == 409
+    harness.take("q")
     assert (
-        bench.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 13 * 3600_000), now).status == 400
+        harness.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 13 * 3600_000), now).status
+        == 400
     )
-    assert bench.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 60_000), now).status == 200
-    bench.pass_ms(30_000)
-    assert bench.take("q") == []
-    assert bench.machine.nack(Nack(PARTITION, lsn, f"{EPOCH}.1", 0), bench.now).status == 200
-    assert len(bench.take("q")) == 1
+    assert harness.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 60_000), now).status == 200
+    harness.advance_ms(30_000)
+    assert harness.take("q") == []
+    assert harness.machine.nack(Nack(PARTITION, lsn, f"{EPOCH}.1", 0), harness.now).status == 200
+    assert len(harness.take("q")) == 1
 
 
-def test_restore_reports_what_it_cannot_read_and_keeps_the_rest() -> None:
-    bench = Bench()
-    bench.produce("q", text("a"))
-    bench.store()
-    lsn, (meta, body) = next(iter(bench.held.items()))
+def test_restore_reports_unreadable_records_and_keeps_the_rest() -> None:
+    harness = Harness()
+    harness.produce("q", message("a"))
+    harness.store()
+    lsn, (meta, body) = next(iter(harness.held.items()))
     machine = PartitionMachine(PARTITION, EPOCH + 1, lambda _: True)
     held = [(lsn, meta, len(body)), (lsn + 1, b"\xc1", 0)]
-    sentences = machine.restore(held, {SETTINGS_PREFIX + "q": b"{"}, b"", 0)
-    assert len(sentences) == 2
+    problems = machine.restore(held, {SETTINGS_PREFIX + "q": b"{"}, b"", 0)
+    assert len(problems) == 2
     assert machine.queues.length("q") == 1
 
 
-def test_spans_are_sorted_and_joined() -> None:
+def test_spans_are_sorted_and_merged() -> None:
     lsns = [pack_lsn(2, 5), pack_lsn(1, 2), pack_lsn(1, 1), pack_lsn(2, 6), pack_lsn(1, 9)]
     assert proposals.unpack_spans(proposals.merge_lsn_spans((lsn, lsn) for lsn in lsns)) == (
         (1, 1, 2),
@@ -566,30 +575,30 @@ def test_spans_are_sorted_and_joined() -> None:
     assert proposals.unpack_spans(proposals.merge_lsn_spans([])) == ()
 
 
-def test_attempts_that_were_passed_on_count_at_the_successor() -> None:
-    bench = Bench()
-    bench.machine.configure(100, Configure("q", b'{"max_deliveries":2}'))
-    bench.produce("q", text("a"), text("b"), batch=True)
-    bench.store()
-    first, second = bench.take("q", 2, visibility_ms=10)
-    bench.pass_ms(20)
-    assert [e.attempt for e in bench.take("q", 1, visibility_ms=10)] == [2]
-    leases = bench.machine.leases()
+def test_successor_counts_shared_attempts() -> None:
+    harness = Harness()
+    harness.machine.configure(100, Configure("q", b'{"max_deliveries":2}'))
+    harness.produce("q", message("a"), message("b"), batch=True)
+    harness.store()
+    first, second = harness.take("q", 2, visibility_ms=10)
+    harness.advance_ms(20)
+    assert [e.attempt for e in harness.take("q", 1, visibility_ms=10)] == [2]
+    leases = harness.machine.leases()
     assert leases is not None
-    later = bench.successor(leases)
-    assert later.machine.dead_letters == []
-    later.pass_ms(20)
+    successor = harness.fail_over(leases)
+    assert successor.machine.dead_letters == []
+    successor.advance_ms(20)
     # The first message has used its last delivery, and the second has one left.
-    assert [e.lsn for e in later.machine.dead_letters] == [first.lsn]
-    assert [(e.lsn, e.attempt) for e in later.take("q", 2)] == [(second.lsn, 2)]
+    assert [e.lsn for e in successor.machine.dead_letters] == [first.lsn]
+    assert [(e.lsn, e.attempt) for e in successor.take("q", 2)] == [(second.lsn, 2)]
     # The leader fails before it moves the exhausted message, so the successor moves it.
-    bench.pass_ms(20)
-    leases = bench.machine.leases()
+    harness.advance_ms(20)
+    leases = harness.machine.leases()
     assert leases is not None
-    assert [e.lsn for e in bench.successor(leases).machine.dead_letters] == [first.lsn]
+    assert [e.lsn for e in harness.fail_over(leases).machine.dead_letters] == [first.lsn]
 
 
-def test_a_dead_letter_queue_always_has_a_name_that_clients_can_ask_for() -> None:
+def test_dead_letter_queue_name_is_always_valid() -> None:
     assert dead_letter_queue("jobs") == "jobs.dead"
     for queue in ("q" * 256, "é" * 128, "q" * 255 + "é"):
         name = dead_letter_queue(queue)

@@ -26,7 +26,7 @@ from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import is_valid_ring
 from message_queue.core.replication.step import Quorum
 
-THREE = initial_ring(("a:1", "b:1", "c:1"), 128, 3)
+THREE_NODES = initial_ring(("a:1", "b:1", "c:1"), 128, 3)
 
 
 def accepted(ring: Membership | ChangeRejected) -> Membership:
@@ -35,8 +35,8 @@ def accepted(ring: Membership | ChangeRejected) -> Membership:
     return ring
 
 
-def test_a_joiner_gets_a_new_position_and_nobody_elses_is_given_twice() -> None:
-    joining = accepted(admit(THREE, "d:1", "D"))
+def test_positions_are_never_reused() -> None:
+    joining = accepted(admit(THREE_NODES, "d:1", "D"))
     assert dict(joining.members)[3] == Member("d:1", "D")
     four = accepted(finish(joining))
     gone = accepted(finish(accepted(dismiss(four, "d:1"))))
@@ -47,8 +47,8 @@ def test_a_joiner_gets_a_new_position_and_nobody_elses_is_given_twice() -> None:
     assert again.joining == 4
 
 
-def test_one_change_at_a_time_and_a_retry_is_no_other_change() -> None:
-    joining = accepted(admit(THREE, "d:1"))
+def test_one_change_at_a_time_and_retries_are_idempotent() -> None:
+    joining = accepted(admit(THREE_NODES, "d:1"))
     assert admit(joining, "d:1") is joining
     assert admit(joining, "e:1") == ChangeRejected(409, "Another ring change is in progress")
     assert dismiss(joining, "a:1") == ChangeRejected(409, "Another ring change is in progress")
@@ -57,50 +57,54 @@ def test_one_change_at_a_time_and_a_retry_is_no_other_change() -> None:
     assert admit(leaving, "e:1") == ChangeRejected(409, "Another ring change is in progress")
 
 
-def test_a_change_may_be_turned_round_midway() -> None:
-    joining = accepted(admit(THREE, "d:1"))
-    back = accepted(dismiss(joining, "d:1"))
-    assert [p for p, _ in back.members] == [0, 1, 2]
-    assert back.leaving == (3, Member("d:1"))
-    forth = accepted(admit(back, "d:1"))
-    assert forth.joining == 3, "the node keeps its position and its data"
-    leaving = accepted(dismiss(finish(forth), "b:1"))
+def test_change_can_be_reversed() -> None:
+    joining = accepted(admit(THREE_NODES, "d:1"))
+    reversed_join = accepted(dismiss(joining, "d:1"))
+    assert [p for p, _ in reversed_join.members] == [0, 1, 2]
+    assert reversed_join.leaving == (3, Member("d:1"))
+    rejoined = accepted(admit(reversed_join, "d:1"))
+    assert rejoined.joining == 3, "the node keeps its position and its data"
+    leaving = accepted(dismiss(finish(rejoined), "b:1"))
     assert accepted(admit(leaving, "b:1")).joining == 1
 
 
-def test_the_last_majority_may_not_leave() -> None:
-    two = finish(accepted(dismiss(THREE, "a:1")))
+def test_leave_is_rejected_if_too_few_nodes_remain() -> None:
+    two = finish(accepted(dismiss(THREE_NODES, "a:1")))
     assert dismiss(two, "b:1") == ChangeRejected(409, "Too few nodes would be left")
     assert dismiss(two, "x:1") == ChangeRejected(404, "No such node")
     alone = initial_ring(("a:1",), 128, 1)
     assert isinstance(dismiss(alone, "a:1"), ChangeRejected)
 
 
-def test_an_address_is_bound_to_the_id_that_it_was_admitted_with() -> None:
-    joining = accepted(admit(THREE, "d:1", "D"))
+def test_address_is_bound_to_node_id() -> None:
+    joining = accepted(admit(THREE_NODES, "d:1", "D"))
     assert admit(joining, "d:1", "X") == ChangeRejected(409, "Address belongs to another node")
     four = finish(joining)
     assert admit(four, "e:1", "D") == ChangeRejected(409, "Id belongs to another node")
 
 
-def test_positions_end_and_members_are_bounded() -> None:
-    spent = THREE.__class__(THREE.version, 3, 128, 3, THREE.members, next_position=MAX_NODES)
-    assert admit(spent, "d:1") == ChangeRejected(409, "The ring has no position left")
+def test_join_is_rejected_when_positions_run_out() -> None:
+    exhausted = THREE_NODES.__class__(
+        THREE_NODES.version, 3, 128, 3, THREE_NODES.members, next_position=MAX_NODES
+    )
+    assert admit(exhausted, "d:1") == ChangeRejected(409, "The ring has no position left")
 
 
-def test_what_nodes_say_of_themselves_is_taken_over() -> None:
-    assert with_announced(THREE, {}) is THREE
-    assert dict(with_announced(THREE, {1: Member("b:2", "B")}).members)[1] == Member("b:2", "B")
+def test_announced_addresses_are_adopted() -> None:
+    assert with_announced(THREE_NODES, {}) is THREE_NODES
+    assert dict(with_announced(THREE_NODES, {1: Member("b:2", "B")}).members)[1] == Member(
+        "b:2", "B"
+    )
 
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 7)), max_size=30))
-def test_any_sequence_of_requests_gives_rings_that_peers_believe(
-    asked: list[tuple[bool, int]],
+def test_any_sequence_of_changes_yields_valid_rings(
+    requests: list[tuple[bool, int]],
 ) -> None:
-    ring = THREE
-    given_out: dict[int, str] = {p: m.addr for p, m in ring.members}
-    for join, which in asked:
+    ring = THREE_NODES
+    assigned: dict[int, str] = {p: m.addr for p, m in ring.members}
+    for join, which in requests:
         addr = ("a:1", "b:1", "c:1", "d:1", "e:1", "f:1")[which] if which < 6 else ""
         after = finish(ring) if not addr else (admit if join else dismiss)(ring, addr)
         if isinstance(after, ChangeRejected) or (not addr and not is_changing(ring)):
@@ -108,14 +112,14 @@ def test_any_sequence_of_requests_gives_rings_that_peers_believe(
         accepted(after)
         assert after is ring or after.version == ring.version + 1
         for position, member in nodes(after).items():
-            assert given_out.setdefault(position, member.addr) == member.addr
+            assert assigned.setdefault(position, member.addr) == member.addr
         assert nodes(before_change(after)).keys() <= nodes(after).keys()
         ring = after
 
 
-def test_a_join_moves_about_its_share_and_the_ring_itself_is_everywhere() -> None:
-    four = accepted(admit(THREE, "d:1"))
-    old, new = placement(THREE), placement(four)
+def test_join_moves_a_fair_share_of_partitions() -> None:
+    four = accepted(admit(THREE_NODES, "d:1"))
+    old, new = placement(THREE_NODES), placement(four)
     assert new[RING_PARTITION] == (0, 1, 2, 3)
     owners = [p for p in range(PARTITIONS) if old[p][0] != new[p][0]]
     assert all(new[p][0] == 3 for p in owners)
@@ -131,9 +135,7 @@ def test_a_join_moves_about_its_share_and_the_ring_itself_is_everywhere() -> Non
     ("old", "new"),
     [((0,), (0, 1)), ((0, 1), (0, 1, 2)), ((0, 1, 2), (1, 2, 3)), ((0, 1, 2), (3, 4, 5))],
 )
-def test_whoever_hands_over_needs_both_and_neither_set_can_act_alone(
-    old: tuple[int, ...], new: tuple[int, ...]
-) -> None:
+def test_joint_quorum_needs_both_majorities(old: tuple[int, ...], new: tuple[int, ...]) -> None:
     joint = Quorum(new, old)
     for size in range(len(joint.nodes) + 1):
         for agreed in combinations(joint.nodes, size):
@@ -148,10 +150,10 @@ def test_whoever_hands_over_needs_both_and_neither_set_can_act_alone(
 
 @settings(deadline=None)
 @given(st.dictionaries(st.integers(0, 3), st.integers(-1, 5), min_size=4, max_size=4))
-def test_what_both_majorities_have_reached_is_the_lower_of_the_two(marks: dict[int, int]) -> None:
+def test_joint_position_is_the_lower_of_both_majorities(positions: dict[int, int]) -> None:
     old, new = (0, 1, 2), (1, 2, 3)
-    reached = Quorum(new, old).majority_position(marks)
+    reached = Quorum(new, old).majority_position(positions)
     assert reached == min(
-        Quorum(old).majority_position(marks), Quorum(new).majority_position(marks)
+        Quorum(old).majority_position(positions), Quorum(new).majority_position(positions)
     )
-    assert Quorum(new, old).has_majority([n for n, mark in marks.items() if mark >= reached])
+    assert Quorum(new, old).has_majority([n for n, mark in positions.items() if mark >= reached])

@@ -9,7 +9,7 @@ EPOCH = 1025
 PUT, ACK = Put(1, b"", b""), Ack(2, ((EPOCH, 1, 1),))
 
 
-def test_a_put_that_comes_again_after_its_ack_stays_gone() -> None:
+def test_put_repeated_after_ack_stays_removed() -> None:
     records = RecordSet()
     records.apply(EPOCH, PUT)
     assert records.apply(EPOCH, ACK) == ((EPOCH, 1, 1),)
@@ -17,7 +17,7 @@ def test_a_put_that_comes_again_after_its_ack_stays_gone() -> None:
     assert not records.held
 
 
-def test_an_ack_that_overtook_its_put_voids_it() -> None:
+def test_ack_before_put_voids_the_put() -> None:
     records = RecordSet()
     assert records.apply(EPOCH, ACK) == ()
     records.apply(EPOCH, PUT)

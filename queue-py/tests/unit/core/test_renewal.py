@@ -16,44 +16,53 @@ from message_queue.core.messages import (
 )
 from message_queue.core.replication import PartitionState, ReplicationConfig, Replicator
 
-P = 0
+PARTITION = 0
 ME = 0
-OLD, NEW = 5 * MAX_NODES + 1, 7 * MAX_NODES + 2
+OLD_EPOCH, NEW_EPOCH = 5 * MAX_NODES + 1, 7 * MAX_NODES + 2
 """The epochs before and after the partition moved away from this node."""
 
 
-def answer(*records: LogRecord) -> HeartbeatReply:
+def reply_to_old_leader(*records: LogRecord) -> HeartbeatReply:
     """Return the reply of node 0, which the ring no longer assigns, to the old leader."""
-    state = PartitionState(P)
+    state = PartitionState(PARTITION)
     for record in records:
         state.apply(record)
     config = ReplicationConfig(node=ME, nodes=4, incarnation=10, preference=((1, 2, 3),), seed=1)
-    core = Replicator(config, {P: state}, 0, 1_000)
+    core = Replicator(config, {PARTITION: state}, 0, 1_000)
     core.tick(5_000)  # Let any earlier lease expire.
-    beat = Heartbeat(1, 10, 1, ((P, OLD),), (), 1, ())
-    (said,) = [
+    beat = Heartbeat(1, 10, 1, ((PARTITION, OLD_EPOCH),), (), 1, ())
+    (reply,) = [
         message
         for to, message in core.receive_all(1, 5, (beat,), 5_001).send
         if to == 1 and isinstance(message, HeartbeatReply)
     ]
-    return said
+    return reply
 
 
-def seal(epoch: int, replicas: tuple[int, ...], before: tuple[int, ...] = ()) -> SealRecord:
-    return SealRecord(P, epoch, 1, Summary(epoch, 77, (), (), (), replicas, before))
+def seal(epoch: int, replicas: tuple[int, ...], old_replicas: tuple[int, ...] = ()) -> SealRecord:
+    return SealRecord(PARTITION, epoch, 1, Summary(epoch, 77, (), (), (), replicas, old_replicas))
 
 
-def test_a_replica_that_was_replaced_does_not_renew_the_leader_that_it_had() -> None:
+def test_replaced_replica_refuses_renewal() -> None:
     """The old leader was isolated during the move and must not count this node as a renewal."""
-    handed_over = seal(NEW, (1, 2, 3), (0, 1, 2))
-    settled = AppendRecord(P, NEW, (LeaveJoint(1),))
-    assert answer(EpochRecord(P, NEW, 1), handed_over, settled).refused == ((P, OLD, NEW),)
+    handed_over = seal(NEW_EPOCH, (1, 2, 3), (0, 1, 2))
+    left_joint = AppendRecord(PARTITION, NEW_EPOCH, (LeaveJoint(1),))
+    assert reply_to_old_leader(
+        EpochRecord(PARTITION, NEW_EPOCH, 1), handed_over, left_joint
+    ).refused == ((PARTITION, OLD_EPOCH, NEW_EPOCH),)
 
 
-def test_nor_one_that_was_dismissed_or_has_lost_its_disk() -> None:
-    assert answer(ReleaseRecord(P, NEW, 1, (1, 2, 3))).refused == ((P, OLD, NEW),)
-    assert answer().refused == ((P, OLD, 0),)
+def test_released_or_wiped_replica_refuses_renewal() -> None:
+    assert reply_to_old_leader(ReleaseRecord(PARTITION, NEW_EPOCH, 1, (1, 2, 3))).refused == (
+        (PARTITION, OLD_EPOCH, NEW_EPOCH),
+    )
+    assert reply_to_old_leader().refused == ((PARTITION, OLD_EPOCH, 0),)
 
 
-def test_a_replica_renews_what_it_has_sealed() -> None:
-    assert answer(EpochRecord(P, OLD, 1), seal(OLD, (0, 1, 2))).refused == ()
+def test_sealed_replica_renews() -> None:
+    assert (
+        reply_to_old_leader(
+            EpochRecord(PARTITION, OLD_EPOCH, 1), seal(OLD_EPOCH, (0, 1, 2))
+        ).refused
+        == ()
+    )

@@ -49,7 +49,7 @@ from message_queue.core.replication import (
 )
 from message_queue.core.sequence_sets import SequenceSet
 
-P = 0
+PARTITION = 0
 EPOCH_A, EPOCH_B, EPOCH_C = MAX_NODES, MAX_NODES + 1, MAX_NODES + 2
 ORIGIN = 77
 
@@ -62,17 +62,17 @@ def summary(
     return Summary(sealed, ORIGIN, context, SequenceSet(held).chunks(), ())
 
 
-def member(*records: LogRecord) -> PartitionState:
+def voter_state(*records: LogRecord) -> PartitionState:
     """Return the state of a voter that sealed epoch A and then applied `records`."""
-    state = PartitionState(P)
-    state.apply(EpochRecord(P, EPOCH_A, 1))
-    state.apply(SealRecord(P, EPOCH_A, 1, summary()))
+    state = PartitionState(PARTITION)
+    state.apply(EpochRecord(PARTITION, EPOCH_A, 1))
+    state.apply(SealRecord(PARTITION, EPOCH_A, 1, summary()))
     for record in records:
         state.apply(record)
     return state
 
 
-class Bench:
+class Harness:
     """One node under test. The test plays the role of its peers."""
 
     def __init__(
@@ -82,7 +82,7 @@ class Bench:
         node: int = 1,
         now_ms: int = 1_000,
         fresh: bool = False,
-        founding_ms: int = NEVER_MS,
+        majority_bootstrap_ms: int = NEVER_MS,
     ) -> None:
         self.now_ms = now_ms
         self.core = Replicator(
@@ -93,242 +93,246 @@ class Bench:
                 preference=((0, 1, 2),),
                 seed=1,
                 fresh=fresh,
-                majority_bootstrap_ms=founding_ms,
+                majority_bootstrap_ms=majority_bootstrap_ms,
             ),
-            {} if state is None else {P: state},
+            {} if state is None else {PARTITION: state},
             0,
             now_ms,
         )
         self.last = Effects()
 
-    def hear(self, sender: int, *messages: PeerMessage, incarnation: int = 5) -> Effects:
-        return self.did(self.core.receive_all(sender, incarnation, messages, self.now_ms))
+    def receive(self, sender: int, *messages: PeerMessage, incarnation: int = 5) -> Effects:
+        return self.record(self.core.receive_all(sender, incarnation, messages, self.now_ms))
 
-    def did(self, fx: Effects) -> Effects:
-        self.last = fx
-        return fx
+    def record(self, effects: Effects) -> Effects:
+        self.last = effects
+        return effects
 
-    def synced(self) -> Effects:
-        return self.did(self.core.durable(self.core._step.batch, self.now_ms))
+    def sync(self) -> Effects:
+        return self.record(self.core.durable(self.core._step.batch, self.now_ms))
 
-    def later(self, ms: int) -> Effects:
+    def advance(self, ms: int) -> Effects:
         self.now_ms += ms
-        return self.did(self.core.tick(self.now_ms))
+        return self.record(self.core.tick(self.now_ms))
 
     def sent(self, kind: type[PeerMessage], to: int | None = None) -> list[PeerMessage]:
         return [m for t, m in self.last.send if isinstance(m, kind) and to in (None, t)]
 
-    def stand(self) -> int:
+    def wait_for_pre_vote(self) -> int:
         """Advance time until the node sends a pre-vote, and return the elapsed milliseconds."""
-        began = self.now_ms
-        while not any(isinstance(m, PreVote) for _, m in self.later(25).send):
-            assert self.now_ms - began < 5_000
-        return self.now_ms - began
+        started_ms = self.now_ms
+        while not any(isinstance(m, PreVote) for _, m in self.advance(25).send):
+            assert self.now_ms - started_ms < 5_000
+        return self.now_ms - started_ms
 
-    def sealed_alone(self) -> int:
+    def win_election(self) -> int:
         """Win an election and sync the seal only on this node. Return the new epoch."""
-        self.stand()
+        self.wait_for_pre_vote()
         for peer in (0, 2):
-            self.hear(peer, PreVoteReply(P, EPOCH_A, True, EPOCH_A, ReplicaStatus.VOTER))
-        self.synced()
+            self.receive(peer, PreVoteReply(PARTITION, EPOCH_A, True, EPOCH_A, ReplicaStatus.VOTER))
+        self.sync()
         epoch = 2 * MAX_NODES + 1
-        self.hear(0, Vote(P, epoch, ReplicaStatus.VOTER, summary()))
-        self.synced()
+        self.receive(0, Vote(PARTITION, epoch, ReplicaStatus.VOTER, summary()))
+        self.sync()
         return epoch
 
-    def elected(self) -> None:
+    def become_leader(self) -> None:
         """Win an election and get a majority for the seal, so that the node serves."""
-        epoch = self.sealed_alone()
-        self.hear(0, AppendReply(P, epoch, 0, False))
+        epoch = self.win_election()
+        self.receive(0, AppendReply(PARTITION, epoch, 0, False))
         assert [g.epoch for g in self.last.acquired] == [epoch]
         self.epoch = epoch
 
 
-def records(fx: Effects) -> Iterable[str]:
-    return [type(record).__name__ for record in fx.persist]
+def record_types(effects: Effects) -> Iterable[str]:
+    return [type(record).__name__ for record in effects.persist]
 
 
-def test_a_vote_is_durable_before_it_is_answered() -> None:
-    bench = Bench(member())
-    bench.later(700)
-    fx = bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1))
-    assert records(fx) == ["EpochRecord"]
-    assert not bench.sent(Vote)
-    bench.synced()
-    assert [m.epoch for m in bench.sent(Vote, 2)] == [EPOCH_C]
+def test_vote_is_sent_only_when_durable() -> None:
+    harness = Harness(voter_state())
+    harness.advance(700)
+    effects = harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1))
+    assert record_types(effects) == ["EpochRecord"]
+    assert not harness.sent(Vote)
+    harness.sync()
+    assert [m.epoch for m in harness.sent(Vote, 2)] == [EPOCH_C]
 
 
-def test_a_restarted_replica_keeps_the_lease_that_it_may_have_given() -> None:
-    bench = Bench(member())
-    bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1))
-    assert bench.sent(Refusal), "the leader of epoch A may still be serving"
-    bench.later(600)
-    bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 2))
-    assert records(bench.last) == ["EpochRecord"]
+def test_restarted_replica_honors_possible_earlier_lease() -> None:
+    harness = Harness(voter_state())
+    harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1))
+    assert harness.sent(Refusal), "the leader of epoch A may still be serving"
+    harness.advance(600)
+    harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 2))
+    assert record_types(harness.last) == ["EpochRecord"]
 
 
-def test_the_leader_itself_ends_that_lease_by_naming_nothing() -> None:
-    bench = Bench(member())
-    bench.hear(0, Heartbeat(1, 9, 0, (), ()))
-    bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1))
-    assert bench.sent(Refusal), "the heartbeat was for an earlier incarnation of this node"
-    bench.hear(0, Heartbeat(2, 10, 0, (), ()))
-    bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1))
-    assert records(bench.last) == ["EpochRecord"]
+def test_heartbeat_without_the_partition_ends_the_lease() -> None:
+    harness = Harness(voter_state())
+    harness.receive(0, Heartbeat(1, 9, 0, (), ()))
+    harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1))
+    assert harness.sent(Refusal), "the heartbeat was for an earlier incarnation of this node"
+    harness.receive(0, Heartbeat(2, 10, 0, (), ()))
+    harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1))
+    assert record_types(harness.last) == ["EpochRecord"]
 
 
-def test_a_peer_that_comes_is_greeted_at_once_by_the_name_of_its_life() -> None:
-    bench = Bench(member())
-    bench.did(bench.core.peer_connected(0, bench.now_ms))
-    assert [b.peer_incarnation for b in bench.sent(Heartbeat, 0)] == [0], "not known yet"
-    assert not bench.sent(Heartbeat, 2)
-    bench.hear(0, Heartbeat(1, 9, 0, (), ()), incarnation=5)
-    assert [b.peer_incarnation for b in bench.sent(Heartbeat, 0)] == [5], (
+def test_new_peer_gets_an_immediate_heartbeat() -> None:
+    harness = Harness(voter_state())
+    harness.record(harness.core.peer_connected(0, harness.now_ms))
+    assert [b.peer_incarnation for b in harness.sent(Heartbeat, 0)] == [0], "not known yet"
+    assert not harness.sent(Heartbeat, 2)
+    harness.receive(0, Heartbeat(1, 9, 0, (), ()), incarnation=5)
+    assert [b.peer_incarnation for b in harness.sent(Heartbeat, 0)] == [5], (
         "the reply does not wait for the next round"
     )
-    bench.hear(0, Heartbeat(2, 10, 0, (), ()), incarnation=5)
-    assert not bench.sent(Heartbeat)
+    harness.receive(0, Heartbeat(2, 10, 0, (), ()), incarnation=5)
+    assert not harness.sent(Heartbeat)
 
 
-def test_a_peer_whose_link_was_not_up_is_asked_again() -> None:
-    bench = Bench(member())
-    bench.stand()
-    bench.did(bench.core.peer_connected(0, bench.now_ms))
-    assert [type(m) for m in bench.sent(PreVote, 0)] == [PreVote]
-    assert not bench.sent(PreVote, 2)
+def test_election_requests_are_resent_on_reconnect() -> None:
+    harness = Harness(voter_state())
+    harness.wait_for_pre_vote()
+    harness.record(harness.core.peer_connected(0, harness.now_ms))
+    assert [type(m) for m in harness.sent(PreVote, 0)] == [PreVote]
+    assert not harness.sent(PreVote, 2)
     for peer in (0, 2):
-        bench.hear(peer, PreVoteReply(P, EPOCH_A, True, EPOCH_A, ReplicaStatus.VOTER))
-    bench.synced()
-    bench.did(bench.core.peer_connected(2, bench.now_ms))
-    (request,) = bench.sent(RequestVote)
-    bench.hear(2, Vote(P, request.epoch, ReplicaStatus.VOTER, summary()))
-    bench.did(bench.core.peer_connected(2, bench.now_ms))
-    assert not bench.sent(RequestVote), "the peer has already voted"
+        harness.receive(peer, PreVoteReply(PARTITION, EPOCH_A, True, EPOCH_A, ReplicaStatus.VOTER))
+    harness.sync()
+    harness.record(harness.core.peer_connected(2, harness.now_ms))
+    (request,) = harness.sent(RequestVote)
+    harness.receive(2, Vote(PARTITION, request.epoch, ReplicaStatus.VOTER, summary()))
+    harness.record(harness.core.peer_connected(2, harness.now_ms))
+    assert not harness.sent(RequestVote), "the peer has already voted"
 
 
-def test_who_refuses_while_all_are_starting_is_asked_again_soon() -> None:
-    bench = Bench(member())
-    bench.stand()
+def test_pre_votes_are_retried_eagerly_only_at_startup() -> None:
+    harness = Harness(voter_state())
+    harness.wait_for_pre_vote()
     for peer in (0, 2):
-        bench.hear(peer, PreVoteReply(P, EPOCH_A, False, EPOCH_A, ReplicaStatus.VOTER))
-    assert {to for to, m in bench.later(50).send if isinstance(m, PreVote)} == {0, 2}
-    bench.later(3_000)
-    bench.stand()
-    assert not any(isinstance(m, PreVote) for _, m in bench.later(50).send)
+        harness.receive(peer, PreVoteReply(PARTITION, EPOCH_A, False, EPOCH_A, ReplicaStatus.VOTER))
+    assert {to for to, m in harness.advance(50).send if isinstance(m, PreVote)} == {0, 2}
+    harness.advance(3_000)
+    harness.wait_for_pre_vote()
+    assert not any(isinstance(m, PreVote) for _, m in harness.advance(50).send)
 
 
-def test_what_was_gained_is_told_at_the_next_tick() -> None:
-    bench = Bench(member())
-    bench.elected()
-    told = [m.leads for _, m in bench.later(1).send if isinstance(m, Heartbeat)]
-    assert told == [((P, bench.epoch),)] * 2
+def test_new_leadership_is_announced_at_next_tick() -> None:
+    harness = Harness(voter_state())
+    harness.become_leader()
+    announced = [m.leads for _, m in harness.advance(1).send if isinstance(m, Heartbeat)]
+    assert announced == [((PARTITION, harness.epoch),)] * 2
 
 
-def test_a_lease_is_renewed_by_heartbeats_and_given_to_nobody_else() -> None:
-    bench = Bench(member())
+def test_renewed_lease_blocks_other_candidates() -> None:
+    harness = Harness(voter_state())
     for beat in range(1, 20):
-        bench.later(100)
-        bench.hear(0, Heartbeat(beat, 10, 0, ((P, EPOCH_A),), ()))
-        assert not bench.sent(HeartbeatReply)[0].refused
-    bench.later(500)
-    bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1))
-    assert bench.sent(Refusal)
+        harness.advance(100)
+        harness.receive(0, Heartbeat(beat, 10, 0, ((PARTITION, EPOCH_A),), ()))
+        assert not harness.sent(HeartbeatReply)[0].refused
+    harness.advance(500)
+    harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1))
+    assert harness.sent(Refusal)
 
 
-def test_a_lease_needs_a_durable_epoch() -> None:
-    bench = Bench(member())
-    bench.hear(2, Heartbeat(1, 10, 0, ((P, EPOCH_C),), ()))
-    assert bench.sent(HeartbeatReply)[0].refused, "the new epoch must be stored first"
-    bench.hear(2, Heartbeat(2, 10, 0, ((P, EPOCH_C),), ()))
-    assert bench.sent(HeartbeatReply)[0].refused, "not durable yet"
-    bench.synced()
-    bench.hear(2, Heartbeat(3, 10, 0, ((P, EPOCH_C),), ()))
-    assert not bench.sent(HeartbeatReply)[0].refused
+def test_lease_needs_a_durable_epoch() -> None:
+    harness = Harness(voter_state())
+    harness.receive(2, Heartbeat(1, 10, 0, ((PARTITION, EPOCH_C),), ()))
+    assert harness.sent(HeartbeatReply)[0].refused, "the new epoch must be stored first"
+    harness.receive(2, Heartbeat(2, 10, 0, ((PARTITION, EPOCH_C),), ()))
+    assert harness.sent(HeartbeatReply)[0].refused, "not durable yet"
+    harness.sync()
+    harness.receive(2, Heartbeat(3, 10, 0, ((PARTITION, EPOCH_C),), ()))
+    assert not harness.sent(HeartbeatReply)[0].refused
 
 
-def test_older_epochs_are_refused_after_a_vote() -> None:
-    bench = Bench(member())
-    bench.later(700)
-    bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1))
-    fx = bench.hear(0, Append(P, EPOCH_A, (Put(1, b"", b"x"),)))
-    assert not fx.persist
-    assert [m.current_epoch for m in bench.sent(Refusal, 0)] == [EPOCH_C]
+def test_older_epochs_are_rejected_after_a_vote() -> None:
+    harness = Harness(voter_state())
+    harness.advance(700)
+    harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1))
+    effects = harness.receive(0, Append(PARTITION, EPOCH_A, (Put(1, b"", b"x"),)))
+    assert not effects.persist
+    assert [m.current_epoch for m in harness.sent(Refusal, 0)] == [EPOCH_C]
 
 
-def test_a_batch_is_one_record_and_its_answer_waits_for_the_disk() -> None:
-    bench = Bench(member())
+def test_append_is_one_record_and_acknowledged_after_sync() -> None:
+    harness = Harness(voter_state())
     entries = (Put(1, b"", b"x"), Put(2, b"", b"y"))
-    fx = bench.hear(0, Append(P, EPOCH_A, entries))
-    assert fx.persist == [AppendRecord(P, EPOCH_A, entries)]
-    assert not bench.sent(AppendReply)
-    bench.synced()
-    assert bench.sent(AppendReply, 0) == [AppendReply(P, EPOCH_A, 2, False)]
-    bench.hear(0, Append(P, EPOCH_A, entries))
-    assert not bench.last.persist, "a duplicate is acknowledged but not stored again"
-    assert bench.sent(AppendReply, 0) == [AppendReply(P, EPOCH_A, 2, False)]
+    effects = harness.receive(0, Append(PARTITION, EPOCH_A, entries))
+    assert effects.persist == [AppendRecord(PARTITION, EPOCH_A, entries)]
+    assert not harness.sent(AppendReply)
+    harness.sync()
+    assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 2, False)]
+    harness.receive(0, Append(PARTITION, EPOCH_A, entries))
+    assert not harness.last.persist, "a duplicate is acknowledged but not stored again"
+    assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 2, False)]
 
 
 def test_only_a_prefix_is_acknowledged() -> None:
-    bench = Bench(member())
-    bench.hear(0, Append(P, EPOCH_A, (Put(3, b"", b"x"),)))
-    bench.synced()
-    assert bench.sent(AppendReply, 0) == [AppendReply(P, EPOCH_A, 0, True)]
+    harness = Harness(voter_state())
+    harness.receive(0, Append(PARTITION, EPOCH_A, (Put(3, b"", b"x"),)))
+    harness.sync()
+    assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 0, True)]
 
 
-def test_a_leader_serves_when_a_majority_has_its_seal_and_its_lease() -> None:
-    bench = Bench(member())
-    bench.elected()
-    assert bench.core.may_serve(P, bench.now_ms)
-    assert not bench.core.may_serve(P, bench.now_ms + 541), "leases end early at the leader"
-    assert isinstance(bench.core.propose(P, (PutDraft(b"", b"x"),), bench.now_ms + 541), NotLeader)
+def test_leader_serves_only_while_its_lease_is_valid() -> None:
+    harness = Harness(voter_state())
+    harness.become_leader()
+    assert harness.core.may_serve(PARTITION, harness.now_ms)
+    assert not harness.core.may_serve(PARTITION, harness.now_ms + 541), (
+        "leases end early at the leader"
+    )
+    assert isinstance(
+        harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms + 541), NotLeader
+    )
 
 
-def test_what_is_gained_and_lost_in_one_step_is_told_to_nobody() -> None:
-    bench = Bench(member())
-    epoch = bench.sealed_alone()
-    later = Seal(P, 3 * MAX_NODES, 1, summary(3 * MAX_NODES))
-    done = bench.hear(0, AppendReply(P, epoch, 0, False), later)
-    assert (done.acquired, done.lost) == ([], [])
-    assert not bench.core.may_serve(P, bench.now_ms)
+def test_leadership_acquired_and_lost_in_one_step_is_not_reported() -> None:
+    harness = Harness(voter_state())
+    epoch = harness.win_election()
+    later = Seal(PARTITION, 3 * MAX_NODES, 1, summary(3 * MAX_NODES))
+    effects = harness.receive(0, AppendReply(PARTITION, epoch, 0, False), later)
+    assert (effects.acquired, effects.lost) == ([], [])
+    assert not harness.core.may_serve(PARTITION, harness.now_ms)
 
 
-def test_a_seal_on_one_disk_does_not_serve() -> None:
-    bench = Bench(member())
-    bench.sealed_alone()
-    assert not bench.last.acquired
-    assert not bench.core.may_serve(P, bench.now_ms)
+def test_leader_does_not_serve_before_majority_has_seal() -> None:
+    harness = Harness(voter_state())
+    harness.win_election()
+    assert not harness.last.acquired
+    assert not harness.core.may_serve(PARTITION, harness.now_ms)
 
 
-def test_records_are_committed_by_a_majority_of_durable_copies() -> None:
-    bench = Bench(member())
-    bench.elected()
-    accepted = bench.core.propose(
-        P, (PutDraft(b"", b"x"), AckDraft(((EPOCH_A, 1, 1),))), bench.now_ms
+def test_commit_needs_a_majority_of_durable_copies() -> None:
+    harness = Harness(voter_state())
+    harness.become_leader()
+    accepted = harness.core.propose(
+        PARTITION, (PutDraft(b"", b"x"), AckDraft(((EPOCH_A, 1, 1),))), harness.now_ms
     )
     assert isinstance(accepted, Accepted)
-    assert (accepted.epoch, accepted.first) == (bench.epoch, 1)
+    assert (accepted.epoch, accepted.first) == (harness.epoch, 1)
     assert [to for to, m in accepted.effects.send if isinstance(m, Append)] == [0]
-    assert not bench.hear(0, AppendReply(P, bench.epoch, 2, False)).committed, (
+    assert not harness.receive(0, AppendReply(PARTITION, harness.epoch, 2, False)).committed, (
         "the leader's copy is not durable yet"
     )
-    assert [c.upto for c in bench.synced().committed] == [2]
+    assert [c.upto for c in harness.sync().committed] == [2]
 
 
-def test_under_load_the_follower_that_the_last_commit_did_without_is_spare() -> None:
-    bench = Bench(member())
-    bench.elected()
-    bench.hear(2, AppendReply(P, bench.epoch, 0, False))
+def test_unneeded_follower_is_spare_under_load() -> None:
+    harness = Harness(voter_state())
+    harness.become_leader()
+    harness.receive(2, AppendReply(PARTITION, harness.epoch, 0, False))
 
     def spare() -> list[int]:
-        accepted = bench.core.propose(P, (PutDraft(b"", b"x"),), bench.now_ms)
+        accepted = harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms)
         assert isinstance(accepted, Accepted)
         assert [to for to, _ in accepted.effects.send] == [0, 2], "both followers still get it"
         return list(accepted.effects.spare)
 
     def committed_by(*peers: int, upto: int) -> None:
         for peer in peers:
-            bench.hear(peer, AppendReply(P, bench.epoch, upto, False))
-        bench.synced()
+            harness.receive(peer, AppendReply(PARTITION, harness.epoch, upto, False))
+        harness.sync()
 
     assert spare() == []
     committed_by(0, upto=1)
@@ -338,214 +342,232 @@ def test_under_load_the_follower_that_the_last_commit_did_without_is_spare() -> 
     committed_by(0, 2, upto=3)  # Now the leader's own disk is the slow one.
     assert spare() == []
     committed_by(0, upto=4)
-    bench.now_ms += 10
+    harness.now_ms += 10
     assert spare() == [], "no follower is spare when the leader is idle"
 
 
-def test_neighbours_that_share_a_meta_leave_as_one_entry_and_count_one_by_one() -> None:
-    bench = Bench(member())
-    bench.elected()
+def test_run_is_one_entry_with_one_seq_per_put() -> None:
+    harness = Harness(voter_state())
+    harness.become_leader()
     drafts = (
         RunDraft(b"m", (b"a", b"b", b"")),
-        AckDraft(((bench.epoch, 1, 1),)),
+        AckDraft(((harness.epoch, 1, 1),)),
         RunDraft(b"n", (b"c",)),
         RunDraft(b"m", (b"d", b"e")),
     )
-    accepted = bench.core.propose(P, drafts, bench.now_ms)
+    accepted = harness.core.propose(PARTITION, drafts, harness.now_ms)
     assert isinstance(accepted, Accepted)
     (append,) = [m for _, m in accepted.effects.send if isinstance(m, Append)]
     first, ack, single, last = append.entries
     assert isinstance(first, Puts)
     assert isinstance(last, Puts)
     assert (first.seq, bodies_of(first)) == (1, [b"a", b"b", b""])
-    assert ack == Ack(4, ((bench.epoch, 1, 1),))
+    assert ack == Ack(4, ((harness.epoch, 1, 1),))
     assert single == Put(5, b"n", b"c")
     assert (last.seq, bodies_of(last)) == (6, [b"d", b"e"])
-    bench.synced()
-    assert [c.upto for c in bench.hear(0, AppendReply(P, bench.epoch, 5, False)).committed] == [5]
-    assert [c.upto for c in bench.hear(0, AppendReply(P, bench.epoch, 7, False)).committed] == [7]
-    again = bench.core.propose(P, (PutDraft(b"", b"x"),), bench.now_ms)
+    harness.sync()
+    assert [
+        c.upto
+        for c in harness.receive(0, AppendReply(PARTITION, harness.epoch, 5, False)).committed
+    ] == [5]
+    assert [
+        c.upto
+        for c in harness.receive(0, AppendReply(PARTITION, harness.epoch, 7, False)).committed
+    ] == [7]
+    again = harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms)
     assert isinstance(again, Accepted)
     assert again.first == 8
 
 
-def test_a_run_whose_first_was_acked_before_it_came_is_stored_for_the_others() -> None:
-    bench = Bench(member(AppendRecord(P, EPOCH_A, (Ack(4, ((EPOCH_A, 1, 1),)),))))
+def test_run_is_stored_although_its_first_put_was_acked() -> None:
+    harness = Harness(voter_state(AppendRecord(PARTITION, EPOCH_A, (Ack(4, ((EPOCH_A, 1, 1),)),))))
     run = put_entry(1, b"", [b"a", b"b", b"c"])
-    fx = bench.hear(0, Append(P, EPOCH_A, (run,)))
-    assert fx.persist == [AppendRecord(P, EPOCH_A, (run,))]
-    assert bench.core.state(P).held.spans() == ((EPOCH_A, 2, 3),)
-    assert [m for _, m in bench.synced().send] == [AppendReply(P, EPOCH_A, 4, False)]
+    effects = harness.receive(0, Append(PARTITION, EPOCH_A, (run,)))
+    assert effects.persist == [AppendRecord(PARTITION, EPOCH_A, (run,))]
+    assert harness.core.state(PARTITION).held.spans() == ((EPOCH_A, 2, 3),)
+    assert [m for _, m in harness.sync().send] == [AppendReply(PARTITION, EPOCH_A, 4, False)]
 
 
-def test_a_claim_above_what_was_sent_is_ignored() -> None:
-    bench = Bench(member())
-    bench.elected()
-    assert not bench.hear(0, AppendReply(P, bench.epoch, 99, False)).committed
+def test_acknowledgment_beyond_the_log_is_ignored() -> None:
+    harness = Harness(voter_state())
+    harness.become_leader()
+    assert not harness.receive(0, AppendReply(PARTITION, harness.epoch, 99, False)).committed
 
 
-def test_a_blank_node_among_members_does_not_stand_for_election() -> None:
-    bench = Bench(fresh=True)
-    bench.later(5_000)
-    bench.stand()
-    bench.hear(0, PreVoteReply(P, 0, True, EPOCH_A, ReplicaStatus.VOTER))
-    assert not bench.last.persist, "one voter and an empty node are not a majority"
+def test_empty_node_does_not_run_against_voters() -> None:
+    harness = Harness(fresh=True)
+    harness.advance(5_000)
+    harness.wait_for_pre_vote()
+    harness.receive(0, PreVoteReply(PARTITION, 0, True, EPOCH_A, ReplicaStatus.VOTER))
+    assert not harness.last.persist, "one voter and an empty node are not a majority"
 
 
-def test_two_blank_nodes_never_found_a_cluster_without_the_third() -> None:
-    bench = Bench(fresh=True)
+def test_two_empty_nodes_do_not_bootstrap() -> None:
+    harness = Harness(fresh=True)
     for _ in range(3):
-        bench.later(60_000)
-        bench.stand()
-        bench.hear(0, PreVoteReply(P, 0, True, 0, ReplicaStatus.EMPTY))
-        assert not bench.last.persist
+        harness.advance(60_000)
+        harness.wait_for_pre_vote()
+        harness.receive(0, PreVoteReply(PARTITION, 0, True, 0, ReplicaStatus.EMPTY))
+        assert not harness.last.persist
 
 
-def test_told_to_found_with_a_majority_two_blank_nodes_first_wait_for_the_third() -> None:
-    bench = Bench(fresh=True, founding_ms=3_000)
-    bench.stand()
-    bench.hear(0, PreVoteReply(P, 0, True, 0, ReplicaStatus.EMPTY))
-    assert not bench.last.persist
-    bench.later(3_000)
-    bench.stand()
-    bench.hear(0, PreVoteReply(P, 0, True, 0, ReplicaStatus.EMPTY))
-    assert records(bench.last) == ["EpochRecord"]
-    assert all(request.unanimous for request in bench.sent(RequestVote))
+def test_majority_bootstrap_waits_for_timeout() -> None:
+    harness = Harness(fresh=True, majority_bootstrap_ms=3_000)
+    harness.wait_for_pre_vote()
+    harness.receive(0, PreVoteReply(PARTITION, 0, True, 0, ReplicaStatus.EMPTY))
+    assert not harness.last.persist
+    harness.advance(3_000)
+    harness.wait_for_pre_vote()
+    harness.receive(0, PreVoteReply(PARTITION, 0, True, 0, ReplicaStatus.EMPTY))
+    assert record_types(harness.last) == ["EpochRecord"]
+    assert all(request.unanimous for request in harness.sent(RequestVote))
 
 
-def test_a_node_whose_peers_know_it_is_no_founder() -> None:
-    bench = Bench(fresh=True)
-    bench.hear(0, Heartbeat(1, 3, 0, (), ()))
-    assert bench.core.state(P).status is ReplicaStatus.RECOVERING
-    bench.later(3_000)
-    bench.stand()
-    bench.hear(0, PreVoteReply(P, 0, True, 0, ReplicaStatus.EMPTY))
-    assert not bench.last.persist
+def test_empty_node_known_to_peers_does_not_bootstrap() -> None:
+    harness = Harness(fresh=True)
+    harness.receive(0, Heartbeat(1, 3, 0, (), ()))
+    assert harness.core.state(PARTITION).status is ReplicaStatus.RECOVERING
+    harness.advance(3_000)
+    harness.wait_for_pre_vote()
+    harness.receive(0, PreVoteReply(PARTITION, 0, True, 0, ReplicaStatus.EMPTY))
+    assert not harness.last.persist
 
 
-def test_a_lost_disk_counts_only_when_witnesses_attest() -> None:
-    bench = Bench(fresh=True)
-    seal = Seal(P, EPOCH_A, 1, summary(EPOCH_A, ((EPOCH_A, 1, 1),), ((EPOCH_A, 1, 1),)))
-    bench.hear(0, seal)
-    assert bench.sent(Pull, 0) == [Pull(P, EPOCH_A, ((EPOCH_A, 1, 1),))]
-    inquiries = bench.sent(RecoveryRequest)
-    assert len(inquiries) == 2
-    nonce = inquiries[0].nonce
-    bench.hear(0, Copies(P, EPOCH_A, (Copy(EPOCH_A, 1, b"", b"x"),), ()))
-    assert records(bench.last) == ["CopyRecord"]
-    bench.hear(0, RecoveryReply(P, nonce, EPOCH_A, ReplicaStatus.VOTER))
-    assert not bench.last.persist, "one witness is not enough"
-    bench.hear(2, RecoveryReply(P, nonce, EPOCH_A, ReplicaStatus.VOTER))
-    assert records(bench.last) == ["SealRecord"]
-    assert not bench.sent(AppendReply)
-    bench.synced()
-    assert bench.sent(AppendReply, 0) == [AppendReply(P, EPOCH_A, 1, False)]
+def test_wiped_node_needs_witnesses() -> None:
+    harness = Harness(fresh=True)
+    seal = Seal(PARTITION, EPOCH_A, 1, summary(EPOCH_A, ((EPOCH_A, 1, 1),), ((EPOCH_A, 1, 1),)))
+    harness.receive(0, seal)
+    assert harness.sent(Pull, 0) == [Pull(PARTITION, EPOCH_A, ((EPOCH_A, 1, 1),))]
+    requests = harness.sent(RecoveryRequest)
+    assert len(requests) == 2
+    nonce = requests[0].nonce
+    harness.receive(0, Copies(PARTITION, EPOCH_A, (Copy(EPOCH_A, 1, b"", b"x"),), ()))
+    assert record_types(harness.last) == ["CopyRecord"]
+    harness.receive(0, RecoveryReply(PARTITION, nonce, EPOCH_A, ReplicaStatus.VOTER))
+    assert not harness.last.persist, "one witness is not enough"
+    harness.receive(2, RecoveryReply(PARTITION, nonce, EPOCH_A, ReplicaStatus.VOTER))
+    assert record_types(harness.last) == ["SealRecord"]
+    assert not harness.sent(AppendReply)
+    harness.sync()
+    assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 1, False)]
 
 
-def test_a_witness_of_a_later_leader_stops_the_copy() -> None:
-    bench = Bench(fresh=True)
-    bench.hear(0, Seal(P, EPOCH_A, 1, summary()))
-    nonce = bench.sent(RecoveryRequest)[0].nonce
-    bench.hear(0, RecoveryReply(P, nonce, EPOCH_A, ReplicaStatus.VOTER))
-    bench.hear(2, RecoveryReply(P, nonce, EPOCH_C, ReplicaStatus.VOTER))
-    assert not bench.last.persist
-    assert bench.core.state(P).status is not ReplicaStatus.VOTER
+def test_witness_with_higher_epoch_aborts_catch_up() -> None:
+    harness = Harness(fresh=True)
+    harness.receive(0, Seal(PARTITION, EPOCH_A, 1, summary()))
+    nonce = harness.sent(RecoveryRequest)[0].nonce
+    harness.receive(0, RecoveryReply(PARTITION, nonce, EPOCH_A, ReplicaStatus.VOTER))
+    harness.receive(2, RecoveryReply(PARTITION, nonce, EPOCH_C, ReplicaStatus.VOTER))
+    assert not harness.last.persist
+    assert harness.core.state(PARTITION).status is not ReplicaStatus.VOTER
 
 
-def test_an_earlier_life_of_a_peer_is_not_heard() -> None:
-    bench = Bench(member())
-    bench.later(700)
-    bench.hear(2, incarnation=6)
-    fx = bench.hear(2, RequestVote(P, EPOCH_C, 1, False, 1), incarnation=5)
-    assert not fx.persist
-    assert not fx.send
+def test_earlier_incarnation_of_peer_is_ignored() -> None:
+    harness = Harness(voter_state())
+    harness.advance(700)
+    harness.receive(2, incarnation=6)
+    effects = harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1), incarnation=5)
+    assert not effects.persist
+    assert not effects.send
 
 
-def test_an_older_record_outside_the_sealed_union_is_void() -> None:
-    bench = Bench(member(AppendRecord(P, EPOCH_A, (Put(1, b"", b"refused"),))))
-    fx = bench.hear(2, Seal(P, EPOCH_C, 1, summary(EPOCH_C)))
-    assert fx.forget == [(P, ((EPOCH_A, 1, 1),))]
-    assert not bench.core.state(P).held
+def test_old_record_outside_the_seal_is_void() -> None:
+    harness = Harness(voter_state(AppendRecord(PARTITION, EPOCH_A, (Put(1, b"", b"refused"),))))
+    effects = harness.receive(2, Seal(PARTITION, EPOCH_C, 1, summary(EPOCH_C)))
+    assert effects.forget == [(PARTITION, ((EPOCH_A, 1, 1),))]
+    assert not harness.core.state(PARTITION).held
 
 
-def test_an_acked_message_of_an_absent_replica_does_not_come_back() -> None:
+def test_seal_removes_message_acked_while_replica_was_down() -> None:
     """The replica holds the put but missed its ack and the election. No tombstone exists."""
-    bench = Bench(member(AppendRecord(P, EPOCH_A, (Put(1, b"", b"x"),))))
-    bench.hear(2, Seal(P, EPOCH_C, 1, summary(EPOCH_C, ((EPOCH_A, 1, 2),), ())))
-    assert not bench.core.state(P).held
-    bench.synced()
-    assert bench.sent(AppendReply, 2)
+    harness = Harness(voter_state(AppendRecord(PARTITION, EPOCH_A, (Put(1, b"", b"x"),))))
+    harness.receive(2, Seal(PARTITION, EPOCH_C, 1, summary(EPOCH_C, ((EPOCH_A, 1, 2),), ())))
+    assert not harness.core.state(PARTITION).held
+    harness.sync()
+    assert harness.sent(AppendReply, 2)
 
 
-def test_another_clusters_state_is_refused() -> None:
-    bench = Bench(member())
-    stranger = Summary(EPOCH_C, ORIGIN + 1, (), (), ())
-    fx = bench.hear(2, Seal(P, EPOCH_C, 1, stranger))
-    assert [note.name for note in fx.events] == ["origin_conflict"]
-    assert not fx.persist
+def test_seal_with_different_origin_is_rejected() -> None:
+    harness = Harness(voter_state())
+    foreign_summary = Summary(EPOCH_C, ORIGIN + 1, (), (), ())
+    effects = harness.receive(2, Seal(PARTITION, EPOCH_C, 1, foreign_summary))
+    assert [event.name for event in effects.events] == ["origin_conflict"]
+    assert not effects.persist
 
 
-def test_damage_takes_a_node_out_of_the_majority_and_a_leader_out_of_its_place() -> None:
-    bench = Bench(member())
-    bench.elected()
-    fx = bench.did(bench.core.damaged(P, ((EPOCH_A, 1, 1),), bench.now_ms))
-    assert fx.persist == [WithdrawRecord(P, ((EPOCH_A, 1, 1),))]
-    assert [lost.clean for lost in fx.lost] == [False]
-    assert bench.core.state(P).status is ReplicaStatus.RECOVERING
+def test_damage_withdraws_replica_and_ends_leadership() -> None:
+    harness = Harness(voter_state())
+    harness.become_leader()
+    effects = harness.record(harness.core.damaged(PARTITION, ((EPOCH_A, 1, 1),), harness.now_ms))
+    assert effects.persist == [WithdrawRecord(PARTITION, ((EPOCH_A, 1, 1),))]
+    assert [lost.clean for lost in effects.lost] == [False]
+    assert harness.core.state(PARTITION).status is ReplicaStatus.RECOVERING
 
 
-def test_hostile_messages_change_nothing() -> None:
+def test_invalid_messages_change_nothing() -> None:
     huge = 2**53
     for message in (
-        RequestVote(P, EPOCH_A, 1, False, 1),  # The epoch is not the sender's.
-        Append(P, EPOCH_C, (Put(1, b"", b""), Put(1, b"", b""))),
-        Append(P, EPOCH_C, ()),
-        Append(P, EPOCH_C, (Ack(1, ((EPOCH_C, 5, 3),)),)),
-        Append(P, EPOCH_C, (Ack(2, ((huge, 1, 1),)),)),
-        Seal(P, EPOCH_C, 1, summary(EPOCH_C, (), ((EPOCH_A, 1, 1),))),  # Held but not covered.
-        Seal(P, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, (), ((EPOCH_A, 2**43, b"\1"),), ())),
-        Seal(P, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, ((EPOCH_A, 1, huge),), ((64, 0, b"\1"),), ())),
-        Seal(P, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, ((EPOCH_A, 1, huge),), ((64, 0, b"\0"),), ())),
-        Heartbeat(1, 10, 0, ((P, EPOCH_A),), ()),
-        AppendReply(P, EPOCH_C, 1, False),
-        Vote(P, EPOCH_C, ReplicaStatus.VOTER, summary()),
-        Copies(P, EPOCH_C, (Copy(EPOCH_A, 1, b"", b""),), ()),
+        RequestVote(PARTITION, EPOCH_A, 1, False, 1),  # The epoch is not the sender's.
+        Append(PARTITION, EPOCH_C, (Put(1, b"", b""), Put(1, b"", b""))),
+        Append(PARTITION, EPOCH_C, ()),
+        Append(PARTITION, EPOCH_C, (Ack(1, ((EPOCH_C, 5, 3),)),)),
+        Append(PARTITION, EPOCH_C, (Ack(2, ((huge, 1, 1),)),)),
+        Seal(
+            PARTITION, EPOCH_C, 1, summary(EPOCH_C, (), ((EPOCH_A, 1, 1),))
+        ),  # Held but not covered.
+        Seal(PARTITION, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, (), ((EPOCH_A, 2**43, b"\1"),), ())),
+        Seal(
+            PARTITION,
+            EPOCH_C,
+            1,
+            Summary(EPOCH_C, ORIGIN, ((EPOCH_A, 1, huge),), ((64, 0, b"\1"),), ()),
+        ),
+        Seal(
+            PARTITION,
+            EPOCH_C,
+            1,
+            Summary(EPOCH_C, ORIGIN, ((EPOCH_A, 1, huge),), ((64, 0, b"\0"),), ()),
+        ),
+        Heartbeat(1, 10, 0, ((PARTITION, EPOCH_A),), ()),
+        AppendReply(PARTITION, EPOCH_C, 1, False),
+        Vote(PARTITION, EPOCH_C, ReplicaStatus.VOTER, summary()),
+        Copies(PARTITION, EPOCH_C, (Copy(EPOCH_A, 1, b"", b""),), ()),
     ):
-        bench = Bench(member())
-        bench.later(700)
-        fx = bench.hear(2, message)
-        assert not fx.persist, message
-        assert not fx.acquired, message
+        harness = Harness(voter_state())
+        harness.advance(700)
+        effects = harness.receive(2, message)
+        assert not effects.persist, message
+        assert not effects.acquired, message
 
 
-def test_a_silent_leader_is_replaced_within_two_seconds() -> None:
+def test_silent_leader_is_replaced_within_two_seconds() -> None:
     """The election starts after the election timeout, or at lease expiry after a disconnect."""
-    bench = Bench(member())
-    bench.hear(0, Heartbeat(1, 10, 0, ((P, EPOCH_A),), ()))
-    assert 900 <= bench.stand() < 1_500
-    bench = Bench(member())
-    bench.hear(0, Heartbeat(1, 10, 0, ((P, EPOCH_A),), ()))
-    bench.core.peer_disconnected(0, bench.now_ms)
-    assert 600 <= bench.stand() < 750
+    harness = Harness(voter_state())
+    harness.receive(0, Heartbeat(1, 10, 0, ((PARTITION, EPOCH_A),), ()))
+    assert 900 <= harness.wait_for_pre_vote() < 1_500
+    harness = Harness(voter_state())
+    harness.receive(0, Heartbeat(1, 10, 0, ((PARTITION, EPOCH_A),), ()))
+    harness.core.peer_disconnected(0, harness.now_ms)
+    assert 600 <= harness.wait_for_pre_vote() < 750
 
 
-def test_a_node_whose_clock_went_back_with_its_disk_is_told_so() -> None:
-    bench = Bench(fresh=True)
-    fx = bench.hear(0, Heartbeat(1, 99, 0, (), ()))
-    assert [note.name for note in fx.events] == ["outlived"]
-    assert not bench.hear(0, Heartbeat(2, 99, 0, (), ())).events, "once"
+def test_peer_knowing_a_later_incarnation_is_reported_once() -> None:
+    harness = Harness(fresh=True)
+    effects = harness.receive(0, Heartbeat(1, 99, 0, (), ()))
+    assert [event.name for event in effects.events] == ["outlived"]
+    assert not harness.receive(0, Heartbeat(2, 99, 0, (), ())).events, "once"
 
 
-def test_a_ring_that_nobody_can_tell_any_more_stops_no_election() -> None:
+def test_unknown_ring_version_does_not_block_elections() -> None:
     """A candidate used this ring version and lost its disk before it shared the ring itself."""
-    bench = Bench(member(EpochRecord(P, EPOCH_C, 4)))
-    bench.later(600)
-    bench.stand()
-    bench.hear(0, PreVoteReply(P, EPOCH_A, True, EPOCH_C, ReplicaStatus.VOTER))
-    assert {m.ring for m in bench.sent(RequestVote)} == {4}, "replicas reject lower versions"
-    (record,) = bench.last.persist
+    harness = Harness(voter_state(EpochRecord(PARTITION, EPOCH_C, 4)))
+    harness.advance(600)
+    harness.wait_for_pre_vote()
+    harness.receive(0, PreVoteReply(PARTITION, EPOCH_A, True, EPOCH_C, ReplicaStatus.VOTER))
+    assert {m.ring for m in harness.sent(RequestVote)} == {4}, "replicas reject lower versions"
+    (record,) = harness.last.persist
     assert isinstance(record, EpochRecord)
     assert record.ring == 4
-    bench.synced()
-    bench.hear(0, Vote(P, record.epoch, ReplicaStatus.VOTER, summary()))
-    assert {m.ring for m in bench.sent(Seal)} == {4}
+    harness.sync()
+    harness.receive(0, Vote(PARTITION, record.epoch, ReplicaStatus.VOTER, summary()))
+    assert {m.ring for m in harness.sent(Seal)} == {4}

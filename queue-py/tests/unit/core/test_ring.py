@@ -29,7 +29,7 @@ def test_every_partition_has_distinct_replicas() -> None:
             assert len(set(replicas)) == len(replicas) == min(nodes, copies)
 
 
-def test_load_is_even_enough() -> None:
+def test_load_is_even() -> None:
     """The standard deviation of a node's share is about 1/sqrt(virtual nodes)."""
     ring = HashRing((0, 1, 2), 128, 1)
     shares = [0] * 3
@@ -48,6 +48,6 @@ def test_a_join_moves_about_one_nth() -> None:
 @pytest.mark.parametrize(
     ("members", "points", "copies"), [((), 1, 1), ((0, 0), 1, 1), ((0,), 0, 1), ((0,), 1, 0)]
 )
-def test_nonsense_is_refused(members: tuple[int, ...], points: int, copies: int) -> None:
+def test_invalid_arguments_are_rejected(members: tuple[int, ...], points: int, copies: int) -> None:
     with pytest.raises(ValueError, match=r"a ring needs|must be at least 1"):
         HashRing(members, points, copies)

@@ -28,52 +28,56 @@ def damages(data: bytes) -> list[Damage]:
     return [item for item in scan(data) if isinstance(item, Damage)]
 
 
-def test_what_was_framed_is_scanned_in_order() -> None:
+def test_frames_are_scanned_in_order() -> None:
     assert payloads(LOG) == PAYLOADS
     assert damages(LOG) == []
 
 
-def test_a_cut_at_every_byte_keeps_every_whole_frame_and_names_a_torn_end() -> None:
+def test_truncation_keeps_complete_frames_and_reports_torn_end() -> None:
     for size in range(len(LOG)):
         data = LOG[:size]
-        whole = sum(end <= size for end in ENDS[1:])
-        assert payloads(data) == PAYLOADS[:whole]
+        complete_frames = sum(end <= size for end in ENDS[1:])
+        assert payloads(data) == PAYLOADS[:complete_frames]
         if size in ENDS:
             assert damages(data) == []
         else:
-            start = ENDS[whole] if size >= len(HEADER) else 0
+            start = ENDS[complete_frames] if size >= len(HEADER) else 0
             assert damages(data) == [Damage(start, size, torn=True)]
 
 
 @pytest.mark.parametrize("mask", [0x01, 0x80, 0xFF])
-def test_a_flip_of_every_byte_costs_that_frame_only_and_never_goes_unseen(mask: int) -> None:
-    for at in range(len(LOG)):
+def test_corrupt_byte_is_detected_and_loses_only_its_frame(mask: int) -> None:
+    for offset in range(len(LOG)):
         data = bytearray(LOG)
-        data[at] ^= mask
-        hit = sum(end <= at for end in ENDS) - 1
-        expected = PAYLOADS if hit < 0 else PAYLOADS[:hit] + PAYLOADS[hit + 1 :]
+        data[offset] ^= mask
+        damaged_frame = sum(end <= offset for end in ENDS) - 1
+        expected = (
+            PAYLOADS
+            if damaged_frame < 0
+            else PAYLOADS[:damaged_frame] + PAYLOADS[damaged_frame + 1 :]
+        )
         assert payloads(bytes(data)) == expected
         [damage] = damages(bytes(data))
-        assert damage.start <= at < damage.end
-        assert damage.torn == (hit == len(PAYLOADS) - 1)
+        assert damage.start <= offset < damage.end
+        assert damage.torn == (damaged_frame == len(PAYLOADS) - 1)
 
 
-def test_a_hole_of_zeros_is_damage_and_what_follows_is_kept() -> None:
+def test_frames_after_a_zeroed_range_are_kept() -> None:
     data = LOG[: ENDS[1]] + bytes(4096) + LOG[ENDS[1] :]
     assert payloads(data) == PAYLOADS
     assert damages(data) == [Damage(ENDS[1], ENDS[1] + 4096, torn=False)]
 
 
-def test_a_tail_of_zeros_is_torn() -> None:
+def test_trailing_zeros_are_a_torn_end() -> None:
     assert damages(LOG + bytes(100)) == [Damage(len(LOG), len(LOG) + 100, torn=True)]
 
 
-def test_a_large_stretch_of_garbage_is_stepped_over_quickly() -> None:
+def test_large_garbage_range_is_skipped_quickly() -> None:
     garbage = b"\xd6Q\xff\xff\x00\x00" * 100_000
     assert payloads(LOG + garbage + LOG[len(HEADER) :]) == PAYLOADS * 2
 
 
-def test_an_empty_and_an_oversized_payload_are_refused() -> None:
+def test_empty_and_oversized_payloads_are_rejected() -> None:
     with pytest.raises(ValueError, match="bytes"):
         encode_frame(b"")
     with pytest.raises(ValueError, match="bytes"):

@@ -13,7 +13,7 @@ EPOCH = 1025
 META = encode_meta(MessageMeta("q", 5, 6))
 
 
-def test_spans_are_dropped_with_their_first_and_their_last() -> None:
+def test_drop_spans_includes_both_ends() -> None:
     index = Index()
     index.put_run(7, pack_lsn(EPOCH, 1), pack_locator(1, 0, 900), META, array("I", [9] * 40))
     index.drop_spans(7, ((EPOCH, 5, 30), (EPOCH, 40, 40)))

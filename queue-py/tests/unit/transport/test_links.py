@@ -20,7 +20,7 @@ from message_queue.vendor.nodekit.peers import connections as module
 from testkit.cluster import free_port
 
 
-class Side:
+class Endpoint:
     """One node's transport and the events that it has reported."""
 
     def __init__(self, position: int, ports: Sequence[int], /, **changes: object) -> None:
@@ -28,7 +28,7 @@ class Side:
         self.frames: list[tuple[int, int, list[PeerMessage]]] = []
         self.up: list[str] = []
         self.down: list[int] = []
-        self.dismissed: list[int] = []
+        self.left_notices: list[int] = []
         self.departed: set[int] = set()
         self.new: set[int] = set()
         self.metrics = Metrics()
@@ -49,36 +49,39 @@ class Side:
             on_down=self.down.append,
             secret=secret,  # type: ignore[arg-type]  # It comes from **changes.
             client_ssl=None,
-            on_left=self.dismissed.append,
+            on_left=self.left_notices.append,
             has_left=self.departed.__contains__,
             may_be_new=self.new.__contains__,
         )
-        self.front: HttpServer | None = None
+        self.server: HttpServer | None = None
 
     async def start(self) -> None:
         await self.listen()
         self.links.start()
 
     async def listen(self) -> None:
-        self.front = HttpServer("queue")
+        self.server = HttpServer("queue")
         link = Route("GET", LINK_PATH, self.links.accept, "", None, streams=True)
-        self.front.serve(Api("queue", (link,), self.metrics))
-        await self.front.listen(socket.create_server(("127.0.0.1", self.port)), None)
+        self.server.serve(Api("queue", (link,), self.metrics))
+        await self.server.listen(socket.create_server(("127.0.0.1", self.port)), None)
 
     async def stop(self) -> None:
         await self.links.stop()
-        if self.front is not None:
-            await self.front.stop(0.1)
+        if self.server is not None:
+            await self.server.stop(0.1)
 
     def received(self) -> list[PeerMessage]:
         return [message for _, _, messages in self.frames for message in messages]
 
 
 @asynccontextmanager
-async def pair(**changes: object) -> AsyncIterator[tuple[Side, Side]]:
+async def pair(**changes: object) -> AsyncIterator[tuple[Endpoint, Endpoint]]:
     """Start two nodes. `changes` overrides the second node's identity or secret."""
     ports = [free_port(), free_port()]
-    sides = Side(0, ports, secret=changes.pop("first_secret", None)), Side(1, ports, **changes)
+    sides = (
+        Endpoint(0, ports, secret=changes.pop("first_secret", None)),
+        Endpoint(1, ports, **changes),
+    )
     try:
         for side in sides:
             await side.start()
@@ -94,7 +97,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_messages_arrive_in_order_with_the_senders_incarnation() -> None:
+async def test_messages_arrive_in_order_with_incarnation() -> None:
     async with pair() as (a, b):
         await until(lambda: 1 in a.links.connected)
         for n in range(500):
@@ -105,9 +108,7 @@ async def test_messages_arrive_in_order_with_the_senders_incarnation() -> None:
         assert len(b.frames) < 500, "messages are batched into frames"
 
 
-async def test_one_message_to_several_peers_is_encoded_once_and_announced_addresses_are_told() -> (
-    None
-):
+async def test_send_all_and_announced_address() -> None:
     async with pair() as (a, b):
         await until(lambda: a.up and b.up)
         assert a.up == [f"127.0.0.1:{b.port}"]
@@ -117,7 +118,7 @@ async def test_one_message_to_several_peers_is_encoded_once_and_announced_addres
         assert b.received() == [message, message]
 
 
-async def test_what_several_steps_send_together_leaves_as_one_frame() -> None:
+async def test_batching_sends_one_frame() -> None:
     async with pair() as (a, b):
         await until(lambda: a.up)
         with a.links.batching():
@@ -131,23 +132,23 @@ async def test_what_several_steps_send_together_leaves_as_one_frame() -> None:
         assert [[m.partition for m in batch] for _, _, batch in b.frames] == [[0, 1, 2], [3]]  # type: ignore[union-attr]
 
 
-async def test_what_is_sent_to_a_peer_that_is_away_is_dropped() -> None:
+async def test_message_to_disconnected_peer_is_dropped() -> None:
     ports = [free_port(), free_port()]
-    alone = Side(0, ports)
-    await alone.start()
+    node = Endpoint(0, ports)
+    await node.start()
     try:
-        assert not alone.links.send(1, PreVote(0, 1))
-        alone.links.update_metrics(alone.metrics)
-        assert alone.metrics.peer_messages_dropped == 1
+        assert not node.links.send(1, PreVote(0, 1))
+        node.links.update_metrics(node.metrics)
+        assert node.metrics.peer_messages_dropped == 1
     finally:
-        await alone.stop()
+        await node.stop()
 
 
-async def test_a_broken_link_is_told_and_mended() -> None:
+async def test_broken_link_is_reported_and_reconnected() -> None:
     async with pair() as (a, b):
         await until(lambda: 1 in a.links.connected)
-        assert b.front is not None
-        await b.front.stop(0.1)
+        assert b.server is not None
+        await b.server.stop(0.1)
         await until(lambda: a.down == [1])
         assert not a.links.send(1, PreVote(0, 1))
         await b.listen()
@@ -157,21 +158,21 @@ async def test_a_broken_link_is_told_and_mended() -> None:
         assert b.received() == [PreVote(0, 2)]
 
 
-async def test_a_peer_that_dials_is_dialled_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incoming_link_triggers_immediate_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     """The reconnection backoff from earlier failures must not apply."""
     monkeypatch.setattr(module, "RECONNECT_S", (60.0, 60.0))
     ports = [free_port(), free_port()]
-    first, second = Side(0, ports), Side(1, ports)
-    dialled: list[bool] = []
+    first, second = Endpoint(0, ports), Endpoint(1, ports)
+    attempts: list[bool] = []
 
-    def hang_up(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        dialled.append(True)
+    def disconnect(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        attempts.append(True)
         writer.close()
 
     try:
-        async with await asyncio.start_server(hang_up, "127.0.0.1", second.port):
+        async with await asyncio.start_server(disconnect, "127.0.0.1", second.port):
             await first.start()
-            await until(lambda: dialled)
+            await until(lambda: attempts)
         await second.start()
         await until(lambda: first.up)
     finally:
@@ -179,7 +180,7 @@ async def test_a_peer_that_dials_is_dialled_at_once(monkeypatch: pytest.MonkeyPa
         await second.stop()
 
 
-async def test_a_wrong_secret_is_refused() -> None:
+async def test_wrong_secret_is_rejected() -> None:
     async with pair(first_secret=b"one", secret=b"two") as (a, b):
         async with aiohttp.ClientSession() as session:
             for headers in ({}, {SECRET_HEADER: "two"}, {SECRET_HEADER: "oné"}):
@@ -191,26 +192,26 @@ async def test_a_wrong_secret_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "why"),
+    ("changes", "reason"),
     [
         ({"cluster": "other"}, "it belongs to cluster other, this node to c"),
         ({"position": 7}, "it claims the unknown position 7"),
         ({"position": 0}, "it claims the unknown position 0"),
     ],
 )
-async def test_strangers_are_refused(
-    changes: dict[str, object], why: str, caplog: pytest.LogCaptureFixture
+async def test_unknown_nodes_are_rejected(
+    changes: dict[str, object], reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with pair(**changes) as (node, stranger):
-        await until(lambda: f"rejected a link from 127.0.0.1: {why}" in caplog.text)
+        await until(lambda: f"rejected a link from 127.0.0.1: {reason}" in caplog.text)
         assert not node.links.connected
         assert not stranger.links.connected
 
 
-async def test_who_may_have_joined_meanwhile_is_listened_to() -> None:
+async def test_possibly_new_member_is_admitted() -> None:
     ports = [free_port() for _ in range(4)]
     # Node 0 knows only three nodes. Node 3 joined later and knows node 0.
-    old, new = Side(0, ports[:3]), Side(3, ports)
+    old, new = Endpoint(0, ports[:3]), Endpoint(3, ports)
     old.new.add(3)
     await old.start()
     await new.start()
@@ -228,26 +229,26 @@ async def test_who_may_have_joined_meanwhile_is_listened_to() -> None:
         await new.stop()
 
 
-async def test_a_position_belongs_to_the_first_id_that_took_it(
+async def test_position_is_bound_to_first_id(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with pair() as (a, b):
         await until(lambda: b.up)
-        thief = Side(1, [a.port, free_port()], node_id="thief")
-        thief.links.start()
+        impostor = Endpoint(1, [a.port, free_port()], node_id="thief")
+        impostor.links.start()
         await until(lambda: "position 1 is 'n1', not 'thief'" in caplog.text)
-        assert not thief.up
-        await thief.stop()
+        assert not impostor.up
+        await impostor.stop()
 
 
-async def test_a_peer_that_does_not_read_gets_a_bounded_number_of_messages_in_their_order() -> None:
+async def test_outbox_is_bounded_and_ordered_when_peer_stalls() -> None:
     async with pair() as (a, b):
         await until(lambda: b.links.incoming)
         [incoming] = b.links.incoming
         assert incoming.stream.transport is not None
         incoming.stream.transport.pause_reading()
-        piece, sent = bytes(module.OUTBOX_BYTES // 8), 0
-        while a.links.send(1, ConsumerLeases(sent, 64, piece)):
+        payload, sent = bytes(module.OUTBOX_BYTES // 8), 0
+        while a.links.send(1, ConsumerLeases(sent, 64, payload)):
             sent += 1
             await asyncio.sleep(0)  # Let the event loop write what it can.
             assert sent < 100, "the outbox must fill up"
@@ -256,19 +257,19 @@ async def test_a_peer_that_does_not_read_gets_a_bounded_number_of_messages_in_th
         assert [m.partition for m in b.received()] == list(range(sent))  # type: ignore[union-attr]
 
 
-async def test_who_meets_a_node_that_has_left_tells_it_so_and_does_not_take_it_for_itself() -> None:
+async def test_only_the_departed_node_learns_that_it_left() -> None:
     ports = [free_port(), free_port()]
-    member, departed = Side(0, ports), Side(1, ports)
+    member, departed = Endpoint(0, ports), Endpoint(1, ports)
     member.departed.add(1)
     try:
         await member.start()
         await departed.start()
         async with asyncio.timeout(20):
             # By then, both nodes have tried to connect several times.
-            while len(departed.dismissed) < 3:  # noqa: ASYNC110 - There is no event to wait for.
+            while len(departed.left_notices) < 3:  # noqa: ASYNC110 - There is no event to wait for.
                 await asyncio.sleep(0.01)
-        assert set(departed.dismissed) == {0}
-        assert member.dismissed == []
+        assert set(departed.left_notices) == {0}
+        assert member.left_notices == []
     finally:
         await member.stop()
         await departed.stop()
