@@ -40,7 +40,7 @@ def replication(state: PairState, config: Config, apart: str) -> dict[str, objec
         "cluster_id": mine.cluster_id,
         "epoch": mine.epoch,
         "mode": mine.mode.value,
-        "in_step": mine.in_step if mine.role is Role.PRIMARY else mine.told_in_step,
+        "in_step": mine.in_step if mine.role is Role.PRIMARY else mine.confirmed_in_step,
         "degraded": state.degraded,
         "last_seq": state.last.seq,
         "durable_seq": state.durable_seq,
@@ -52,7 +52,7 @@ def replication(state: PairState, config: Config, apart: str) -> dict[str, objec
         "peer": {"id": mine.peer_id, "url": mine.peer_url or config.replica or ""},
         "refused": state.conflict_reason or None,
         "apart": apart or None,
-        "sealed": state.handing_over or mine.sealed is not None,
+        "sealed": state.handing_over or mine.handover_position is not None,
     }
     if mine.role is Role.PRIMARY and session is not None:
         live = session.phase in (Phase.CATCHUP, Phase.LIVE)
