@@ -1,5 +1,7 @@
-"""The node as the api knows it, which never imports it: the few things that a handler may ask
-of it."""
+"""The interface that the HTTP handlers require of the node.
+
+It is defined as a protocol so that the API layer does not import the node.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +27,17 @@ from secure_store.metrics import Metrics
 
 
 class Listing(msgspec.Struct, frozen=True):
-    """GET /list: `next` is what to pass as `after` for more; null at the end."""
+    """The response to `GET /list`.
+
+    Pass `next` as `after` for the next page. It is null at the end.
+    """
 
     keys: tuple[str, ...]
     next: str | None
 
 
 class VersionInfo(msgspec.Struct, frozen=True):
-    """One version in GET /history. Times are UTC milliseconds."""
+    """One version in the response to `GET /history`. Times are UTC milliseconds."""
 
     version: int
     created_ms: int
@@ -43,7 +48,7 @@ class VersionInfo(msgspec.Struct, frozen=True):
 
 
 class PromotionRefused(Exception):
-    """Promoting this node now could split or lose data."""
+    """A promotion was rejected because it could lose data or create two primaries."""
 
     def __init__(self, promotion: PromotionResult) -> None:
         super().__init__(promotion.reason)
@@ -51,17 +56,20 @@ class PromotionRefused(Exception):
 
 
 class RotationRefused(Exception):
-    """The keys cannot be changed now; the text says why."""
+    """The keys cannot be rotated now."""
 
 
 class Audit(Protocol):
-    """The audit log, as the api uses it."""
+    """The part of the audit log that the API uses."""
 
-    def unavailable(self) -> str | None: ...
+    def unavailable(self) -> str | None:
+        """Return the reason why requests must be rejected now, or None."""
 
-    def refuse(self) -> None: ...
+    def refuse(self) -> None:
+        """Count a request that was rejected because the log is unavailable."""
 
-    def note_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None: ...
+    def note_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
+        """Append the entry of a successful read."""
 
     def note(
         self,
@@ -75,11 +83,12 @@ class Audit(Protocol):
         key: str = "",
         detail: str = "",
         urgent: bool = False,
-    ) -> asyncio.Future[None] | None: ...
+    ) -> asyncio.Future[None] | None:
+        """Append an entry. If `urgent`, return a future that completes when it is durable."""
 
 
 class Service(Protocol):
-    """The node, as its HTTP handlers know it. Raises core.plan's errors."""
+    """The node, as seen by the HTTP handlers. Writes raise the errors of `core.plan`."""
 
     metrics: Metrics
     events: EventHub
@@ -87,96 +96,133 @@ class Service(Protocol):
     limiter: AuthFailureLimiter
 
     @property
-    def node_id(self) -> str: ...
+    def node_id(self) -> str:
+        """The name of this node."""
 
     @property
-    def other_id(self) -> str: ...
+    def other_id(self) -> str:
+        """The peer's name, or "" if it is not known."""
 
     @property
-    def audit(self) -> Audit: ...
+    def audit(self) -> Audit:
+        """The audit log."""
 
-    def audit_key(self, key: str) -> str: ...
+    def audit_key(self, key: str) -> str:
+        """Return a key's name as the audit log records it."""
 
-    async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]: ...
+    async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]:
+        """Return raw audit lines after entry `after_seq`."""
 
     async def search_audit(
         self, text: str, before: int, limit: int
-    ) -> tuple[list[bytes], int | None]: ...
+    ) -> tuple[list[bytes], int | None]:
+        """Return matching audit lines, newest first, and the start of the next page."""
 
-    async def ask_other(
-        self, target: str, headers: Mapping[str, str]
-    ) -> tuple[int, bytes] | None: ...
+    async def ask_other(self, target: str, headers: Mapping[str, str]) -> tuple[int, bytes] | None:
+        """Forward a GET to the peer with the client's token."""
 
-    def shown(self, subscriber: Subscriber) -> None: ...
+    def shown(self, subscriber: Subscriber) -> None:
+        """Start sending dashboard events to a new subscriber."""
 
     def other_shown(
         self, subscriber: Subscriber, headers: Mapping[str, str]
-    ) -> AbstractContextManager[None]: ...
+    ) -> AbstractContextManager[None]:
+        """Relay the peer's dashboard events to a subscriber while the context is active."""
 
-    def anchors_path(self) -> Path | None: ...
+    def anchors_path(self) -> Path | None:
+        """Return the path of the file with the peer's checkpoints, if it exists."""
 
-    def authenticate(self, token: str) -> Principal | None: ...
+    def authenticate(self, token: str) -> Principal | None:
+        """Return the principal for a token, or None if the token is not valid."""
 
-    def is_still_valid(self, principal: Principal) -> bool: ...
+    def is_still_valid(self, principal: Principal) -> bool:
+        """Return whether the principal's token is still valid."""
 
-    def allows(self, principal: Principal, verb: Verb, key: str) -> bool: ...
+    def allows(self, principal: Principal, verb: Verb, key: str) -> bool:
+        """Return whether the principal may perform `verb` on `key`."""
 
     def tell_stranger(self, action: str) -> None:
-        """Say in the log that somebody without a valid token was denied."""
+        """Log a request without a valid token."""
 
     def tell_denied(self, principal: Principal, verb: Verb, key: str) -> None:
-        """Say in the log which rule has denied it."""
+        """Log a denial and the rule that caused it."""
 
-    def is_primary_here(self) -> bool: ...
+    def is_primary_here(self) -> bool:
+        """Return whether this node is the primary, or is new and may become one."""
 
-    def primary_url(self) -> str | None: ...
+    def primary_url(self) -> str | None:
+        """Return the URL to which a replica redirects writes."""
 
-    def is_unsettled(self) -> bool: ...
+    def is_unsettled(self) -> bool:
+        """Return whether writes from before a restart are still undecided."""
 
-    async def settled(self, key: str, *, prefix: bool = False) -> None: ...
+    async def settled(self, key: str, *, prefix: bool = False) -> None:
+        """Wait until writes to this key or prefix from before a restart are decided."""
 
-    def read(self, key: str, version: int | None) -> tuple[int, bytes] | None: ...
+    def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
+        """Return a key's version and JSON text, or None."""
 
     def list_keys(
         self, principal: Principal, prefix: str, after: str, limit: int, *, deleted: bool = False
-    ) -> Listing: ...
+    ) -> Listing:
+        """Return a page of the keys that the principal may list."""
 
-    def cursor_key(self, after: str) -> str | None: ...
+    def cursor_key(self, after: str) -> str | None:
+        """Return the key in an encrypted cursor, or None if `after` is not one."""
 
-    def key_state(self, key: str) -> KeyState | None: ...
+    def key_state(self, key: str) -> KeyState | None:
+        """Return a key's decided state, or None."""
 
-    def history(self, key: str) -> tuple[VersionInfo, ...] | None: ...
+    def history(self, key: str) -> tuple[VersionInfo, ...] | None:
+        """Return the retained versions of a key, or None."""
 
-    def tokens(self) -> tuple[PutToken, ...]: ...
+    def tokens(self) -> tuple[PutToken, ...]:
+        """Return all stored tokens."""
 
-    def policies(self) -> dict[str, tuple[Rule, ...]]: ...
+    def policies(self) -> dict[str, tuple[Rule, ...]]:
+        """Return the rules of each role."""
 
-    def outranks(self, principal: Principal, roles: tuple[str, ...]) -> bool: ...
+    def outranks(self, principal: Principal, roles: tuple[str, ...]) -> bool:
+        """Return whether `roles` allow anything that the principal may not do."""
 
-    def watch_position(self) -> bytes: ...
+    def watch_position(self) -> bytes:
+        """Return an `id:` event with the current log position."""
 
-    def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None: ...
+    def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None:
+        """Return the records decided after an event ID, or None if they cannot be replayed."""
 
-    async def write(self, write: Write) -> WriteResult: ...
+    async def write(self, write: Write) -> WriteResult:
+        """Perform a write and wait until it is decided."""
 
-    async def founded(self) -> None: ...
+    async def founded(self) -> None:
+        """Make sure that the cluster and its token key exist."""
 
-    def new_token_hash(self, token: str) -> bytes: ...
+    def new_token_hash(self, token: str) -> bytes:
+        """Return the hash under which a token is stored."""
 
-    def scope_hash(self, principal: Principal, idempotency_key: str) -> bytes: ...
+    def scope_hash(self, principal: Principal, idempotency_key: str) -> bytes:
+        """Return the hash that scopes an idempotency key to a principal."""
 
-    async def promote(self, *, force: bool) -> PromotionResult: ...
+    async def promote(self, *, force: bool) -> PromotionResult:
+        """Promote this node, or raise `PromotionRejectedError`."""
 
-    async def rotate(self, *, master: bool) -> int: ...
+    async def rotate(self, *, master: bool) -> int:
+        """Rotate the keys and return the new data key's ID, or raise `RotationRejectedError`."""
 
-    def replication(self) -> dict[str, object]: ...
+    def replication(self) -> dict[str, object]:
+        """Return the body of `GET /replication`."""
 
-    def status(self) -> dict[str, object]: ...
+    def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
 
-    def is_degraded(self) -> bool: ...
+    def is_degraded(self) -> bool:
+        """Return whether this is a primary whose replica is not in step."""
 
-    def metrics_json(self) -> dict[str, object]: ...
+    def metrics_json(self) -> dict[str, object]:
+        """Return the metrics as a dictionary."""
 
-    def metrics_prometheus(self) -> bytes: ...
+    def metrics_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
 
-    def not_ready_reason(self) -> str | None: ...
+    def not_ready_reason(self) -> str | None:
+        """Return the reason why the node cannot serve requests, or None."""

@@ -1,5 +1,4 @@
-"""The ends of the two audit chains on their way: ours to the other node, the other node's kept
-here."""
+"""The exchange of audit checkpoints: this node sends its own and stores the peer's as anchors."""
 
 from __future__ import annotations
 
@@ -21,12 +20,12 @@ log = logging.getLogger(__name__)
 
 
 class AuditCheckpoints:
-    """Used on the event loop."""
+    """The sender and receiver of signed audit checkpoints. Use it only on the event loop."""
 
     def __init__(self, config: Config, audit: AuditLog, keyring: Keyring) -> None:
         self._config = config
         self.audit = audit
-        self._sent: dict[int, int] = {}  # link -> seq of the last head sent on it
+        self._sent: dict[int, int] = {}  # The last sequence number sent on the current link.
         self._anchors: AnchorFile | None = None
         self._waiting: AuditCheckpoint | None = None
         self._keeping: asyncio.Task[None] | None = None
@@ -34,7 +33,7 @@ class AuditCheckpoints:
         self._public_key = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
     def next_checkpoint(self, link: int) -> AuditCheckpoint | None:
-        """Our chain's signed end for the other node, if it has moved since the last one there."""
+        """Return a signed checkpoint for the peer, or None if the log has not grown since."""
         seq = self.audit.seq
         if self._sent.get(link) == seq:
             return None
@@ -43,15 +42,15 @@ class AuditCheckpoints:
         return AuditCheckpoint(head, self._public_key.hex())
 
     def on_checkpoint(self, message: AuditCheckpoint) -> None:
-        """The other node's chain: keep the newest head, as fast as the disk takes them."""
+        """Store the peer's checkpoint in the background. A newer one replaces a pending one."""
         name = message.head.node
         try:
-            valid_name(name, "the other node's name")  # it names a file
+            valid_name(name, "the peer's name")  # The name becomes part of a file name.
         except ConfigError as e:
             log.error("%s", e)
             return
         if name == self._config.node_id:
-            log.error("the other node has this node's --id %r", name)
+            log.error("the peer uses the same --id as this node: %r", name)
             return
         self._waiting = message
         if self._keeping is None or self._keeping.done():
@@ -65,7 +64,7 @@ class AuditCheckpoints:
             except (AnchorError, OSError, ValueError) as e:
                 if str(e) != self._anchor_complaint:
                     self._anchor_complaint = str(e)
-                    log.error("the other node's audit head was not kept: %s", e)
+                    log.error("cannot store the peer's audit checkpoint: %s", e)
                 return
             await asyncio.sleep(0.1)
 
@@ -77,24 +76,26 @@ class AuditCheckpoints:
                 bytes.fromhex(message.public_key),
             )
         if message.public_key != self._anchors.public_key.hex():
-            raise AnchorError("it is signed with another key than the one pinned")
+            raise AnchorError("the signing key differs from the pinned key")
         self._anchors.store(message.head)
 
     def anchors_path(self) -> Path | None:
-        """The file of the other node's heads, once there is one."""
+        """Return the path of the anchors file, or None before the first checkpoint arrives."""
         return self._anchors.path if self._anchors is not None else None
 
     @property
     def anchored(self) -> Checkpoint | None:
+        """The peer's most recently stored checkpoint, if any."""
         return self._anchors.last if self._anchors is not None else None
 
     async def stop(self) -> None:
+        """Cancel the background task."""
         if self._keeping is not None:
             self._keeping.cancel()
             await asyncio.gather(self._keeping, return_exceptions=True)
 
 
 def log_id_of(keyring: Keyring) -> str:
-    """Names the node's audit log: derived from its signing key."""
+    """Derive the identifier of the node's audit log from its public signing key."""
     public = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
     return hashlib.sha256(public).hexdigest()[:32]

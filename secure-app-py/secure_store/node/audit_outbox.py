@@ -1,8 +1,8 @@
-"""Which decided records have their line in this node's audit log.
+"""The transactional outbox that guarantees an audit entry for every decided write.
 
-A write's line is told by the record itself (changes.Audited), on the node that took the request, at
-the moment the record is decided. So a line cannot be lost: a start looks which records since the
-last saved mark (core.audit.Told) have no line, and writes them.
+A write's record contains the data for its audit entry (`changes.AuditInfo`). The node that received
+the request writes the entry when the record is decided. At startup, the node checks the records
+after the saved `AuditWatermark` and writes any entries that a crash has lost.
 """
 
 from __future__ import annotations
@@ -15,26 +15,28 @@ from secure_store.core.changes import AuditInfo, Change, decode_changes
 from secure_store.core.records import Record
 from secure_store.storage.audit_log import AuditLog
 
-MARK_LINES = 10_000  # a start looks at so many lines, however many reads there were
+MARK_LINES = 10_000  # Limits how many entries a start must scan, even after many reads.
 
 
 class AuditOutbox:
-    """Used on the event loop."""
+    """The writer of audit entries for decided records. Use it only on the event loop."""
 
     def __init__(self, node_id: str, audit: AuditLog) -> None:
         self._node_id = node_id
         self._audit = audit
-        # By record: what the last run wrote of records whose decision this run has not seen yet.
+        # Entries from the previous run, by record, for records that this run has not decided yet.
         self._found: dict[int, set[tuple[str, str]]] = {}
-        # Decided, in order, with the line that must be durable before it may be saved.
+        # Watermarks in order, each with the entry that must be durable before it can be saved.
         self._due: deque[tuple[AuditWatermark, int]] = deque()
         self._told = AuditWatermark()
         self._shown_seq = 0
         self.installs = 0
 
     def recover(self, told: AuditWatermark, kept: Iterable[Record], shown_seq: int) -> int:
-        """Write the lines that a crash has lost: of records after `told`, decided up to
-        `shown_seq`; gives how many. (What is decided later gets its line then, once.)"""
+        """Write the missing entries of decided records after `watermark`, and return their number.
+
+        Records after `visible_seq` get their entry when they are decided, unless they have one.
+        """
         self._told = told
         self._shown_seq = told.record
         self._found = {}
@@ -52,8 +54,11 @@ class AuditOutbox:
     def shown(
         self, changes: tuple[Change, ...], seq: int, epoch: int = 0, *, detail: str = ""
     ) -> int:
-        """A record was decided: write its line if this node took the request; gives the line's
-        number, or 0."""
+        """Write a decided record's entry if this node received the request.
+
+        Returns:
+            The entry's sequence number, or 0 if none was written.
+        """
         if seq <= self._shown_seq:
             return 0
         self._shown_seq = seq
@@ -62,7 +67,7 @@ class AuditOutbox:
         if changes and isinstance(audited := changes[-1], AuditInfo):
             line = self._write(audited, seq, epoch, detail, found)
         after = self._audit.last_seq
-        # A start looks behind the saved line only: it must not pass those that were found.
+        # Recovery scans only after the watermark, so it must not move past unmatched entries.
         told = AuditWatermark(seq, self._told.line if self._found else after)
         if self._due and self._due[-1][1] == after and self._due[-1][0].line == told.line:
             self._due.pop()
@@ -92,7 +97,7 @@ class AuditOutbox:
         return self._audit.last_seq
 
     def settled(self) -> AuditWatermark:
-        """What may be saved now. (Called every tick, so that little waits here.)"""
+        """Return the latest watermark that is safe to save. The engine calls this on every tick."""
         while self._due and self._due[0][1] <= self._audit.seq:
             self._told = self._due.popleft()[0]
         if not (self._due or self._found) and self._audit.seq - self._told.line > MARK_LINES:
@@ -100,7 +105,7 @@ class AuditOutbox:
         return self._told
 
     def replaced(self, seq: int) -> None:
-        """A snapshot that ends at record `seq` has replaced this node's history."""
+        """Reset the outbox, because a snapshot up to record `seq` has replaced the log."""
         self._due.clear()
         self._found.clear()
         self._shown_seq = seq

@@ -1,8 +1,8 @@
-"""Where a list goes on, when the last key that was looked at is not the caller's to know.
+"""Encrypted pagination cursors for `/list`.
 
-`next` of a page is a key if the caller was shown it. If a page ended among keys that the caller may
-not list, it is the key sealed under the cluster's token key (so either node can open it), padded so
-that its length says nothing.
+The `next` field of a page is normally its last key. If the page ends among keys that the caller may
+not list, `next` must not reveal one of them. It is then encrypted with a key derived from the
+cluster's token key, so that either node can decrypt it. Padding hides the length.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _NONCE_BYTES = 12
 
 
 def seal_cursor(token_key: bytes, key: str) -> str:
-    """`key` for whoever cannot open it."""
+    """Return an opaque cursor for `key`."""
     nonce = os.urandom(_NONCE_BYTES)
     padded = key.encode().ljust(MAX_KEY_BYTES, b"\0")
     return _MARK + base64.urlsafe_b64encode(
@@ -31,7 +31,7 @@ def seal_cursor(token_key: bytes, key: str) -> str:
 
 
 def open_cursor(token_key: bytes, text: str) -> str | None:
-    """The key in a cursor; None if this is none."""
+    """Return the key in an encrypted cursor, or None if `text` is not one."""
     if not text.startswith(_MARK):
         return None
     try:

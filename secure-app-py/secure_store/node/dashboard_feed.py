@@ -1,12 +1,12 @@
-"""What the page at / is told of this node, while somebody looks at it.
+"""The server-sent events that feed the dashboard.
 
-* `state`, every second: the body of GET /status;
-* `keys`: those that have changed, to who may list them. Never a value. `rights`: policies have
-  changed, and with them what the page may show;
-* `lines`: the audit log as it is written, to who may read it; first its last lines.
+* `state`: the body of `GET /status`, once per second.
+* `keys`: the names of changed keys that the subscriber may list. Values are never sent.
+* `rights`: a notice that a policy has changed, so the dashboard must reload its permissions.
+* `lines`: the most recent audit entries and then new ones, if the subscriber may read them.
 
-Nothing happens here while no page is open. The page of the other node gets the same by asking this
-one with its reader's own token (transport/peer_proxy.py).
+No work is done while no dashboard is open. The peer's dashboard receives the same events through
+`transport/peer_proxy.py`, with its user's own token.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from secure_store.core.policy import Verb
 from secure_store.core.tokens import Principal
 
 TELL_S = 0.5
-STATE_TURNS = 2  # the state is told every so many times
-MOST_KEYS = 100  # told at once; with more of them pages load their list anew
+STATE_TURNS = 2
+MOST_KEYS = 100  # If more keys have changed, the dashboard reloads its list.
 MOST_LINES = 100
 
 
@@ -37,41 +37,47 @@ _numbered = msgspec.json.Decoder(_Numbered)
 
 
 class Shown(Protocol):
-    """The node, as far as pages show it."""
+    """The part of the node that the dashboard feed reads."""
 
     @property
-    def node_id(self) -> str: ...
+    def node_id(self) -> str:
+        """The name of the node."""
 
     @property
-    def audit_seq(self) -> int: ...
+    def audit_seq(self) -> int:
+        """The sequence number of the last durable audit entry."""
 
-    def status(self) -> dict[str, object]: ...
+    def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
 
-    def allows(self, principal: Principal, verb: Verb, key: str) -> bool: ...
+    def allows(self, principal: Principal, verb: Verb, key: str) -> bool:
+        """Return whether the principal may perform `verb` on `key`."""
 
-    def history(self, key: str) -> tuple[VersionInfo, ...] | None: ...
+    def history(self, key: str) -> tuple[VersionInfo, ...] | None:
+        """Return the retained versions of a key, or None."""
 
-    async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]: ...
+    async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]:
+        """Return raw audit lines after entry `after_seq`."""
 
 
 class Showing:
-    """Tells the pages."""
+    """The publisher of dashboard events."""
 
     def __init__(self, node: Shown, events: EventHub) -> None:
         self._node = node
         self._events = events
-        self._keys: dict[str, None] = {}  # that have changed
+        self._keys: dict[str, None] = {}  # Used as an ordered set.
         self._telling: asyncio.Task[None] | None = None
 
     def begin(self, subscriber: Subscriber) -> None:
-        """A page has come."""
+        """Send the initial state to a new subscriber, and start pushing updates."""
         if subscriber.has_requested("state"):
             subscriber.send_event("state", self._node.status())
         if self._telling is None or self._telling.done():
             self._telling = asyncio.create_task(self._tell(), name="pages")
 
     def changed(self, changes: Sequence[Change]) -> None:
-        """A record was decided."""
+        """Collect the keys that a decided record changes, and announce policy changes."""
         if not self._events.naming("keys"):
             return
         for change in changes:
@@ -124,7 +130,7 @@ class Showing:
         ]
         if not pages:
             return
-        # Who reads more slowly than the log grows sees its end, and how much he has missed.
+        # A subscriber that falls behind gets the newest entries and a count of the missed ones.
         first = max(0, min(page.line_seq for page in pages), newest - MOST_LINES)
         raw = await self._node.audit_entries(first, MOST_LINES)
         lines = [(_numbered.decode(line).seq, msgspec.Raw(line)) for line in raw]

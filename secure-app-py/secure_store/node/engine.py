@@ -1,6 +1,7 @@
-"""Runs the pair machine: event -> core.step -> persist -> send -> tell the clients, in that order.
+"""The engine, which drives the replication state machine and carries out its effects.
 
-The machine decides, this file does. Everything here happens on the event loop.
+Each event goes through `machine.step()`. The engine then persists, sends and responds to clients,
+in that order. Everything here runs on the event loop.
 """
 
 from __future__ import annotations
@@ -62,21 +63,21 @@ from secure_store.vendor.nodekit.system.batching import BatchScheduler
 log = logging.getLogger(__name__)
 
 TICK_S = 0.05
-IN_CLASS_S = 0.3  # there and back is less than a write waits for its replica
+IN_CLASS_S = 0.3  # Per message. A round trip stays below REPLICA_WAIT_MS.
 
 
 def clock_ms() -> int:
-    """Monotonic milliseconds, for the machine."""
+    """Return the monotonic time in milliseconds, as the state machine uses it."""
     return time.monotonic_ns() // 1_000_000
 
 
 def wall_ms() -> int:
-    """UTC milliseconds, for what is stored and shown."""
+    """Return the UTC time in milliseconds, for timestamps that are stored or displayed."""
     return time.time_ns() // 1_000_000
 
 
 class Owner(Protocol):
-    """The node, as its engine knows it."""
+    """The part of the node that the engine uses."""
 
     audit: AuditLog
     outbox: AuditOutbox
@@ -84,16 +85,27 @@ class Owner(Protocol):
     lecture: Explainer
     on_fatal: Callable[[str], None]
 
-    def on_shown(self, changes: tuple[Change, ...], position: Position) -> int: ...
+    def on_shown(self, changes: tuple[Change, ...], position: Position) -> int:
+        """Handle a decided record. Return the sequence number of its audit entry, or 0."""
 
-    def on_reset(self, seq: int) -> None: ...
+    def on_reset(self, seq: int) -> None:
+        """Handle the installation of a snapshot up to record `seq`."""
 
-    def system_note(self, event: str, details: str) -> None: ...
+    def system_note(self, event: str, details: str) -> None:
+        """Report a replication event."""
 
 
 class Engine:
-    """`open_reader` gives a connection to the database; `slow_motion`: messages that arrive take
-    their time. Nothing is asked of it before `start`."""
+    """The driver of the state machine. Call `start` before any other method.
+
+    Args:
+        state: The initial state.
+        node: The owner to notify.
+        view: The view that the engine keeps up to date.
+        open_reader: Opens a read-only database connection.
+        replica_flag: The value of `--replica`.
+        slow_motion: Whether to delay incoming messages, for `--classroom`.
+    """
 
     writer: Writer
     links: Links
@@ -129,7 +141,7 @@ class Engine:
         self.last_checkpoint_s = 0.0
 
     def start(self, writer: Writer, links: Links, recovered: Iterable[Record], fx: Effects) -> None:
-        """Go on where the disk left off: `recovered` is the log beyond what is applied."""
+        """Start the engine. `recovered` contains the log records that are not applied yet."""
         self.writer = writer
         self.links = links
         applied = self._reader.applied().seq
@@ -144,13 +156,18 @@ class Engine:
         self._drain()
         self._spawn(self._ticking())
 
-    # --- the clients' side --------------------------------------------------------------------
+    # Client requests
 
     async def write(self, write: plan.Write) -> plan.WriteResult:
-        """Decide one write. Raises plan's errors: Rejected, OutcomeUnknown, OpFailed, KeyReused,
-        Full."""
+        """Submit a write and wait until it is decided.
+
+        Raises:
+            WriteRejectedError: The write did not start.
+            OutcomeUnknownError: The write started but was not decided in time.
+            Exception: Any error of `plan.plan`.
+        """
         request, future = self.waiting.write(write)
-        if not self._arriving:  # those that gather are planned and appended together
+        if not self._arriving:  # Writes that arrive together are planned as one batch.
             self._batching.begin()
         self._arriving.append(request)
         return await future
@@ -161,18 +178,19 @@ class Engine:
         self.feed(WritesArrived(arrived, clock_ms()))
 
     async def promote(self, *, force: bool) -> PromotionResult:
+        """Try to promote this node, and return the outcome."""
         request, future = self.waiting.promotion()
         self.feed(Promote(request, force, clock_ms()))
         return await future
 
     async def leave(self) -> None:
-        """Seal, if there is an in-step replica to seal for."""
+        """Hand over to the replica before a shutdown, if it is in step."""
         request, future = self.waiting.leave()
         self.feed(Shutdown(request, clock_ms()))
         await future
 
     async def stop(self) -> None:
-        """Write everything down and let go."""
+        """Cancel background tasks, and stop the writer after it has written everything."""
         if self._slow_motion is not None:
             self._slow_motion.stop()
         for task in self._tasks:
@@ -180,9 +198,10 @@ class Engine:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self.writer.stop()
 
-    # --- the links' and the writer's side -----------------------------------------------------
+    # Callbacks from the peer links and the writer
 
     def on_frame(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
+        """Handle a batch of messages from the peer."""
         if self._slow_motion is None:
             self._take(link, messages)
         else:
@@ -197,19 +216,21 @@ class Engine:
         self._drain()
 
     def on_up(self, link: int, dialed: bool) -> None:
+        """Handle a new link."""
         self.feed(LinkUp(link, dialed, clock_ms()))
 
     def on_down(self, link: int) -> None:
+        """Handle a closed link."""
         self.feed(LinkDown(link, clock_ms()))
 
     def on_durable(self, number: int, applied_seq: int) -> None:
-        """The writer has committed; `number` 0: only what was decided went to the tables."""
+        """Handle a commit. `number` is 0 if the commit only applied decided records."""
         self.view.on_applied(applied_seq)
         if number:
             self.feed(Persisted(number, clock_ms()))
 
     def on_quarantine(self, copy: Path) -> None:
-        """What this node had beyond the common history was set aside."""
+        """Report that the diverged database was saved as `copy`."""
         details = f"this node's own history was replaced; a copy is kept in {copy}"
         self._node.system_note("quarantined", details)
 
@@ -227,16 +248,16 @@ class Engine:
             if session is not None and time.monotonic() - self.last_checkpoint_s >= 1.0:
                 self._send_checkpoint(session.link)
 
-    # --- the machine --------------------------------------------------------------------------
+    # The state machine
 
     def feed(self, event: Event) -> None:
-        """Give the machine an event and do what it wants done."""
+        """Pass an event to the state machine, and carry out the effects."""
         self._events.append(event)
         self._drain()
 
     def _drain(self) -> None:
         if self._stepping:
-            return  # an effect led to an event: it is taken up when this one is done
+            return  # An effect has queued an event. The running loop below will handle it.
         self._stepping = True
         try:
             while self._events:
@@ -247,7 +268,7 @@ class Engine:
         self._follow_role()
 
     def _run(self, fx: Effects) -> None:
-        """Carry out effects, in the order that effects.py lays down."""
+        """Carry out effects in the order that `core/effects.py` specifies."""
         if fx.persist:
             self._persist(fx)
         if fx.send:
@@ -283,9 +304,11 @@ class Engine:
         self.writer.persist(fx.persist, is_primary=self.state.is_primary)
 
     def _keep(self, records: tuple[Record, ...]) -> None:
-        """Appended records wait here for their decision. The head view is brought up to the log's
-        end at once, also by a replica and by a primary that takes over its replica's tail: a record
-        may be decided in this very step, and who plans next plans on the head."""
+        """Hold appended records until they are decided, and apply them to the head view.
+
+        The head view is updated immediately, even on a replica or on a primary that is recovering
+        its tail. A record may be decided in this same step, and the next plan must see it.
+        """
         for record in records:
             if self._planned and self._planned[0][0] == record.seq:
                 changes = self._planned.popleft()[1]
@@ -307,7 +330,7 @@ class Engine:
         self._send_checkpoint(messages[-1][0])
 
     def _send_checkpoint(self, link: int) -> None:
-        """The end of our audit chain goes with every message to the other node."""
+        """Send the latest audit checkpoint, if it is new, along with other messages."""
         session = self.state.session
         if session is None or session.link != link:
             return
@@ -317,8 +340,11 @@ class Engine:
             self.links.send(link, head)
 
     def _show(self, seq: int) -> dict[int, int]:
-        """Decided: reads see it, the tables get it, whoever waited behind it goes on. Gives the
-        audit line's number of each record that has one."""
+        """Publish the records up to `seq` to reads, the tables and the requests that wait.
+
+        Returns:
+            The audit sequence number of each record, or 0 for records without an entry.
+        """
         decided: list[DecidedRecord] = []
         lines: dict[int, int] = {}
         has_lines = False
@@ -336,7 +362,7 @@ class Engine:
         return lines
 
     def _reset(self) -> None:
-        """A snapshot has replaced the tables."""
+        """Rebuild the view after a snapshot has replaced the tables."""
         self.view.reset()
         self._node.on_reset(self.state.visible_seq)
         self._viewed_seq = self.state.visible_seq
@@ -344,15 +370,16 @@ class Engine:
             self._view_head(record, changes)
 
     def _admit(self, requests: list[int]) -> None:
-        """Plan admitted writes, each on top of the ones before it, and append what they change."""
+        """Plan the admitted writes in order, each seeing the previous ones, and append them."""
         entries: list[tuple[int, bytes]] = []
         seq = self.state.last.seq
         now_ms = wall_ms()
         for request in requests:
             try:
                 planned = plan.plan(self.waiting.asked(request), self.view, now_ms)
-                payload = encode_changes(planned.changes)  # before anything has seen them
-            except Exception as e:  # noqa: BLE001 - a refusal, damaged data, or a bug: this one's
+                # This can fail, so do it before updating the view.
+                payload = encode_changes(planned.changes)
+            except Exception as e:  # noqa: BLE001 - any error fails only this write
                 self.waiting.after(seq, self.state.visible_seq, request, e)
                 continue
             self.waiting.planned(request, planned)
@@ -366,10 +393,10 @@ class Engine:
             entries.append((request, payload))
         self._events.appendleft(WritesPlanned(tuple(entries), clock_ms()))
 
-    # --- following the role -------------------------------------------------------------------
+    # Dialing and snapshots
 
     def _follow_role(self) -> None:
-        """Only a primary dials, and only if it has somebody to dial."""
+        """Dial the replica if this node is the primary, and stop dialing otherwise."""
         mine = self.state.desired
         target = None
         if mine.role is Role.PRIMARY and self.state.wants_replica:
@@ -377,7 +404,7 @@ class Engine:
         self.links.dial(target or None)
 
     async def _send_snapshot(self, wanted: SendSnapshot) -> None:
-        """Stream the tables as they are at one moment; the log's rest follows from there."""
+        """Stream a consistent snapshot of the tables. Later records follow from the log."""
         database = await self._loop.run_in_executor(None, self._open_reader)
         try:
             position = await self._loop.run_in_executor(None, _begin_snapshot, database)
@@ -412,7 +439,7 @@ def _begin_snapshot(database: Database) -> Position:
 
 
 def _page(rows: Iterable[bytes]) -> tuple[bytes, ...]:
-    """The next rows of a snapshot, about 1 MiB; empty at the end."""
+    """Return about 1 MiB of snapshot rows, or an empty tuple at the end."""
     page: list[bytes] = []
     size = 0
     for row in rows:

@@ -1,10 +1,11 @@
-"""What the primary does away with by itself: values whose time is over, tokens that expired long
-ago. Each pass is a few records like any other: decided on both nodes, then gone from both.
+"""Background removal of expired values and tokens on the primary.
 
-Reads do not rely on this (a value is not found from its deadline on); it is about what lies on the
-disk. The index by expiry (storage/state_tables.py) gives the oldest first, so a pass costs what it does
-away with, and nothing when there is nothing. A pass is bounded, and so is each of its records: many
-values that end together go in turns, between clients' writes.
+Removal uses ordinary replicated writes. Reads do not depend on it, because they already ignore
+expired values. Its purpose is to remove the data from disk.
+
+The expiry index returns the oldest values first, so the cost of a pass is proportional to the work
+it does. Passes and their records are limited in size, so client writes are not delayed when many
+values expire at once.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from secure_store.storage.view import StoreView
 
 log = logging.getLogger(__name__)
 
-EXPIRY_S = 2.0  # between two looks
-BUSY_S = 1.0  # if the last look found more than a pass may do
+EXPIRY_S = 2.0
+BUSY_S = 1.0  # Used when the last pass reached its limit.
 PASS_KEYS = 512
 RECORD_VALUES = 64
 TOKENS_S = 30.0
@@ -39,7 +40,10 @@ TOKENS_BATCH = 100
 
 
 class Sweeper:
-    """Used on the event loop, from where it begins at once."""
+    """Two background tasks that remove expired values and tokens. They start on construction.
+
+    `now_ms` returns the UTC time that decides what has expired.
+    """
 
     def __init__(
         self,
@@ -52,7 +56,6 @@ class Sweeper:
         audit_key: Callable[[str], str],
         now_ms: Callable[[], int] = wall_ms,
     ) -> None:
-        """`now_ms`: by which time things are over (UTC)."""
         self._node_id = node_id
         self._view = view
         self._engine = engine
@@ -66,6 +69,7 @@ class Sweeper:
         ]
 
     async def stop(self) -> None:
+        """Cancel the tasks."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -80,13 +84,14 @@ class Sweeper:
             await asyncio.sleep(BUSY_S if len(found) >= PASS_KEYS else EXPIRY_S)
 
     def _may_write(self) -> bool:
-        """Whether a write would be begun at once: to be tidy is no reason to wait for a replica
-        that is away, or to go on alone."""
+        """Return whether a write would start immediately.
+
+        Cleanup must neither wait for an unreachable replica nor make the primary continue alone.
+        """
         return can_admit(self._engine.state, clock_ms())
 
     async def _expire(self, values: Sequence[tuple[str, int]]) -> bool:
-        """Destroy these; False if that is not possible now. The line that tells of it is part of
-        the record, as that of a client's write is."""
+        """Destroy the given versions in one audited write. Return whether that succeeded."""
         keys = " ".join(self._audit_key(key) for key in dict.fromkeys(key for key, _ in values))
         who = f"node:{self._node_id}"
         told = AuditInfo(self._node_id, "expire", "", keys, "", wall_ms(), who)
@@ -97,7 +102,7 @@ class Sweeper:
         return done
 
     async def _tokens(self) -> None:
-        """Tokens that expired an hour ago are forgotten."""
+        """Periodically revoke tokens that expired more than an hour ago."""
         while True:
             expired = self._view.head_tokens.expired(self._now_ms() - TOKENS_AFTER_MS, TOKENS_BATCH)
             if expired and self._may_write():
@@ -107,10 +112,10 @@ class Sweeper:
             await asyncio.sleep(TOKENS_S)
 
     async def _write(self, write: Write) -> bool:
-        """False: not now. The next look finds what is left."""
+        """Try a write and return whether it succeeded. The next pass retries what remains."""
         try:
             await self._engine.write(write)
         except (WriteRejectedError, OutcomeUnknownError, OperationFailedError) as e:
-            log.debug("what expired goes later: %r", e)
+            log.debug("postponing the removal of expired data: %r", e)
             return False
         return True

@@ -1,9 +1,9 @@
-"""What keeps the two nodes apart: said once, at warning level, on both, where an operator looks.
+"""Reporting of the reason why the two nodes are disconnected.
 
-Many things can: an address, a certificate, a clock, two histories. Whoever notices one says
-`because`; as links come and go in ordinary life, it becomes a line only if the nodes are still
-apart after PATIENCE_S. The line goes to the log, the events and the audit log, where `main.py
-doctor` finds it.
+The cause may be a wrong address, a certificate, a clock or conflicting logs. Any component that
+notices a problem calls `set_reason`. Brief disconnections are normal, so each reason is reported
+once, and only if the nodes stay disconnected for `GRACE_PERIOD_S`. The report goes to the log, the
+event stream and the audit log, where `doctor` finds it.
 """
 
 from __future__ import annotations
@@ -14,20 +14,21 @@ PATIENCE_S = 1.0
 
 
 class Apart:
-    """Used on the event loop. `note(event, details)` makes the lines `apart` and `linked`."""
+    """The source of the `apart` and `linked` events. Use it only on the event loop."""
 
     def __init__(self, note: Callable[[str, str], None]) -> None:
         self._note = note
         self._since_s: float | None = None
         self._said: set[str] = set()
         self.reason = ""
-        """The last one; "" while nothing is wrong."""
+        """The latest reason for the disconnection, or "" while the nodes are connected."""
 
     def because(self, reason: str) -> None:
+        """Record why the nodes are disconnected."""
         self.reason = reason
 
     def look(self, *, is_linked: bool, now_s: float) -> None:
-        """(At every tick.)"""
+        """Report a lasting disconnection or a recovery. The engine calls this on every tick."""
         if is_linked:
             if self._said:
                 self._note("linked", "the nodes reach each other")

@@ -1,5 +1,4 @@
-"""The only file where the rooms meet: what the api asks for, done with engine, view, audit and
-keys."""
+"""The node, which implements the API's operations with the engine, view, audit log and keyring."""
 
 from __future__ import annotations
 
@@ -58,12 +57,12 @@ OPEN_WAIT_S = 1.0
 MAX_SCAN = 2_000
 MAX_DATA_KEYS = 16
 MAX_KNOWN = 4_096
-MAX_SEARCHED = 10_000  # lines of the audit log that one search looks at
+MAX_SEARCHED = 10_000  # The most audit entries that one search examines.
 WARNINGS = frozenset({"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"})
 
 
 class Node:
-    """Implements api.service.Service and engine.Owner."""
+    """One node of the store. It implements `api.service.Service` and `engine.EngineOwner`."""
 
     def __init__(
         self,
@@ -106,9 +105,9 @@ class Node:
         self.outbox = AuditOutbox(config.node_id, audit)
         self._showing = Showing(self, self.events)
         self._other = OtherNode(tls, lambda: state.desired.peer_url or config.replica or "")
-        # Names of keys are for those who may read the log, not for all who may listen to /events.
+        # Explanations name keys, so they go only to the log. Any token may read /events.
         self.lecture = Explainer(log, lambda *_, **__: None)
-        self._known: dict[bytes, Principal] = {}  # by a token's hash; void with any change of one
+        self._known: dict[bytes, Principal] = {}  # By token hash. A revocation clears it.
         self.engine = Engine(
             state,
             self,
@@ -119,7 +118,7 @@ class Node:
         )
 
     def begin(self, agreed: ConservativeClock) -> None:
-        """What goes on by itself, once the engine runs."""
+        """Start re-encryption and expiry. The engine must be running."""
         self.reseal()
         self._sweeper = Sweeper(
             self._config.node_id,
@@ -131,11 +130,14 @@ class Node:
             now_ms=lambda: agreed.update(wall_ms(), clock_ms()),
         )
 
-    # --- who, and may they --------------------------------------------------------------------
+    # Authentication and authorization
 
     def authenticate(self, token: str) -> Principal | None:
-        """Who holds this token; None if nobody may use it. Both hashes are always computed, so that
-        unknown and revoked take the same time."""
+        """Return the principal for a token, or None if the token is not valid.
+
+        On a cache miss, both hashes are always computed, so unknown and revoked tokens take equally
+        long.
+        """
         view = self._view
         digest = plain_hash(token)
         known = self._known.get(digest)
@@ -149,7 +151,7 @@ class Node:
         hashed = token_hash(view.token_key or b"", token)
         found = view.tokens.find(hashed, wall_ms())
         if found is not None and self.engine.state.has_unconfirmed_tail():
-            found = view.head_tokens.find(hashed, wall_ms())  # a revocation may be open: it counts
+            found = view.head_tokens.find(hashed, wall_ms())  # Honor an undecided revocation.
         principal = static or found
         if principal is not None and principal.uses_left < 0:
             if len(self._known) >= MAX_KNOWN:
@@ -158,45 +160,49 @@ class Node:
         return principal
 
     def is_still_valid(self, principal: Principal) -> bool:
-        """Whether an open stream of this principal may go on."""
+        """Return whether the principal's token is still valid, for streams that are open."""
         if not principal.accessor:
             return True
         token = self._view.tokens.by_accessor.get(principal.accessor)
         return token is not None and not (token.expires_ms and wall_ms() >= token.expires_ms)
 
     def allows(self, principal: Principal, verb: Verb, key: str) -> bool:
+        """Return whether the principal may perform `verb` on `key`."""
         allowed = _grants(self._view.policies, principal, verb, key)
-        if (
-            allowed and self.engine.state.has_unconfirmed_tail()
-        ):  # a stricter policy may be open: it counts
+        # After a restart, also honor a stricter policy that is not decided yet.
+        if allowed and self.engine.state.has_unconfirmed_tail():
             return _grants(self._view.head_policies, principal, verb, key)
         return allowed
 
     def tell_stranger(self, action: str) -> None:
+        """Log a request without a valid token."""
         self.lecture.event(f"DENIED nobody: {action} (no valid token)")
 
     def tell_denied(self, principal: Principal, verb: Verb, key: str) -> None:
+        """Log a denial and the rule that caused it."""
         self.lecture.event(
             explain.denied(self._view.policies, principal, verb, key, self.audit_key(key))
         )
 
     def outranks(self, principal: Principal, roles: tuple[str, ...]) -> bool:
-        """Whether these roles may do anything that the principal may not."""
+        """Return whether `roles` allow anything that the principal may not do."""
         policies = self._view.policies
         wanted = policies.compiled(roles)
         bounds = (principal.roles, *principal.ceilings)
         return any(exceeds_permissions(wanted, policies.compiled(bound)) for bound in bounds)
 
     def is_primary_here(self) -> bool:
+        """Return whether this node is the primary, or is new and may become one."""
         return self.engine.state.desired.role is not Role.REPLICA
 
     def primary_url(self) -> str | None:
+        """Return the URL to which a replica redirects writes, if it is known."""
         return self.engine.state.desired.peer_url or self._config.primary
 
-    # --- reads --------------------------------------------------------------------------------
+    # Reads
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
-        """(version, JSON text), or None."""
+        """Return a key's version and JSON text, or None. `version` defaults to the current one."""
         if version is None:
             return self._view.current(key, wall_ms())
         state = self._view.state(key)
@@ -207,12 +213,15 @@ class Node:
         return None if text is None else (version, text)
 
     def is_unsettled(self) -> bool:
-        """Whether a restart leaves anything open (see `settled`)."""
+        """Return whether writes from before a restart are still undecided."""
         return self.engine.state.has_unconfirmed_tail()
 
     async def settled(self, key: str, *, prefix: bool = False) -> None:
-        """Wait, up to 1 s, while a restart leaves open what was last written to this key (or to
-        keys with this prefix); raises OutcomeUnknown if it stays open."""
+        """Wait until writes to this key or prefix from before a restart are decided.
+
+        Raises:
+            OutcomeUnknownError: They are still undecided after one second.
+        """
         state = self.engine.state
         if not state.has_unconfirmed_tail():
             return
@@ -226,8 +235,11 @@ class Node:
     def list_keys(
         self, principal: Principal, prefix: str, after: str, limit: int, *, deleted: bool = False
     ) -> Listing:
-        """Readable keys that the principal may list (`deleted`: and others); `next` says where to
-        go on, if anywhere: it names no other key."""
+        """Return a page of the keys that the principal may list.
+
+        Keys without a readable value are included only if `deleted` is true. The `next` cursor
+        never reveals a key that is not on the page.
+        """
         keys: list[str] = []
         now_ms = wall_ms()
         for scanned, (key, state) in enumerate(self._view.scan(prefix, after), 1):
@@ -237,20 +249,22 @@ class Node:
                 if len(keys) == limit:
                     return Listing(tuple(keys), keys[-1])
                 keys.append(key)
-            elif scanned >= MAX_SCAN:  # a long stretch of deleted or other people's keys
+            elif scanned >= MAX_SCAN:  # End the page after many deleted or hidden keys.
                 return Listing(tuple(keys), seal_cursor(self._view.token_key or b"", key))
         return Listing(tuple(keys), None)
 
     def cursor_key(self, after: str) -> str | None:
-        """The key in a `next` that is no key; None if `after` is none of those."""
+        """Return the key in an encrypted cursor, or None if `after` is not one."""
         return open_cursor(self._view.token_key or b"", after)
 
     def key_state(self, key: str) -> KeyState | None:
+        """Return a key's decided state, or None."""
         return self._view.state(key)
 
     def history(self, key: str) -> tuple[VersionInfo, ...] | None:
+        """Return the retained versions of a key, or None if it was never written."""
         state = self._view.state(key)
-        if state is None or not state.newest.number:  # (it has settings, and was never written)
+        if state is None or not state.newest.number:  # Version 0 only carries settings.
             return None
         now_ms = wall_ms()
         return tuple(
@@ -266,40 +280,43 @@ class Node:
         )
 
     def tokens(self) -> tuple[PutToken, ...]:
+        """Return all stored tokens."""
         return tuple(self._view.tokens.by_accessor.values())
 
     def policies(self) -> dict[str, tuple[Rule, ...]]:
+        """Return the rules of each role."""
         return self._view.policies.roles
 
     def watch_position(self) -> bytes:
-        """Where a watch begins, for who comes back before it has seen an event."""
+        """Return an `id:` event with the current position, so that a new watch can resume."""
         position = self._view.position(self.engine.state.visible_seq)
         return b"" if position is None else b"id: %s\n\n" % event_id(position)
 
     def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None:
-        """What was decided since the event of this id; None if that cannot be told."""
+        """Return the records decided after an event ID, or None if they cannot be replayed."""
         parsed = parse_event_id(last_id)
         if parsed is None:
             return None
         return self._view.decided_after(*parsed, self.engine.state.visible_seq)
 
-    # --- writes -------------------------------------------------------------------------------
+    # Writes
 
     def _is_full(self) -> bool:
         is_short = self._space.is_full(time.monotonic(), is_primary=self.is_primary_here())
         return is_short or self.engine.writer.is_full
 
     def cannot_follow(self) -> bool:
-        """Whether this is a replica without room."""
+        """Return whether this node is a replica that has run out of disk space."""
         return not self.is_primary_here() and self._is_full()
 
     def _refuse_unless_repeated(self, write: plan.Write) -> None:
-        """The repetition of a write that was done must not be told that it was not."""
+        """Reject a write because the disk is full, unless it retries a committed write."""
         again = write.idempotency
         if again is None or self._view.head_cached_response(again.scope_hash) is None:
             raise plan.WriteRejectedError(DISK_FULL, not_primary=False)
 
     async def write(self, write: plan.Write) -> plan.WriteResult:
+        """Perform a write, and wait until it is decided and its audit entry is written."""
         metrics = self.metrics
         metrics.writes += 1
         try:
@@ -323,36 +340,51 @@ class Node:
         return written
 
     async def founded(self) -> None:
-        """The store's first record holds the key of all hashes: wait for it. Raises Rejected."""
+        """Make sure that the cluster exists, because its first record contains the token key.
+
+        Raises:
+            WriteRejectedError: This node cannot bootstrap a cluster now.
+        """
         if self._view.token_key is not None:
             return
-        await self.engine.write(plan.Write((), lambda _: b""))  # a first write founds it
+        # An empty write triggers the bootstrap.
+        await self.engine.write(plan.Write((), lambda _: b""))
         if self._view.token_key is None:
             raise plan.WriteRejectedError("The store is not founded yet", not_primary=False)
 
     def new_token_hash(self, token: str) -> bytes:
+        """Return the hash under which a token is stored."""
         return token_hash(self._view.token_key or b"", token)
 
     def scope_hash(self, principal: Principal, idempotency_key: str) -> bytes:
+        """Return the hash that scopes an idempotency key to a principal."""
         key = self._view.token_key or b""
         scope = principal.name.encode() + b"\0" + idempotency_key.encode()
         return hmac.digest(key, b"idempotency\0" + scope, "sha256")
 
     async def promote(self, *, force: bool) -> PromotionResult:
+        """Promote this node, or raise `PromotionRejectedError`."""
         promotion = await self.engine.promote(force=force)
         if not promotion.ok:
             raise PromotionRefused(promotion)
         return promotion
 
     async def rotate(self, *, master: bool) -> int:
-        """A new data key (and master key): what is sealed from now on is under it, what was sealed
-        before comes under it in the background. Gives its number; raises RotationRefused."""
+        """Rotate the data key, and optionally the master key. Return the new data key's ID.
+
+        Existing rows are re-encrypted in the background.
+
+        Raises:
+            RotationRejectedError: The keys cannot be rotated now.
+        """
         if len(self._keyring.key_ids) >= MAX_DATA_KEYS:
-            raise RotationRefused(f"{MAX_DATA_KEYS} data keys are kept: {typed('doctor')} says why")
+            raise RotationRefused(
+                f"{MAX_DATA_KEYS} data keys are still in use: run {typed('doctor')} to see why"
+            )
         if self._rotating is not None and not self._rotating.done():
-            raise RotationRefused("another one is just being begun")
+            raise RotationRefused("another rotation is in progress")
         self._rotating = asyncio.create_task(self._rotate(master=master), name="rotation")
-        return await asyncio.shield(self._rotating)  # who asked may hang up; it is done whole
+        return await asyncio.shield(self._rotating)  # Finish even if the client disconnects.
 
     async def _rotate(self, *, master: bool) -> int:
         path = self._config.master_key_path
@@ -370,14 +402,14 @@ class Node:
         return number
 
     def reseal(self) -> None:
-        """Bring everything under the newest data key, if anything may not be (also at start)."""
+        """Re-encrypt all rows with the newest data key, if the keyring has older ones."""
         if len(self._keyring.key_ids) == 1:
             return
         job = ReencryptionJob(self._keyring.active_key)
         loop = asyncio.get_running_loop()
 
         def done() -> None:
-            """(Writer's thread.)"""
+            """Retire the old keys. This runs on the writer thread."""
             kept = job.retire(self._keyring, self._config.data_dir)
             loop.call_soon_threadsafe(self._resealed, job, kept)
 
@@ -390,33 +422,35 @@ class Node:
         details = f"{job.reencrypted_rows} rows came under data key {job.target}"
         self.system_note("resealed", f"{details}; older keys are kept: {kept}" if kept else details)
 
-    # --- audit --------------------------------------------------------------------------------
+    # Audit log
 
     def audit_key(self, key: str) -> str:
-        """How a key's name stands in the audit log."""
+        """Return a key's name as the audit log records it: in plaintext or as an HMAC."""
         if not self._hmac_keys or not key:
             return key
         digest = hmac.digest(self._keyring.audit_mac_key, b"key\0" + key.encode(), "sha256")
         return "hmac:" + digest.hex()[:32]
 
     def on_audit_state(self, failure: str | None) -> None:
+        """Report that the audit log has failed, or has recovered if `failure` is None."""
         if failure is None:
-            log.warning("the audit log can be written again")
+            log.warning("the audit log is writable again")
         else:
-            log.error("the audit log cannot be written, requests are refused: %s", failure)
+            log.error("cannot write the audit log, so requests are rejected: %s", failure)
         self.events.publish("audit", failure=failure)
 
     def on_audit_lost(self, what: str) -> None:
+        """Report that an audit file was deleted, replaced or truncated."""
         self.system_note("audit_lost", f"part of the audit log is missing: {what}")
 
     def system_note(self, event: str, details: str) -> None:
-        """Something happened to the pair: log, event stream and audit get it."""
+        """Report a replication event to the log, the event stream and the audit log."""
         log.log(logging.WARNING if event in WARNINGS else logging.INFO, "%s: %s", event, details)
         self.events.publish("pair", what=event, details=details)
         self._file(event, details)
 
     def _file(self, event: str, details: str = "") -> None:
-        """A line of the audit log about the node itself."""
+        """Append an audit entry about the node itself."""
         self.audit.append(
             f"pair.{event}",
             addr="",
@@ -428,35 +462,39 @@ class Node:
         )
 
     def anchors_path(self) -> Path | None:
+        """Return the path of the file with the peer's checkpoints, if it exists."""
         return self.checkpoints.anchors_path()
 
     async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]:
-        """Lines of the audit log after `after_seq`, as they stand in the file."""
+        """Return up to `limit` raw audit lines after entry `after_seq`."""
         path = self._config.audit_files[0]
         return await asyncio.to_thread(read_entries, path, after_seq, limit)
 
     async def search_audit(
         self, text: str, before: int, limit: int
     ) -> tuple[list[bytes], int | None]:
-        """The newest lines before `before` (0: of all) that have `text` in them, and where to look
-        on; None: that was all."""
+        """Search the audit log backward from entry `before`, or from the end if that is 0.
+
+        Returns:
+            The matching lines, and the value of `before` for the next page or None.
+        """
         path, before = self._config.audit_files[0], before or self.audit.seq + 1
         return await asyncio.to_thread(search_entries, path, text, before, limit, MAX_SEARCHED)
 
-    # --- for pages ----------------------------------------------------------------------------
+    # Dashboard
 
     @property
     def audit_seq(self) -> int:
-        """The last line of the audit log."""
+        """The sequence number of the last durable audit entry."""
         return self.audit.seq
 
     def shown(self, subscriber: Subscriber) -> None:
-        """What a page gets first; the rest follows by itself."""
+        """Start sending dashboard events to a new subscriber."""
         self._showing.begin(subscriber)
 
     @contextmanager
     def other_shown(self, subscriber: Subscriber, headers: Mapping[str, str]) -> Iterator[None]:
-        """Meanwhile a page at this node gets what the other node tells its holder, too."""
+        """Relay the peer's dashboard events to a subscriber, using the subscriber's token."""
         following = asyncio.create_task(
             self._other.follow(
                 "/events?kinds=state,lines&here=true", headers["Authorization"], subscriber.put
@@ -469,23 +507,23 @@ class Node:
 
     @property
     def other_id(self) -> str:
-        """The other node's name, as far as it is known."""
+        """The peer's name, or "" if it is not known."""
         return self.engine.state.desired.peer_id
 
     async def ask_other(self, target: str, headers: Mapping[str, str]) -> tuple[int, bytes] | None:
-        """What it answers to a GET with this client's token; None: nothing."""
+        """Forward a GET to the peer with the client's token. Return (status, body) or None."""
         return await self._other.get(target, headers["Authorization"])
 
-    # --- what the engine tells ----------------------------------------------------------------
+    # Callbacks from the engine
 
     def on_reset(self, seq: int) -> None:
-        """A snapshot has replaced everything; it ends at record `seq`."""
+        """Handle the installation of a snapshot up to record `seq`."""
         self.outbox.replaced(seq)
         self.watches.lost()
         self._recheck()
 
     def on_shown(self, changes: tuple[Change, ...], position: Position) -> int:
-        """A record was decided; gives the number of its audit line, if this node is to write it."""
+        """Handle a decided record. Return the sequence number of its audit entry, or 0."""
         if self.lecture.enabled:
             state = self.engine.state
             alone = state.is_primary and (state.degraded or not state.wants_replica)
@@ -498,26 +536,30 @@ class Node:
         return line
 
     def _recheck(self) -> None:
-        """Tokens have been revoked: who holds one is nobody from now on, on open streams too."""
+        """Clear the token cache, and end the streams whose token is no longer valid."""
         self._known.clear()
         for stream in (*self.watches.subscribers, *self.events.subscribers):
             stream.recheck()
 
-    # --- state --------------------------------------------------------------------------------
+    # Status and shutdown
 
     def not_ready_reason(self) -> str | None:
-        if self.cannot_follow():  # its primary waits for as long as this is said
+        """Return the reason why the node cannot serve requests, or None if it is ready."""
+        if self.cannot_follow():  # The primary polls for this reason before it reconnects.
             return DISK_FULL
         reason = report.not_ready_because(self.engine.state, self.audit.unavailable_reason())
         return reason or (DISK_FULL if self._is_full() else None)
 
     def is_degraded(self) -> bool:
+        """Return whether this is a primary whose replica is not in step."""
         return self.engine.state.degraded
 
     def replication(self) -> dict[str, object]:
+        """Return the body of `GET /replication`."""
         return report.replication(self.engine.state, self._config, self.engine.apart.reason)
 
     def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
         anchored = self.checkpoints.anchored
         return {
             "id": self._config.node_id,
@@ -535,10 +577,12 @@ class Node:
         }
 
     def metrics_json(self) -> dict[str, object]:
+        """Return the metrics as a dictionary."""
         self._gather()
         return self.metrics.as_json()
 
     def metrics_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
         self._gather()
         return self.metrics.as_prometheus()
 
@@ -553,16 +597,16 @@ class Node:
         self.metrics.links = self.engine.links.made
 
     async def hand_over(self) -> None:
-        """Take no more writes; seal for an in-step replica."""
+        """Stop accepting writes, and hand over to the replica if it is in step."""
         self._file("stopping")
         try:
             async with asyncio.timeout(1.5):
                 await self.engine.leave()
         except TimeoutError:
-            log.warning("the replica did not take the seal in time")
+            log.warning("the replica did not acknowledge the handover in time")
 
     async def stop(self) -> None:
-        """Write down what is left, let go."""
+        """Stop all background work, and flush the database and the audit log."""
         await self.engine.stop()
         if self._sweeper is not None:
             await self._sweeper.stop()
@@ -572,7 +616,7 @@ class Node:
 
 
 def _grants(policies: PolicySet, principal: Principal, verb: Verb, key: str) -> bool:
-    """A token may do what its roles may, and what made it (and so on up) may."""
+    """Return whether the token's own roles and those of all its ancestors allow the request."""
     return policies.allows(principal.roles, verb, key) and all(
         policies.allows(roles, verb, key) for roles in principal.ceilings
     )

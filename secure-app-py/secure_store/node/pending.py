@@ -1,4 +1,4 @@
-"""Who waits for an answer of the pair machine, and what is said when it comes."""
+"""Futures for the requests that wait for the replication state machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BARRIER_S = 1.5
 
 
 class _Begun:
-    """A write on its way: its plan once it is admitted, and who waits for it."""
+    """A write, its future and, once it is admitted, its plan."""
 
     __slots__ = ("future", "planned", "write")
 
@@ -25,7 +25,7 @@ class _Begun:
 
 
 class _Barrier(NamedTuple):
-    """An answer that rests on undecided writes: it waits until `seq` is decided."""
+    """A response that depends on undecided writes, and is withheld until `seq` is decided."""
 
     seq: int
     request: int
@@ -34,7 +34,7 @@ class _Barrier(NamedTuple):
 
 
 class Waiting:
-    """Requests by number. Used on the event loop."""
+    """The pending requests, by request number. Use it only on the event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -49,42 +49,49 @@ class Waiting:
         return self._requests
 
     def write(self, write: plan.Write) -> tuple[int, asyncio.Future[plan.WriteResult]]:
-        """A write has come: its number, and what to wait for."""
+        """Register a write, and return its request number and future."""
         request = self._next()
         future: asyncio.Future[plan.WriteResult] = self._loop.create_future()
         self._writes[request] = _Begun(write, future)
         return request, future
 
     def promotion(self) -> tuple[int, asyncio.Future[PromotionResult]]:
+        """Register a promotion, and return its request number and future."""
         request = self._next()
         future = self._promotions[request] = self._loop.create_future()
         return request, future
 
     def leave(self) -> tuple[int, asyncio.Future[None]]:
+        """Register a shutdown, and return its request number and future."""
         request = self._next()
         future = self._leaving[request] = self._loop.create_future()
         return request, future
 
-    # --- plans --------------------------------------------------------------------------------
+    # Planning
 
     def asked(self, request: int) -> plan.Write:
+        """Return the write with this request number."""
         return self._writes[request].write
 
     def planned(self, request: int, planned: plan.WritePlan) -> None:
+        """Store the plan of an admitted write."""
         self._writes[request].planned = planned
 
     def after(self, seq: int, shown_seq: int, request: int, error: Exception | None) -> None:
-        """An answer that rests on undecided writes waits until they are decided."""
+        """Complete a write that changed nothing, once the records that it saw are decided.
+
+        Responding earlier could reveal a write that is never decided.
+        """
         barrier = _Barrier(seq, request, error, time.monotonic())
         if seq <= shown_seq:
             self._pass(barrier)
         else:
             self._barriers.append(barrier)
 
-    # --- answers ------------------------------------------------------------------------------
+    # Completion
 
     def shown(self, seq: int) -> None:
-        """Everything up to `seq` is decided."""
+        """Release the responses that were waiting for records up to `seq`."""
         while self._barriers and self._barriers[0].seq <= seq:
             self._pass(self._barriers.popleft())
 
@@ -98,7 +105,7 @@ class Waiting:
             begun.future.set_result(_written(begun.planned, degraded=False, line=0))
 
     def answer(self, fx: Effects, lines: dict[int, int]) -> None:
-        """What the machine has decided; `lines`: the audit line of each record that has one."""
+        """Complete the requests that `effects` settle. `audit_seqs` maps records to entries."""
         for done in fx.done:
             begun = self._writes.pop(done.request)
             if begun.planned is not None and not begun.future.done():
@@ -129,17 +136,17 @@ class Waiting:
             begun.future.set_exception(error)
 
     def give_up(self, reason: str) -> None:
-        """Nobody waits any longer for a write; each may still be decided."""
+        """Fail all pending writes with an unknown outcome. They may still be decided later."""
         for begun in self._writes.values():
             if not begun.future.done():
                 begun.future.set_exception(plan.OutcomeUnknownError(reason))
 
     def tick(self) -> None:
-        """Time passed: what rests on others for too long is given up."""
+        """Time out responses that have waited too long for other writes."""
         self._fail_barriers(time.monotonic() - BARRIER_S)
 
     def _fail_barriers(self, older_than_s: float) -> None:
-        """What these answers rest on is not decided in time. They changed nothing: say so."""
+        """Reject withheld responses. These writes changed nothing, so the rejection is definite."""
         while self._barriers and self._barriers[0].since_s <= older_than_s:
             late = plan.WriteRejectedError("Replica did not confirm in time", not_primary=False)
             self._fail(self._barriers.popleft().request, late)

@@ -1,4 +1,4 @@
-"""What a node says of itself: readiness, the pair's state, gauges."""
+"""The node's readiness, replication status and gauges."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from secure_store.core.pair import PairState, Phase
 
 
 def not_ready_because(state: PairState, audit_failure: str | None) -> str | None:
-    """What a client's request would meet here now; None: an answer."""
+    """Return the reason why the node cannot serve requests, or None if it is ready."""
     now_ms = time.monotonic_ns() // 1_000_000
     if audit_failure is not None:
         return f"audit log: {audit_failure}"
@@ -22,16 +22,16 @@ def not_ready_because(state: PairState, audit_failure: str | None) -> str | None
             if reason := rejection_reason(state, now_ms):
                 return reason
             if state.degraded and now_ms < state.connect_deadline_ms:
-                return "a link to the replica is being made"
+                return "connecting to the replica"
         case Role.REPLICA if state.visible_seq == 0:
-            return "nothing has come from the primary yet"
+            return "no data has been received from the primary yet"
         case Role.UNJOINED if not state.may_bootstrap:
-            return "the primary has not been met yet"
+            return "waiting for the primary to connect"
     return None
 
 
 def replication(state: PairState, config: Config, apart: str) -> dict[str, object]:
-    """GET /replication. `apart`: what keeps the two nodes apart, "" for nothing."""
+    """Return the body of `GET /replication`. `disconnect_reason` is "" while connected."""
     session = state.session
     mine = state.desired
     contact = state.last_contact_ms
@@ -61,7 +61,7 @@ def replication(state: PairState, config: Config, apart: str) -> dict[str, objec
 
 
 def gauges(state: PairState) -> dict[str, int]:
-    """The pair machine's part of the metrics."""
+    """Return the gauges that describe the replication state."""
     return {
         "last_seq": state.last.seq,
         "shown_seq": state.visible_seq,

@@ -1,1 +1,1 @@
-"""Talks to the other node, over mutually authenticated TLS."""
+"""Networking: TLS, the listening socket and connections to the peer."""

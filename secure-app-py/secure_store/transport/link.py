@@ -1,8 +1,13 @@
-"""The stream between the two nodes: a link of nodekit's over mutually authenticated TLS.
+"""The replication link between the two nodes, over mutual TLS.
 
-The primary dials, both talk. What is added here: only a pinned certificate is let in; nothing is
-lost within a link (one that cannot take a message ends, whatever was under way on it is void, and
-the machine starts over on the next); and both nodes learn what keeps them apart (node/link_monitor.py).
+The primary dials, and both nodes send messages. This module adds three things to nodekit's peer
+connections:
+
+* Only peers with a pinned certificate are accepted.
+* A link never drops a message. If it cannot queue one, it closes, and the state machine starts over
+  on the next link.
+* Both nodes learn why a connection fails (see `node/link_monitor.py`). The reasons are written to
+  the audit log, so their wording is stable.
 """
 
 from __future__ import annotations
@@ -37,39 +42,42 @@ PEER_PATH = "/peer/stream"
 NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"
 ITSELF = "This is the node itself"
 BREAKS = "the connection breaks"
-MAX_REFUSED = 64  # hosts whose certificate was refused lately
-CLOSE_S = 0.5  # for what is queued on a link that is closed
+MAX_REFUSED = 64  # How many hosts' certificate errors are remembered.
+CLOSE_S = 0.5  # Time to flush a closing link.
 PROBE_S = 0.5
-# How TLS says that a certificate is not taken (RFC 8446, section 6.2), in OpenSSL's words.
+# OpenSSL's names for the TLS alerts that reject a certificate (RFC 8446, section 6.2).
 _DISTRUST = ("UNKNOWN_CA", "CERTIFICATE", "DECRYPT_ERROR")
 
 
 class AuditCheckpoint(msgspec.Struct, frozen=True, tag="audit_head"):
-    """The end of the sender's audit chain, for safe keeping; `public_key` is pinned at first
-    sight."""
+    """A signed checkpoint of the sender's audit log. The receiver pins the first `public_key`."""
 
     head: Checkpoint
     public_key: str
 
 
 class _Closing(msgspec.Struct, frozen=True, tag="closing"):
-    """The last message of a link."""
+    """The last message on a link, with the reason for closing it."""
 
     why: str
 
 
 class _Life(msgspec.Struct, frozen=True):
-    """Names one run of a node: who dials itself is told, and a third node displaces nobody."""
+    """A random name for one run of a node.
+
+    It lets a node detect that it has dialed itself, and keeps a third node from displacing the
+    peer's link.
+    """
 
     name: str
 
 
 class _Refusal(msgspec.Struct):
-    """What a node says to who is none of its peers."""
+    """The error response that a node sends to a client that is not its peer."""
 
     error: str = ""
     detail: str = ""
-    reason: str = ""  # why it is not ready
+    reason: str = ""  # From /readyz.
 
 
 Wire = Message | AuditCheckpoint
@@ -78,15 +86,18 @@ _Link = connections.Link[str | None, _Life, Wire | _Closing]
 
 @dataclass(slots=True)
 class _Open:
-    """What is known of a link that is up."""
+    """Bookkeeping for an open link."""
 
-    number: int  # names it for the machine; never reused
-    other: str  # where the other node is: the URL that was dialed, or the host that it came from
-    why: str = ""  # it is closed because of this
+    number: int  # Identifies the link to the state machine. Never reused.
+    other: str  # The URL that was dialed, or the host that connected.
+    why: str = ""  # Set once the link is closing.
 
 
 class Links:
-    """All connections to the other node. Everything is called on the node's event loop."""
+    """The links to the peer. Use it only on the event loop.
+
+    While `is_full()` returns True, this node rejects its primary and reports a full disk.
+    """
 
     def __init__(
         self,
@@ -98,7 +109,6 @@ class Links:
         on_frame: Callable[[int, Sequence[Wire]], None],
         is_full: Callable[[], bool] = lambda: False,
     ) -> None:
-        """While `is_full()`, this node is away for its primary, which is told why."""
         self._is_full = is_full
         self._tls = tls
         self._apart = apart
@@ -123,34 +133,33 @@ class Links:
         )
         self.flush = self._links.flush
         self._open: dict[_Link, _Open] = {}
-        self._usable: dict[int, _Link] = {}  # by number: up, and not being closed
-        self._refused: dict[str, str] = {}  # host -> what was wrong with its certificate
+        self._usable: dict[int, _Link] = {}  # Open links that are not closing, by number.
+        self._refused: dict[str, str] = {}  # By host.
         self._target: str | None = None
         self._is_stopped = False
-        self.made = 0  # the number of the newest
+        self.made = 0  # Also the number of the newest link.
 
-    # --- what the engine asks for -----------------------------------------------------------------
+    # Interface for the engine
 
     def dial(self, url: str | None) -> None:
-        """Keep a link to `url`; None: to nobody."""
+        """Keep a link to `url` open, or stop dialing if `url` is None."""
         if url != self._target and not self._is_stopped:
             self._target = url
             self._links.connect({None: url} if url else {})
 
     def send(self, number: int, message: Wire) -> None:
-        """Queue a message, for `flush` or the end of this turn; nothing happens if the link is
-        gone."""
+        """Queue a message until `flush` or the end of the loop iteration. Ignore a closed link."""
         link = self._usable.get(number)
         if link is not None and not link.send(message):
             self.close(number, "the link does not keep up")
 
     async def drained(self, number: int) -> bool:
-        """Wait until the link has room for more; False: it is gone."""
+        """Wait until the link can take more data. Return False if it has closed."""
         link = self._usable.get(number)
         return link is not None and await link.drained()
 
     def close(self, number: int, why: str) -> None:
-        """Close once what is queued has been written; the other side is told why."""
+        """Send the reason to the peer, and close the link after flushing it."""
         self._apart.because(why)
         link = self._usable.pop(number, None)
         if link is not None:
@@ -160,18 +169,20 @@ class Links:
             asyncio.get_running_loop().call_later(CLOSE_S, link.stream.abort)
 
     async def stop(self) -> None:
-        """Write what is queued (0.2 s at most), then close everything."""
+        """Flush queued messages for up to 0.2 s, then close all links."""
         self._is_stopped = True
         self._usable.clear()
         await self._links.stop()
 
-    # --- a link's life ----------------------------------------------------------------------------
+    # Link lifecycle
 
     async def accept(
         self, request: web.BaseRequest, on_ended: Callable[[], object] = lambda: None
     ) -> web.StreamResponse:
-        """The handler of the peer's route: only a pinned client certificate gets past it.
-        `on_ended` follows a connection that was upgraded, however that has ended."""
+        """Handle an incoming peer connection, which must present a pinned client certificate.
+
+        `on_ended` is called when an upgraded connection ends, for whatever reason.
+        """
         ssl_object = request.get_extra_info("ssl_object")
         shown = ssl_object.getpeercert(True) if ssl_object is not None else None
         host = request.remote or ""
@@ -234,11 +245,14 @@ class Links:
         self._apart.because(known.why or f"the link with {known.other} has ended")
         self._on_down(known.number)
 
-    # --- why there is none ------------------------------------------------------------------------
+    # Diagnosing connection failures
 
     async def _diagnose(self, url: str, error: Exception) -> None:
-        """An attempt has failed. A node that does not take our certificate breaks the connection
-        off without a word; without one we are any client, and are told."""
+        """Find out why a connection attempt failed, and report it.
+
+        A node that rejects our certificate drops the connection without an explanation. We then
+        reconnect without a certificate, as an ordinary client, to receive its error response.
+        """
         why = _why(error)
         if not why:
             said = await self._ask(url + PEER_PATH)
@@ -248,7 +262,7 @@ class Links:
         self._apart.because(f"cannot {verb} {url}: {why}")
         if is_distrusted:
             await asyncio.to_thread(_send_alert, url, self._tls.stranger)
-        while why == DISK_FULL:  # each attempt would cost it an audit line, a probe does not
+        while why == DISK_FULL:  # Poll /readyz, because each link attempt costs an audit entry.
             await asyncio.sleep(PROBE_S)
             why = (await self._ask(url + "/readyz")).reason
 
@@ -261,13 +275,15 @@ class Links:
             ):
                 return msgspec.json.decode(await response.read(), type=_Refusal)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as e:
-            log.debug("%s does not say why: %r", url, e)
+            log.debug("cannot get a reason from %s: %r", url, e)
             return _Refusal()
 
     def on_broken_handshake(self, host: str, error: Exception) -> None:
-        """Somebody from there came no further than TLS; if it was the other node, this is why the
-        two are apart. A connection that merely ends says nothing of certificates: so do all those
-        that were given up during a partition, and arrive when it heals."""
+        """Record a failed incoming TLS handshake if it points to a certificate problem.
+
+        A connection that simply closes is ignored. Attempts that timed out during a partition
+        arrive like that when the network recovers.
+        """
         alert = str(getattr(error, "reason", "")).partition("_ALERT_")[2]
         if isinstance(error, ssl.SSLCertVerificationError):
             self._refuse(host, error.verify_message)
@@ -278,7 +294,7 @@ class Links:
             )
 
     def _refuse(self, host: str, why: str) -> None:
-        """Remember what is wrong with the certificate that came from there, to tell it."""
+        """Remember why a host's certificate was rejected, so that the host can ask for it."""
         self._apart.because(f"the certificate of the node from {host} is refused: {why}")
         if len(self._refused) >= MAX_REFUSED:
             self._refused.clear()
@@ -286,8 +302,10 @@ class Links:
 
 
 def _send_alert(url: str, context: ssl.SSLContext) -> None:
-    """Refuse a node's certificate once more, on a blocking socket: the event loop hangs up without
-    sending the alert of TLS, by which that node learns of it."""
+    """Reject a node's certificate again on a blocking socket, so that it gets the TLS alert.
+
+    The event loop closes a failed handshake without sending the alert.
+    """
     where = parse_address(url.removeprefix("https://"))
     try:
         with socket.create_connection(
@@ -296,15 +314,18 @@ def _send_alert(url: str, context: ssl.SSLContext) -> None:
             with suppress(ssl.SSLCertVerificationError):
                 context.wrap_socket(plain.dup()).close()
             plain.shutdown(socket.SHUT_WR)
-            plain.recv(65_536)  # unread bytes would turn the close into a reset
+            plain.recv(65_536)  # Closing with unread data would send a TCP reset.
     except OSError as e:
-        log.debug("%s was not told of its certificate: %r", url, e)
+        log.debug("cannot send the certificate alert to %s: %r", url, e)
 
 
 def reachable(url: str, other: str) -> str:
-    """Where a node is that says it is at `url`. One that listens on every address of its machine
-    (or on its own loopback, behind something that forwards) does not know how it looks from here:
-    it is at the URL that was dialed, or at that port of the host that it came from (`other`)."""
+    """Return the URL at which this node can reach a peer that advertises `url`.
+
+    A node that listens on a wildcard address, or on loopback behind a port forwarder, does not know
+    its external address. In that case, use `peer`: the URL that was dialed, or the host that
+    connected, with the advertised port.
+    """
     try:
         said = parse_address(url.removeprefix("https://"))
         if other.startswith("https://"):
@@ -318,13 +339,13 @@ def reachable(url: str, other: str) -> str:
 
 
 def _plain(host: str) -> str:
-    """An IPv4 address as such, also if it came to a socket of both kinds."""
+    """Convert an IPv4-mapped IPv6 address from a dual-stack socket to plain IPv4."""
     mapped = getattr(ipaddress.ip_address(host), "ipv4_mapped", None)
     return str(mapped or host)
 
 
 def _why(e: Exception) -> str:
-    """Why a node is not reached, in words; "" if it can only be asked."""
+    """Describe a connection error, or return "" if only the peer knows the cause."""
     match e:
         case connections.UpgradeError(status="403"):
             return ""
@@ -340,7 +361,7 @@ def _why(e: Exception) -> str:
             return "" if "_ALERT_" in str(e) else f"no TLS: {e}"
         case ConnectionResetError() | ConnectionAbortedError() | BrokenPipeError():
             return ""
-        case ConnectionRefusedError():  # Windows has other numbers for it, which have no words
+        case ConnectionRefusedError():  # On Windows, os.strerror() has no text for this code.
             return "Connection refused"
         case TimeoutError():
             return "it does not answer"

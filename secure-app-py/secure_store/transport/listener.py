@@ -1,10 +1,10 @@
-"""Accepts connections, and looks at the first byte before TLS does.
+"""The TCP listener, which inspects the first byte of a connection before starting TLS.
 
-A client that speaks plain HTTP to this port would otherwise see its connection end without a word.
-The byte is peeked at, not taken: the TLS layer finds the stream as it came. Where the event loop
-cannot watch a socket (Windows' own loop), a read of no bytes waits for the first one.
+This lets the node send an error response to a client that uses plain HTTP, instead of silently
+dropping the connection. The byte is read with `MSG_PEEK`, so the TLS layer still receives it. On
+event loops without `add_reader`, such as Windows' proactor loop, a zero-length read waits for it.
 
-The TLS context is asked for at each connection: it changes when the certificate is renewed.
+The TLS context is fetched for each connection, because it changes when the certificate is renewed.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ log = logging.getLogger(__name__)
 
 FIRST_BYTE_S = 10.0
 HANDSHAKE_S = 10.0
-MAX_STRANGERS = 1_000  # connections whose handshake is not done
+MAX_STRANGERS = 1_000
 ACCEPT_AT_ONCE = 64
-_TLS_HANDSHAKE = 0x16  # RFC 8446, section 5.1: the first record's type
+_TLS_HANDSHAKE = 0x16  # The content type of the first TLS record (RFC 8446, section 5.1).
 _BODY = b'{"error":"Client sent an HTTP request to an HTTPS server"}'
 PLAIN_ANSWER = (
     b"HTTP/1.1 400 Bad Request\r\nServer: secure-store\r\nContent-Type: application/json\r\n"
@@ -33,7 +33,7 @@ PLAIN_ANSWER = (
 
 
 class Listener:
-    """Makes TLS connections of those that come. `on_broken(host, error)`: a handshake failed."""
+    """An acceptor of TLS connections that limits the number of unfinished handshakes."""
 
     def __init__(
         self,
@@ -47,13 +47,13 @@ class Listener:
         self._accepting: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
-        self._greeting: dict[asyncio.Task[None], None] = {}  # the oldest first
+        self._greeting: dict[asyncio.Task[None], None] = {}  # An ordered set, oldest first.
         self._pausing: asyncio.TimerHandle | None = None
 
     async def accept(
         self, listening: socket.socket, factory: ProtocolFactory, _: ssl.SSLContext | None
     ) -> Callable[[], None]:
-        """Begin, as the front asks for it; gives what ends it."""
+        """Start accepting connections for `HttpServer`, and return a function that stops it."""
         self._listening, self._factory = listening, factory
         try:
             self._loop.add_reader(self._listening, self._accept)
@@ -62,7 +62,7 @@ class Listener:
         return self.close
 
     def close(self) -> None:
-        """Accept nobody any more (more than once is as good)."""
+        """Stop accepting, and drop unfinished handshakes. This method is idempotent."""
         if self._accepting is not None:
             self._accepting.cancel()
         else:
@@ -80,7 +80,7 @@ class Listener:
                 connection, _ = self._listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
-            except OSError as e:  # out of file descriptors: those who are here go first
+            except OSError as e:  # Out of file descriptors. Pause to serve existing connections.
                 log.error("cannot accept connections: %s", e)
                 self._loop.remove_reader(self._listening)
                 self._pausing = self._loop.call_later(1.0, self._again)
@@ -90,7 +90,7 @@ class Listener:
             self._look(connection)
 
     def _make_room(self) -> None:
-        """Who has been silent longest goes, else who is longest at his handshake."""
+        """At the limit, drop the oldest silent connection, or else the oldest handshake."""
         if len(self._silent) + len(self._greeting) < self._most:
             return
         if self._silent:
@@ -103,7 +103,7 @@ class Listener:
             try:
                 connection, _ = await self._loop.sock_accept(self._listening)
             except ConnectionError as e:
-                log.debug("a client was gone before it was accepted: %s", e)
+                log.debug("a client disconnected before it was accepted: %s", e)
             except OSError as e:
                 log.error("cannot accept connections: %s", e)
                 await asyncio.sleep(1.0)
@@ -118,10 +118,10 @@ class Listener:
             async with asyncio.timeout(FIRST_BYTE_S):
                 await self._loop.sock_recv(connection, 0)
             first = connection.recv(1, socket.MSG_PEEK)
-        except BlockingIOError:  # a loop on which that read does not wait: TLS has to judge
+        except BlockingIOError:  # The zero-length read did not wait, so let TLS decide.
             first = bytes((_TLS_HANDSHAKE,))
         except OSError as e:
-            log.debug("a client said nothing: %s", e)
+            log.debug("a client sent no data: %s", e)
         except asyncio.CancelledError:
             connection.close()
             raise
@@ -134,7 +134,7 @@ class Listener:
         self._loop.add_reader(self._listening, self._accept)
 
     def _look(self, connection: socket.socket) -> None:
-        """Hand over, refuse, or wait for the first byte."""
+        """Start TLS or reject the connection, depending on its first byte, or wait for it."""
         try:
             first = connection.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
@@ -154,11 +154,11 @@ class Listener:
     def _refuse(self, connection: socket.socket, first: bytes) -> None:
         try:
             if first:
-                connection.recv(65_536)  # unread bytes would turn the close into a reset
-            if first.isalpha():  # a method's name
+                connection.recv(65_536)  # Closing with unread data would send a TCP reset.
+            if first.isalpha():  # It looks like an HTTP method.
                 connection.send(PLAIN_ANSWER)
         except OSError as e:
-            log.debug("a client that spoke no TLS is gone: %s", e)
+            log.debug("a non-TLS client disconnected: %s", e)
         connection.close()
 
     def _forget(self, connection: socket.socket) -> None:

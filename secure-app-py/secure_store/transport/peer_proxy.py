@@ -1,5 +1,7 @@
-"""The other node, asked for who looks at this one's page: with his own token, so nobody learns more
-this way than by asking there. It has to show a pinned certificate before it gets one.
+"""A proxy that lets this node's dashboard show data from the peer.
+
+Requests carry the dashboard user's own token, so the proxy grants no additional access. The peer
+must present a pinned certificate before it receives the token.
 """
 
 from __future__ import annotations
@@ -13,12 +15,12 @@ import aiohttp
 from secure_store.transport.tls import Tls
 
 ANSWER_S = 5.0
-SILENT_S = 40.0  # it says something every 15 s
+SILENT_S = 40.0  # The peer sends a keep-alive every 15 s.
 AGAIN_S = 2.0
 
 
 class OtherNode:
-    """`url()`: where it is, "" if there is none."""
+    """An HTTP client for the peer. `url()` returns the peer's URL, or "" if there is none."""
 
     def __init__(self, tls: Tls, url: Callable[[], str]) -> None:
         self._tls = tls
@@ -26,7 +28,7 @@ class OtherNode:
         self._session: aiohttp.ClientSession | None = None
 
     async def get(self, target: str, authorization: str) -> tuple[int, bytes] | None:
-        """Its answer; None: there is none."""
+        """Send a GET, and return the status and body, or None if the peer is unreachable."""
         try:
             async with self._ask(target, authorization, ANSWER_S, ANSWER_S) as answer:
                 return answer.status, await answer.read()
@@ -34,14 +36,14 @@ class OtherNode:
             return None
 
     async def follow(self, target: str, authorization: str, take: Callable[[bytes], None]) -> None:
-        """Give every event of a stream there to `take`, also of the next one, until cancelled."""
+        """Pass each event of a stream to `on_event`, and reconnect until canceled."""
         while True:
             try:
                 async with self._ask(target, authorization, None, SILENT_S) as answer:
                     if answer.status == 200:
                         await _events(answer.content, take)
             except (aiohttp.ClientError, OSError, TimeoutError, ValueError):
-                pass  # it is away: this node's own state says so
+                pass  # This node's own status already reports the unreachable peer.
             await asyncio.sleep(AGAIN_S)
 
     @asynccontextmanager
@@ -60,6 +62,7 @@ class OtherNode:
             yield answer
 
     async def stop(self) -> None:
+        """Close the HTTP session."""
         if self._session is not None:
             await self._session.close()
 

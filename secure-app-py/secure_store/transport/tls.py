@@ -1,11 +1,12 @@
-"""TLS: one certificate for clients and for the other node, and the pins by which peers know each
-other.
+"""TLS contexts, certificate pinning and certificate generation.
 
-Peers do not trust an authority: each holds the set of certificates that the other may present
-(by default its own, which both use in the seed's set-up; two during a rotation). OpenSSL verifies
-the chain up to one of those (a leaf may be its own anchor), and then the very certificate is
-compared. The host name is not compared: a pinned certificate says more, and the seed's has no name
-in it.
+A node uses one certificate for clients and for its peer. Peers do not rely on a certificate
+authority. Each node pins the set of certificates that the other may present. By default that is its
+own certificate, which both nodes share in the walkthrough. During a renewal, there are two.
+
+OpenSSL verifies the chain up to a pinned certificate, which may be the leaf itself. The leaf is
+then compared with the pins. Host names are not checked, because a pin is stricter and the
+walkthrough's certificate contains no name.
 """
 
 from __future__ import annotations
@@ -36,14 +37,18 @@ from secure_store.vendor.nodekit.config.tls import (
 from secure_store.vendor.nodekit.system.files import FileLock, is_private, unlink, write_private
 
 VALID_DAYS = 825
-TLS_12_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"  # (1.3 has its own) forward secret, authenticated
-# What OpenSSL says, by the kinds of the two.
+# Forward-secret AEAD ciphers. TLS 1.3 has its own list.
+TLS_12_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
+# OpenSSL's reasons for a key that does not match the certificate, depending on the key types.
 _ANOTHER_KEY = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 
 
 class _Loaded(NamedTuple):
-    """What was made of the files, whole: a context keeps the certificate of each kind of key that
-    it was ever given, so new files need new ones."""
+    """The contexts and pins built from one version of the certificate files.
+
+    A reload creates new contexts, because OpenSSL keeps one certificate per key type and would go
+    on presenting an old one.
+    """
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -53,8 +58,7 @@ class _Loaded(NamedTuple):
 
 
 class Tls:
-    """The two contexts and the pins, for new connections; `reload_if_changed` takes changed files
-    over."""
+    """The node's current TLS contexts and pinned certificates."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -62,26 +66,30 @@ class Tls:
 
     @property
     def server(self) -> ssl.SSLContext:
-        """Asks for a client's certificate; one is required on the peer's route, see is_peer."""
+        """The server context. A client certificate is optional, except on the peer's route."""
         return self._loaded.server
 
     @property
     def client(self) -> ssl.SSLContext:
+        """The client context for connecting to the peer with this node's certificate."""
         return self._loaded.client
 
     @property
     def stranger(self) -> ssl.SSLContext:
-        """A client's that shows no certificate."""
+        """A client context that verifies the peer but presents no certificate."""
         return self._loaded.stranger
 
     def is_peer(self, certificate: bytes | None) -> bool:
-        """Whether this (DER, already verified by OpenSSL) is one of the pinned certificates."""
+        """Return whether a DER certificate, already verified by OpenSSL, is pinned."""
         return certificate is not None and sha256(certificate).digest() in self._loaded.pins
 
     def reload_if_changed(self) -> bool:
-        """Take over changed files; False if nothing changed. Raises ConfigError, and changes
-        nothing, if the new ones cannot be used (they may be half written: the next look tries
-        again)."""
+        """Reload the certificate files if they have changed, and return whether they had.
+
+        Raises:
+            ConfigError: The new files are unusable, perhaps because they are still being written.
+                The old contexts stay in use, and the next call tries again.
+        """
         if _stamp(self._config) == self._loaded.stamp:
             return False
         loaded = _load(self._config)
@@ -92,14 +100,14 @@ class Tls:
 
 
 def _load(config: Config) -> _Loaded:
-    """Raises ConfigError."""
+    """Build the contexts from the configured files, or raise `ConfigError`."""
     stamp = _stamp(config)
     pins = _pins(config)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_OPTIONAL
     client, stranger = (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2))
     for context in (client, stranger):
-        context.check_hostname = False  # pinned instead
+        context.check_hostname = False  # The certificate is pinned instead.
         context.verify_mode = ssl.CERT_REQUIRED
     for context in (server, client, stranger):
         context.minimum_version = (
@@ -114,25 +122,25 @@ def _load(config: Config) -> _Loaded:
 
 
 def _stamp(config: Config) -> tuple[object, ...]:
-    """Tells whether a file was written or replaced. Raises ConfigError."""
+    """Return a value that changes whenever a certificate file is modified or replaced."""
     found: list[object] = []
     for path in (config.cert, config.key, *config.peer_certs):
         try:
             seen = path.stat()
         except OSError as e:
             raise ConfigError(f"certificate {path}: {e.strerror}") from None
-        if not stat.S_ISREG(seen.st_mode):  # reading a pipe would wait for ever
+        if not stat.S_ISREG(seen.st_mode):  # Reading a pipe could block forever.
             raise ConfigError(f"certificate {path}: not a file")
         found.append((seen.st_mtime_ns, seen.st_size, seen.st_ino))
     return tuple(found)
 
 
 class _Encrypted(Exception):
-    """OpenSSL would ask for a pass phrase: at the terminal, while nothing else happens."""
+    """Raised instead of letting OpenSSL block the event loop with a passphrase prompt."""
 
 
 def _take(context: ssl.SSLContext, cert: Path, key: Path) -> str:
-    """Load a certificate and its key; gives what is wrong, or ""."""
+    """Load a certificate and its key. Return a description of the problem, or ""."""
 
     def ask() -> str:
         raise _Encrypted
@@ -140,17 +148,22 @@ def _take(context: ssl.SSLContext, cert: Path, key: Path) -> str:
     try:
         load_certificate(context, cert, key, password=ask)
     except _Encrypted:
-        return f"the key is encrypted: openssl pkey -in {key} -out <a file of mode 0600>"
+        return (
+            f"the key is encrypted; decrypt it with: openssl pkey -in {key} -out <file of "
+            "mode 0600>"
+        )
     except OSError as e:
         is_another = isinstance(e, ssl.SSLError) and e.reason in _ANOTHER_KEY
-        return "the key is not this certificate's" if is_another else describe_load_error(e)
+        return "the key does not match the certificate" if is_another else describe_load_error(e)
     return ""
 
 
 def _pins(config: Config) -> dict[bytes, bytes]:
-    """SHA-256 -> DER of each certificate that the other node may present: all that stand in the
-    --peer_cert files (old and new during a renewal), but for authorities that signed one of them;
-    else the own one."""
+    """Map the SHA-256 of each pinned certificate to its DER encoding.
+
+    All certificates in the `--peer_cert` files are pinned, except CAs that issued another one in
+    the same file. Without that flag, the node's own certificate is pinned.
+    """
     pins = {}
     for path in config.peer_certs or (config.cert,):
         try:
@@ -167,7 +180,7 @@ def _pins(config: Config) -> dict[bytes, bytes]:
 
 
 def _has_signed(authority: x509.Certificate, other: x509.Certificate) -> bool:
-    """Whether it issued another certificate than itself."""
+    """Return whether `authority` issued `other`, and `other` is a different certificate."""
     if authority == other:
         return False
     try:
@@ -178,20 +191,23 @@ def _has_signed(authority: x509.Certificate, other: x509.Certificate) -> bool:
 
 
 def _first(path: Path) -> x509.Certificate:
-    """The first certificate of a PEM file; raises OSError, ValueError."""
+    """Return the first certificate in a PEM file."""
     return x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))[0]
 
 
 def ensure_certificate(config: Config) -> bool:
-    """Make the certificate and key if both are absent and may be made; True if they were made.
+    """Generate the certificate and key if that is allowed and both are missing.
 
-    Under a lock: two nodes started in one folder at once end with one pair of files.
+    A file lock makes two nodes that start in the same directory share one pair of files.
+
+    Returns:
+        Whether the files were generated.
     """
     if config.cert.exists() and config.key.exists():
         return False
     if not config.make_cert:
         missing = config.key if config.cert.exists() else config.cert
-        raise ConfigError(f"--cert/--key: {missing} does not exist ({typed('cert')} makes both)")
+        raise ConfigError(f"--cert/--key: {missing} does not exist ({typed('cert')} creates both)")
     with FileLock(config.cert.with_name(f".{config.cert.name}.lock")):
         if config.cert.exists() and config.key.exists():
             return False
@@ -203,9 +219,10 @@ def ensure_certificate(config: Config) -> bool:
 
 
 def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = VALID_DAYS) -> None:
-    """A self-signed P-256 certificate for localhost and `hosts`; the key's file has mode 0600.
+    """Generate a self-signed P-256 certificate for localhost and `hosts`.
 
-    The certificate is written last: whoever sees it finds its key. Raises FileExistsError.
+    The key file gets mode 0600. The certificate is written last, so its existence implies that the
+    key exists. Existing files raise `FileExistsError`.
     """
     private = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "secure-store")])
@@ -235,13 +252,13 @@ def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = 
     try:
         write_private(cert, certificate.public_bytes(serialization.Encoding.PEM))
     except OSError:
-        unlink(key)  # a key alone would stand in the way of the next try
+        unlink(key)  # A leftover key would block the next attempt.
         raise
     cert.chmod(0o644)
 
 
 def certificate_problems(path: Path) -> list[str]:
-    """What an operator should know about a certificate file; empty if all is well."""
+    """Return warnings about a certificate file, such as an imminent expiry."""
     try:
         certificate = _first(path)
     except OSError as e:
@@ -256,7 +273,7 @@ def certificate_problems(path: Path) -> list[str]:
 
 
 def unusable_now(path: Path) -> str:
-    """Why nobody accepts this certificate today, or ""."""
+    """Return the reason why a certificate is not valid now, or ""."""
     certificate, now = _first(path), _now()
     if now >= certificate.not_valid_after_utc:
         return "has expired; the nodes no longer accept each other"
@@ -266,23 +283,23 @@ def unusable_now(path: Path) -> str:
 
 
 def _unfit_for_peers(certificate: x509.Certificate) -> Iterator[str]:
-    """A node shows its certificate as a server and, to the other node, as a client."""
+    """Yield problems with the key usage. A node needs to act as both server and client."""
     with suppress(x509.ExtensionNotFound):
         uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
         for use, name in ((EKU.SERVER_AUTH, "serverAuth"), (EKU.CLIENT_AUTH, "clientAuth")):
             if use not in uses and EKU.ANY_EXTENDED_KEY_USAGE not in uses:
-                yield f"the other node refuses it: its extendedKeyUsage lacks {name}"
+                yield f"the peer will reject it because its extendedKeyUsage lacks {name}"
     with suppress(x509.ExtensionNotFound):
         usage = certificate.extensions.get_extension_for_class(x509.KeyUsage).value
         if not usage.digital_signature:
-            yield "the other node refuses it: its keyUsage lacks digitalSignature"
+            yield "the peer will reject it because its keyUsage lacks digitalSignature"
 
 
 def key_problems(cert: Path, key: Path) -> list[str]:
-    """What an operator should know about a private key file; empty if all is well."""
+    """Return warnings about a private key file."""
     if problem := _take(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), cert, key):
         return [f"{cert} and {key}: {problem}"]
-    return [] if is_private(key) else [f"{key} is readable by others: chmod 600 it"]
+    return [] if is_private(key) else [f"{key} is readable by others: run chmod 600 on it"]
 
 
 def _now() -> datetime.datetime:
