@@ -29,7 +29,7 @@ import msgspec
 
 from ..client import admin_client
 from ..config import tls
-from ..config.addresses import unlinked
+from ..config.addresses import strip_markdown_links
 from ..formats import encoding
 from ..system import process
 from . import dev_cluster, terminal
@@ -51,10 +51,40 @@ class AsGiven(click.Command):
         return []
 
 
+class WrapperCommand(click.Command):
+    """A subcommand whose last argument is another command to run, such as `lock-manager run`.
+
+    The subcommand's own options may appear anywhere before the wrapped command. Everything from
+    the first word of the wrapped command onward is passed on unchanged, even `-h` and `--`.
+    """
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Insert `--` before the wrapped command, so that click parses no options after it."""
+        parameters = self.get_params(ctx)
+        options_with_value = {
+            _spelled(name)
+            for option in parameters
+            if isinstance(option, click.Option) and not option.is_flag
+            for name in option.opts
+        }
+        own_arguments = sum(isinstance(parameter, click.Argument) for parameter in parameters) - 1
+        index = 0
+        while index < len(args) and args[index] != "--":
+            argument = args[index]
+            if argument.startswith("-") and argument != "-":
+                index += 2 if _spelled(argument) in options_with_value else 1
+            elif own_arguments:
+                own_arguments -= 1
+                index += 1
+            else:
+                args = [*args[:index], "--", *args[index:]]
+        return super().parse_args(ctx, args)
+
+
 class Program(click.Group):
     """All commands of one service."""
 
-    def __init__(self, cluster: dev_cluster.Cluster, help: str) -> None:
+    def __init__(self, cluster: dev_cluster.ClusterSpec, help: str) -> None:
         super().__init__(
             cluster.command,
             help=help,
@@ -74,7 +104,7 @@ def _spelled(word: str) -> str:
     return word.lower().replace("-", "_")
 
 
-def program(cluster: dev_cluster.Cluster, help: str) -> Program:
+def program(cluster: dev_cluster.ClusterSpec, help: str) -> Program:
     """A program with what every service has: `serve`, `dev`, `status`."""
     made = Program(cluster, help)
     click.version_option(import_module(cluster.package).__version__, prog_name=made.name)(made)
@@ -93,7 +123,7 @@ def urls(made: Program) -> Callable[[F], F]:
         envvar=cluster.variable("url"),
         show_envvar=True,
         callback=_urls,
-        default=(cluster.url(dev_cluster.USUAL_PORT),),
+        default=(cluster.url(dev_cluster.DEFAULT_PORT),),
         show_default=True,
         help="A node; give several, by commas or many times, and any of them may be down.",
     )
@@ -110,7 +140,7 @@ def access(made: Program) -> Callable[[F], F]:
         if path is None:
             return encoding.strip(os.environ.get(variable, "")) or None
         try:
-            return encoding.read_word(Path(path)) or None
+            return encoding.read_stripped(Path(path)) or None
         except (OSError, ValueError) as e:
             raise click.BadParameter(getattr(e, "strerror", None) or str(e)) from None
 
@@ -136,9 +166,9 @@ def access(made: Program) -> Callable[[F], F]:
 def _trust(context: click.Context, _: click.Parameter, path: str | None) -> None:
     if path is not None:
         try:
-            context.meta[__name__] = tls.trusting(Path(os.path.expanduser(path)))
+            context.meta[__name__] = tls.client_context(Path(os.path.expanduser(path)))
         except OSError as e:
-            raise click.BadParameter(f"{path}: {tls.reason(e)}") from None
+            raise click.BadParameter(f"{path}: {tls.describe_load_error(e)}") from None
 
 
 def trusted() -> ssl.SSLContext | None:
@@ -152,7 +182,12 @@ as_json = click.option(
 
 
 def _urls(context: click.Context, option: click.Parameter, given: Sequence[str]) -> tuple[str, ...]:
-    named = [url.rstrip("/") for each in given for url in _SEPARATORS.split(unlinked(each)) if url]
+    named = [
+        url.rstrip("/")
+        for each in given
+        for url in _SEPARATORS.split(strip_markdown_links(each))
+        if url
+    ]
     scheme = context.find_root().command.cluster.scheme  # type: ignore[attr-defined]  # a Program
     found = tuple(url if "://" in url else f"{scheme}://{url}" for url in named)
     if not found or not all(url.startswith(("http://", "https://")) for url in found):
@@ -164,16 +199,16 @@ def answer(work: Coroutine[Any, Any, T]) -> T:
     """The result of `work`, which uses `asking`; else a line on stderr, and the end."""
     try:
         return asyncio.run(work)
-    except admin_client.NoAnswer as e:
+    except admin_client.UnavailableError as e:
         stop(f"no node answers: {e}", AWAY)
-    except admin_client.Refused as e:
+    except admin_client.RejectedError as e:
         stop(f"refused: {e}", 1)
 
 
 def stop(why: str, code: int) -> NoReturn:
     """Say why on stderr, and end with this exit code."""
     name = click.get_current_context().find_root().command.name
-    terminal.say(f"{name}: {terminal.safe(why)}", error=True)
+    terminal.echo(f"{name}: {terminal.escape(why)}", error=True)
     sys.exit(code)
 
 
@@ -227,7 +262,7 @@ def _add_dev(made: Program) -> None:
     )
     @click.option(
         "--port",
-        default=dev_cluster.USUAL_PORT,
+        default=dev_cluster.DEFAULT_PORT,
         show_default=True,
         type=click.IntRange(1024, 65_000),
         help="First port; the next free hundred is taken if it is in use.",
@@ -236,7 +271,7 @@ def _add_dev(made: Program) -> None:
         "--nodes",
         default=cluster.count,
         show_default=True,
-        type=click.IntRange(*cluster.possible),
+        type=click.IntRange(*cluster.count_range),
         help="How many.",
     )
     @click.option(
@@ -264,7 +299,7 @@ def _add_status(made: Program) -> None:
         async def ask() -> list[str | None]:
             async with aiohttp.ClientSession() as session:
                 return list(
-                    await asyncio.gather(*(admin_client.why_not_ready(session, u) for u in url))
+                    await asyncio.gather(*(admin_client.not_ready_reason(session, u) for u in url))
                 )
 
         reasons = asyncio.run(ask())
@@ -272,5 +307,5 @@ def _add_status(made: Program) -> None:
             {"url": each, "ready": reason is None, "reason": reason}
             for each, reason in zip(url, reasons, strict=True)
         ]
-        terminal.table(("url", "ready", "reason"), rows, always_json=as_json)
+        terminal.print_table(("url", "ready", "reason"), rows, always_json=as_json)
         sys.exit(0 if not any(reasons) else 1)

@@ -35,11 +35,11 @@ POLL_S = 0.2
 STILL_S = 5.0
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
+def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
     every = [f"{dev_cluster.HOST}:{port + place}" for place in range(count)]
     names = [f"node{'ABCDEFG'[place]}" for place in range(count)]
     return [
-        dev_cluster.Node(
+        dev_cluster.NodeSpec(
             name,
             (port + place,),
             (
@@ -54,10 +54,10 @@ def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
 
 
 main = command.program(
-    dev_cluster.Cluster(
+    dev_cluster.ClusterSpec(
         package="message_queue",
         plan=_plan,
-        first_try="message-queue send jobs hello && message-queue receive jobs",
+        example_command="message-queue send jobs hello && message-queue receive jobs",
     ),
     "A queue that loses no message.",
 )
@@ -144,7 +144,7 @@ def send(
 
     def tell(ids: Iterable[str]) -> None:
         for message_id in map(str, ids):
-            terminal.put({"id": message_id} if as_json else message_id, always_json=as_json)
+            terminal.print_value({"id": message_id} if as_json else message_id, always_json=as_json)
 
     async def produce() -> int:
         async with QueueClient(url, token=token, tls=command.trusted()) as q:
@@ -228,9 +228,9 @@ def _print(message: Message, as_json: bool) -> None:
             "enqueued_at": message.enqueued_at,
             "headers": message.headers,
         }
-        terminal.put({**row, "body": msgspec.Raw(message.text.encode())}, always_json=True)
+        terminal.print_value({**row, "body": msgspec.Raw(message.text.encode())}, always_json=True)
     else:
-        terminal.put(_text(message))
+        terminal.print_value(_text(message))
     sys.stdout.flush()  # before it is gone
 
 
@@ -240,7 +240,7 @@ def _text(message: Message) -> str:
     return str(message.body) if text.startswith('"') else text
 
 
-@main.command(short_help="Run a command for each message of a queue.")
+@main.command(cls=command.WrapperCommand, short_help="Run a command for each message of a queue.")
 @command.urls(main)
 @command.access(main)
 @click.option(
@@ -261,7 +261,9 @@ def _text(message: Message) -> str:
     help="End when nothing came for so many seconds.",
 )
 @click.argument("queue")
-@click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
+@click.argument(
+    "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
+)
 def work(
     url: tuple[str, ...],
     token: str | None,
@@ -281,15 +283,15 @@ def work(
     MESSAGE_ATTEMPT and MESSAGE_HEADERS (JSON) in its environment. When this is told to stop, what
     runs gets the signal as well; what it does not finish goes back."""
 
-    async def serve(commands: subprocesses.Children) -> int:
+    async def serve(commands: subprocesses.CommandRunner) -> int:
         worker = _Worker(commands, words, retry_s)
         async with QueueClient(url, token=token, tls=command.trusted()) as q:
             try:
                 await worker.work(q.consume(queue, prefetch=jobs), idle_s)
             except asyncio.CancelledError:
-                if not commands.stopped:
+                if not commands.last_signal:
                     raise
-            if not (q.connections or commands.stopped):
+            if not (q.connections or commands.last_signal):
                 command.stop(f"no node answers: no connection within {idle_s} s", command.AWAY)
         return 0
 
@@ -312,7 +314,7 @@ class _Worker:
     """Runs `words` for messages, several at once."""
 
     def __init__(
-        self, commands: subprocesses.Children, words: tuple[str, ...], retry_s: float
+        self, commands: subprocesses.CommandRunner, words: tuple[str, ...], retry_s: float
     ) -> None:
         self._commands = commands
         self._words = words
@@ -322,7 +324,7 @@ class _Worker:
         """Until a signal comes, or no message for `idle_s`."""
         async with asyncio.TaskGroup() as group:
             taking = group.create_task(self._take(messages, idle_s, group.create_task))
-            stopping = asyncio.create_task(self._commands.told.wait())
+            stopping = asyncio.create_task(self._commands.signaled.wait())
             await asyncio.wait((taking, stopping), return_when=asyncio.FIRST_COMPLETED)
             taking.cancel()
             stopping.cancel()
@@ -347,11 +349,11 @@ class _Worker:
             code = await self._commands.run(self._words, variables, _text(message).encode())
             if not code:
                 return
-            if self._commands.stopped:  # it did not fail
+            if self._commands.last_signal:  # it did not fail
                 await message.give_back()
                 return
             pause_s = min(self._retry_s * 2 ** (message.attempt - 1), LONGEST_PAUSE_S)
-            terminal.say(f"{message.id}: exit code {code}, attempt {message.attempt}", error=True)
+            terminal.echo(f"{message.id}: exit code {code}, attempt {message.attempt}", error=True)
             await message.nack(round(pause_s * 1000))
 
 
@@ -361,8 +363,8 @@ class _Worker:
 @command.as_json
 def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """What each queue holds."""
-    found = command.answer(admin_client.listed(url, "queues", token, command.trusted()))
-    terminal.table(
+    found = command.answer(admin_client.list_all(url, "queues", token, command.trusted()))
+    terminal.print_table(
         ("queue", "ready", "in_flight", "delayed", "dead", "owner"), found, always_json=as_json
     )
 
@@ -381,7 +383,7 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
     def ask(method: str, name: str, rest: str = "") -> Any:
         path = f"/queues/{quote(name, safe='')}{rest}"
         return command.answer(
-            admin_client.ask(url, method, path, token=token, tls=command.trusted())
+            admin_client.request(url, method, path, token=token, tls=command.trusted())
         )
 
     begun = ask("POST", queue, "/redrive")
@@ -398,7 +400,7 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
             if remaining < before:
                 shrunk_s = time.monotonic()
     row = {"queue": begun["queue"], "remaining": remaining}
-    terminal.table(tuple(row), [row], always_json=as_json)
+    terminal.print_table(tuple(row), [row], always_json=as_json)
 
 
 def _add_ring_change(name: str, help: str) -> None:
@@ -408,7 +410,7 @@ def _add_ring_change(name: str, help: str) -> None:
     @command.as_json
     @click.argument("addr")
     def change(url: tuple[str, ...], token: str | None, as_json: bool, addr: str) -> None:
-        ask = partial(admin_client.ask, url, token=token, tls=command.trusted())
+        ask = partial(admin_client.request, url, token=token, tls=command.trusted())
         begun = command.answer(ask("POST", f"/admin/{name}", body={"addr": addr}))
         with progress.bar("Moving partitions") as reach:
             while True:
@@ -418,7 +420,7 @@ def _add_ring_change(name: str, help: str) -> None:
                 elif ring["version"] >= begun.get("version", 0):
                     break
                 time.sleep(POLL_S)
-        terminal.table(("position", "addr", "owned"), ring["nodes"], always_json=as_json)
+        terminal.print_table(("position", "addr", "owned"), ring["nodes"], always_json=as_json)
 
 
 _add_ring_change("join", "Add the node at ADDR to the ring.")

@@ -18,7 +18,7 @@ import click
 import msgspec
 
 from secure_store.cli import remote, script
-from secure_store.cli.terminal import TOKEN_VARIABLE
+from secure_store.cli.common import TOKEN_VARIABLE
 from secure_store.client import NotFound, Refused, SecureClient, SecureError
 from secure_store.client.errors import Unavailable
 from secure_store.config import DEFAULT_CERT, ConfigError
@@ -31,7 +31,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public; taken on loopback only
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
+def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
     nodes = []
     for place, name in enumerate(("nodeA", "nodeB")[:count]):
         flags = [
@@ -41,7 +41,7 @@ def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
         ]
         if place == 0 and count == 2:
             flags.append(f"--replica=https://{dev_cluster.HOST}:{port + 1}")
-        nodes.append(dev_cluster.Node(name, (port + place,), tuple(flags)))
+        nodes.append(dev_cluster.NodeSpec(name, (port + place,), tuple(flags)))
     return nodes
 
 
@@ -50,12 +50,12 @@ def _variables(folder: Path) -> dict[str, str]:
 
 
 main = commands.program(
-    dev_cluster.Cluster(
+    dev_cluster.ClusterSpec(
         package="secure_store",
         plan=_plan,
-        first_try="secure-store set a/password 's3cret' && secure-store get a/password",
+        example_command="secure-store set a/password 's3cret' && secure-store get a/password",
         count=2,
-        possible=(1, 2),
+        count_range=(1, 2),
         scheme="https",
         variables=_variables,
     ),
@@ -127,7 +127,7 @@ def get(as_json: bool, key: str, **connection: Any) -> None:
     """Print the value of KEY. Exit code 1 if there is none, or none for this token."""
     entry = _ask(connection, lambda store: store.get_json(key))
     shown = {"key": key, "value": entry.value, "version": entry.version}
-    terminal.put(shown if as_json else _text(entry.value), always_json=as_json)
+    terminal.print_value(shown if as_json else _text(entry.value), always_json=as_json)
 
 
 @main.command("set", short_help="Write a secret.")
@@ -154,12 +154,14 @@ def set_(
     ttl_ms = None if ttl_s is None else round(ttl_s * 1000)
     written = _ask(connection, lambda store: store.set(key, wanted, ttl_ms=ttl_ms))
     if as_json:
-        terminal.put({"key": key, "version": written.version}, always_json=True)
+        terminal.print_value({"key": key, "version": written.version}, always_json=True)
     if written.degraded:
-        terminal.say("secure-store: written on one node only: the replica is away", error=True)
+        terminal.echo("secure-store: written on one node only: the replica is away", error=True)
 
 
-@main.command(short_help="Run a command with secrets in its environment.")
+@main.command(
+    cls=commands.WrapperCommand, short_help="Run a command with secrets in its environment."
+)
 @click.option("--env", "named", multiple=True, metavar="NAME=KEY", help="One secret; many times.")
 @click.option(
     "--prefix",
@@ -167,7 +169,9 @@ def set_(
     multiple=True,
     help="All keys below it: of app/, app/db-password becomes DB_PASSWORD.",
 )
-@click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
+@click.argument(
+    "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
+)
 @_connection
 def run(
     named: tuple[str, ...], prefixes: tuple[str, ...], words: tuple[str, ...], **connection: Any
@@ -195,7 +199,7 @@ def run(
                 with suppress(NotFound):  # deleted meanwhile
                     found[name] = _text((await store.get_json(key)).value)
             if not keys:
-                terminal.say(f"secure-store: this token lists no key below {prefix}", error=True)
+                terminal.echo(f"secure-store: this token lists no key below {prefix}", error=True)
         for name, key in wanted:
             try:
                 found[name] = _text((await store.get_json(key)).value)
@@ -212,9 +216,9 @@ def run(
             signal.signal(ignored, signal.SIG_DFL)
         os.execvpe(words[0], words, environment)  # noqa: S606 - the same
     except FileNotFoundError:
-        commands.stop(f"{words[0]}: not found", subprocesses.NOT_FOUND)
+        commands.stop(f"{words[0]}: not found", subprocesses.EXIT_NOT_FOUND)
     except (OSError, ValueError) as e:
-        commands.stop(f"{words[0]}: {e}", subprocesses.CANNOT_RUN)
+        commands.stop(f"{words[0]}: {e}", subprocesses.EXIT_CANNOT_RUN)
 
 
 def _variable(key: str) -> str:

@@ -30,11 +30,11 @@ LOST = 70
 A_DAY_S = 86_400
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
+def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
     http = [f"{dev_cluster.HOST}:{port + place}" for place in range(count)]
     raft = [f"{dev_cluster.HOST}:{port + 50 + place}" for place in range(count)]
     return [
-        dev_cluster.Node(
+        dev_cluster.NodeSpec(
             f"node{place + 1}",
             (port + place, port + 50 + place),
             (
@@ -51,10 +51,10 @@ def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
 
 
 main = command.program(
-    dev_cluster.Cluster(
+    dev_cluster.ClusterSpec(
         package="lock_manager",
         plan=_plan,
-        first_try='lock-manager run hello -- echo "nobody else runs this now"',
+        example_command='lock-manager run hello -- echo "nobody else runs this now"',
     ),
     "Locks that survive their nodes.",
 )
@@ -75,7 +75,7 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
 
 
 @main.command(
-    context_settings={"ignore_unknown_options": True},
+    cls=command.WrapperCommand,
     short_help="Run a command while holding a lock.",
 )
 @command.urls(main)
@@ -99,7 +99,9 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
 )
 @click.option("--shared", is_flag=True, help="Others may hold it as well, if they share it, too.")
 @click.argument("name", callback=_text)
-@click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
+@click.argument(
+    "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
+)
 def run(
     url: tuple[str, ...],
     token: str | None,
@@ -120,7 +122,7 @@ def run(
     Exit codes of ours: 75 somebody else has the lock, 70 it was lost, 69 no node answers, 126 and
     127 as in shells."""
 
-    async def hold(commands: subprocesses.Children) -> int:
+    async def hold(commands: subprocesses.CommandRunner) -> int:
         kind = "shared" if shared else "exclusive"
         me = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
         client = LockClient(url, client_id=me, token=token, ssl=command.trusted())
@@ -160,9 +162,9 @@ def run(
 @command.as_json
 def locks(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """Who holds which lock, and who waits."""
-    found = command.answer(admin_client.listed(url, "locks", token, command.trusted()))
+    found = command.answer(admin_client.list_all(url, "locks", token, command.trusted()))
     if not as_json:
         for lock in found:
             lock["holders"] = ", ".join(each["client_id"] for each in lock["holders"])
             lock["waiters"] = len(lock["waiters"])
-    terminal.table(("lock_name", "holders", "waiters"), found, always_json=as_json)
+    terminal.print_table(("lock_name", "holders", "waiters"), found, always_json=as_json)
