@@ -16,7 +16,7 @@ from unittest.mock import patch
 import import_paths  # noqa: F401
 
 from secure_store import server
-from secure_store.node.node import Node
+from secure_store.node.node import StoreNode
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.connection import Connection
 from secure_store.storage.keyring import OVERHEAD_BYTES, Keyring
@@ -49,7 +49,7 @@ def disable(part: str) -> None:
                 decrypt=lambda _self, _aad, ciphertext: ciphertext[OVERHEAD_BYTES:],
             )
         case "authorisation":
-            real_authenticate = Node.authenticate
+            real_authenticate = StoreNode.authenticate
             principals: list[Any] = []
 
             def authenticate_once(self: Any, token: str) -> Any:
@@ -57,7 +57,7 @@ def disable(part: str) -> None:
                     principals.append(real_authenticate(self, token))
                 return principals[0]
 
-            _replace(Node, authenticate=authenticate_once, allows=lambda *_: True)
+            _replace(StoreNode, authenticate=authenticate_once, allows=lambda *_: True)
         case "cache":
             _replace(StoreView, _add_to_cache=_do_nothing)
         case "tally":

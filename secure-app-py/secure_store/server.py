@@ -29,8 +29,8 @@ from secure_store.core.pair import PairState
 from secure_store.core.policy import Rule
 from secure_store.core.records import Record
 from secure_store.core.tokens import Principal
-from secure_store.node.engine import clock_ms, wall_ms
-from secure_store.node.node import Node
+from secure_store.node.engine import monotonic_ms, wall_ms
+from secure_store.node.node import StoreNode
 from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
@@ -45,8 +45,8 @@ from secure_store.storage.keyring import (
 from secure_store.storage.rollback import detect_rollback
 from secure_store.storage.static_access import load_policies, load_tokens
 from secure_store.storage.writer import Writer
-from secure_store.transport.link import PEER_PATH, Links
-from secure_store.transport.listener import MAX_STRANGERS, Listener
+from secure_store.transport.link import PEER_PATH, ReplicationLinks
+from secure_store.transport.listener import MAX_PENDING_HANDSHAKES, Listener
 from secure_store.transport.tls import Tls, certificate_problems, ensure_certificate
 from secure_store.vault import routes as vault
 from secure_store.vendor.nodekit.http.server import HttpServer
@@ -128,7 +128,7 @@ def load(
         database.check_rows()
         database.end_read()
         applied = database.applied()
-        agreed = ConservativeClock(database.agreed_ms(wall_ms()), clock_ms())
+        agreed = ConservativeClock(database.agreed_ms(wall_ms()), monotonic_ms())
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62)
         if recovered is None or (recovered and recovered[-1].position != database.last()):
             raise ConfigError(f"{config.data_dir}: the log has a gap after record {applied.seq}")
@@ -145,7 +145,7 @@ def load(
             requested_mode=config.mode,
             fresh_cluster_id=secrets.token_hex(16),
             genesis=encode_changes((Genesis(secrets.token_bytes(32)),)),
-            now_ms=clock_ms(),
+            now_ms=monotonic_ms(),
         )
     except (
         CorruptDataError,
@@ -176,7 +176,7 @@ async def serve(
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
     state, fx, recovered, agreed = load(config, database, keyring)
-    node = Node(
+    node = StoreNode(
         config,
         state,
         database,
@@ -194,13 +194,13 @@ async def serve(
         quarantine_dir=config.data_dir,
         now_ms=lambda: agreed.latest_ms,
     )
-    links = Links(
+    links = ReplicationLinks(
         tls,
-        engine.apart,
+        engine.link_monitor,
         on_up=engine.on_up,
         on_down=engine.on_down,
         on_frame=engine.on_frame,
-        is_full=node.cannot_follow,
+        is_full=node.is_full_replica,
     )
     peer = Route(
         "GET",
@@ -215,7 +215,7 @@ async def serve(
     front = HttpServer("secure-store", room * 4 // 5)
     front.serve(SecureApi(node, config, [peer, *vault.ROUTES]))
     listener = Listener(
-        lambda: tls.server, links.on_broken_handshake, min(MAX_STRANGERS, room // 5)
+        lambda: tls.server, links.on_handshake_failed, min(MAX_PENDING_HANDSHAKES, room // 5)
     )
 
     def renew() -> None:
@@ -229,7 +229,7 @@ async def serve(
         lost = recover_lines(node, database, state.visible_seq)
         announce(config, node, audit, made_cert=made_cert, lost_lines=lost)
         engine.start(writer, links, recovered, fx)
-        node.begin(agreed)
+        node.start_background_tasks(agreed)
         await front.listen(listening, None, listener.accept)
         process.tune_garbage_collector()
         log.info("listening on https://%s", config.addr)
@@ -253,7 +253,7 @@ async def serve(
     return 1 if faults else 0
 
 
-def recover_lines(node: Node, database: Database, shown_seq: int) -> int:
+def recover_lines(node: StoreNode, database: Database, shown_seq: int) -> int:
     """Write the audit lines of decided records that a crash has lost; gives how many."""
     told = database.load_watermark()
     first, _, _ = database.log_size()
@@ -263,7 +263,7 @@ def recover_lines(node: Node, database: Database, shown_seq: int) -> int:
 
 
 def announce(
-    config: Config, node: Node, audit: AuditLog, *, made_cert: bool, lost_lines: int
+    config: Config, node: StoreNode, audit: AuditLog, *, made_cert: bool, lost_lines: int
 ) -> None:
     """What the operator must know, and what the audit log must say, at each start."""
     if made_cert:
@@ -289,7 +289,7 @@ def announce(
     details = "demo tokens on" if config.demo_tokens else "demo tokens off"
     if (backup := restored_from(config.data_dir)) is not None:
         details += f"; restored from cluster {backup.cluster_id}, record {backup.seq}"
-    node.system_note(
+    node.report_event(
         "started", details + (f"; torn audit tail {audit.torn_bytes}" if audit.torn_bytes else "")
     )
 

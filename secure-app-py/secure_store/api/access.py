@@ -88,7 +88,7 @@ async def spend(asked: Asked) -> None:
 def require(asked: Asked, verb: Verb, key: str) -> None:
     """Raise ApiError 403 unless the one who asks may do `verb` on `key`."""
     if not asked.service.allows(asked.principal, verb, key):
-        asked.service.tell_denied(asked.principal, verb, key)
+        asked.service.log_denied(asked.principal, verb, key)
         raise forbidden()
 
 
@@ -102,13 +102,13 @@ def forbidden(why: str = "") -> ApiError:
 
 def require_primary(service: Service) -> None:
     """Raise ApiError 421 on a replica."""
-    if not service.is_primary_here():
+    if not service.accepts_writes():
         raise not_primary(service)
 
 
 def check_read_from(asked: Asked) -> None:
     """Raise ApiError 421 on a replica if the client wants no answer that may be behind."""
-    if not asked.service.is_primary_here() and asked.headers.get("X-Read-From") == "primary":
+    if not asked.service.accepts_writes() and asked.headers.get("X-Read-From") == "primary":
         raise not_primary(asked.service)
 
 
@@ -139,16 +139,16 @@ def note(asked: Asked, status: int, *, is_write: bool = False) -> asyncio.Future
     service.metrics.unauthenticated += status == 401
     service.metrics.forbidden += status == 403
     if status == 401:
-        service.tell_stranger(asked.action)
-    if status == 503 and service.audit.unavailable() is not None:
-        service.audit.refuse()
+        service.log_unauthenticated(asked.action)
+    if status == 503 and service.audit.unavailable_reason() is not None:
+        service.audit.count_rejection()
         return None
     who, key = asked.principal.name, service.audit_key(asked.key)
     if status == 200 and not is_write:
-        service.audit.note_read(asked.action, asked.remote, asked.request_id, who, key)
+        service.audit.append_read(asked.action, asked.remote, asked.request_id, who, key)
         return None
     outcome = outcome_of(status)
-    return service.audit.note(
+    return service.audit.append(
         asked.action,
         addr=asked.remote,
         outcome=outcome,
@@ -191,7 +191,7 @@ def note_hang_up(asked: Asked) -> None:
     if asked.is_noted:
         return
     asked.is_noted = True
-    asked.service.audit.note(
+    asked.service.audit.append(
         asked.action,
         addr=asked.remote,
         outcome="unknown",

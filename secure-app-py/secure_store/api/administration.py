@@ -28,7 +28,7 @@ from secure_store.api.schemas import (
     read_json,
     read_query,
 )
-from secure_store.api.service import RotationRefused, Service
+from secure_store.api.service import RotationRejectedError, Service
 from secure_store.core.changes import PutPolicy, PutToken
 from secure_store.core.plan import AddOp, OperationFailedError, RevokeOp
 from secure_store.core.policy import (
@@ -114,7 +114,7 @@ async def create_token(asked: Asked) -> Answer:
     service, principal = asked.service, asked.principal
     ceilings = _ceilings(service, principal, body.roles)
     access.require_primary(service)
-    await service.founded()
+    await service.ensure_bootstrapped()
     token = "sst_" + secrets.token_urlsafe(32)
     accessor = secrets.token_hex(8)
     asked.key = f"token {accessor}"
@@ -148,7 +148,7 @@ def _ceilings(
     ApiError 403 if it may not make one with these roles."""
     if principal.uses_left >= 0:
         raise access.forbidden("a token with a use limit makes no others")
-    if service.outranks(principal, roles):
+    if service.would_escalate(principal, roles):
         raise access.forbidden("the roles may do more than the token that asks for them")
     ceilings = tuple(dict.fromkeys((*principal.ceilings, principal.roles)))
     if len(ceilings) > MAX_CEILINGS:
@@ -230,9 +230,9 @@ async def read_audit(asked: Asked) -> Answer:
     access.require(asked, "audit", "audit")
     service = asked.service
     if query.node and query.node != service.node_id:
-        if query.node != service.other_id:
+        if query.node != service.peer_id:
             raise ApiError(404, "No such node")
-        found = await service.ask_other(asked.target, asked.headers)
+        found = await service.proxy_to_peer(asked.target, asked.headers)
         if found is None:
             raise ApiError(503, "The other node does not answer", headers={"Retry-After": "1"})
         return Answer(found[1], found[0])
@@ -274,7 +274,7 @@ async def rotate(asked: Asked) -> Answer:
     asked.key = "master" if body.master else ""
     try:
         number = await asked.service.rotate(master=body.master)
-    except RotationRefused as e:
+    except RotationRejectedError as e:
         raise ApiError(409, "The keys cannot be changed now", detail=str(e)) from None
     return as_json(
         {

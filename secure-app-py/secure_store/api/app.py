@@ -67,7 +67,7 @@ class SecureApi(Api):
 
     def _let_in(self, route: Route, asked: Asked) -> None:
         """Raise ApiError 503, 400, 401 or 429 unless anybody may look further at it."""
-        if not route.is_probe and self._service.audit.unavailable() is not None:
+        if not route.is_probe and self._service.audit.unavailable_reason() is not None:
             raise access.no_audit()
         if not route.is_public:
             access.identify(asked)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from secure_store.api.access import not_primary
-from secure_store.api.service import PromotionRefused, Service
+from secure_store.api.service import PromotionRejectedError, Service
 from secure_store.core import kv, plan
 from secure_store.core.policy import PolicyError
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -39,7 +39,7 @@ def api_error(error: Exception, service: Service) -> ApiError | None:
         case kv.CorruptDataError():
             service.metrics.damaged_reads += 1
             return ApiError(500, "Stored data is damaged")
-        case PromotionRefused():
+        case PromotionRejectedError():
             p = error.promotion
             return ApiError(
                 409,

@@ -78,13 +78,13 @@ def get(asked: Asked) -> Answer | Awaitable[Answer]:
     if not service.allows(asked.principal, "read", key):
         access.require(asked, "read", key)
     access.check_read_from(asked)
-    if service.is_unsettled():
+    if service.has_unconfirmed_writes():
         return _get_settled(asked, key, version)
     return _found(asked, key, version)
 
 
 async def _get_settled(asked: Asked, key: str, version: int | None) -> Answer:
-    await asked.service.settled(key)
+    await asked.service.wait_until_decided(key)
     return _found(asked, key, version)
 
 
@@ -234,7 +234,7 @@ async def _idempotency(asked: Asked) -> Idempotency | None:
     only_if = "\0".join(named).encode() if any(named) else b""
     path = unquote_utf8(asked.target.partition("?")[0])
     what = hashlib.sha256(path.encode() + b"\0" + asked.body + only_if).digest()
-    await asked.service.founded()  # who repeats this later means the same store
+    await asked.service.ensure_bootstrapped()  # who repeats this later means the same store
     scope = asked.service.scope_hash(asked.principal, key)
     return Idempotency(scope, what, time.time_ns() // 1_000_000 + IDEMPOTENCY_MS)
 
@@ -246,7 +246,7 @@ async def list_keys(asked: Asked) -> Answer:
     if after is None:
         after = checked_prefix(query.after, "after")
     access.check_read_from(asked)
-    await asked.service.settled(prefix, prefix=True)
+    await asked.service.wait_until_decided(prefix, prefix=True)
     listing = asked.service.list_keys(asked.principal, prefix, after, query.limit)
     return as_json(listing, asked.reading())
 
@@ -256,7 +256,7 @@ async def history(asked: Asked) -> Answer:
     key = asked.key = checked_key(query.key)
     access.require(asked, "read", key)
     access.check_read_from(asked)
-    await asked.service.settled(key)
+    await asked.service.wait_until_decided(key)
     versions = asked.service.history(key)
     if versions is None:
         raise not_found()

@@ -72,8 +72,8 @@ async def events(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
     kinds = frozenset(query.kinds.split(",")) if query.kinds else None
     subscriber = Subscriber(principal, lambda: service.is_still_valid(principal), kinds)
     is_alone = query.here or kinds is None
-    with nullcontext() if is_alone else service.other_shown(subscriber, asked.headers):
-        return await service.events.serve(request, subscriber, service.shown)
+    with nullcontext() if is_alone else service.relay_peer_events(subscriber, asked.headers):
+        return await service.events.serve(request, subscriber, service.on_subscribe)
 
 
 def openapi(asked: Asked) -> Answer:

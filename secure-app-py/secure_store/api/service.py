@@ -47,7 +47,7 @@ class VersionInfo(msgspec.Struct, frozen=True):
     readable: bool
 
 
-class PromotionRefused(Exception):
+class PromotionRejectedError(Exception):
     """A promotion was rejected because it could lose data or create two primaries."""
 
     def __init__(self, promotion: PromotionResult) -> None:
@@ -55,23 +55,23 @@ class PromotionRefused(Exception):
         self.promotion = promotion
 
 
-class RotationRefused(Exception):
+class RotationRejectedError(Exception):
     """The keys cannot be rotated now."""
 
 
 class Audit(Protocol):
     """The part of the audit log that the API uses."""
 
-    def unavailable(self) -> str | None:
+    def unavailable_reason(self) -> str | None:
         """Return the reason why requests must be rejected now, or None."""
 
-    def refuse(self) -> None:
+    def count_rejection(self) -> None:
         """Count a request that was rejected because the log is unavailable."""
 
-    def note_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
+    def append_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
         """Append the entry of a successful read."""
 
-    def note(
+    def append(
         self,
         action: str,
         *,
@@ -100,7 +100,7 @@ class Service(Protocol):
         """The name of this node."""
 
     @property
-    def other_id(self) -> str:
+    def peer_id(self) -> str:
         """The peer's name, or "" if it is not known."""
 
     @property
@@ -118,13 +118,15 @@ class Service(Protocol):
     ) -> tuple[list[bytes], int | None]:
         """Return matching audit lines, newest first, and the start of the next page."""
 
-    async def ask_other(self, target: str, headers: Mapping[str, str]) -> tuple[int, bytes] | None:
+    async def proxy_to_peer(
+        self, target: str, headers: Mapping[str, str]
+    ) -> tuple[int, bytes] | None:
         """Forward a GET to the peer with the client's token."""
 
-    def shown(self, subscriber: Subscriber) -> None:
+    def on_subscribe(self, subscriber: Subscriber) -> None:
         """Start sending dashboard events to a new subscriber."""
 
-    def other_shown(
+    def relay_peer_events(
         self, subscriber: Subscriber, headers: Mapping[str, str]
     ) -> AbstractContextManager[None]:
         """Relay the peer's dashboard events to a subscriber while the context is active."""
@@ -141,22 +143,22 @@ class Service(Protocol):
     def allows(self, principal: Principal, verb: Verb, key: str) -> bool:
         """Return whether the principal may perform `verb` on `key`."""
 
-    def tell_stranger(self, action: str) -> None:
+    def log_unauthenticated(self, action: str) -> None:
         """Log a request without a valid token."""
 
-    def tell_denied(self, principal: Principal, verb: Verb, key: str) -> None:
+    def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
         """Log a denial and the rule that caused it."""
 
-    def is_primary_here(self) -> bool:
+    def accepts_writes(self) -> bool:
         """Return whether this node is the primary, or is new and may become one."""
 
     def primary_url(self) -> str | None:
         """Return the URL to which a replica redirects writes."""
 
-    def is_unsettled(self) -> bool:
+    def has_unconfirmed_writes(self) -> bool:
         """Return whether writes from before a restart are still undecided."""
 
-    async def settled(self, key: str, *, prefix: bool = False) -> None:
+    async def wait_until_decided(self, key: str, *, prefix: bool = False) -> None:
         """Wait until writes to this key or prefix from before a restart are decided."""
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
@@ -182,7 +184,7 @@ class Service(Protocol):
     def policies(self) -> dict[str, tuple[Rule, ...]]:
         """Return the rules of each role."""
 
-    def outranks(self, principal: Principal, roles: tuple[str, ...]) -> bool:
+    def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
         """Return whether `roles` allow anything that the principal may not do."""
 
     def watch_position(self) -> bytes:
@@ -194,7 +196,7 @@ class Service(Protocol):
     async def write(self, write: Write) -> WriteResult:
         """Perform a write and wait until it is decided."""
 
-    async def founded(self) -> None:
+    async def ensure_bootstrapped(self) -> None:
         """Make sure that the cluster and its token key exist."""
 
     def new_token_hash(self, token: str) -> bytes:

@@ -19,7 +19,7 @@ from secure_store.transport.link import AuditCheckpoint
 log = logging.getLogger(__name__)
 
 
-class AuditCheckpoints:
+class CheckpointExchange:
     """The sender and receiver of signed audit checkpoints. Use it only on the event loop."""
 
     def __init__(self, config: Config, audit: AuditLog, keyring: Keyring) -> None:
@@ -27,9 +27,9 @@ class AuditCheckpoints:
         self.audit = audit
         self._sent: dict[int, int] = {}  # The last sequence number sent on the current link.
         self._anchors: AnchorFile | None = None
-        self._waiting: AuditCheckpoint | None = None
-        self._keeping: asyncio.Task[None] | None = None
-        self._anchor_complaint = ""
+        self._pending: AuditCheckpoint | None = None
+        self._store_task: asyncio.Task[None] | None = None
+        self._last_error = ""
         self._public_key = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
     def next_checkpoint(self, link: int) -> AuditCheckpoint | None:
@@ -38,8 +38,8 @@ class AuditCheckpoints:
         if self._sent.get(link) == seq:
             return None
         self._sent = {link: seq}
-        head = self.audit.signed_checkpoint()
-        return AuditCheckpoint(head, self._public_key.hex())
+        checkpoint = self.audit.signed_checkpoint()
+        return AuditCheckpoint(checkpoint, self._public_key.hex())
 
     def on_checkpoint(self, message: AuditCheckpoint) -> None:
         """Store the peer's checkpoint in the background. A newer one replaces a pending one."""
@@ -52,23 +52,23 @@ class AuditCheckpoints:
         if name == self._config.node_id:
             log.error("the peer uses the same --id as this node: %r", name)
             return
-        self._waiting = message
-        if self._keeping is None or self._keeping.done():
-            self._keeping = asyncio.create_task(self._keep_checkpoints(), name="anchors")
+        self._pending = message
+        if self._store_task is None or self._store_task.done():
+            self._store_task = asyncio.create_task(self._store_pending(), name="anchors")
 
-    async def _keep_checkpoints(self) -> None:
-        while (message := self._waiting) is not None:
-            self._waiting = None
+    async def _store_pending(self) -> None:
+        while (message := self._pending) is not None:
+            self._pending = None
             try:
-                await asyncio.to_thread(self._keep_checkpoint, message)
+                await asyncio.to_thread(self._store, message)
             except (AnchorError, OSError, ValueError) as e:
-                if str(e) != self._anchor_complaint:
-                    self._anchor_complaint = str(e)
+                if str(e) != self._last_error:
+                    self._last_error = str(e)
                     log.error("cannot store the peer's audit checkpoint: %s", e)
                 return
             await asyncio.sleep(0.1)
 
-    def _keep_checkpoint(self, message: AuditCheckpoint) -> None:
+    def _store(self, message: AuditCheckpoint) -> None:
         if self._anchors is None or self._anchors.peer_id != message.head.node:
             self._anchors = AnchorFile(
                 self._config.data_dir / "audit",
@@ -84,18 +84,18 @@ class AuditCheckpoints:
         return self._anchors.path if self._anchors is not None else None
 
     @property
-    def anchored(self) -> Checkpoint | None:
+    def last_anchor(self) -> Checkpoint | None:
         """The peer's most recently stored checkpoint, if any."""
         return self._anchors.last if self._anchors is not None else None
 
     async def stop(self) -> None:
         """Cancel the background task."""
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.gather(self._keeping, return_exceptions=True)
+        if self._store_task is not None:
+            self._store_task.cancel()
+            await asyncio.gather(self._store_task, return_exceptions=True)
 
 
-def log_id_of(keyring: Keyring) -> str:
+def derive_log_id(keyring: Keyring) -> str:
     """Derive the identifier of the node's audit log from its public signing key."""
-    public = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
-    return hashlib.sha256(public).hexdigest()[:32]
+    public_key = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+    return hashlib.sha256(public_key).hexdigest()[:32]

@@ -15,7 +15,9 @@ from secure_store.core.changes import AuditInfo, Change, decode_changes
 from secure_store.core.records import Record
 from secure_store.storage.audit_log import AuditLog
 
-MARK_LINES = 10_000  # Limits how many entries a start must scan, even after many reads.
+MAX_LINES_AFTER_WATERMARK = (
+    10_000  # Limits how many entries a start must scan, even after many reads.
+)
 
 
 class AuditOutbox:
@@ -25,33 +27,35 @@ class AuditOutbox:
         self._node_id = node_id
         self._audit = audit
         # Entries from the previous run, by record, for records that this run has not decided yet.
-        self._found: dict[int, set[tuple[str, str]]] = {}
+        self._existing: dict[int, set[tuple[str, str]]] = {}
         # Watermarks in order, each with the entry that must be durable before it can be saved.
-        self._due: deque[tuple[AuditWatermark, int]] = deque()
-        self._told = AuditWatermark()
-        self._shown_seq = 0
+        self._pending_watermarks: deque[tuple[AuditWatermark, int]] = deque()
+        self._watermark = AuditWatermark()
+        self._visible_seq = 0
         self.installs = 0
 
-    def recover(self, told: AuditWatermark, kept: Iterable[Record], shown_seq: int) -> int:
+    def recover(
+        self, watermark: AuditWatermark, records: Iterable[Record], visible_seq: int
+    ) -> int:
         """Write the missing entries of decided records after `watermark`, and return their number.
 
         Records after `visible_seq` get their entry when they are decided, unless they have one.
         """
-        self._told = told
-        self._shown_seq = told.record
-        self._found = {}
-        for seq, request_id, stamp in self._audit.records_since(told.line):
-            if seq > told.record:
-                self._found.setdefault(seq, set()).add((request_id, stamp))
-        before = self._audit.last_seq
-        for record in kept:
-            if record.seq <= shown_seq:
+        self._watermark = watermark
+        self._visible_seq = watermark.record
+        self._existing = {}
+        for seq, request_id, timestamp in self._audit.records_since(watermark.line):
+            if seq > watermark.record:
+                self._existing.setdefault(seq, set()).add((request_id, timestamp))
+        seq_before = self._audit.last_seq
+        for record in records:
+            if record.seq <= visible_seq:
                 changes = decode_changes(record.payload)
-                self.shown(changes, record.seq, record.epoch, detail="written at start")
-        self._shown_seq = max(self._shown_seq, shown_seq)
-        return self._audit.last_seq - before
+                self.on_decided(changes, record.seq, record.epoch, detail="written at start")
+        self._visible_seq = max(self._visible_seq, visible_seq)
+        return self._audit.last_seq - seq_before
 
-    def shown(
+    def on_decided(
         self, changes: tuple[Change, ...], seq: int, epoch: int = 0, *, detail: str = ""
     ) -> int:
         """Write a decided record's entry if this node received the request.
@@ -59,55 +63,62 @@ class AuditOutbox:
         Returns:
             The entry's sequence number, or 0 if none was written.
         """
-        if seq <= self._shown_seq:
+        if seq <= self._visible_seq:
             return 0
-        self._shown_seq = seq
-        found = self._found.pop(seq, set())
-        line = 0
-        if changes and isinstance(audited := changes[-1], AuditInfo):
-            line = self._write(audited, seq, epoch, detail, found)
-        after = self._audit.last_seq
+        self._visible_seq = seq
+        existing = self._existing.pop(seq, set())
+        entry_seq = 0
+        if changes and isinstance(info := changes[-1], AuditInfo):
+            entry_seq = self._write(info, seq, epoch, detail, existing)
+        last_entry = self._audit.last_seq
         # Recovery scans only after the watermark, so it must not move past unmatched entries.
-        told = AuditWatermark(seq, self._told.line if self._found else after)
-        if self._due and self._due[-1][1] == after and self._due[-1][0].line == told.line:
-            self._due.pop()
-        self._due.append((told, after))
-        return line
+        watermark = AuditWatermark(seq, self._watermark.line if self._existing else last_entry)
+        if (
+            self._pending_watermarks
+            and self._pending_watermarks[-1][1] == last_entry
+            and self._pending_watermarks[-1][0].line == watermark.line
+        ):
+            self._pending_watermarks.pop()
+        self._pending_watermarks.append((watermark, last_entry))
+        return entry_seq
 
     def _write(
-        self, audited: AuditInfo, seq: int, epoch: int, detail: str, found: set[tuple[str, str]]
+        self, info: AuditInfo, seq: int, epoch: int, detail: str, existing: set[tuple[str, str]]
     ) -> int:
-        if audited.node != self._node_id:
+        if info.node != self._node_id:
             return 0
-        if (audited.request_id, self._audit.format_timestamp(audited.at_ms)) in found:
+        if (info.request_id, self._audit.format_timestamp(info.at_ms)) in existing:
             return 0
         self._audit.append(
-            audited.action,
-            addr=audited.addr,
+            info.action,
+            addr=info.addr,
             outcome="allowed",
-            request_id=audited.request_id,
+            request_id=info.request_id,
             status=200,
-            who=audited.who,
-            key=audited.key,
+            who=info.who,
+            key=info.key,
             detail=detail,
             record=seq,
             epoch=epoch,
-            at_ms=audited.at_ms,
+            at_ms=info.at_ms,
         )
         return self._audit.last_seq
 
-    def settled(self) -> AuditWatermark:
+    def durable_watermark(self) -> AuditWatermark:
         """Return the latest watermark that is safe to save. The engine calls this on every tick."""
-        while self._due and self._due[0][1] <= self._audit.seq:
-            self._told = self._due.popleft()[0]
-        if not (self._due or self._found) and self._audit.seq - self._told.line > MARK_LINES:
-            self._told = AuditWatermark(self._told.record, self._audit.seq)
-        return self._told
+        while self._pending_watermarks and self._pending_watermarks[0][1] <= self._audit.seq:
+            self._watermark = self._pending_watermarks.popleft()[0]
+        if (
+            not (self._pending_watermarks or self._existing)
+            and self._audit.seq - self._watermark.line > MAX_LINES_AFTER_WATERMARK
+        ):
+            self._watermark = AuditWatermark(self._watermark.record, self._audit.seq)
+        return self._watermark
 
-    def replaced(self, seq: int) -> None:
+    def on_snapshot(self, seq: int) -> None:
         """Reset the outbox, because a snapshot up to record `seq` has replaced the log."""
-        self._due.clear()
-        self._found.clear()
-        self._shown_seq = seq
-        self._told = AuditWatermark(seq, self._told.line)
+        self._pending_watermarks.clear()
+        self._existing.clear()
+        self._visible_seq = seq
+        self._watermark = AuditWatermark(seq, self._watermark.line)
         self.installs += 1

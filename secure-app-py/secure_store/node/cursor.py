@@ -17,27 +17,27 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.core.policy import MAX_KEY_BYTES
 
-_MARK = "~"
+_PREFIX = "~"
 _NONCE_BYTES = 12
 
 
-def seal_cursor(token_key: bytes, key: str) -> str:
+def encrypt_cursor(token_key: bytes, key: str) -> str:
     """Return an opaque cursor for `key`."""
     nonce = os.urandom(_NONCE_BYTES)
     padded = key.encode().ljust(MAX_KEY_BYTES, b"\0")
-    return _MARK + base64.urlsafe_b64encode(
+    return _PREFIX + base64.urlsafe_b64encode(
         nonce + _cipher(token_key).encrypt(nonce, padded, None)
     ).decode().rstrip("=")
 
 
-def open_cursor(token_key: bytes, text: str) -> str | None:
+def decrypt_cursor(token_key: bytes, text: str) -> str | None:
     """Return the key in an encrypted cursor, or None if `text` is not one."""
-    if not text.startswith(_MARK):
+    if not text.startswith(_PREFIX):
         return None
     try:
         raw = base64.urlsafe_b64decode(text[1:] + "=" * (-len(text[1:]) % 4))
-        nonce, sealed = raw[:_NONCE_BYTES], raw[_NONCE_BYTES:]
-        return _cipher(token_key).decrypt(nonce, sealed, None).rstrip(b"\0").decode()
+        nonce, ciphertext = raw[:_NONCE_BYTES], raw[_NONCE_BYTES:]
+        return _cipher(token_key).decrypt(nonce, ciphertext, None).rstrip(b"\0").decode()
     except (InvalidTag, binascii.Error, ValueError):
         return None
 

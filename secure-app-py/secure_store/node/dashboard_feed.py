@@ -23,20 +23,20 @@ from secure_store.core.changes import Change, Destroy, MarkDeleted, PutPolicy, P
 from secure_store.core.policy import Verb
 from secure_store.core.tokens import Principal
 
-TELL_S = 0.5
-STATE_TURNS = 2
-MOST_KEYS = 100  # If more keys have changed, the dashboard reloads its list.
-MOST_LINES = 100
+PUSH_INTERVAL_S = 0.5
+PUSHES_PER_STATE = 2
+MAX_KEYS = 100  # If more keys have changed, the dashboard reloads its list.
+MAX_LINES = 100
 
 
-class _Numbered(msgspec.Struct):
+class _EntrySeq(msgspec.Struct):
     seq: int
 
 
-_numbered = msgspec.json.Decoder(_Numbered)
+_seq_decoder = msgspec.json.Decoder(_EntrySeq)
 
 
-class Shown(Protocol):
+class DashboardSource(Protocol):
     """The part of the node that the dashboard feed reads."""
 
     @property
@@ -60,84 +60,85 @@ class Shown(Protocol):
         """Return raw audit lines after entry `after_seq`."""
 
 
-class Showing:
+class DashboardFeed:
     """The publisher of dashboard events."""
 
-    def __init__(self, node: Shown, events: EventHub) -> None:
+    def __init__(self, node: DashboardSource, events: EventHub) -> None:
         self._node = node
         self._events = events
-        self._keys: dict[str, None] = {}  # Used as an ordered set.
-        self._telling: asyncio.Task[None] | None = None
+        self._changed_keys: dict[str, None] = {}  # Used as an ordered set.
+        self._push_task: asyncio.Task[None] | None = None
 
-    def begin(self, subscriber: Subscriber) -> None:
+    def on_subscribe(self, subscriber: Subscriber) -> None:
         """Send the initial state to a new subscriber, and start pushing updates."""
         if subscriber.has_requested("state"):
             subscriber.send_event("state", self._node.status())
-        if self._telling is None or self._telling.done():
-            self._telling = asyncio.create_task(self._tell(), name="pages")
+        if self._push_task is None or self._push_task.done():
+            self._push_task = asyncio.create_task(self._push_loop(), name="pages")
 
-    def changed(self, changes: Sequence[Change]) -> None:
+    def on_decided(self, changes: Sequence[Change]) -> None:
         """Collect the keys that a decided record changes, and announce policy changes."""
         if not self._events.naming("keys"):
             return
         for change in changes:
             match change:
-                case PutValue() | MarkDeleted() | Destroy() if len(self._keys) <= MOST_KEYS:
-                    self._keys[change.key] = None
+                case PutValue() | MarkDeleted() | Destroy() if len(self._changed_keys) <= MAX_KEYS:
+                    self._changed_keys[change.key] = None
                 case PutPolicy():
-                    for page in self._events.naming("keys"):
-                        page.send_event("rights", {})
+                    for subscriber in self._events.naming("keys"):
+                        subscriber.send_event("rights", {})
                 case _:
                     pass
 
-    async def _tell(self) -> None:
-        turn = 0
+    async def _push_loop(self) -> None:
+        push_count = 0
         while any(subscriber.kinds is not None for subscriber in self._events.subscribers):
-            await asyncio.sleep(TELL_S)
-            turn = (turn + 1) % STATE_TURNS
-            if turn == 0 and (pages := self._events.naming("state")):
+            await asyncio.sleep(PUSH_INTERVAL_S)
+            push_count = (push_count + 1) % PUSHES_PER_STATE
+            if push_count == 0 and (subscribers := self._events.naming("state")):
                 status = self._node.status()
-                for page in pages:
-                    page.send_event("state", status)
-            self._tell_keys()
-            await self._tell_lines()
+                for subscriber in subscribers:
+                    subscriber.send_event("state", status)
+            self._push_keys()
+            await self._push_audit_lines()
 
-    def _tell_keys(self) -> None:
-        keys, self._keys = list(self._keys), {}
+    def _push_keys(self) -> None:
+        keys, self._changed_keys = list(self._changed_keys), {}
         if not keys:
             return
-        has_more = len(keys) > MOST_KEYS
-        there = {key: self._is_there(key) for key in keys[:MOST_KEYS]}
-        for page in self._events.naming("keys"):
-            seen = {
-                key: is_there
-                for key, is_there in there.items()
-                if self._node.allows(page.principal, "list", key)
+        has_more = len(keys) > MAX_KEYS
+        existence = {key: self._exists(key) for key in keys[:MAX_KEYS]}
+        for subscriber in self._events.naming("keys"):
+            visible = {
+                key: exists
+                for key, exists in existence.items()
+                if self._node.allows(subscriber.principal, "list", key)
             }
-            if seen or has_more:
-                page.send_event("keys", {"there": seen, "more": has_more})
+            if visible or has_more:
+                subscriber.send_event("keys", {"there": visible, "more": has_more})
 
-    def _is_there(self, key: str) -> bool:
+    def _exists(self, key: str) -> bool:
         versions = self._node.history(key) or ()
         return any(version.readable for version in versions[-1:])
 
-    async def _tell_lines(self) -> None:
+    async def _push_audit_lines(self) -> None:
         newest = self._node.audit_seq
-        pages = [
-            page
-            for page in self._events.naming("lines")
-            if page.line_seq < newest and self._node.allows(page.principal, "audit", "audit")
+        subscribers = [
+            subscriber
+            for subscriber in self._events.naming("lines")
+            if subscriber.line_seq < newest
+            and self._node.allows(subscriber.principal, "audit", "audit")
         ]
-        if not pages:
+        if not subscribers:
             return
         # A subscriber that falls behind gets the newest entries and a count of the missed ones.
-        first = max(0, min(page.line_seq for page in pages), newest - MOST_LINES)
-        raw = await self._node.audit_entries(first, MOST_LINES)
-        lines = [(_numbered.decode(line).seq, msgspec.Raw(line)) for line in raw]
-        for page in pages:
-            told = [line for seq, line in lines if seq > page.line_seq]
-            missed = 0 if page.line_seq < 0 else max(0, first - page.line_seq)
-            page.send_event(
-                "lines", {"node": self._node.node_id, "entries": told, "missed": missed}
+        first = max(0, min(subscriber.line_seq for subscriber in subscribers), newest - MAX_LINES)
+        raw = await self._node.audit_entries(first, MAX_LINES)
+        lines = [(_seq_decoder.decode(line).seq, msgspec.Raw(line)) for line in raw]
+        for subscriber in subscribers:
+            entries = [line for seq, line in lines if seq > subscriber.line_seq]
+            missed = 0 if subscriber.line_seq < 0 else max(0, first - subscriber.line_seq)
+            subscriber.send_event(
+                "lines", {"node": self._node.node_id, "entries": entries, "missed": missed}
             )
-            page.line_seq = max(lines[-1][0] if lines else newest, page.line_seq)
+            subscriber.line_seq = max(lines[-1][0] if lines else newest, subscriber.line_seq)

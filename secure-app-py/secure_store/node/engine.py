@@ -47,26 +47,26 @@ from secure_store.core.messages import (
 )
 from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
-from secure_store.node.audit_checkpoints import AuditCheckpoints
+from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.audit_outbox import AuditOutbox
-from secure_store.node.link_monitor import Apart
-from secure_store.node.pending import Waiting
+from secure_store.node.link_monitor import LinkMonitor
+from secure_store.node.pending import PendingRequests
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
 from secure_store.storage.state_tables import DecidedRecord
 from secure_store.storage.view import StoreView
 from secure_store.storage.writer import Writer
-from secure_store.transport.link import AuditCheckpoint, Links
+from secure_store.transport.link import AuditCheckpoint, ReplicationLinks
 from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
 
 log = logging.getLogger(__name__)
 
-TICK_S = 0.05
-IN_CLASS_S = 0.3  # Per message. A round trip stays below REPLICA_WAIT_MS.
+TICK_INTERVAL_S = 0.05
+CLASSROOM_DELAY_S = 0.3  # Per message. A round trip stays below REPLICA_WAIT_MS.
 
 
-def clock_ms() -> int:
+def monotonic_ms() -> int:
     """Return the monotonic time in milliseconds, as the state machine uses it."""
     return time.monotonic_ns() // 1_000_000
 
@@ -76,22 +76,22 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class Owner(Protocol):
+class EngineOwner(Protocol):
     """The part of the node that the engine uses."""
 
     audit: AuditLog
     outbox: AuditOutbox
-    checkpoints: AuditCheckpoints
-    lecture: Explainer
+    checkpoints: CheckpointExchange
+    explainer: Explainer
     on_fatal: Callable[[str], None]
 
-    def on_shown(self, changes: tuple[Change, ...], position: Position) -> int:
+    def on_decided(self, changes: tuple[Change, ...], position: Position) -> int:
         """Handle a decided record. Return the sequence number of its audit entry, or 0."""
 
     def on_reset(self, seq: int) -> None:
         """Handle the installation of a snapshot up to record `seq`."""
 
-    def system_note(self, event: str, details: str) -> None:
+    def report_event(self, event: str, details: str) -> None:
         """Report a replication event."""
 
 
@@ -108,12 +108,12 @@ class Engine:
     """
 
     writer: Writer
-    links: Links
+    links: ReplicationLinks
 
     def __init__(
         self,
         state: PairState,
-        node: Owner,
+        node: EngineOwner,
         view: StoreView,
         open_reader: Callable[[], Database],
         *,
@@ -122,39 +122,45 @@ class Engine:
     ) -> None:
         self.state = state
         self.view = view
-        self.apart = Apart(node.system_note)
+        self.link_monitor = LinkMonitor(node.report_event)
         self._node = node
         self._reader = open_reader()
         self._open_reader = open_reader
         self._replica_flag = replica_flag
-        self._slow_motion = SlowMotion(IN_CLASS_S) if slow_motion else None
+        self._slow_motion = SlowMotion(CLASSROOM_DELAY_S) if slow_motion else None
         self._events: deque[Event] = deque()
         self._arriving: list[int] = []
         self._stepping = False
-        self.waiting = Waiting()
+        self.pending = PendingRequests()
         self._undecided: deque[tuple[Record, tuple[Change, ...]]] = deque()
         self._planned: deque[tuple[int, tuple[Change, ...]]] = deque()
-        self._viewed_seq = 0
+        self._head_seq = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
-        self._batching = BatchScheduler(self._loop, lambda: len(self._arriving), self._arrive)
+        self._batching = BatchScheduler(
+            self._loop, lambda: len(self._arriving), self._submit_arrivals
+        )
         self.last_checkpoint_s = 0.0
 
-    def start(self, writer: Writer, links: Links, recovered: Iterable[Record], fx: Effects) -> None:
+    def start(
+        self, writer: Writer, links: ReplicationLinks, recovered: Iterable[Record], effects: Effects
+    ) -> None:
         """Start the engine. `recovered` contains the log records that are not applied yet."""
         self.writer = writer
         self.links = links
         applied = self._reader.applied().seq
-        self._viewed_seq = applied
-        self._keep(tuple(recovered))
+        self._head_seq = applied
+        self._track_undecided(tuple(recovered))
         writer.start()
         if self.state.desired.role is Role.REPLICA:
-            self.apart.because(f"nothing is heard of the primary {self.state.desired.peer_url}")
+            self.link_monitor.set_reason(
+                f"nothing is heard of the primary {self.state.desired.peer_url}"
+            )
         self._stepping = True
-        self._run(fx)
+        self._run_effects(effects)
         self._stepping = False
         self._drain()
-        self._spawn(self._ticking())
+        self._spawn(self._tick_loop())
 
     # Client requests
 
@@ -166,27 +172,27 @@ class Engine:
             OutcomeUnknownError: The write started but was not decided in time.
             Exception: Any error of `plan.plan`.
         """
-        request, future = self.waiting.write(write)
+        request, future = self.pending.add_write(write)
         if not self._arriving:  # Writes that arrive together are planned as one batch.
             self._batching.begin()
         self._arriving.append(request)
         return await future
 
-    def _arrive(self) -> None:
+    def _submit_arrivals(self) -> None:
         arrived, self._arriving = tuple(self._arriving), []
         self._batching.proposed(len(arrived))
-        self.feed(WritesArrived(arrived, clock_ms()))
+        self.feed(WritesArrived(arrived, monotonic_ms()))
 
     async def promote(self, *, force: bool) -> PromotionResult:
         """Try to promote this node, and return the outcome."""
-        request, future = self.waiting.promotion()
-        self.feed(Promote(request, force, clock_ms()))
+        request, future = self.pending.add_promotion()
+        self.feed(Promote(request, force, monotonic_ms()))
         return await future
 
-    async def leave(self) -> None:
+    async def hand_over(self) -> None:
         """Hand over to the replica before a shutdown, if it is in step."""
-        request, future = self.waiting.leave()
-        self.feed(Shutdown(request, clock_ms()))
+        request, future = self.pending.add_shutdown()
+        self.feed(Shutdown(request, monotonic_ms()))
         await future
 
     async def stop(self) -> None:
@@ -203,48 +209,50 @@ class Engine:
     def on_frame(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
         """Handle a batch of messages from the peer."""
         if self._slow_motion is None:
-            self._take(link, messages)
+            self._receive(link, messages)
         else:
-            self._slow_motion.delay(lambda: self._take(link, messages))
+            self._slow_motion.delay(lambda: self._receive(link, messages))
 
-    def _take(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
+    def _receive(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
         for message in messages:
             if isinstance(message, AuditCheckpoint):
                 self._node.checkpoints.on_checkpoint(message)
             else:
-                self._events.append(Received(link, message, clock_ms()))
+                self._events.append(Received(link, message, monotonic_ms()))
         self._drain()
 
     def on_up(self, link: int, dialed: bool) -> None:
         """Handle a new link."""
-        self.feed(LinkUp(link, dialed, clock_ms()))
+        self.feed(LinkUp(link, dialed, monotonic_ms()))
 
     def on_down(self, link: int) -> None:
         """Handle a closed link."""
-        self.feed(LinkDown(link, clock_ms()))
+        self.feed(LinkDown(link, monotonic_ms()))
 
     def on_durable(self, number: int, applied_seq: int) -> None:
         """Handle a commit. `number` is 0 if the commit only applied decided records."""
         self.view.on_applied(applied_seq)
         if number:
-            self.feed(Persisted(number, clock_ms()))
+            self.feed(Persisted(number, monotonic_ms()))
 
     def on_quarantine(self, copy: Path) -> None:
         """Report that the diverged database was saved as `copy`."""
         details = f"this node's own history was replaced; a copy is kept in {copy}"
-        self._node.system_note("quarantined", details)
+        self._node.report_event("quarantined", details)
 
-    async def _ticking(self) -> None:
+    async def _tick_loop(self) -> None:
         while True:
-            await asyncio.sleep(TICK_S)
-            self.feed(Tick(clock_ms()))
-            self.waiting.tick()
-            self.writer.update_watermark(self._node.outbox.settled(), self._node.outbox.installs)
+            await asyncio.sleep(TICK_INTERVAL_S)
+            self.feed(Tick(monotonic_ms()))
+            self.pending.tick()
+            self.writer.update_watermark(
+                self._node.outbox.durable_watermark(), self._node.outbox.installs
+            )
             if self.writer.is_full:
-                self.waiting.give_up(DISK_FULL)
+                self.pending.abandon_writes(DISK_FULL)
             session = self.state.session
             is_linked = session is not None and session.phase not in (Phase.GREETING, Phase.LOOKING)
-            self.apart.look(is_linked=is_linked, now_s=time.monotonic())
+            self.link_monitor.tick(is_linked=is_linked, now_s=time.monotonic())
             if session is not None and time.monotonic() - self.last_checkpoint_s >= 1.0:
                 self._send_checkpoint(session.link)
 
@@ -261,49 +269,49 @@ class Engine:
         self._stepping = True
         try:
             while self._events:
-                self._run(machine.step(self.state, self._events.popleft()))
+                self._run_effects(machine.step(self.state, self._events.popleft()))
         finally:
             self._stepping = False
         self.links.flush()
-        self._follow_role()
+        self._update_dial_target()
 
-    def _run(self, fx: Effects) -> None:
+    def _run_effects(self, effects: Effects) -> None:
         """Carry out effects in the order that `core/effects.py` specifies."""
-        if fx.persist:
-            self._persist(fx)
-        if fx.send:
-            self._send(fx.send)
-        for link, why in fx.close:
-            self.links.close(link, why)
-        for fetch in fx.fetch:
+        if effects.persist:
+            self._persist(effects)
+        if effects.send:
+            self._send(effects.send)
+        for link, reason in effects.close:
+            self.links.close(link, reason)
+        for fetch in effects.fetch:
             records = self._reader.read_log(fetch.after_seq, BATCH_RECORDS, BATCH_BYTES)
             if records is not None:
                 records = tuple(r for r in records if r.seq <= fetch.up_to_seq)
-            self._events.append(Fetched(fetch.link, fetch.after_seq, records, clock_ms()))
-        for look_up in fx.look_up:
+            self._events.append(Fetched(fetch.link, fetch.after_seq, records, monotonic_ms()))
+        for look_up in effects.look_up:
             position = self._reader.position(look_up.seq)
-            self._events.append(LookedUp(look_up.link, look_up.seq, position, clock_ms()))
-        for wanted in fx.snapshot:
-            self._spawn(self._send_snapshot(wanted))
-        if fx.reset:
+            self._events.append(LookedUp(look_up.link, look_up.seq, position, monotonic_ms()))
+        for request in effects.snapshot:
+            self._spawn(self._send_snapshot(request))
+        if effects.reset:
             self._reset()
-        lines = self._show(fx.visible) if fx.visible is not None else {}
-        if fx.admit:
-            self._admit(fx.admit)
-        self.waiting.answer(fx, lines)
-        for event, details in fx.notes:
-            self._node.system_note(event, details)
+        audit_seqs = self._make_visible(effects.visible) if effects.visible is not None else {}
+        if effects.admit:
+            self._admit(effects.admit)
+        self.pending.resolve(effects, audit_seqs)
+        for event, details in effects.notes:
+            self._node.report_event(event, details)
 
-    def _persist(self, fx: Effects) -> None:
-        for op in fx.persist:
+    def _persist(self, effects: Effects) -> None:
+        for op in effects.persist:
             if isinstance(op, AppendLog):
-                self._keep(op.records)
+                self._track_undecided(op.records)
             elif isinstance(op, InstallSnapshot):
                 self._undecided.clear()
-                self._viewed_seq = op.begin.position.seq
-        self.writer.persist(fx.persist, is_primary=self.state.is_primary)
+                self._head_seq = op.begin.position.seq
+        self.writer.persist(effects.persist, is_primary=self.state.is_primary)
 
-    def _keep(self, records: tuple[Record, ...]) -> None:
+    def _track_undecided(self, records: tuple[Record, ...]) -> None:
         """Hold appended records until they are decided, and apply them to the head view.
 
         The head view is updated immediately, even on a replica or on a primary that is recovering
@@ -315,18 +323,18 @@ class Engine:
             else:
                 changes = decode_changes(record.payload)
             self._undecided.append((record, changes))
-            self._view_head(record, changes)
+            self._apply_to_head(record, changes)
 
-    def _view_head(self, record: Record, changes: tuple[Change, ...]) -> None:
-        if record.seq > self._viewed_seq:
+    def _apply_to_head(self, record: Record, changes: tuple[Change, ...]) -> None:
+        if record.seq > self._head_seq:
             self.view.append(changes, record.seq)
-            self._viewed_seq = record.seq
+            self._head_seq = record.seq
 
     def _send(self, messages: list[tuple[int, Message]]) -> None:
         for link, message in messages:
             self.links.send(link, message)
-            if self._node.lecture.enabled and (text := explain.sent(message)) is not None:
-                self._node.lecture.step(text)
+            if self._node.explainer.enabled and (text := explain.sent(message)) is not None:
+                self._node.explainer.step(text)
         self._send_checkpoint(messages[-1][0])
 
     def _send_checkpoint(self, link: int) -> None:
@@ -334,40 +342,40 @@ class Engine:
         session = self.state.session
         if session is None or session.link != link:
             return
-        head = self._node.checkpoints.next_checkpoint(link)
+        checkpoint = self._node.checkpoints.next_checkpoint(link)
         self.last_checkpoint_s = time.monotonic()
-        if head is not None:
-            self.links.send(link, head)
+        if checkpoint is not None:
+            self.links.send(link, checkpoint)
 
-    def _show(self, seq: int) -> dict[int, int]:
+    def _make_visible(self, seq: int) -> dict[int, int]:
         """Publish the records up to `seq` to reads, the tables and the requests that wait.
 
         Returns:
             The audit sequence number of each record, or 0 for records without an entry.
         """
         decided: list[DecidedRecord] = []
-        lines: dict[int, int] = {}
-        has_lines = False
+        audit_seqs: dict[int, int] = {}
+        has_audit_entries = False
         while self._undecided and self._undecided[0][0].seq <= seq:
             record, changes = self._undecided.popleft()
             decided.append(DecidedRecord(changes, record.position))
             self.view.make_visible(changes, record.seq)
-            lines[record.seq] = line = self._node.on_shown(changes, record.position)
-            has_lines = has_lines or line > 0
+            audit_seqs[record.seq] = audit_seq = self._node.on_decided(changes, record.position)
+            has_audit_entries = has_audit_entries or audit_seq > 0
         if decided:
             self.writer.apply(decided)
-        if has_lines:
+        if has_audit_entries:
             self._node.audit.flush()
-        self.waiting.shown(seq)
-        return lines
+        self.pending.on_visible(seq)
+        return audit_seqs
 
     def _reset(self) -> None:
         """Rebuild the view after a snapshot has replaced the tables."""
         self.view.reset()
         self._node.on_reset(self.state.visible_seq)
-        self._viewed_seq = self.state.visible_seq
+        self._head_seq = self.state.visible_seq
         for record, changes in self._undecided:
-            self._view_head(record, changes)
+            self._apply_to_head(record, changes)
 
     def _admit(self, requests: list[int]) -> None:
         """Plan the admitted writes in order, each seeing the previous ones, and append them."""
@@ -376,57 +384,57 @@ class Engine:
         now_ms = wall_ms()
         for request in requests:
             try:
-                planned = plan.plan(self.waiting.asked(request), self.view, now_ms)
+                write_plan = plan.plan(self.pending.get_write(request), self.view, now_ms)
                 # This can fail, so do it before updating the view.
-                payload = encode_changes(planned.changes)
+                payload = encode_changes(write_plan.changes)
             except Exception as e:  # noqa: BLE001 - any error fails only this write
-                self.waiting.after(seq, self.state.visible_seq, request, e)
+                self.pending.respond_after(seq, self.state.visible_seq, request, e)
                 continue
-            self.waiting.planned(request, planned)
-            if not planned.changes:
-                self.waiting.after(seq, self.state.visible_seq, request, None)
+            self.pending.set_plan(request, write_plan)
+            if not write_plan.changes:
+                self.pending.respond_after(seq, self.state.visible_seq, request, None)
                 continue
             seq += 1
-            self.view.append(planned.changes, seq)
-            self._viewed_seq = seq
-            self._planned.append((seq, planned.changes))
+            self.view.append(write_plan.changes, seq)
+            self._head_seq = seq
+            self._planned.append((seq, write_plan.changes))
             entries.append((request, payload))
-        self._events.appendleft(WritesPlanned(tuple(entries), clock_ms()))
+        self._events.appendleft(WritesPlanned(tuple(entries), monotonic_ms()))
 
     # Dialing and snapshots
 
-    def _follow_role(self) -> None:
+    def _update_dial_target(self) -> None:
         """Dial the replica if this node is the primary, and stop dialing otherwise."""
-        mine = self.state.desired
+        desired = self.state.desired
         target = None
-        if mine.role is Role.PRIMARY and self.state.wants_replica:
-            target = self._replica_flag or mine.peer_url
+        if desired.role is Role.PRIMARY and self.state.wants_replica:
+            target = self._replica_flag or desired.peer_url
         self.links.dial(target or None)
 
-    async def _send_snapshot(self, wanted: SendSnapshot) -> None:
+    async def _send_snapshot(self, request: SendSnapshot) -> None:
         """Stream a consistent snapshot of the tables. Later records follow from the log."""
         database = await self._loop.run_in_executor(None, self._open_reader)
         try:
             position = await self._loop.run_in_executor(None, _begin_snapshot, database)
-            self.links.send(wanted.link, SnapshotBegin(position, wanted.set_aside))
+            self.links.send(request.link, SnapshotBegin(position, request.set_aside))
             rows = database.snapshot_rows()
             count = 0
-            while page := await self._loop.run_in_executor(None, _page, rows):
+            while page := await self._loop.run_in_executor(None, _next_page, rows):
                 count += len(page)
-                self.links.send(wanted.link, SnapshotRows(page))
-                if not await self.links.drained(wanted.link):
+                self.links.send(request.link, SnapshotRows(page))
+                if not await self.links.drained(request.link):
                     return
-            self.links.send(wanted.link, SnapshotEnd(count))
+            self.links.send(request.link, SnapshotEnd(count))
         finally:
             database.close()
-        self.feed(SnapshotSent(wanted.link, position, clock_ms()))
+        self.feed(SnapshotSent(request.link, position, monotonic_ms()))
 
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(work)
+    def _spawn(self, coroutine: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_task_done)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("a background task failed", exc_info=error)
@@ -438,7 +446,7 @@ def _begin_snapshot(database: Database) -> Position:
     return database.applied()
 
 
-def _page(rows: Iterable[bytes]) -> tuple[bytes, ...]:
+def _next_page(rows: Iterable[bytes]) -> tuple[bytes, ...]:
     """Return about 1 MiB of snapshot rows, or an empty tuple at the end."""
     page: list[bytes] = []
     size = 0

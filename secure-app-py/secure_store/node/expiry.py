@@ -25,21 +25,21 @@ from secure_store.core.plan import (
     WriteRejectedError,
 )
 from secure_store.metrics import Metrics
-from secure_store.node.engine import Engine, clock_ms, wall_ms
+from secure_store.node.engine import Engine, monotonic_ms, wall_ms
 from secure_store.storage.view import StoreView
 
 log = logging.getLogger(__name__)
 
-EXPIRY_S = 2.0
-BUSY_S = 1.0  # Used when the last pass reached its limit.
-PASS_KEYS = 512
-RECORD_VALUES = 64
-TOKENS_S = 30.0
-TOKENS_AFTER_MS = 3_600_000
-TOKENS_BATCH = 100
+SWEEP_INTERVAL_S = 2.0
+BUSY_SWEEP_INTERVAL_S = 1.0  # Used when the last pass reached its limit.
+MAX_KEYS_PER_PASS = 512
+MAX_VALUES_PER_RECORD = 64
+TOKEN_SWEEP_INTERVAL_S = 30.0
+TOKEN_RETENTION_MS = 3_600_000
+MAX_TOKENS_PER_PASS = 100
 
 
-class Sweeper:
+class ExpirySweeper:
     """Two background tasks that remove expired values and tokens. They start on construction.
 
     `now_ms` returns the UTC time that decides what has expired.
@@ -52,7 +52,7 @@ class Sweeper:
         engine: Engine,
         metrics: Metrics,
         *,
-        note: Callable[[str, str], None],
+        report_event: Callable[[str, str], None],
         audit_key: Callable[[str], str],
         now_ms: Callable[[], int] = wall_ms,
     ) -> None:
@@ -60,12 +60,12 @@ class Sweeper:
         self._view = view
         self._engine = engine
         self._metrics = metrics
-        self._note = note
+        self._report_event = report_event
         self._audit_key = audit_key
         self._now_ms = now_ms
         self._tasks = [
-            asyncio.create_task(self._values(), name="expiry"),
-            asyncio.create_task(self._tokens(), name="sweep"),
+            asyncio.create_task(self._sweep_values(), name="expiry"),
+            asyncio.create_task(self._sweep_tokens(), name="sweep"),
         ]
 
     async def stop(self) -> None:
@@ -74,42 +74,46 @@ class Sweeper:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _values(self) -> None:
+    async def _sweep_values(self) -> None:
         while True:
             now_ms = self._now_ms()
-            found = self._view.due(now_ms, PASS_KEYS) if self._may_write() else []
-            for start in range(0, len(found), RECORD_VALUES):
-                if not await self._expire(found[start : start + RECORD_VALUES]):
+            expired = self._view.due(now_ms, MAX_KEYS_PER_PASS) if self._may_write() else []
+            for start in range(0, len(expired), MAX_VALUES_PER_RECORD):
+                if not await self._expire(expired[start : start + MAX_VALUES_PER_RECORD]):
                     break
-            await asyncio.sleep(BUSY_S if len(found) >= PASS_KEYS else EXPIRY_S)
+            await asyncio.sleep(
+                BUSY_SWEEP_INTERVAL_S if len(expired) >= MAX_KEYS_PER_PASS else SWEEP_INTERVAL_S
+            )
 
     def _may_write(self) -> bool:
         """Return whether a write would start immediately.
 
         Cleanup must neither wait for an unreachable replica nor make the primary continue alone.
         """
-        return can_admit(self._engine.state, clock_ms())
+        return can_admit(self._engine.state, monotonic_ms())
 
     async def _expire(self, values: Sequence[tuple[str, int]]) -> bool:
         """Destroy the given versions in one audited write. Return whether that succeeded."""
         keys = " ".join(self._audit_key(key) for key in dict.fromkeys(key for key, _ in values))
         who = f"node:{self._node_id}"
-        told = AuditInfo(self._node_id, "expire", "", keys, "", wall_ms(), who)
+        info = AuditInfo(self._node_id, "expire", "", keys, "", wall_ms(), who)
         ops = tuple(ExpireOp(key, version) for key, version in values)
-        done = await self._write(Write(ops, lambda _: b"", audit_info=told))
-        if done:
+        succeeded = await self._write(Write(ops, lambda _: b"", audit_info=info))
+        if succeeded:
             self._metrics.values_expired += len(values)
-        return done
+        return succeeded
 
-    async def _tokens(self) -> None:
+    async def _sweep_tokens(self) -> None:
         """Periodically revoke tokens that expired more than an hour ago."""
         while True:
-            expired = self._view.head_tokens.expired(self._now_ms() - TOKENS_AFTER_MS, TOKENS_BATCH)
+            expired = self._view.head_tokens.expired(
+                self._now_ms() - TOKEN_RETENTION_MS, MAX_TOKENS_PER_PASS
+            )
             if expired and self._may_write():
                 ops = tuple(RevokeOp(accessor) for accessor in expired)
                 if await self._write(Write(ops, lambda _: b"")):
-                    self._note("tokens_swept", f"{len(expired)} expired tokens")
-            await asyncio.sleep(TOKENS_S)
+                    self._report_event("tokens_swept", f"{len(expired)} expired tokens")
+            await asyncio.sleep(TOKEN_SWEEP_INTERVAL_S)
 
     async def _write(self, write: Write) -> bool:
         """Try a write and return whether it succeeded. The next pass retries what remains."""

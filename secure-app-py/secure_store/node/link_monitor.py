@@ -10,32 +10,32 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-PATIENCE_S = 1.0
+GRACE_PERIOD_S = 1.0
 
 
-class Apart:
+class LinkMonitor:
     """The source of the `apart` and `linked` events. Use it only on the event loop."""
 
-    def __init__(self, note: Callable[[str, str], None]) -> None:
-        self._note = note
+    def __init__(self, report_event: Callable[[str, str], None]) -> None:
+        self._report_event = report_event
         self._since_s: float | None = None
-        self._said: set[str] = set()
+        self._reported: set[str] = set()
         self.reason = ""
         """The latest reason for the disconnection, or "" while the nodes are connected."""
 
-    def because(self, reason: str) -> None:
+    def set_reason(self, reason: str) -> None:
         """Record why the nodes are disconnected."""
         self.reason = reason
 
-    def look(self, *, is_linked: bool, now_s: float) -> None:
+    def tick(self, *, is_linked: bool, now_s: float) -> None:
         """Report a lasting disconnection or a recovery. The engine calls this on every tick."""
         if is_linked:
-            if self._said:
-                self._note("linked", "the nodes reach each other")
-                self._said.clear()
+            if self._reported:
+                self._report_event("linked", "the nodes reach each other")
+                self._reported.clear()
             self.reason, self._since_s = "", None
-        elif self.reason and self.reason not in self._said:
+        elif self.reason and self.reason not in self._reported:
             self._since_s = now_s if self._since_s is None else self._since_s
-            if now_s - self._since_s >= PATIENCE_S:
-                self._said.add(self.reason)
-                self._note("apart", self.reason)
+            if now_s - self._since_s >= GRACE_PERIOD_S:
+                self._reported.add(self.reason)
+                self._report_event("apart", self.reason)

@@ -13,7 +13,12 @@ from pathlib import Path
 
 from secure_store import explain
 from secure_store.api.events import EventHub, Subscriber
-from secure_store.api.service import Listing, PromotionRefused, RotationRefused, VersionInfo
+from secure_store.api.service import (
+    Listing,
+    PromotionRejectedError,
+    RotationRejectedError,
+    VersionInfo,
+)
 from secure_store.api.watch import WatchHub, event_id, parse_event_id
 from secure_store.config import Config, ConfigError, typed
 from secure_store.core import plan
@@ -33,13 +38,13 @@ from secure_store.core.privilege_check import exceeds_permissions
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, plain_hash, token_hash
 from secure_store.metrics import Metrics
-from secure_store.node import status as report
-from secure_store.node.audit_checkpoints import AuditCheckpoints, log_id_of
+from secure_store.node import status
+from secure_store.node.audit_checkpoints import CheckpointExchange, derive_log_id
 from secure_store.node.audit_outbox import AuditOutbox
-from secure_store.node.cursor import open_cursor, seal_cursor
-from secure_store.node.dashboard_feed import Showing
-from secure_store.node.engine import Engine, clock_ms, wall_ms
-from secure_store.node.expiry import Sweeper
+from secure_store.node.cursor import decrypt_cursor, encrypt_cursor
+from secure_store.node.dashboard_feed import DashboardFeed
+from secure_store.node.engine import Engine, monotonic_ms, wall_ms
+from secure_store.node.expiry import ExpirySweeper
 from secure_store.storage.audit_files import read_entries, search_entries
 from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.database import Database
@@ -47,21 +52,23 @@ from secure_store.storage.disk_reserve import DiskReserve
 from secure_store.storage.keyring import replace_master
 from secure_store.storage.reencryption import ReencryptionJob
 from secure_store.storage.view import StoreView
-from secure_store.transport.peer_proxy import OtherNode
+from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.observability.explain import Explainer
 
 log = logging.getLogger(__name__)
 
-OPEN_WAIT_S = 1.0
-MAX_SCAN = 2_000
+UNCONFIRMED_READ_TIMEOUT_S = 1.0
+MAX_SCANNED_KEYS = 2_000
 MAX_DATA_KEYS = 16
-MAX_KNOWN = 4_096
-MAX_SEARCHED = 10_000  # The most audit entries that one search examines.
-WARNINGS = frozenset({"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"})
+MAX_CACHED_TOKENS = 4_096
+MAX_SEARCHED_ENTRIES = 10_000  # The most audit entries that one search examines.
+WARNING_EVENTS = frozenset(
+    {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
+)
 
 
-class Node:
+class StoreNode:
     """One node of the store. It implements `api.service.Service` and `engine.EngineOwner`."""
 
     def __init__(
@@ -86,7 +93,7 @@ class Node:
         self._view = StoreView(open_reader(), base_roles)
         self.audit = audit = AuditLog(
             config.node_id,
-            log_id_of(keyring),
+            derive_log_id(keyring),
             keyring,
             config.audit_files,
             on_state=self.on_audit_state,
@@ -94,20 +101,20 @@ class Node:
             known_seq=database.load_watermark().line,
         )
         self._keyring = keyring
-        self._static = static_tokens
+        self._static_tokens = static_tokens
         self.on_fatal = on_fatal
-        self.checkpoints = AuditCheckpoints(config, audit, keyring)
-        self._space = DiskReserve(config.data_dir)
-        self._resealing = False
-        self._rotating: asyncio.Task[int] | None = None
-        self._sweeper: Sweeper | None = None
+        self.checkpoints = CheckpointExchange(config, audit, keyring)
+        self._disk_reserve = DiskReserve(config.data_dir)
+        self._is_reencrypting = False
+        self._rotation_task: asyncio.Task[int] | None = None
+        self._sweeper: ExpirySweeper | None = None
         self._hmac_keys = config.audit_keys == "hmac"
         self.outbox = AuditOutbox(config.node_id, audit)
-        self._showing = Showing(self, self.events)
-        self._other = OtherNode(tls, lambda: state.desired.peer_url or config.replica or "")
+        self._dashboard = DashboardFeed(self, self.events)
+        self._peer_proxy = PeerProxy(tls, lambda: state.desired.peer_url or config.replica or "")
         # Explanations name keys, so they go only to the log. Any token may read /events.
-        self.lecture = Explainer(log, lambda *_, **__: None)
-        self._known: dict[bytes, Principal] = {}  # By token hash. A revocation clears it.
+        self.explainer = Explainer(log, lambda *_, **__: None)
+        self._token_cache: dict[bytes, Principal] = {}  # By token hash. A revocation clears it.
         self.engine = Engine(
             state,
             self,
@@ -117,17 +124,17 @@ class Node:
             slow_motion=config.classroom,
         )
 
-    def begin(self, agreed: ConservativeClock) -> None:
+    def start_background_tasks(self, clock: ConservativeClock) -> None:
         """Start re-encryption and expiry. The engine must be running."""
-        self.reseal()
-        self._sweeper = Sweeper(
+        self.start_reencryption()
+        self._sweeper = ExpirySweeper(
             self._config.node_id,
             self._view,
             self.engine,
             self.metrics,
-            note=self.system_note,
+            report_event=self.report_event,
             audit_key=self.audit_key,
-            now_ms=lambda: agreed.update(wall_ms(), clock_ms()),
+            now_ms=lambda: clock.update(wall_ms(), monotonic_ms()),
         )
 
     # Authentication and authorization
@@ -140,23 +147,23 @@ class Node:
         """
         view = self._view
         digest = plain_hash(token)
-        known = self._known.get(digest)
+        cached = self._token_cache.get(digest)
         if (
-            known is not None
+            cached is not None
             and not self.engine.state.has_unconfirmed_tail()
-            and not 0 < known.expires_ms <= wall_ms()
+            and not 0 < cached.expires_ms <= wall_ms()
         ):
-            return known
-        static = self._static.get(digest)
+            return cached
+        static = self._static_tokens.get(digest)
         hashed = token_hash(view.token_key or b"", token)
-        found = view.tokens.find(hashed, wall_ms())
-        if found is not None and self.engine.state.has_unconfirmed_tail():
-            found = view.head_tokens.find(hashed, wall_ms())  # Honor an undecided revocation.
-        principal = static or found
+        stored = view.tokens.find(hashed, wall_ms())
+        if stored is not None and self.engine.state.has_unconfirmed_tail():
+            stored = view.head_tokens.find(hashed, wall_ms())  # Honor an undecided revocation.
+        principal = static or stored
         if principal is not None and principal.uses_left < 0:
-            if len(self._known) >= MAX_KNOWN:
-                self._known.clear()
-            self._known[digest] = principal
+            if len(self._token_cache) >= MAX_CACHED_TOKENS:
+                self._token_cache.clear()
+            self._token_cache[digest] = principal
         return principal
 
     def is_still_valid(self, principal: Principal) -> bool:
@@ -174,24 +181,24 @@ class Node:
             return _grants(self._view.head_policies, principal, verb, key)
         return allowed
 
-    def tell_stranger(self, action: str) -> None:
+    def log_unauthenticated(self, action: str) -> None:
         """Log a request without a valid token."""
-        self.lecture.event(f"DENIED nobody: {action} (no valid token)")
+        self.explainer.event(f"DENIED nobody: {action} (no valid token)")
 
-    def tell_denied(self, principal: Principal, verb: Verb, key: str) -> None:
+    def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
         """Log a denial and the rule that caused it."""
-        self.lecture.event(
+        self.explainer.event(
             explain.denied(self._view.policies, principal, verb, key, self.audit_key(key))
         )
 
-    def outranks(self, principal: Principal, roles: tuple[str, ...]) -> bool:
+    def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
         """Return whether `roles` allow anything that the principal may not do."""
         policies = self._view.policies
-        wanted = policies.compiled(roles)
+        requested = policies.compiled(roles)
         bounds = (principal.roles, *principal.ceilings)
-        return any(exceeds_permissions(wanted, policies.compiled(bound)) for bound in bounds)
+        return any(exceeds_permissions(requested, policies.compiled(bound)) for bound in bounds)
 
-    def is_primary_here(self) -> bool:
+    def accepts_writes(self) -> bool:
         """Return whether this node is the primary, or is new and may become one."""
         return self.engine.state.desired.role is not Role.REPLICA
 
@@ -206,17 +213,17 @@ class Node:
         if version is None:
             return self._view.current(key, wall_ms())
         state = self._view.state(key)
-        found = state.find(version) if state is not None else None
-        if found is None or not found.is_readable(wall_ms()):
+        metadata = state.find(version) if state is not None else None
+        if metadata is None or not metadata.is_readable(wall_ms()):
             return None
         text = self._view.value(key, version)
         return None if text is None else (version, text)
 
-    def is_unsettled(self) -> bool:
+    def has_unconfirmed_writes(self) -> bool:
         """Return whether writes from before a restart are still undecided."""
         return self.engine.state.has_unconfirmed_tail()
 
-    async def settled(self, key: str, *, prefix: bool = False) -> None:
+    async def wait_until_decided(self, key: str, *, prefix: bool = False) -> None:
         """Wait until writes to this key or prefix from before a restart are decided.
 
         Raises:
@@ -225,9 +232,9 @@ class Node:
         state = self.engine.state
         if not state.has_unconfirmed_tail():
             return
-        is_open = self._view.has_undecided_under if prefix else self._view.has_undecided
-        deadline = time.monotonic() + OPEN_WAIT_S
-        while state.has_unconfirmed_tail() and is_open(key, state.visible_seq):
+        has_undecided = self._view.has_undecided_under if prefix else self._view.has_undecided
+        deadline = time.monotonic() + UNCONFIRMED_READ_TIMEOUT_S
+        while state.has_unconfirmed_tail() and has_undecided(key, state.visible_seq):
             if time.monotonic() >= deadline:
                 raise plan.OutcomeUnknownError("The last write to this key is not decided yet")
             await asyncio.sleep(0.01)
@@ -249,13 +256,13 @@ class Node:
                 if len(keys) == limit:
                     return Listing(tuple(keys), keys[-1])
                 keys.append(key)
-            elif scanned >= MAX_SCAN:  # End the page after many deleted or hidden keys.
-                return Listing(tuple(keys), seal_cursor(self._view.token_key or b"", key))
+            elif scanned >= MAX_SCANNED_KEYS:  # End the page after many deleted or hidden keys.
+                return Listing(tuple(keys), encrypt_cursor(self._view.token_key or b"", key))
         return Listing(tuple(keys), None)
 
     def cursor_key(self, after: str) -> str | None:
         """Return the key in an encrypted cursor, or None if `after` is not one."""
-        return open_cursor(self._view.token_key or b"", after)
+        return decrypt_cursor(self._view.token_key or b"", after)
 
     def key_state(self, key: str) -> KeyState | None:
         """Return a key's decided state, or None."""
@@ -302,17 +309,17 @@ class Node:
     # Writes
 
     def _is_full(self) -> bool:
-        is_short = self._space.is_full(time.monotonic(), is_primary=self.is_primary_here())
-        return is_short or self.engine.writer.is_full
+        is_low = self._disk_reserve.is_full(time.monotonic(), is_primary=self.accepts_writes())
+        return is_low or self.engine.writer.is_full
 
-    def cannot_follow(self) -> bool:
+    def is_full_replica(self) -> bool:
         """Return whether this node is a replica that has run out of disk space."""
-        return not self.is_primary_here() and self._is_full()
+        return not self.accepts_writes() and self._is_full()
 
-    def _refuse_unless_repeated(self, write: plan.Write) -> None:
+    def _reject_unless_retry(self, write: plan.Write) -> None:
         """Reject a write because the disk is full, unless it retries a committed write."""
-        again = write.idempotency
-        if again is None or self._view.head_cached_response(again.scope_hash) is None:
+        idempotency = write.idempotency
+        if idempotency is None or self._view.head_cached_response(idempotency.scope_hash) is None:
             raise plan.WriteRejectedError(DISK_FULL, not_primary=False)
 
     async def write(self, write: plan.Write) -> plan.WriteResult:
@@ -323,23 +330,26 @@ class Node:
             if self._is_full() and (
                 self.engine.writer.is_full or any(isinstance(op, plan.SetOp) for op in write.ops)
             ):
-                self._refuse_unless_repeated(write)
-            written = await self.engine.write(write)
+                self._reject_unless_retry(write)
+            result = await self.engine.write(write)
         except plan.WriteRejectedError:
             metrics.writes_rejected += 1
             raise
         except plan.OutcomeUnknownError:
             metrics.writes_unknown += 1
             raise
-        metrics.writes_degraded += written.degraded
-        if written.audit_seq and (filed := self.audit.wait_written(written.audit_seq)) is not None:
+        metrics.writes_degraded += result.degraded
+        if (
+            result.audit_seq
+            and (audit_written := self.audit.wait_written(result.audit_seq)) is not None
+        ):
             try:
-                await filed
+                await audit_written
             except AuditUnavailableError:
                 raise plan.OutcomeUnknownError("Audit log unavailable") from None
-        return written
+        return result
 
-    async def founded(self) -> None:
+    async def ensure_bootstrapped(self) -> None:
         """Make sure that the cluster exists, because its first record contains the token key.
 
         Raises:
@@ -366,7 +376,7 @@ class Node:
         """Promote this node, or raise `PromotionRejectedError`."""
         promotion = await self.engine.promote(force=force)
         if not promotion.ok:
-            raise PromotionRefused(promotion)
+            raise PromotionRejectedError(promotion)
         return promotion
 
     async def rotate(self, *, master: bool) -> int:
@@ -378,49 +388,52 @@ class Node:
             RotationRejectedError: The keys cannot be rotated now.
         """
         if len(self._keyring.key_ids) >= MAX_DATA_KEYS:
-            raise RotationRefused(
+            raise RotationRejectedError(
                 f"{MAX_DATA_KEYS} data keys are still in use: run {typed('doctor')} to see why"
             )
-        if self._rotating is not None and not self._rotating.done():
-            raise RotationRefused("another rotation is in progress")
-        self._rotating = asyncio.create_task(self._rotate(master=master), name="rotation")
-        return await asyncio.shield(self._rotating)  # Finish even if the client disconnects.
+        if self._rotation_task is not None and not self._rotation_task.done():
+            raise RotationRejectedError("another rotation is in progress")
+        self._rotation_task = asyncio.create_task(self._rotate(master=master), name="rotation")
+        return await asyncio.shield(self._rotation_task)  # Finish even if the client disconnects.
 
     async def _rotate(self, *, master: bool) -> int:
         path = self._config.master_key_path
         try:
             if master:
-                number = await asyncio.to_thread(replace_master, self._keyring, path)
+                key_id = await asyncio.to_thread(replace_master, self._keyring, path)
             else:
-                number = await asyncio.to_thread(self._keyring.rotate)
+                key_id = await asyncio.to_thread(self._keyring.rotate)
         except (OSError, ConfigError) as e:
-            raise RotationRefused(str(e)) from None
+            raise RotationRejectedError(str(e)) from None
         if master:
-            self.system_note("master_key", f"the keyring is wrapped by the new {path}")
-        self.system_note("data_key", f"data key {number} is in use")
-        self.reseal()
-        return number
+            self.report_event("master_key", f"the keyring is wrapped by the new {path}")
+        self.report_event("data_key", f"data key {key_id} is in use")
+        self.start_reencryption()
+        return key_id
 
-    def reseal(self) -> None:
+    def start_reencryption(self) -> None:
         """Re-encrypt all rows with the newest data key, if the keyring has older ones."""
         if len(self._keyring.key_ids) == 1:
             return
         job = ReencryptionJob(self._keyring.active_key)
         loop = asyncio.get_running_loop()
 
-        def done() -> None:
+        def on_done() -> None:
             """Retire the old keys. This runs on the writer thread."""
-            kept = job.retire(self._keyring, self._config.data_dir)
-            loop.call_soon_threadsafe(self._resealed, job, kept)
+            reason_to_keep = job.retire(self._keyring, self._config.data_dir)
+            loop.call_soon_threadsafe(self._on_reencrypted, job, reason_to_keep)
 
-        self._resealing = True
-        self.engine.writer.start_job(job.run_batch, done, job.undo)
+        self._is_reencrypting = True
+        self.engine.writer.start_job(job.run_batch, on_done, job.undo)
 
-    def _resealed(self, job: ReencryptionJob, kept: str) -> None:
+    def _on_reencrypted(self, job: ReencryptionJob, reason_to_keep: str) -> None:
         if job.target == self._keyring.active_key:
-            self._resealing = False
+            self._is_reencrypting = False
         details = f"{job.reencrypted_rows} rows came under data key {job.target}"
-        self.system_note("resealed", f"{details}; older keys are kept: {kept}" if kept else details)
+        self.report_event(
+            "resealed",
+            f"{details}; older keys are kept: {reason_to_keep}" if reason_to_keep else details,
+        )
 
     # Audit log
 
@@ -439,17 +452,19 @@ class Node:
             log.error("cannot write the audit log, so requests are rejected: %s", failure)
         self.events.publish("audit", failure=failure)
 
-    def on_audit_lost(self, what: str) -> None:
+    def on_audit_lost(self, problem: str) -> None:
         """Report that an audit file was deleted, replaced or truncated."""
-        self.system_note("audit_lost", f"part of the audit log is missing: {what}")
+        self.report_event("audit_lost", f"part of the audit log is missing: {problem}")
 
-    def system_note(self, event: str, details: str) -> None:
+    def report_event(self, event: str, details: str) -> None:
         """Report a replication event to the log, the event stream and the audit log."""
-        log.log(logging.WARNING if event in WARNINGS else logging.INFO, "%s: %s", event, details)
+        log.log(
+            logging.WARNING if event in WARNING_EVENTS else logging.INFO, "%s: %s", event, details
+        )
         self.events.publish("pair", what=event, details=details)
-        self._file(event, details)
+        self._audit_event(event, details)
 
-    def _file(self, event: str, details: str = "") -> None:
+    def _audit_event(self, event: str, details: str = "") -> None:
         """Append an audit entry about the node itself."""
         self.audit.append(
             f"pair.{event}",
@@ -479,7 +494,9 @@ class Node:
             The matching lines, and the value of `before` for the next page or None.
         """
         path, before = self._config.audit_files[0], before or self.audit.seq + 1
-        return await asyncio.to_thread(search_entries, path, text, before, limit, MAX_SEARCHED)
+        return await asyncio.to_thread(
+            search_entries, path, text, before, limit, MAX_SEARCHED_ENTRIES
+        )
 
     # Dashboard
 
@@ -488,56 +505,60 @@ class Node:
         """The sequence number of the last durable audit entry."""
         return self.audit.seq
 
-    def shown(self, subscriber: Subscriber) -> None:
+    def on_subscribe(self, subscriber: Subscriber) -> None:
         """Start sending dashboard events to a new subscriber."""
-        self._showing.begin(subscriber)
+        self._dashboard.on_subscribe(subscriber)
 
     @contextmanager
-    def other_shown(self, subscriber: Subscriber, headers: Mapping[str, str]) -> Iterator[None]:
+    def relay_peer_events(
+        self, subscriber: Subscriber, headers: Mapping[str, str]
+    ) -> Iterator[None]:
         """Relay the peer's dashboard events to a subscriber, using the subscriber's token."""
-        following = asyncio.create_task(
-            self._other.follow(
+        proxy_task = asyncio.create_task(
+            self._peer_proxy.follow(
                 "/events?kinds=state,lines&here=true", headers["Authorization"], subscriber.put
             )
         )
         try:
             yield
         finally:
-            following.cancel()
+            proxy_task.cancel()
 
     @property
-    def other_id(self) -> str:
+    def peer_id(self) -> str:
         """The peer's name, or "" if it is not known."""
         return self.engine.state.desired.peer_id
 
-    async def ask_other(self, target: str, headers: Mapping[str, str]) -> tuple[int, bytes] | None:
+    async def proxy_to_peer(
+        self, target: str, headers: Mapping[str, str]
+    ) -> tuple[int, bytes] | None:
         """Forward a GET to the peer with the client's token. Return (status, body) or None."""
-        return await self._other.get(target, headers["Authorization"])
+        return await self._peer_proxy.get(target, headers["Authorization"])
 
     # Callbacks from the engine
 
     def on_reset(self, seq: int) -> None:
         """Handle the installation of a snapshot up to record `seq`."""
-        self.outbox.replaced(seq)
+        self.outbox.on_snapshot(seq)
         self.watches.lost()
-        self._recheck()
+        self._revalidate_tokens()
 
-    def on_shown(self, changes: tuple[Change, ...], position: Position) -> int:
+    def on_decided(self, changes: tuple[Change, ...], position: Position) -> int:
         """Handle a decided record. Return the sequence number of its audit entry, or 0."""
-        if self.lecture.enabled:
+        if self.explainer.enabled:
             state = self.engine.state
             alone = state.is_primary and (state.degraded or not state.wants_replica)
-            self.lecture.step(explain.decided(position.seq, changes, self.audit_key, alone=alone))
-        line = self.outbox.shown(changes, position.seq, position.epoch)
+            self.explainer.step(explain.decided(position.seq, changes, self.audit_key, alone=alone))
+        audit_seq = self.outbox.on_decided(changes, position.seq, position.epoch)
         self.watches.publish(changes, position)
-        self._showing.changed(changes)
+        self._dashboard.on_decided(changes)
         if any(isinstance(change, RevokeToken) for change in changes):
-            self._recheck()
-        return line
+            self._revalidate_tokens()
+        return audit_seq
 
-    def _recheck(self) -> None:
+    def _revalidate_tokens(self) -> None:
         """Clear the token cache, and end the streams whose token is no longer valid."""
-        self._known.clear()
+        self._token_cache.clear()
         for stream in (*self.watches.subscribers, *self.events.subscribers):
             stream.recheck()
 
@@ -545,9 +566,9 @@ class Node:
 
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node cannot serve requests, or None if it is ready."""
-        if self.cannot_follow():  # The primary polls for this reason before it reconnects.
+        if self.is_full_replica():  # The primary polls for this reason before it reconnects.
             return DISK_FULL
-        reason = report.not_ready_because(self.engine.state, self.audit.unavailable_reason())
+        reason = status.not_ready_reason(self.engine.state, self.audit.unavailable_reason())
         return reason or (DISK_FULL if self._is_full() else None)
 
     def is_degraded(self) -> bool:
@@ -556,11 +577,11 @@ class Node:
 
     def replication(self) -> dict[str, object]:
         """Return the body of `GET /replication`."""
-        return report.replication(self.engine.state, self._config, self.engine.apart.reason)
+        return status.replication(self.engine.state, self._config, self.engine.link_monitor.reason)
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
-        anchored = self.checkpoints.anchored
+        anchor = self.checkpoints.last_anchor
         return {
             "id": self._config.node_id,
             "url": self._config.url,
@@ -568,40 +589,40 @@ class Node:
             "audit": {
                 "seq": self.audit.seq,
                 "failure": self.audit.unavailable_reason(),
-                "peer_anchor_seq": anchored.seq if anchored is not None else None,
+                "peer_anchor_seq": anchor.seq if anchor is not None else None,
             },
             "data_key": self._keyring.active_key,
             "data_keys": self._keyring.key_ids,
-            "resealing": self._resealing,
+            "resealing": self._is_reencrypting,
             "demo_tokens": self._config.demo_tokens,
         }
 
     def metrics_json(self) -> dict[str, object]:
         """Return the metrics as a dictionary."""
-        self._gather()
+        self._update_gauges()
         return self.metrics.as_json()
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
-        self._gather()
+        self._update_gauges()
         return self.metrics.as_prometheus()
 
-    def _gather(self) -> None:
-        gauges = report.gauges(self.engine.state)
+    def _update_gauges(self) -> None:
+        gauges = status.gauges(self.engine.state)
         gauges["audit_seq"] = self.audit.seq
         gauges["tokens"] = len(self._view.tokens.by_accessor)
         gauges["data_keys"] = len(self._keyring.key_ids)
         self.metrics.gauges = gauges
         self.metrics.audit_fsyncs = self.audit.fsyncs
         self.metrics.commits = self.engine.writer.commits
-        self.metrics.links = self.engine.links.made
+        self.metrics.links = self.engine.links.opened_count
 
     async def hand_over(self) -> None:
         """Stop accepting writes, and hand over to the replica if it is in step."""
-        self._file("stopping")
+        self._audit_event("stopping")
         try:
             async with asyncio.timeout(1.5):
-                await self.engine.leave()
+                await self.engine.hand_over()
         except TimeoutError:
             log.warning("the replica did not acknowledge the handover in time")
 
@@ -611,7 +632,7 @@ class Node:
         if self._sweeper is not None:
             await self._sweeper.stop()
         await self.checkpoints.stop()
-        await self._other.stop()
+        await self._peer_proxy.stop()
         await asyncio.to_thread(self.audit.stop)
 
 

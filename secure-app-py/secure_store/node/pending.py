@@ -10,18 +10,18 @@ from typing import NamedTuple
 from secure_store.core import plan
 from secure_store.core.effects import Effects, PromotionResult
 
-BARRIER_S = 1.5
+BARRIER_TIMEOUT_S = 1.5
 
 
-class _Begun:
+class _InFlightWrite:
     """A write, its future and, once it is admitted, its plan."""
 
-    __slots__ = ("future", "planned", "write")
+    __slots__ = ("future", "write", "write_plan")
 
     def __init__(self, write: plan.Write, future: asyncio.Future[plan.WriteResult]) -> None:
         self.write = write
         self.future = future
-        self.planned: plan.WritePlan | None = None
+        self.write_plan: plan.WritePlan | None = None
 
 
 class _Barrier(NamedTuple):
@@ -33,124 +33,134 @@ class _Barrier(NamedTuple):
     since_s: float
 
 
-class Waiting:
+class PendingRequests:
     """The pending requests, by request number. Use it only on the event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._requests = 0
-        self._writes: dict[int, _Begun] = {}
+        self._last_request = 0
+        self._writes: dict[int, _InFlightWrite] = {}
         self._promotions: dict[int, asyncio.Future[PromotionResult]] = {}
-        self._leaving: dict[int, asyncio.Future[None]] = {}
+        self._shutdowns: dict[int, asyncio.Future[None]] = {}
         self._barriers: deque[_Barrier] = deque()
 
-    def _next(self) -> int:
-        self._requests += 1
-        return self._requests
+    def _next_request(self) -> int:
+        self._last_request += 1
+        return self._last_request
 
-    def write(self, write: plan.Write) -> tuple[int, asyncio.Future[plan.WriteResult]]:
+    def add_write(self, write: plan.Write) -> tuple[int, asyncio.Future[plan.WriteResult]]:
         """Register a write, and return its request number and future."""
-        request = self._next()
+        request = self._next_request()
         future: asyncio.Future[plan.WriteResult] = self._loop.create_future()
-        self._writes[request] = _Begun(write, future)
+        self._writes[request] = _InFlightWrite(write, future)
         return request, future
 
-    def promotion(self) -> tuple[int, asyncio.Future[PromotionResult]]:
+    def add_promotion(self) -> tuple[int, asyncio.Future[PromotionResult]]:
         """Register a promotion, and return its request number and future."""
-        request = self._next()
+        request = self._next_request()
         future = self._promotions[request] = self._loop.create_future()
         return request, future
 
-    def leave(self) -> tuple[int, asyncio.Future[None]]:
+    def add_shutdown(self) -> tuple[int, asyncio.Future[None]]:
         """Register a shutdown, and return its request number and future."""
-        request = self._next()
-        future = self._leaving[request] = self._loop.create_future()
+        request = self._next_request()
+        future = self._shutdowns[request] = self._loop.create_future()
         return request, future
 
     # Planning
 
-    def asked(self, request: int) -> plan.Write:
+    def get_write(self, request: int) -> plan.Write:
         """Return the write with this request number."""
         return self._writes[request].write
 
-    def planned(self, request: int, planned: plan.WritePlan) -> None:
+    def set_plan(self, request: int, write_plan: plan.WritePlan) -> None:
         """Store the plan of an admitted write."""
-        self._writes[request].planned = planned
+        self._writes[request].write_plan = write_plan
 
-    def after(self, seq: int, shown_seq: int, request: int, error: Exception | None) -> None:
+    def respond_after(
+        self, seq: int, visible_seq: int, request: int, error: Exception | None
+    ) -> None:
         """Complete a write that changed nothing, once the records that it saw are decided.
 
         Responding earlier could reveal a write that is never decided.
         """
         barrier = _Barrier(seq, request, error, time.monotonic())
-        if seq <= shown_seq:
-            self._pass(barrier)
+        if seq <= visible_seq:
+            self._release(barrier)
         else:
             self._barriers.append(barrier)
 
     # Completion
 
-    def shown(self, seq: int) -> None:
+    def on_visible(self, seq: int) -> None:
         """Release the responses that were waiting for records up to `seq`."""
         while self._barriers and self._barriers[0].seq <= seq:
-            self._pass(self._barriers.popleft())
+            self._release(self._barriers.popleft())
 
-    def _pass(self, barrier: _Barrier) -> None:
-        begun = self._writes.pop(barrier.request)
-        if begun.future.done():
+    def _release(self, barrier: _Barrier) -> None:
+        pending = self._writes.pop(barrier.request)
+        if pending.future.done():
             return
         if barrier.error is not None:
-            begun.future.set_exception(barrier.error)
-        elif begun.planned is not None:
-            begun.future.set_result(_written(begun.planned, degraded=False, line=0))
+            pending.future.set_exception(barrier.error)
+        elif pending.write_plan is not None:
+            pending.future.set_result(
+                _build_result(pending.write_plan, degraded=False, audit_seq=0)
+            )
 
-    def answer(self, fx: Effects, lines: dict[int, int]) -> None:
+    def resolve(self, effects: Effects, audit_seqs: dict[int, int]) -> None:
         """Complete the requests that `effects` settle. `audit_seqs` maps records to entries."""
-        for done in fx.done:
-            begun = self._writes.pop(done.request)
-            if begun.planned is not None and not begun.future.done():
-                line = lines.get(done.seq, 0)
-                written = _written(begun.planned, degraded=done.degraded, line=line)
-                begun.future.set_result(written)
-        for request, reason in fx.unknown:
+        for decided in effects.done:
+            pending = self._writes.pop(decided.request)
+            if pending.write_plan is not None and not pending.future.done():
+                audit_seq = audit_seqs.get(decided.seq, 0)
+                result = _build_result(
+                    pending.write_plan, degraded=decided.degraded, audit_seq=audit_seq
+                )
+                pending.future.set_result(result)
+        for request, reason in effects.unknown:
             self._fail(request, plan.OutcomeUnknownError(reason))
-        for rejected in fx.reject:
+        for rejected in effects.reject:
             self._fail(
                 rejected.request,
                 plan.WriteRejectedError(rejected.reason, not_primary=rejected.not_primary),
             )
-        if fx.unknown:
+        if effects.unknown:
             self._fail_barriers(time.monotonic())
-        for promotion in fx.promotions:
-            waiting = self._promotions.pop(promotion.request, None)
-            if waiting is not None and not waiting.done():
-                waiting.set_result(promotion)
-        for request in fx.shutdown_ready:
-            leaving = self._leaving.pop(request, None)
-            if leaving is not None and not leaving.done():
-                leaving.set_result(None)
+        for promotion in effects.promotions:
+            future = self._promotions.pop(promotion.request, None)
+            if future is not None and not future.done():
+                future.set_result(promotion)
+        for request in effects.shutdown_ready:
+            shutdown = self._shutdowns.pop(request, None)
+            if shutdown is not None and not shutdown.done():
+                shutdown.set_result(None)
 
     def _fail(self, request: int, error: Exception) -> None:
-        begun = self._writes.pop(request, None)
-        if begun is not None and not begun.future.done():
-            begun.future.set_exception(error)
+        pending = self._writes.pop(request, None)
+        if pending is not None and not pending.future.done():
+            pending.future.set_exception(error)
 
-    def give_up(self, reason: str) -> None:
+    def abandon_writes(self, reason: str) -> None:
         """Fail all pending writes with an unknown outcome. They may still be decided later."""
-        for begun in self._writes.values():
-            if not begun.future.done():
-                begun.future.set_exception(plan.OutcomeUnknownError(reason))
+        for pending in self._writes.values():
+            if not pending.future.done():
+                pending.future.set_exception(plan.OutcomeUnknownError(reason))
 
     def tick(self) -> None:
         """Time out responses that have waited too long for other writes."""
-        self._fail_barriers(time.monotonic() - BARRIER_S)
+        self._fail_barriers(time.monotonic() - BARRIER_TIMEOUT_S)
 
     def _fail_barriers(self, older_than_s: float) -> None:
         """Reject withheld responses. These writes changed nothing, so the rejection is definite."""
         while self._barriers and self._barriers[0].since_s <= older_than_s:
-            late = plan.WriteRejectedError("Replica did not confirm in time", not_primary=False)
-            self._fail(self._barriers.popleft().request, late)
+            error = plan.WriteRejectedError("Replica did not confirm in time", not_primary=False)
+            self._fail(self._barriers.popleft().request, error)
 
 
-def _written(planned: plan.WritePlan, *, degraded: bool, line: int) -> plan.WriteResult:
-    return plan.WriteResult(planned.body, planned.version, degraded, planned.replayed, line)
+def _build_result(
+    write_plan: plan.WritePlan, *, degraded: bool, audit_seq: int
+) -> plan.WriteResult:
+    return plan.WriteResult(
+        write_plan.body, write_plan.version, degraded, write_plan.replayed, audit_seq
+    )

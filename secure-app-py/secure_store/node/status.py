@@ -10,7 +10,7 @@ from secure_store.core.messages import Role
 from secure_store.core.pair import PairState, Phase
 
 
-def not_ready_because(state: PairState, audit_failure: str | None) -> str | None:
+def not_ready_reason(state: PairState, audit_failure: str | None) -> str | None:
     """Return the reason why the node cannot serve requests, or None if it is ready."""
     now_ms = time.monotonic_ns() // 1_000_000
     if audit_failure is not None:
@@ -30,31 +30,31 @@ def not_ready_because(state: PairState, audit_failure: str | None) -> str | None
     return None
 
 
-def replication(state: PairState, config: Config, apart: str) -> dict[str, object]:
+def replication(state: PairState, config: Config, disconnect_reason: str) -> dict[str, object]:
     """Return the body of `GET /replication`. `disconnect_reason` is "" while connected."""
     session = state.session
-    mine = state.desired
-    contact = state.last_contact_ms
+    desired = state.desired
+    last_contact_ms = state.last_contact_ms
     body: dict[str, object] = {
-        "role": mine.role.value,
-        "cluster_id": mine.cluster_id,
-        "epoch": mine.epoch,
-        "mode": mine.mode.value,
-        "in_step": mine.in_step if mine.role is Role.PRIMARY else mine.confirmed_in_step,
+        "role": desired.role.value,
+        "cluster_id": desired.cluster_id,
+        "epoch": desired.epoch,
+        "mode": desired.mode.value,
+        "in_step": desired.in_step if desired.role is Role.PRIMARY else desired.confirmed_in_step,
         "degraded": state.degraded,
         "last_seq": state.last.seq,
         "durable_seq": state.durable_seq,
         "shown_seq": state.visible_seq,
         "link": session.phase.value if session is not None else "down",
         "last_contact_ms_ago": (
-            None if contact is None else time.monotonic_ns() // 1_000_000 - contact
+            None if last_contact_ms is None else time.monotonic_ns() // 1_000_000 - last_contact_ms
         ),
-        "peer": {"id": mine.peer_id, "url": mine.peer_url or config.replica or ""},
+        "peer": {"id": desired.peer_id, "url": desired.peer_url or config.replica or ""},
         "refused": state.conflict_reason or None,
-        "apart": apart or None,
-        "sealed": state.handing_over or mine.handover_position is not None,
+        "apart": disconnect_reason or None,
+        "sealed": state.handing_over or desired.handover_position is not None,
     }
-    if mine.role is Role.PRIMARY and session is not None:
+    if desired.role is Role.PRIMARY and session is not None:
         live = session.phase in (Phase.CATCHUP, Phase.LIVE)
         body["replica_lag"] = state.last.seq - session.acked_seq if live else None
     return body

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from secure_store.core.audit import Checkpoint
 from secure_store.core.messages import DISK_FULL, Hello, Message, Welcome
-from secure_store.node.link_monitor import Apart
+from secure_store.node.link_monitor import LinkMonitor
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, parse_address
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -40,13 +40,13 @@ log = logging.getLogger(__name__)
 
 PEER_PATH = "/peer/stream"
 NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"
-ITSELF = "This is the node itself"
-BREAKS = "the connection breaks"
-MAX_REFUSED = 64  # How many hosts' certificate errors are remembered.
-CLOSE_S = 0.5  # Time to flush a closing link.
-PROBE_S = 0.5
+SELF_CONNECTION = "This is the node itself"
+CONNECTION_BROKEN = "the connection breaks"
+MAX_REJECTED_HOSTS = 64  # How many hosts' certificate errors are remembered.
+CLOSE_TIMEOUT_S = 0.5  # Time to flush a closing link.
+PROBE_INTERVAL_S = 0.5
 # OpenSSL's names for the TLS alerts that reject a certificate (RFC 8446, section 6.2).
-_DISTRUST = ("UNKNOWN_CA", "CERTIFICATE", "DECRYPT_ERROR")
+_CERTIFICATE_ALERTS = ("UNKNOWN_CA", "CERTIFICATE", "DECRYPT_ERROR")
 
 
 class AuditCheckpoint(msgspec.Struct, frozen=True, tag="audit_head"):
@@ -62,7 +62,7 @@ class _Closing(msgspec.Struct, frozen=True, tag="closing"):
     why: str
 
 
-class _Life(msgspec.Struct, frozen=True):
+class _Incarnation(msgspec.Struct, frozen=True):
     """A random name for one run of a node.
 
     It lets a node detect that it has dialed itself, and keeps a third node from displacing the
@@ -72,7 +72,7 @@ class _Life(msgspec.Struct, frozen=True):
     name: str
 
 
-class _Refusal(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     """The error response that a node sends to a client that is not its peer."""
 
     error: str = ""
@@ -80,20 +80,20 @@ class _Refusal(msgspec.Struct):
     reason: str = ""  # From /readyz.
 
 
-Wire = Message | AuditCheckpoint
-_Link = connections.Link[str | None, _Life, Wire | _Closing]
+WireMessage = Message | AuditCheckpoint
+_Link = connections.Link[str | None, _Incarnation, WireMessage | _Closing]
 
 
 @dataclass(slots=True)
-class _Open:
+class _LinkInfo:
     """Bookkeeping for an open link."""
 
     number: int  # Identifies the link to the state machine. Never reused.
-    other: str  # The URL that was dialed, or the host that connected.
-    why: str = ""  # Set once the link is closing.
+    peer: str  # The URL that was dialed, or the host that connected.
+    close_reason: str = ""  # Set once the link is closing.
 
 
-class Links:
+class ReplicationLinks:
     """The links to the peer. Use it only on the event loop.
 
     While `is_full()` returns True, this node rejects its primary and reports a full disk.
@@ -102,42 +102,42 @@ class Links:
     def __init__(
         self,
         tls: Tls,
-        apart: Apart,
+        monitor: LinkMonitor,
         *,
         on_up: Callable[[int, bool], None],
         on_down: Callable[[int], None],
-        on_frame: Callable[[int, Sequence[Wire]], None],
+        on_frame: Callable[[int, Sequence[WireMessage]], None],
         is_full: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_full = is_full
         self._tls = tls
-        self._apart = apart
-        self._life = _Life(secrets.token_hex(8))
+        self._monitor = monitor
+        self._incarnation = _Incarnation(secrets.token_hex(8))
         self._on_up = on_up
         self._on_down = on_down
         self._on_frame = on_frame
-        self._links: connections.PeerLinks[str | None, _Life, Wire | _Closing] = (
+        self._links: connections.PeerLinks[str | None, _Incarnation, WireMessage | _Closing] = (
             connections.PeerLinks(
                 "secure-store",
-                self._life,
+                self._incarnation,
                 path=PEER_PATH,
-                message_type=Wire | _Closing,
-                key_of=lambda life: life.name,
+                message_type=WireMessage | _Closing,
+                key_of=lambda incarnation: incarnation.name,
                 admit=self._admit,
                 client_ssl=lambda: tls.client,
-                on_up=self._up,
-                on_down=self._down,
-                on_batch=self._take,
+                on_up=self._on_link_up,
+                on_down=self._on_link_down,
+                on_batch=self._on_batch,
                 diagnose=self._diagnose,
             )
         )
         self.flush = self._links.flush
-        self._open: dict[_Link, _Open] = {}
+        self._open: dict[_Link, _LinkInfo] = {}
         self._usable: dict[int, _Link] = {}  # Open links that are not closing, by number.
-        self._refused: dict[str, str] = {}  # By host.
+        self._certificate_errors: dict[str, str] = {}  # By host.
         self._target: str | None = None
         self._is_stopped = False
-        self.made = 0  # Also the number of the newest link.
+        self.opened_count = 0  # Also the number of the newest link.
 
     # Interface for the engine
 
@@ -147,7 +147,7 @@ class Links:
             self._target = url
             self._links.connect({None: url} if url else {})
 
-    def send(self, number: int, message: Wire) -> None:
+    def send(self, number: int, message: WireMessage) -> None:
         """Queue a message until `flush` or the end of the loop iteration. Ignore a closed link."""
         link = self._usable.get(number)
         if link is not None and not link.send(message):
@@ -158,15 +158,15 @@ class Links:
         link = self._usable.get(number)
         return link is not None and await link.drained()
 
-    def close(self, number: int, why: str) -> None:
+    def close(self, number: int, reason: str) -> None:
         """Send the reason to the peer, and close the link after flushing it."""
-        self._apart.because(why)
+        self._monitor.set_reason(reason)
         link = self._usable.pop(number, None)
         if link is not None:
-            self._open[link].why = why
-            link.send(_Closing(why))
+            self._open[link].close_reason = reason
+            link.send(_Closing(reason))
             link.close()
-            asyncio.get_running_loop().call_later(CLOSE_S, link.stream.abort)
+            asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, link.stream.abort)
 
     async def stop(self) -> None:
         """Flush queued messages for up to 0.2 s, then close all links."""
@@ -184,66 +184,66 @@ class Links:
         `on_ended` is called when an upgraded connection ends, for whatever reason.
         """
         ssl_object = request.get_extra_info("ssl_object")
-        shown = ssl_object.getpeercert(True) if ssl_object is not None else None
+        certificate = ssl_object.getpeercert(True) if ssl_object is not None else None
         host = request.remote or ""
-        if not self._tls.is_peer(shown):
-            if shown is not None:
-                self._refuse(host, NOT_PINNED)
-            refusal = ApiError(403, "Peer certificate required")
-            if host in self._refused:
-                refusal.details["detail"] = self._refused[host]
-            raise refusal
-        self._refused.pop(host, None)
+        if not self._tls.is_peer(certificate):
+            if certificate is not None:
+                self._record_certificate_error(host, NOT_PINNED)
+            error = ApiError(403, "Peer certificate required")
+            if host in self._certificate_errors:
+                error.details["detail"] = self._certificate_errors[host]
+            raise error
+        self._certificate_errors.pop(host, None)
         is_upgraded = not self._is_stopped
         if request.headers.get("Upgrade") != connections.UPGRADE:
             is_upgraded = False
-            self._apart.because(f"the node from {host} speaks the protocol of another release")
+            self._monitor.set_reason(f"the node from {host} speaks the protocol of another release")
         try:
             return await self._links.accept(request)
         finally:
             if is_upgraded:
                 on_ended()
 
-    def _admit(self, life: _Life, certificate: bytes | None) -> str | None:
+    def _admit(self, incarnation: _Incarnation, certificate: bytes | None) -> str | None:
         if not self._tls.is_peer(certificate):
-            return BREAKS if certificate is None else NOT_PINNED
-        if life == self._life:
-            return ITSELF
+            return CONNECTION_BROKEN if certificate is None else NOT_PINNED
+        if incarnation == self._incarnation:
+            return SELF_CONNECTION
         if self._is_full():
-            self._apart.because(DISK_FULL)
+            self._monitor.set_reason(DISK_FULL)
             return DISK_FULL
         return None
 
-    def _up(self, link: _Link) -> None:
+    def _on_link_up(self, link: _Link) -> None:
         peer = link.stream.transport and link.stream.transport.get_extra_info("peername")
-        other = self._target if link.is_outgoing else peer and peer[0]
-        self.made += 1
-        self._open[link] = _Open(self.made, other or "")
-        self._usable[self.made] = link
-        self._on_up(self.made, link.is_outgoing)
+        peer_location = self._target if link.is_outgoing else peer and peer[0]
+        self.opened_count += 1
+        self._open[link] = _LinkInfo(self.opened_count, peer_location or "")
+        self._usable[self.opened_count] = link
+        self._on_up(self.opened_count, link.is_outgoing)
 
-    def _take(self, link: _Link, messages: Sequence[Wire | _Closing]) -> None:
-        known = self._open.get(link)
-        if known is None or known.why:
+    def _on_batch(self, link: _Link, messages: Sequence[WireMessage | _Closing]) -> None:
+        info = self._open.get(link)
+        if info is None or info.close_reason:
             return
         if not link.is_outgoing and self._is_full():
-            self.close(known.number, DISK_FULL)
+            self.close(info.number, DISK_FULL)
             return
-        taken: list[Wire] = []
+        received: list[WireMessage] = []
         for message in messages:
             if isinstance(message, _Closing):
-                known.why = f"the other node has closed the link: {message.why}"
+                info.close_reason = f"the other node has closed the link: {message.why}"
             elif isinstance(message, (Hello, Welcome)):
-                taken.append(replace(message, url=reachable(message.url, known.other)))
+                received.append(replace(message, url=resolve_peer_url(message.url, info.peer)))
             else:
-                taken.append(message)
-        self._on_frame(known.number, taken)
+                received.append(message)
+        self._on_frame(info.number, received)
 
-    def _down(self, link: _Link) -> None:
-        known = self._open.pop(link)
-        self._usable.pop(known.number, None)
-        self._apart.because(known.why or f"the link with {known.other} has ended")
-        self._on_down(known.number)
+    def _on_link_down(self, link: _Link) -> None:
+        info = self._open.pop(link)
+        self._usable.pop(info.number, None)
+        self._monitor.set_reason(info.close_reason or f"the link with {info.peer} has ended")
+        self._on_down(info.number)
 
     # Diagnosing connection failures
 
@@ -253,32 +253,32 @@ class Links:
         A node that rejects our certificate drops the connection without an explanation. We then
         reconnect without a certificate, as an ordinary client, to receive its error response.
         """
-        why = _why(error)
-        if not why:
-            said = await self._ask(url + PEER_PATH)
-            why = f"{said.error}: {said.detail}" if said.detail else BREAKS
+        reason = _describe_error(error)
+        if not reason:
+            body = await self._probe(url + PEER_PATH)
+            reason = f"{body.error}: {body.detail}" if body.detail else CONNECTION_BROKEN
         is_distrusted = isinstance(error, ssl.SSLCertVerificationError)
-        verb = "trust" if is_distrusted or why == NOT_PINNED else "reach"
-        self._apart.because(f"cannot {verb} {url}: {why}")
+        verb = "trust" if is_distrusted or reason == NOT_PINNED else "reach"
+        self._monitor.set_reason(f"cannot {verb} {url}: {reason}")
         if is_distrusted:
-            await asyncio.to_thread(_send_alert, url, self._tls.stranger)
-        while why == DISK_FULL:  # Poll /readyz, because each link attempt costs an audit entry.
-            await asyncio.sleep(PROBE_S)
-            why = (await self._ask(url + "/readyz")).reason
+            await asyncio.to_thread(_send_alert, url, self._tls.anonymous)
+        while reason == DISK_FULL:  # Poll /readyz, because each link attempt costs an audit entry.
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            reason = (await self._probe(url + "/readyz")).reason
 
-    async def _ask(self, url: str) -> _Refusal:
+    async def _probe(self, url: str) -> _ErrorBody:
         try:
             async with (
                 asyncio.timeout(connections.CONNECT_TIMEOUT_S),
                 aiohttp.ClientSession() as session,
-                session.get(url, ssl=self._tls.stranger, allow_redirects=False) as response,
+                session.get(url, ssl=self._tls.anonymous, allow_redirects=False) as response,
             ):
-                return msgspec.json.decode(await response.read(), type=_Refusal)
+                return msgspec.json.decode(await response.read(), type=_ErrorBody)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as e:
             log.debug("cannot get a reason from %s: %r", url, e)
-            return _Refusal()
+            return _ErrorBody()
 
-    def on_broken_handshake(self, host: str, error: Exception) -> None:
+    def on_handshake_failed(self, host: str, error: Exception) -> None:
         """Record a failed incoming TLS handshake if it points to a certificate problem.
 
         A connection that simply closes is ignored. Attempts that timed out during a partition
@@ -286,19 +286,19 @@ class Links:
         """
         alert = str(getattr(error, "reason", "")).partition("_ALERT_")[2]
         if isinstance(error, ssl.SSLCertVerificationError):
-            self._refuse(host, error.verify_message)
-        elif any(word in alert for word in _DISTRUST):
-            self._apart.because(
+            self._record_certificate_error(host, error.verify_message)
+        elif any(word in alert for word in _CERTIFICATE_ALERTS):
+            self._monitor.set_reason(
                 f"a node from {host} breaks the connection off: it may not know this node's "
                 "certificate (--peer_cert there)"
             )
 
-    def _refuse(self, host: str, why: str) -> None:
+    def _record_certificate_error(self, host: str, reason: str) -> None:
         """Remember why a host's certificate was rejected, so that the host can ask for it."""
-        self._apart.because(f"the certificate of the node from {host} is refused: {why}")
-        if len(self._refused) >= MAX_REFUSED:
-            self._refused.clear()
-        self._refused[host] = why
+        self._monitor.set_reason(f"the certificate of the node from {host} is refused: {reason}")
+        if len(self._certificate_errors) >= MAX_REJECTED_HOSTS:
+            self._certificate_errors.clear()
+        self._certificate_errors[host] = reason
 
 
 def _send_alert(url: str, context: ssl.SSLContext) -> None:
@@ -306,20 +306,20 @@ def _send_alert(url: str, context: ssl.SSLContext) -> None:
 
     The event loop closes a failed handshake without sending the alert.
     """
-    where = parse_address(url.removeprefix("https://"))
+    address = parse_address(url.removeprefix("https://"))
     try:
         with socket.create_connection(
-            (where.host, where.port), connections.CONNECT_TIMEOUT_S
-        ) as plain:
+            (address.host, address.port), connections.CONNECT_TIMEOUT_S
+        ) as sock:
             with suppress(ssl.SSLCertVerificationError):
-                context.wrap_socket(plain.dup()).close()
-            plain.shutdown(socket.SHUT_WR)
-            plain.recv(65_536)  # Closing with unread data would send a TCP reset.
+                context.wrap_socket(sock.dup()).close()
+            sock.shutdown(socket.SHUT_WR)
+            sock.recv(65_536)  # Closing with unread data would send a TCP reset.
     except OSError as e:
         log.debug("cannot send the certificate alert to %s: %r", url, e)
 
 
-def reachable(url: str, other: str) -> str:
+def resolve_peer_url(url: str, peer: str) -> str:
     """Return the URL at which this node can reach a peer that advertises `url`.
 
     A node that listens on a wildcard address, or on loopback behind a port forwarder, does not know
@@ -327,24 +327,26 @@ def reachable(url: str, other: str) -> str:
     connected, with the advertised port.
     """
     try:
-        said = parse_address(url.removeprefix("https://"))
-        if other.startswith("https://"):
-            seen = parse_address(other.removeprefix("https://"))
+        advertised = parse_address(url.removeprefix("https://"))
+        if peer.startswith("https://"):
+            observed = parse_address(peer.removeprefix("https://"))
         else:
-            seen = Address(_plain(other), said.port)
+            observed = Address(_unmap_ipv4(peer), advertised.port)
     except ValueError:
         return url
-    is_its_own = said.is_wildcard or (said.is_loopback and not seen.is_loopback)
-    return f"https://{seen}" if is_its_own else url
+    is_local_address = advertised.is_wildcard or (
+        advertised.is_loopback and not observed.is_loopback
+    )
+    return f"https://{observed}" if is_local_address else url
 
 
-def _plain(host: str) -> str:
+def _unmap_ipv4(host: str) -> str:
     """Convert an IPv4-mapped IPv6 address from a dual-stack socket to plain IPv4."""
     mapped = getattr(ipaddress.ip_address(host), "ipv4_mapped", None)
     return str(mapped or host)
 
 
-def _why(e: Exception) -> str:
+def _describe_error(e: Exception) -> str:
     """Describe a connection error, or return "" if only the peer knows the cause."""
     match e:
         case connections.UpgradeError(status="403"):
@@ -353,7 +355,7 @@ def _why(e: Exception) -> str:
             return "it speaks the protocol of another release"
         case connections.UpgradeError():
             return f"no node of this store answers there (HTTP {e.status})"
-        case connections.HandshakeError() if str(e) == ITSELF:
+        case connections.HandshakeError() if str(e) == SELF_CONNECTION:
             return "that is this node itself (--replica, or --advertise_url on the other one)"
         case ssl.SSLCertVerificationError():
             return f"its certificate is refused here: {e.verify_message} (--peer_cert)"

@@ -19,13 +19,13 @@ from secure_store.vendor.nodekit.http.server import ProtocolFactory
 
 log = logging.getLogger(__name__)
 
-FIRST_BYTE_S = 10.0
-HANDSHAKE_S = 10.0
-MAX_STRANGERS = 1_000
-ACCEPT_AT_ONCE = 64
+FIRST_BYTE_TIMEOUT_S = 10.0
+HANDSHAKE_TIMEOUT_S = 10.0
+MAX_PENDING_HANDSHAKES = 1_000
+ACCEPT_BATCH_SIZE = 64
 _TLS_HANDSHAKE = 0x16  # The content type of the first TLS record (RFC 8446, section 5.1).
 _BODY = b'{"error":"Client sent an HTTP request to an HTTPS server"}'
-PLAIN_ANSWER = (
+PLAIN_HTTP_RESPONSE = (
     b"HTTP/1.1 400 Bad Request\r\nServer: secure-store\r\nContent-Type: application/json\r\n"
     b"Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nConnection: close\r\n"
     b"Content-Length: %d\r\n\r\n%s" % (len(_BODY), _BODY)
@@ -38,17 +38,17 @@ class Listener:
     def __init__(
         self,
         context: Callable[[], ssl.SSLContext],
-        on_broken: Callable[[str, Exception], None],
-        most: int = MAX_STRANGERS,
+        on_handshake_failed: Callable[[str, Exception], None],
+        max_pending: int = MAX_PENDING_HANDSHAKES,
     ) -> None:
         self._context = context
-        self._most = most
-        self._on_broken = on_broken
-        self._accepting: asyncio.Task[None] | None = None
+        self._max_pending = max_pending
+        self._on_handshake_failed = on_handshake_failed
+        self._accept_task: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
-        self._greeting: dict[asyncio.Task[None], None] = {}  # An ordered set, oldest first.
-        self._pausing: asyncio.TimerHandle | None = None
+        self._handshakes: dict[asyncio.Task[None], None] = {}  # An ordered set, oldest first.
+        self._resume_timer: asyncio.TimerHandle | None = None
 
     async def accept(
         self, listening: socket.socket, factory: ProtocolFactory, _: ssl.SSLContext | None
@@ -58,24 +58,24 @@ class Listener:
         try:
             self._loop.add_reader(self._listening, self._accept)
         except NotImplementedError:
-            self._accepting = self._loop.create_task(self._accept_by_task(), name="accept")
+            self._accept_task = self._loop.create_task(self._accept_by_task(), name="accept")
         return self.close
 
     def close(self) -> None:
         """Stop accepting, and drop unfinished handshakes. This method is idempotent."""
-        if self._accepting is not None:
-            self._accepting.cancel()
+        if self._accept_task is not None:
+            self._accept_task.cancel()
         else:
             self._loop.remove_reader(self._listening)
-        if self._pausing is not None:
-            self._pausing.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         for connection in list(self._silent):
-            self._give_up(connection)
-        for task in self._greeting:
+            self._drop(connection)
+        for task in self._handshakes:
             task.cancel()
 
     def _accept(self) -> None:
-        for _ in range(ACCEPT_AT_ONCE):
+        for _ in range(ACCEPT_BATCH_SIZE):
             try:
                 connection, _ = self._listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -83,20 +83,20 @@ class Listener:
             except OSError as e:  # Out of file descriptors. Pause to serve existing connections.
                 log.error("cannot accept connections: %s", e)
                 self._loop.remove_reader(self._listening)
-                self._pausing = self._loop.call_later(1.0, self._again)
+                self._resume_timer = self._loop.call_later(1.0, self._resume_accepting)
                 return
             connection.setblocking(False)
-            self._make_room()
-            self._look(connection)
+            self._evict_if_full()
+            self._inspect(connection)
 
-    def _make_room(self) -> None:
+    def _evict_if_full(self) -> None:
         """At the limit, drop the oldest silent connection, or else the oldest handshake."""
-        if len(self._silent) + len(self._greeting) < self._most:
+        if len(self._silent) + len(self._handshakes) < self._max_pending:
             return
         if self._silent:
-            self._give_up(next(iter(self._silent)))
+            self._drop(next(iter(self._silent)))
         else:
-            next(iter(self._greeting)).cancel()
+            next(iter(self._handshakes)).cancel()
 
     async def _accept_by_task(self) -> None:
         while True:
@@ -109,74 +109,74 @@ class Listener:
                 await asyncio.sleep(1.0)
             else:
                 connection.setblocking(False)
-                self._make_room()
-                self._begin(self._look_by_task(connection))
+                self._evict_if_full()
+                self._track_handshake(self._inspect_by_task(connection))
 
-    async def _look_by_task(self, connection: socket.socket) -> None:
-        first = b""
+    async def _inspect_by_task(self, connection: socket.socket) -> None:
+        first_byte = b""
         try:
-            async with asyncio.timeout(FIRST_BYTE_S):
+            async with asyncio.timeout(FIRST_BYTE_TIMEOUT_S):
                 await self._loop.sock_recv(connection, 0)
-            first = connection.recv(1, socket.MSG_PEEK)
+            first_byte = connection.recv(1, socket.MSG_PEEK)
         except BlockingIOError:  # The zero-length read did not wait, so let TLS decide.
-            first = bytes((_TLS_HANDSHAKE,))
+            first_byte = bytes((_TLS_HANDSHAKE,))
         except OSError as e:
             log.debug("a client sent no data: %s", e)
         except asyncio.CancelledError:
             connection.close()
             raise
-        if first and first[0] == _TLS_HANDSHAKE:
-            await self._greet(connection)
+        if first_byte and first_byte[0] == _TLS_HANDSHAKE:
+            await self._handshake(connection)
         else:
-            self._refuse(connection, first)
+            self._reject(connection, first_byte)
 
-    def _again(self) -> None:
+    def _resume_accepting(self) -> None:
         self._loop.add_reader(self._listening, self._accept)
 
-    def _look(self, connection: socket.socket) -> None:
+    def _inspect(self, connection: socket.socket) -> None:
         """Start TLS or reject the connection, depending on its first byte, or wait for it."""
         try:
-            first = connection.recv(1, socket.MSG_PEEK)
+            first_byte = connection.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
             if connection not in self._silent:
-                timer = self._loop.call_later(FIRST_BYTE_S, self._give_up, connection)
+                timer = self._loop.call_later(FIRST_BYTE_TIMEOUT_S, self._drop, connection)
                 self._silent[connection] = timer
-                self._loop.add_reader(connection, self._look, connection)
+                self._loop.add_reader(connection, self._inspect, connection)
             return
         except OSError:
-            first = b""
-        self._forget(connection)
-        if first and first[0] == _TLS_HANDSHAKE:
-            self._begin(self._greet(connection))
+            first_byte = b""
+        self._stop_watching(connection)
+        if first_byte and first_byte[0] == _TLS_HANDSHAKE:
+            self._track_handshake(self._handshake(connection))
         else:
-            self._refuse(connection, first)
+            self._reject(connection, first_byte)
 
-    def _refuse(self, connection: socket.socket, first: bytes) -> None:
+    def _reject(self, connection: socket.socket, first_byte: bytes) -> None:
         try:
-            if first:
+            if first_byte:
                 connection.recv(65_536)  # Closing with unread data would send a TCP reset.
-            if first.isalpha():  # It looks like an HTTP method.
-                connection.send(PLAIN_ANSWER)
+            if first_byte.isalpha():  # It looks like an HTTP method.
+                connection.send(PLAIN_HTTP_RESPONSE)
         except OSError as e:
             log.debug("a non-TLS client disconnected: %s", e)
         connection.close()
 
-    def _forget(self, connection: socket.socket) -> None:
+    def _stop_watching(self, connection: socket.socket) -> None:
         timer = self._silent.pop(connection, None)
         if timer is not None:
             timer.cancel()
             self._loop.remove_reader(connection)
 
-    def _give_up(self, connection: socket.socket) -> None:
-        self._forget(connection)
+    def _drop(self, connection: socket.socket) -> None:
+        self._stop_watching(connection)
         connection.close()
 
-    def _begin(self, greeting: Coroutine[None, None, None]) -> None:
-        task = self._loop.create_task(greeting)
-        self._greeting[task] = None
-        task.add_done_callback(self._greeting.pop)
+    def _track_handshake(self, handshake: Coroutine[None, None, None]) -> None:
+        task = self._loop.create_task(handshake)
+        self._handshakes[task] = None
+        task.add_done_callback(self._handshakes.pop)
 
-    async def _greet(self, connection: socket.socket) -> None:
+    async def _handshake(self, connection: socket.socket) -> None:
         host = ""
         try:
             host = str(connection.getpeername()[0])
@@ -184,8 +184,8 @@ class Listener:
                 self._factory,
                 connection,
                 ssl=self._context(),
-                ssl_handshake_timeout=HANDSHAKE_S,
+                ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
             )
         except (OSError, ssl.SSLError, TimeoutError) as e:
             log.debug("a TLS handshake with %s failed: %s", host, e)
-            self._on_broken(host, e)
+            self._on_handshake_failed(host, e)

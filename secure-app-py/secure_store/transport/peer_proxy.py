@@ -14,12 +14,12 @@ import aiohttp
 
 from secure_store.transport.tls import Tls
 
-ANSWER_S = 5.0
-SILENT_S = 40.0  # The peer sends a keep-alive every 15 s.
-AGAIN_S = 2.0
+RESPONSE_TIMEOUT_S = 5.0
+STREAM_IDLE_TIMEOUT_S = 40.0  # The peer sends a keep-alive every 15 s.
+RECONNECT_DELAY_S = 2.0
 
 
-class OtherNode:
+class PeerProxy:
     """An HTTP client for the peer. `url()` returns the peer's URL, or "" if there is none."""
 
     def __init__(self, tls: Tls, url: Callable[[], str]) -> None:
@@ -30,36 +30,44 @@ class OtherNode:
     async def get(self, target: str, authorization: str) -> tuple[int, bytes] | None:
         """Send a GET, and return the status and body, or None if the peer is unreachable."""
         try:
-            async with self._ask(target, authorization, ANSWER_S, ANSWER_S) as answer:
-                return answer.status, await answer.read()
+            async with self._request(
+                target, authorization, RESPONSE_TIMEOUT_S, RESPONSE_TIMEOUT_S
+            ) as response:
+                return response.status, await response.read()
         except (aiohttp.ClientError, OSError, TimeoutError):
             return None
 
-    async def follow(self, target: str, authorization: str, take: Callable[[bytes], None]) -> None:
+    async def follow(
+        self, target: str, authorization: str, on_event: Callable[[bytes], None]
+    ) -> None:
         """Pass each event of a stream to `on_event`, and reconnect until canceled."""
         while True:
             try:
-                async with self._ask(target, authorization, None, SILENT_S) as answer:
-                    if answer.status == 200:
-                        await _events(answer.content, take)
+                async with self._request(
+                    target, authorization, None, STREAM_IDLE_TIMEOUT_S
+                ) as response:
+                    if response.status == 200:
+                        await _read_events(response.content, on_event)
             except (aiohttp.ClientError, OSError, TimeoutError, ValueError):
                 pass  # This node's own status already reports the unreachable peer.
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RECONNECT_DELAY_S)
 
     @asynccontextmanager
-    async def _ask(
-        self, target: str, authorization: str, total_s: float | None, silent_s: float
+    async def _request(
+        self, target: str, authorization: str, total_s: float | None, idle_s: float
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         if self._session is None:
             self._session = aiohttp.ClientSession()
         async with self._session.get(
             self._url() + target,
-            ssl=self._tls.stranger,
+            ssl=self._tls.anonymous,
             allow_redirects=False,
             headers={"Authorization": authorization},
-            timeout=aiohttp.ClientTimeout(total=total_s, connect=ANSWER_S, sock_read=silent_s),
-        ) as answer:
-            yield answer
+            timeout=aiohttp.ClientTimeout(
+                total=total_s, connect=RESPONSE_TIMEOUT_S, sock_read=idle_s
+            ),
+        ) as response:
+            yield response
 
     async def stop(self) -> None:
         """Close the HTTP session."""
@@ -67,11 +75,11 @@ class OtherNode:
             await self._session.close()
 
 
-async def _events(content: aiohttp.StreamReader, take: Callable[[bytes], None]) -> None:
+async def _read_events(content: aiohttp.StreamReader, on_event: Callable[[bytes], None]) -> None:
     event = b""
     async for line in content:
         event += line
         if line == b"\n":
             if event.startswith(b"event:"):
-                take(event)
+                on_event(event)
             event = b""

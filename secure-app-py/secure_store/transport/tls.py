@@ -40,10 +40,10 @@ VALID_DAYS = 825
 # Forward-secret AEAD ciphers. TLS 1.3 has its own list.
 TLS_12_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 # OpenSSL's reasons for a key that does not match the certificate, depending on the key types.
-_ANOTHER_KEY = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
+_KEY_MISMATCH_REASONS = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 
 
-class _Loaded(NamedTuple):
+class _Contexts(NamedTuple):
     """The contexts and pins built from one version of the certificate files.
 
     A reload creates new contexts, because OpenSSL keeps one certificate per key type and would go
@@ -52,9 +52,9 @@ class _Loaded(NamedTuple):
 
     server: ssl.SSLContext
     client: ssl.SSLContext
-    stranger: ssl.SSLContext
+    anonymous: ssl.SSLContext
     pins: dict[bytes, bytes]
-    stamp: tuple[object, ...]
+    file_stamp: tuple[object, ...]
 
 
 class Tls:
@@ -62,26 +62,26 @@ class Tls:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._loaded = _load(config)
+        self._contexts = _load(config)
 
     @property
     def server(self) -> ssl.SSLContext:
         """The server context. A client certificate is optional, except on the peer's route."""
-        return self._loaded.server
+        return self._contexts.server
 
     @property
     def client(self) -> ssl.SSLContext:
         """The client context for connecting to the peer with this node's certificate."""
-        return self._loaded.client
+        return self._contexts.client
 
     @property
-    def stranger(self) -> ssl.SSLContext:
+    def anonymous(self) -> ssl.SSLContext:
         """A client context that verifies the peer but presents no certificate."""
-        return self._loaded.stranger
+        return self._contexts.anonymous
 
     def is_peer(self, certificate: bytes | None) -> bool:
         """Return whether a DER certificate, already verified by OpenSSL, is pinned."""
-        return certificate is not None and sha256(certificate).digest() in self._loaded.pins
+        return certificate is not None and sha256(certificate).digest() in self._contexts.pins
 
     def reload_if_changed(self) -> bool:
         """Reload the certificate files if they have changed, and return whether they had.
@@ -90,75 +90,77 @@ class Tls:
             ConfigError: The new files are unusable, perhaps because they are still being written.
                 The old contexts stay in use, and the next call tries again.
         """
-        if _stamp(self._config) == self._loaded.stamp:
+        if _file_stamp(self._config) == self._contexts.file_stamp:
             return False
         loaded = _load(self._config)
-        if problem := unusable_now(self._config.cert):
+        if problem := validity_problem(self._config.cert):
             raise ConfigError(f"certificate {self._config.cert}: {problem}")
-        self._loaded = loaded
+        self._contexts = loaded
         return True
 
 
-def _load(config: Config) -> _Loaded:
+def _load(config: Config) -> _Contexts:
     """Build the contexts from the configured files, or raise `ConfigError`."""
-    stamp = _stamp(config)
-    pins = _pins(config)
+    file_stamp = _file_stamp(config)
+    pins = _load_pins(config)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_OPTIONAL
-    client, stranger = (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2))
-    for context in (client, stranger):
+    client, anonymous = (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2))
+    for context in (client, anonymous):
         context.check_hostname = False  # The certificate is pinned instead.
         context.verify_mode = ssl.CERT_REQUIRED
-    for context in (server, client, stranger):
+    for context in (server, client, anonymous):
         context.minimum_version = (
             ssl.TLSVersion.TLSv1_2 if config.tls_min == "1.2" else ssl.TLSVersion.TLSv1_3
         )
         context.set_ciphers(TLS_12_CIPHERS)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        if context is not stranger and (problem := _take(context, config.cert, config.key)):
+        if context is not anonymous and (
+            problem := _load_key_pair(context, config.cert, config.key)
+        ):
             raise ConfigError(f"--cert/--key: {config.cert} and {config.key}: {problem}")
         context.load_verify_locations(cadata=b"".join(pins.values()))
-    return _Loaded(server, client, stranger, pins, stamp)
+    return _Contexts(server, client, anonymous, pins, file_stamp)
 
 
-def _stamp(config: Config) -> tuple[object, ...]:
+def _file_stamp(config: Config) -> tuple[object, ...]:
     """Return a value that changes whenever a certificate file is modified or replaced."""
-    found: list[object] = []
+    stamps: list[object] = []
     for path in (config.cert, config.key, *config.peer_certs):
         try:
-            seen = path.stat()
+            info = path.stat()
         except OSError as e:
             raise ConfigError(f"certificate {path}: {e.strerror}") from None
-        if not stat.S_ISREG(seen.st_mode):  # Reading a pipe could block forever.
+        if not stat.S_ISREG(info.st_mode):  # Reading a pipe could block forever.
             raise ConfigError(f"certificate {path}: not a file")
-        found.append((seen.st_mtime_ns, seen.st_size, seen.st_ino))
-    return tuple(found)
+        stamps.append((info.st_mtime_ns, info.st_size, info.st_ino))
+    return tuple(stamps)
 
 
-class _Encrypted(Exception):
+class _EncryptedKeyError(Exception):
     """Raised instead of letting OpenSSL block the event loop with a passphrase prompt."""
 
 
-def _take(context: ssl.SSLContext, cert: Path, key: Path) -> str:
+def _load_key_pair(context: ssl.SSLContext, cert: Path, key: Path) -> str:
     """Load a certificate and its key. Return a description of the problem, or ""."""
 
-    def ask() -> str:
-        raise _Encrypted
+    def reject_passphrase() -> str:
+        raise _EncryptedKeyError
 
     try:
-        load_certificate(context, cert, key, password=ask)
-    except _Encrypted:
+        load_certificate(context, cert, key, password=reject_passphrase)
+    except _EncryptedKeyError:
         return (
             f"the key is encrypted; decrypt it with: openssl pkey -in {key} -out <file of "
             "mode 0600>"
         )
     except OSError as e:
-        is_another = isinstance(e, ssl.SSLError) and e.reason in _ANOTHER_KEY
-        return "the key does not match the certificate" if is_another else describe_load_error(e)
+        is_mismatch = isinstance(e, ssl.SSLError) and e.reason in _KEY_MISMATCH_REASONS
+        return "the key does not match the certificate" if is_mismatch else describe_load_error(e)
     return ""
 
 
-def _pins(config: Config) -> dict[bytes, bytes]:
+def _load_pins(config: Config) -> dict[bytes, bytes]:
     """Map the SHA-256 of each pinned certificate to its DER encoding.
 
     All certificates in the `--peer_cert` files are pinned, except CAs that issued another one in
@@ -167,19 +169,23 @@ def _pins(config: Config) -> dict[bytes, bytes]:
     pins = {}
     for path in config.peer_certs or (config.cert,):
         try:
-            found = x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))
+            certificates = x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))
         except OSError as e:
             raise ConfigError(f"certificate {path}: {e.strerror}") from None
         except ValueError:
             raise ConfigError(f"certificate {path}: not a PEM certificate") from None
-        nodes = [each for each in found if not any(_has_signed(each, other) for other in found)]
-        for certificate in nodes if config.peer_certs else found[:1]:
+        leaves = [
+            candidate
+            for candidate in certificates
+            if not any(_has_issued(candidate, other) for other in certificates)
+        ]
+        for certificate in leaves if config.peer_certs else certificates[:1]:
             der = certificate.public_bytes(serialization.Encoding.DER)
             pins[sha256(der).digest()] = der
     return pins
 
 
-def _has_signed(authority: x509.Certificate, other: x509.Certificate) -> bool:
+def _has_issued(authority: x509.Certificate, other: x509.Certificate) -> bool:
     """Return whether `authority` issued `other`, and `other` is a different certificate."""
     if authority == other:
         return False
@@ -190,7 +196,7 @@ def _has_signed(authority: x509.Certificate, other: x509.Certificate) -> bool:
     return True
 
 
-def _first(path: Path) -> x509.Certificate:
+def _read_leaf(path: Path) -> x509.Certificate:
     """Return the first certificate in a PEM file."""
     return x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))[0]
 
@@ -224,7 +230,7 @@ def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = 
     The key file gets mode 0600. The certificate is written last, so its existence implies that the
     key exists. Existing files raise `FileExistsError`.
     """
-    private = ec.generate_private_key(ec.SECP256R1())
+    private_key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "secure-store")])
     now = _now()
     names = [_general_name(h) for h in dict.fromkeys(("localhost", "127.0.0.1", "::1", *hosts))]
@@ -232,18 +238,18 @@ def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = 
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
-        .public_key(private.public_key())
+        .public_key(private_key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(minutes=5))
         .not_valid_after(now + datetime.timedelta(days=days))
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(
-            x509.SubjectKeyIdentifier.from_public_key(private.public_key()), critical=False
+            x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False
         )
-        .sign(private, hashes.SHA256())
+        .sign(private_key, hashes.SHA256())
     )
-    pem = private.private_bytes(
+    pem = private_key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
@@ -260,21 +266,21 @@ def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = 
 def certificate_problems(path: Path) -> list[str]:
     """Return warnings about a certificate file, such as an imminent expiry."""
     try:
-        certificate = _first(path)
+        certificate = _read_leaf(path)
     except OSError as e:
         return [f"certificate {path}: {e.strerror}"]
     except ValueError:
         return [f"certificate {path}: not a PEM certificate"]
-    problems = [unusable_now(path), *_unfit_for_peers(certificate)]
-    left = certificate.not_valid_after_utc - _now()
-    if left.total_seconds() > 0 and left.days < 14:
-        problems.append(f"expires in {left.days} days")
+    problems = [validity_problem(path), *_key_usage_problems(certificate)]
+    remaining = certificate.not_valid_after_utc - _now()
+    if remaining.total_seconds() > 0 and remaining.days < 14:
+        problems.append(f"expires in {remaining.days} days")
     return [f"certificate {path}: {problem}" for problem in problems if problem]
 
 
-def unusable_now(path: Path) -> str:
+def validity_problem(path: Path) -> str:
     """Return the reason why a certificate is not valid now, or ""."""
-    certificate, now = _first(path), _now()
+    certificate, now = _read_leaf(path), _now()
     if now >= certificate.not_valid_after_utc:
         return "has expired; the nodes no longer accept each other"
     if now < certificate.not_valid_before_utc:
@@ -282,7 +288,7 @@ def unusable_now(path: Path) -> str:
     return ""
 
 
-def _unfit_for_peers(certificate: x509.Certificate) -> Iterator[str]:
+def _key_usage_problems(certificate: x509.Certificate) -> Iterator[str]:
     """Yield problems with the key usage. A node needs to act as both server and client."""
     with suppress(x509.ExtensionNotFound):
         uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
@@ -297,7 +303,7 @@ def _unfit_for_peers(certificate: x509.Certificate) -> Iterator[str]:
 
 def key_problems(cert: Path, key: Path) -> list[str]:
     """Return warnings about a private key file."""
-    if problem := _take(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), cert, key):
+    if problem := _load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), cert, key):
         return [f"{cert} and {key}: {problem}"]
     return [] if is_private(key) else [f"{key} is readable by others: run chmod 600 on it"]
 

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from secure_store.core.audit import AuditEntry, Checkpoint, LineEncoder, parse_line
-from secure_store.node.audit_checkpoints import log_id_of
+from secure_store.node.audit_checkpoints import derive_log_id
 from secure_store.storage.keyring import open_keyring
 from store_support.cluster import (
     ADMIN,
@@ -318,7 +318,7 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
     # A fork: two heads of one entry, both signed by the node.
     path.write_bytes(b"".join(lines))
     pin, *_ = kept_checkpoints.read_bytes().splitlines(keepends=True)
-    head = Checkpoint(log_id_of(keyring), "0" * 64, "nodeA", 3)
+    head = Checkpoint(derive_log_id(keyring), "0" * 64, "nodeA", 3)
     signature = keyring.signer.sign(head.signed_text()).hex()
     forked = tmp_path / "forked.jsonl"
     forked.write_bytes(pin + msgspec.json.encode(replace(head, signature=signature)) + b"\n")

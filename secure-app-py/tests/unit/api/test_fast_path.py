@@ -82,19 +82,19 @@ class StubService:
     def allows(self, principal: Principal, verb: str, key: str) -> bool:
         return key != "no"
 
-    def tell_stranger(self, action: str) -> None:
+    def log_unauthenticated(self, action: str) -> None:
         pass
 
-    def tell_denied(self, principal: Principal, verb: str, key: str) -> None:
+    def log_denied(self, principal: Principal, verb: str, key: str) -> None:
         pass
 
-    def is_primary_here(self) -> bool:
+    def accepts_writes(self) -> bool:
         return self.is_primary
 
     def primary_url(self) -> str:
         return "https://elsewhere"
 
-    def is_unsettled(self) -> bool:
+    def has_unconfirmed_writes(self) -> bool:
         return self.unsettled
 
     async def settled(self, key: str) -> None:

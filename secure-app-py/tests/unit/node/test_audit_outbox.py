@@ -10,7 +10,7 @@ import pytest
 from secure_store.core.audit import AuditWatermark, VerifyCode, verify
 from secure_store.core.changes import AuditInfo, PutValue, encode_changes
 from secure_store.core.records import ORIGIN, Record, next_record
-from secure_store.node.audit_outbox import MARK_LINES, AuditOutbox
+from secure_store.node.audit_outbox import MAX_LINES_AFTER_WATERMARK, AuditOutbox
 from secure_store.storage.audit_files import raw_lines
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
@@ -65,19 +65,19 @@ async def run(world: World, made: list[tuple[tuple, Record]]) -> AuditWatermark:
     """Decide everything, and stop in order; what could have been saved."""
     audit, outbox = world.open()
     for changes, record in made:
-        line = outbox.shown(changes, record.seq)
+        line = outbox.on_decided(changes, record.seq)
         assert line == audit.last_seq
         if (filed := audit.wait_written(line)) is not None:
             await filed
     audit.stop()
-    return outbox.settled()
+    return outbox.durable_watermark()
 
 
 async def test_a_line_is_in_the_file_before_it_counts_as_written(world: World) -> None:
     made = history(3)
     audit, outbox = world.open()
     for changes, record in made:
-        line = outbox.shown(changes, record.seq)
+        line = outbox.on_decided(changes, record.seq)
         if (filed := audit.wait_written(line)) is not None:
             await filed
         assert world.records()[-1] == record.seq
@@ -103,7 +103,7 @@ async def test_what_is_decided_after_the_start_gets_its_line_then_and_only_once(
     audit, outbox = world.open()
     assert outbox.recover(AuditWatermark(), [record for _, record in made], 3) == 1
     for changes, record in made:
-        outbox.shown(changes, record.seq)  # the engine shows what is not in the tables yet
+        outbox.on_decided(changes, record.seq)  # the engine shows what is not in the tables yet
     audit.stop()
     assert world.records() == [1, 2, 3, 4, 5]
 
@@ -116,7 +116,7 @@ async def test_a_line_that_is_there_is_not_written_again_when_its_record_is_deci
     audit, outbox = world.open()
     assert outbox.recover(AuditWatermark(), [record for _, record in made], 1) == 0
     for changes, record in made:
-        assert outbox.shown(changes, record.seq) == 0
+        assert outbox.on_decided(changes, record.seq) == 0
     audit.stop()
     assert world.records() == [1, 2, 3]
 
@@ -125,9 +125,9 @@ async def test_the_node_that_took_the_request_tells_of_it_and_no_other(world: Wo
     made = history(3, node="nodeB")
     audit, outbox = world.open()
     for changes, record in made:
-        assert outbox.shown(changes, record.seq) == 0
+        assert outbox.on_decided(changes, record.seq) == 0
     assert outbox.recover(AuditWatermark(), [record for _, record in made], 3) == 0
-    assert outbox.settled() == AuditWatermark(3, 0)
+    assert outbox.durable_watermark() == AuditWatermark(3, 0)
     audit.stop()
     assert world.records() == []
 
@@ -137,10 +137,10 @@ async def test_another_history_with_the_same_numbers_has_lines_of_its_own(world:
     audit, outbox = world.open()
     old = [record for _, record in history(4)]
     outbox.recover(AuditWatermark(1, 1), old, 1)
-    outbox.replaced(2)  # a snapshot up to record 2: records 3 and 4 were quarantined
-    assert (outbox.settled(), outbox.installs) == (AuditWatermark(2, 1), 1)
+    outbox.on_snapshot(2)  # a snapshot up to record 2: records 3 and 4 were quarantined
+    assert (outbox.durable_watermark(), outbox.installs) == (AuditWatermark(2, 1), 1)
     changes = (AuditInfo("nodeA", "set_value", "", "other", "other-3", 9_000, "me"),)
-    assert outbox.shown(changes, 3) > 0
+    assert outbox.on_decided(changes, 3) > 0
     audit.stop()
     assert world.records() == [1, 2, 3, 4, 3]
 
@@ -148,31 +148,31 @@ async def test_another_history_with_the_same_numbers_has_lines_of_its_own(world:
 async def test_only_what_is_durable_may_be_saved_as_told(world: World) -> None:
     made = history(2)
     audit, outbox = world.open()
-    outbox.shown(*_of(made[0]))
-    assert outbox.settled() == AuditWatermark()
+    outbox.on_decided(*_of(made[0]))
+    assert outbox.durable_watermark() == AuditWatermark()
     durable = audit.append(
         "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
     )
     assert durable is not None
     await durable
-    assert outbox.settled() == AuditWatermark(1, 1)
+    assert outbox.durable_watermark() == AuditWatermark(1, 1)
     audit.stop()
 
 
 async def test_a_start_looks_at_few_lines_however_much_was_read(world: World) -> None:
     audit, outbox = world.open()
     changes, record = history(1)[0]
-    outbox.shown(changes, record.seq)
-    for _ in range(MARK_LINES + 10):
+    outbox.on_decided(changes, record.seq)
+    for _ in range(MAX_LINES_AFTER_WATERMARK + 10):
         audit.append_read("get", "127.0.0.1", "r", "me", "k")
     durable = audit.append(
         "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
     )
     assert durable is not None
-    assert outbox.settled().line == 0, "not before they are durable"
+    assert outbox.durable_watermark().line == 0, "not before they are durable"
     await durable
-    outbox.settled()
-    marked = outbox.settled()
+    outbox.durable_watermark()
+    marked = outbox.durable_watermark()
     assert marked == AuditWatermark(1, audit.seq)
     audit.stop()
 
@@ -190,11 +190,13 @@ async def test_lines_that_wait_for_their_records_decision_are_found_by_the_next_
     await run(world, made[2:])  # (the first run: nothing after record 2 was saved)
     audit, outbox = world.open()
     assert outbox.recover(told, [record for _, record in made], 4) == 0
-    saved = outbox.settled()  # records 5 and 6 have their lines, and are not decided again yet
+    saved = (
+        outbox.durable_watermark()
+    )  # records 5 and 6 have their lines, and are not decided again yet
     audit.stop()
     assert saved.record == 4
     audit, outbox = world.open()
     assert outbox.recover(saved, [record for _, record in made], 6) == 0
-    assert outbox.settled() == AuditWatermark(6, audit.last_seq)
+    assert outbox.durable_watermark() == AuditWatermark(6, audit.last_seq)
     audit.stop()
     assert world.records() == [1, 2, 3, 4, 5, 6]

@@ -13,7 +13,7 @@ from secure_store.core.changes import PutPolicy, PutValue
 from secure_store.core.policy import Verb
 from secure_store.core.tokens import Principal
 from secure_store.node import dashboard_feed
-from secure_store.node.dashboard_feed import MOST_KEYS, MOST_LINES, Showing
+from secure_store.node.dashboard_feed import MAX_KEYS, MAX_LINES, DashboardFeed
 
 AUDITOR, CLERK = Principal("a", ("auditor",)), Principal("c", ("clerk",))
 WRITTEN = VersionInfo(1, 1, None, None, destroyed=False, readable=True)
@@ -46,13 +46,13 @@ class Pages:
 
     def __init__(self) -> None:
         self.node, self.hub = Node(), EventHub()
-        self.showing = Showing(self.node, self.hub)
+        self.showing = DashboardFeed(self.node, self.hub)
         self.heard: list[tuple[Principal, str]] = []
 
     def open(self, principal: Principal) -> Subscriber:
         page = Subscriber(principal, lambda: True, frozenset({"state", "keys", "lines"}))
         self.hub.subscribers.append(page)
-        self.showing.begin(page)
+        self.showing.on_subscribe(page)
         return page
 
     async def told(self, page: Subscriber, kind: str) -> dict[str, object]:
@@ -69,7 +69,7 @@ class Pages:
 
 @pytest.fixture
 def pages(monkeypatch: pytest.MonkeyPatch) -> Pages:
-    monkeypatch.setattr(dashboard_feed, "TELL_S", 0.001)
+    monkeypatch.setattr(dashboard_feed, "PUSH_INTERVAL_S", 0.001)
     return Pages()
 
 
@@ -80,7 +80,7 @@ def put(key: str) -> PutValue:
 async def test_the_log_goes_to_who_may_read_it_and_keys_to_who_may_list_them(pages: Pages) -> None:
     auditor, clerk = pages.open(AUDITOR), pages.open(CLERK)
     pages.node.audit_seq = 2
-    pages.showing.changed([put("open/a"), put("closed/b")])
+    pages.showing.on_decided([put("open/a"), put("closed/b")])
     assert (await pages.told(auditor, "lines"))["entries"] == [{"seq": 1}, {"seq": 2}]
     assert await pages.told(clerk, "keys") == {"there": {"open/a": True}, "more": False}
     for page in (auditor, clerk):
@@ -92,7 +92,7 @@ async def test_the_log_goes_to_who_may_read_it_and_keys_to_who_may_list_them(pag
 
 async def test_policies_that_change_are_told_because_the_page_may_show_less(pages: Pages) -> None:
     clerk = pages.open(CLERK)
-    pages.showing.changed([PutPolicy("clerk", ())])
+    pages.showing.on_decided([PutPolicy("clerk", ())])
     assert await pages.told(clerk, "rights") == {}
 
 
@@ -102,9 +102,9 @@ async def test_a_busy_node_tells_so_much_and_how_much_more_there_was(pages: Page
     await pages.told(auditor, "lines")
     pages.node.audit_seq = 1000
     told = await pages.told(auditor, "lines")
-    assert told["missed"] == 999 - MOST_LINES
+    assert told["missed"] == 999 - MAX_LINES
     clerk = pages.open(CLERK)
-    pages.showing.changed([put(f"open/{n}") for n in range(MOST_KEYS + 5)])
+    pages.showing.on_decided([put(f"open/{n}") for n in range(MAX_KEYS + 5)])
     keys = await pages.told(clerk, "keys")
     assert keys["more"] is True
 
@@ -112,7 +112,7 @@ async def test_a_busy_node_tells_so_much_and_how_much_more_there_was(pages: Page
 async def test_nothing_is_noted_while_no_page_is_open(pages: Pages) -> None:
     page = pages.open(CLERK)
     pages.hub.subscribers.remove(page)
-    pages.showing.changed([put("open/a")])
+    pages.showing.on_decided([put("open/a")])
     again = pages.open(CLERK)
-    pages.showing.changed([put("open/b")])
+    pages.showing.on_decided([put("open/b")])
     assert (await pages.told(again, "keys"))["there"] == {"open/b": True}

@@ -26,9 +26,9 @@ async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> Non
     view = StoreView(database, None)
     engine = engine_of(Mock(last=database.last()), view, database)
     ops = (SetOp("bad", b"1", ttl_ms=1 << 70), SetOp("good", b"1"))
-    engine.waiting = Mock(asked=lambda request: Write((ops[request],), lambda _: b""))
+    engine.pending = Mock(asked=lambda request: Write((ops[request],), lambda _: b""))
     engine._admit([0, 1])
-    assert isinstance(engine.waiting.after.call_args.args[-1], OverflowError)
+    assert isinstance(engine.pending.respond_after.call_args.args[-1], OverflowError)
     assert view.head_state("bad") is None
     assert view.head_state("good") is not None
     database.close()
@@ -43,15 +43,15 @@ async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same
     before = database.last()
     view = StoreView(Database(tmp_path / "store.db", keyring), None)
     engine = engine_of(None, view, database)  # (keeping and showing look at the view alone)
-    engine._viewed_seq = before.seq
+    engine._head_seq = before.seq
     own = make_records(PutValue("tail", 1, b"1", 1, 0), start=before)
-    engine._keep(own)
-    engine._show(own[-1].seq)
+    engine._track_undecided(own)
+    engine._make_visible(own[-1].seq)
     remember = CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 2, 2**53)
     token = PutToken("made", b"i" * 32, ("user",), "name", 1, 0, -1, "")
     taken = make_records(PutValue("tail", 2, b"2", 1, 0), remember, token, start=own[-1].position)
-    engine._keep(taken)
-    engine._show(taken[-1].seq)
+    engine._track_undecided(taken)
+    engine._make_visible(taken[-1].seq)
     state = view.head_state("tail")
     assert state is not None
     assert state.newest.number == 2

@@ -11,7 +11,7 @@ from secure_store.core import kv
 from secure_store.core.plan import OperationFailedError, Write
 from secure_store.metrics import Metrics
 from secure_store.node import expiry
-from secure_store.node.expiry import Sweeper
+from secure_store.node.expiry import ExpirySweeper
 
 
 class Due:
@@ -46,16 +46,16 @@ class Refuses:
 
 
 async def test_a_pass_that_failed_is_not_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "EXPIRY_S", 0.001)
+    monkeypatch.setattr(expiry, "SWEEP_INTERVAL_S", 0.001)
     monkeypatch.setattr(expiry, "can_admit", lambda state, now_ms: True)
     view, metrics = Due(), Metrics()
     engine = Refuses(view)
-    sweeper = Sweeper(
+    sweeper = ExpirySweeper(
         "n",
         cast(Any, view),
         cast(Any, engine),
         metrics,
-        note=lambda action, detail: None,
+        report_event=lambda action, detail: None,
         audit_key=str,
     )
     async with asyncio.timeout(5):

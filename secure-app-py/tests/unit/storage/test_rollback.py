@@ -44,7 +44,7 @@ class Node:
             record = next_record("c", self.last, self.epoch, encode_changes(changes))
             with database.transaction():
                 database.append((record,))
-            outbox.shown(changes, record.seq, record.epoch)
+            outbox.on_decided(changes, record.seq, record.epoch)
             self.last = record.position
         audit.stop()
         if told:

@@ -18,9 +18,9 @@ from secure_store.client.trust import Trust
 from secure_store.config import ConfigError
 from secure_store.core.messages import Ping, SnapshotRows
 from secure_store.metrics import Metrics
-from secure_store.node.link_monitor import PATIENCE_S, Apart
+from secure_store.node.link_monitor import GRACE_PERIOD_S, LinkMonitor
 from secure_store.transport import tls
-from secure_store.transport.link import PEER_PATH, Links, reachable
+from secure_store.transport.link import PEER_PATH, ReplicationLinks, resolve_peer_url
 from secure_store.transport.listener import Listener
 from secure_store.transport.tls import Tls, certificate_problems, make_certificate
 from secure_store.vendor.nodekit.http.application import Api
@@ -53,12 +53,12 @@ class Side:
         self.config = config.parse([f"--id={name}", f"--addr={reserved.address}", *files])
         self.url = self.config.url
         self.tls = Tls(self.config)
-        self.apart = Apart(lambda *_: None)
+        self.apart = LinkMonitor(lambda *_: None)
         self.up = asyncio.Event()
         self.heard: asyncio.Queue[list[object]] = asyncio.Queue()
 
     async def __aenter__(self) -> Side:
-        self.links = Links(
+        self.links = ReplicationLinks(
             self.tls,
             self.apart,
             on_up=lambda *_: self.up.set(),
@@ -69,7 +69,7 @@ class Side:
         self._front = HttpServer("secure-store")
         route = Route("GET", PEER_PATH, self.links.accept, "", None, streams=True)
         self._front.serve(Api("secure-store", [route], Metrics()))
-        listener = Listener(lambda: self.tls.server, self.links.on_broken_handshake)
+        listener = Listener(lambda: self.tls.server, self.links.on_handshake_failed)
         await self._front.listen(self._socket, None, listener.accept)
         return self
 
@@ -167,7 +167,7 @@ async def test_a_node_that_dials_itself_or_nobody_says_so(made: Path) -> None:
 
 async def test_a_handshake_that_was_given_up_says_nothing_of_certificates(made: Path) -> None:
     async with Side(made, "a") as replica:
-        replica.links.on_broken_handshake("127.0.0.1", ConnectionResetError())
+        replica.links.on_handshake_failed("127.0.0.1", ConnectionResetError())
         assert replica.apart.reason == ""
 
 
@@ -176,14 +176,14 @@ async def test_nothing_follows_a_message_that_a_link_could_not_take(made, monkey
     async with Side(made, "a") as primary, Side(made, "a") as replica:
         await primary.reach(replica)
         for message in (Ping(), SnapshotRows((bytes(1000),)), Ping()):
-            primary.links.send(primary.links.made, message)
+            primary.links.send(primary.links.opened_count, message)
         assert await asyncio.wait_for(replica.heard.get(), 20) == [Ping()]
 
 
 async def test_a_third_node_that_dials_displaces_nobody(made: Path) -> None:
     async with Side(made, "a") as primary, Side(made, "a") as replica, Side(made, "a") as third:
         await primary.reach(replica)
-        number = primary.links.made
+        number = primary.links.opened_count
         await third.reach(replica)
         primary.links.send(number, Ping())
         assert await asyncio.wait_for(replica.heard.get(), 20) == [Ping()]
@@ -318,22 +318,22 @@ def test_doctor_knows_certificates_that_the_other_node_refuses(made: Path, tmp_p
 def test_where_a_node_listens_and_where_it_is_reached_are_two_things(
     said: str, other: str, where: str
 ) -> None:
-    assert reachable(said, other) == where
+    assert resolve_peer_url(said, other) == where
 
 
 def test_what_keeps_nodes_apart_is_said_once_and_only_if_it_lasts() -> None:
     said: list[tuple[str, str]] = []
-    apart = Apart(lambda event, details: said.append((event, details)))
-    apart.because("a")
-    for now_s in (0.0, PATIENCE_S / 2):
-        apart.look(is_linked=False, now_s=now_s)
-    apart.look(is_linked=True, now_s=PATIENCE_S)
+    apart = LinkMonitor(lambda event, details: said.append((event, details)))
+    apart.set_reason("a")
+    for now_s in (0.0, GRACE_PERIOD_S / 2):
+        apart.tick(is_linked=False, now_s=now_s)
+    apart.tick(is_linked=True, now_s=GRACE_PERIOD_S)
     assert (said, apart.reason) == ([], "")
     for now_s in range(10):
-        apart.because("b" if now_s % 2 else "c")
-        apart.look(is_linked=False, now_s=now_s)
+        apart.set_reason("b" if now_s % 2 else "c")
+        apart.tick(is_linked=False, now_s=now_s)
     assert said == [("apart", "b"), ("apart", "c")]
-    apart.look(is_linked=True, now_s=20)
+    apart.tick(is_linked=True, now_s=20)
     assert said[2][0] == "linked"
 
 
@@ -341,7 +341,7 @@ async def test_strangers_who_never_end_their_handshake_keep_nobody_out(tmp_path:
     certificate(tmp_path, "a")
     side = Side(tmp_path, "a")
     with bind(side.config.addr, "--addr") as listening:
-        listener = Listener(lambda: side.tls.server, lambda *_: None, most=3)
+        listener = Listener(lambda: side.tls.server, lambda *_: None, max_pending=3)
         await listener.accept(listening, asyncio.Protocol, None)
         where = (side.config.addr.host, side.config.addr.port)
         strangers = []
@@ -352,7 +352,7 @@ async def test_strangers_who_never_end_their_handshake_keep_nobody_out(tmp_path:
             strangers.append((reader, writer))
         async with asyncio.timeout(20):
             assert await strangers[1][0].read() == b"", "it was silent"
-            _, client = await asyncio.open_connection(*where, ssl=side.tls.stranger)
+            _, client = await asyncio.open_connection(*where, ssl=side.tls.anonymous)
             assert await strangers[0][0].read() == b"", "it was the oldest"
         assert not strangers[2][0].at_eof()
         listener.close()
