@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-for folder in (HERE, HERE.parents[1]):
+for folder in (HERE.parent, HERE.parents[1]):
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))
 
-from scenario_steps import STEPS, ScenarioError, Steps  # noqa: E402 - the path comes first
+from queue_support.scenarios.steps import STEPS, ScenarioError, Steps  # noqa: E402 - the path comes first
 
 
 def play(scenario: dict[str, Any], cluster_of: Callable[[Any], Steps] = Steps) -> str | None:
@@ -48,7 +48,7 @@ def files(paths: Sequence[str]) -> list[Path]:
 def show(argv: Sequence[str]) -> int:
     """`--step` and `--html FILE`; only they need the test kit."""
     sys.path.append(str(HERE.parents[2]))
-    from testkit.show.scenarios import main as show_main
+    from testkit.visualize.scenarios import main as show_main
 
     return show_main(HERE, argv)
 

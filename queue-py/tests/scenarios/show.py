@@ -6,13 +6,12 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from scenario_cluster import P
-from scenario_steps import Steps
-
 from message_queue.core.messages import Frame, leader_of
 from message_queue.core.replication import Effects
-from testkit.show import Box, Identity, Message, Recording, Row
+from queue_support.scenarios.cluster import P
+from queue_support.scenarios.steps import Steps
 from testkit.sim.loading import load
+from testkit.visualize import Box, Identity, Message, Recording, Row
 
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
@@ -68,7 +67,7 @@ class RecordedSteps(Steps):
             self.frame(EVENTS[verb].format(*nodes, texts=texts))
 
     def say(self, caption: str) -> None:
-        self.recording.say(str(caption), self.rows(), self.clock())
+        self.recording.add_caption(str(caption), self.rows(), self.clock())
 
     def produce(self, i: int, *names: str) -> None:
         self.batch_of |= dict.fromkeys(names, names[0])

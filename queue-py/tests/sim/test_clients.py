@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import os
-import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -24,17 +23,14 @@ from message_queue.client import (
     Unavailable,
     connection,
 )
-from testkit.cluster.waiting import PATIENCE
-
-sys.path.insert(0, str(Path(__file__).parent))
-from client_play import Players
-from client_world import Program, World, play
-
+from queue_support.sim.client_workload import Players
+from queue_support.sim.client_world import Program, World, play
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.sim.coverage import Coverage
 
 pytestmark = [
     pytest.mark.sim,
-    pytest.mark.timeout(3_600 if "CLIENT_SEEDS" in os.environ else 120 * PATIENCE),
+    pytest.mark.timeout(3_600 if "CLIENT_SEEDS" in os.environ else 120 * TIMEOUT_SCALE),
 ]
 
 SEEDS = int(os.environ.get("CLIENT_SEEDS", "2"))
@@ -463,7 +459,7 @@ def test_a_forked_child_leaves_its_parents_messages_alone(
                 message = await anext(messages)
                 frames = q.frames
                 with monkeypatch.context() as child:
-                    child.setattr(connection, "_forks", 1)
+                    child.setattr(connection, "_fork_count", 1)
                     with pytest.raises(QueueError, match="parent process"):
                         await q.produce("jobs", 1)
                     with pytest.raises(SystemExit):

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-from client_world import World, play
+from queue_support.sim.client_world import World, play
 
 pytestmark = pytest.mark.sim
 HOUR_S = 3600

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from pathlib import Path
 from urllib.parse import quote
@@ -12,9 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from message_queue.node.partition_leader import PartitionLeader
-
-sys.path.insert(0, str(Path(__file__).parent))
-from client_world import World, play
+from queue_support.sim.client_world import World, play
 
 pytestmark = pytest.mark.sim
 PARENT = "00-" + "a1" * 16 + "-" + "b2" * 8 + "-01"
@@ -24,7 +21,7 @@ ODD = 'a "b"\n\\é'
 def test_the_deepest_queues_have_depth_and_age_among_the_metrics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.node.service.MEASURED_QUEUES", 2)
+    monkeypatch.setattr("message_queue.node.service.MAX_QUEUES_IN_METRICS", 2)
 
     async def what(world: World) -> str:
         for queue, count in (("small", 1), ("jobs", 5), (ODD, 3)):
@@ -53,20 +50,20 @@ def test_the_deepest_queues_have_depth_and_age_among_the_metrics(
 def test_queues_are_listed_in_pages_and_a_few_in_each_turn_of_the_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.node.step_scheduler.AT_ONCE", 2)
+    monkeypatch.setattr("message_queue.node.step_scheduler.CHUNK_SIZE", 2)
     names = [ODD, *"bcdefghijk", "k.dead"]
     looked_at: Counter[object] = Counter()
-    figures = PartitionLeader.figures
+    figures = PartitionLeader.queue_stats
 
     async def what(world: World) -> None:
         def counted(leader: PartitionLeader, queue: str) -> dict[str, object]:
-            looked_at[leader.node, world.loop.turns] += 1
+            looked_at[leader.node, world.loop.iterations] += 1
             return figures(leader, queue)
 
         for name in names:
             await world.produce(name, 1)
         await world.sleep(4)  # until partitions are where they stay
-        monkeypatch.setattr(PartitionLeader, "figures", counted)
+        monkeypatch.setattr(PartitionLeader, "queue_stats", counted)
         whole = await world.ask("GET", "/queues")
         assert [q["queue"] for q in whole.pop("queues")] == names
         assert whole == {"complete": True}

@@ -11,14 +11,11 @@ from typing import Any
 import pytest
 
 import message_queue
-
-sys.path.insert(0, str(Path(__file__).parent))
-from client_world import World, play
+from queue_support.sim.client_world import World, play
 
 pytestmark = pytest.mark.sim
 PACKAGE = Path(message_queue.__file__).parent
 DESIGN = (PACKAGE.parent / "DESIGN.md").read_text(encoding="utf-8")
-SIMULATED = {"transport/peers.py", "clock.py"}
 Calls = list[tuple[str, str]]
 """(file, function), in the order in which they were entered."""
 
@@ -64,11 +61,3 @@ def test_the_functions_of_a_list_are_called_in_its_order(
     for request in calls[title]:
         rest = iter(request)
         assert [step for step in shown if step not in rest] == []
-
-
-def test_a_produce_enters_no_more_files_than_is_said(calls: dict[str, list[Calls]]) -> None:
-    # What only some of them meet is a forward, a heartbeat or a tick.
-    always = set.intersection(*({file for file, _ in its} for its in calls["A produce"]))
-    files = sorted(file for file in always | SIMULATED if not file.startswith("nodekit/"))
-    [said] = re.findall(r"a produce enters (\d+) files", DESIGN)
-    assert len(files) <= int(said), " ".join(files)

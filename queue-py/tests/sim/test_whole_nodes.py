@@ -7,20 +7,17 @@ changes, too. ``WHOLE_SEEDS``: how many (``SIM_SEED_FROM`` from where), of ``WHO
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import pytest
 
-from testkit.cluster.waiting import PATIENCE
+from queue_support.sim.full_node_workload import play
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.sim.coverage import Coverage
-
-sys.path.insert(0, str(Path(__file__).parent))
-from whole_clients import play
 
 pytestmark = [
     pytest.mark.sim,
-    pytest.mark.timeout(3_600 if "WHOLE_SEEDS" in os.environ else 120 * PATIENCE),
+    pytest.mark.timeout(3_600 if "WHOLE_SEEDS" in os.environ else 120 * TIMEOUT_SCALE),
 ]
 
 SEEDS = int(os.environ.get("WHOLE_SEEDS", "1"))

@@ -175,7 +175,7 @@ class SimNode:
             state = self.core.state(gained.partition)
             if self.core.may_serve(gained.partition, self.host.now_ms()):
                 # Not one that was paused while it was elected, and is long deposed.
-                self.harness.commits.gained(gained.partition, state)
+                self.harness.commits.check_new_leader(gained.partition, state)
             self.marks[gained.partition, gained.epoch] = 0
             for lsn in state.held.lsns():
                 assert (gained.partition, *lsn) in self.bodies, "held without a body"
