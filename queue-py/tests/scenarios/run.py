@@ -1,9 +1,13 @@
-"""Replays scenario files against the replication core: ``python tests/scenarios/run.py PATH…``.
+"""Replay scenario files against the replication core.
 
-The format is in README.md beside this file. Prints ``ID ok`` or ``ID FAILED at step N: why``, then
-``N passed, M failed``; exits 0 only if all passed. The invariants run after every step.
+Usage: `python tests/scenarios/run.py PATH...`
 
-`--step` or `--html FILE` shows each message and what every node knows; `--only ID` picks one.
+The README.md in this directory describes the format. The invariants are checked after every step.
+The script prints `ID ok` or `ID FAILED at step N: reason` for each scenario, then the totals, and
+exits with 0 only if all passed.
+
+`--step` or `--html FILE` shows every message and the state of every node. `--only ID` selects one
+scenario.
 """
 
 from __future__ import annotations
@@ -19,11 +23,11 @@ for folder in (HERE.parent, HERE.parents[1]):
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))
 
-from queue_support.scenarios.steps import STEPS, ScenarioError, Steps  # noqa: E402 - the path comes first
+from queue_support.scenarios.steps import STEPS, ScenarioError, Steps  # noqa: E402 - Needs the path above.
 
 
 def play(scenario: dict[str, Any], cluster_of: Callable[[Any], Steps] = Steps) -> str | None:
-    """None if it passed, else ``at step N: why`` (steps count from 1)."""
+    """Run a scenario. Return None if it passed, or `at step N: reason`, counting from 1."""
     cluster = cluster_of(scenario.get("config", {}))
     for number, step in enumerate(scenario["steps"], 1):
         name, *arguments = step
@@ -38,7 +42,7 @@ def play(scenario: dict[str, Any], cluster_of: Callable[[Any], Steps] = Steps) -
 
 
 def files(paths: Sequence[str]) -> list[Path]:
-    """The scenario files under these paths, in order of name."""
+    """Return the scenario files under the given paths, sorted by name within each directory."""
     found: list[Path] = []
     for path in map(Path, paths):
         found.extend(sorted(path.rglob("*.json")) if path.is_dir() else [path])
@@ -46,7 +50,7 @@ def files(paths: Sequence[str]) -> list[Path]:
 
 
 def show(argv: Sequence[str]) -> int:
-    """`--step` and `--html FILE`; only they need the test kit."""
+    """Handle `--step` and `--html FILE`, the only options that need testkit."""
     sys.path.append(str(HERE.parents[2]))
     from testkit.visualize.scenarios import main as show_main
 
@@ -54,6 +58,7 @@ def show(argv: Sequence[str]) -> int:
 
 
 def main(argv: Sequence[str]) -> int:
+    """Run the command line and return the exit code."""
     if any(word.startswith("-") for word in argv):
         return show(argv)
     passed = failed = 0

@@ -1,4 +1,4 @@
-"""Records a scenario for `--step` and `--html` (testkit/show)."""
+"""Recording of a scenario for `--step` and `--html` (testkit/visualize)."""
 
 from __future__ import annotations
 
@@ -17,29 +17,30 @@ HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
 
-# {0} and {1}: the nodes that the step names. The other steps deliver, or let time pass.
+# Captions for steps. {0} and {1} are the nodes that the step names. The remaining steps only
+# deliver frames or advance time.
 EVENTS = {
-    "sleep": "time passes, and no node runs",
-    "duplicate": "the network doubles a message from {0} to {1}",
-    "drop": "the network loses what {0} sent to {1}",
-    "cut": "nothing passes from {0} to {1} any more",
-    "heal": "the link from {0} to {1} is back",
+    "sleep": "time passes while all nodes are paused",
+    "duplicate": "the network duplicates a message from {0} to {1}",
+    "drop": "the network drops the messages from {0} to {1}",
+    "cut": "the link from {0} to {1} breaks",
+    "heal": "the link from {0} to {1} is restored",
     "isolate": "{0} is cut off",
-    "heal_all": "the network is whole again",
+    "heal_all": "all links are restored",
     "crash": "{0} loses power",
     "restart": "{0} restarts from its disk",
     "wipe": "{0} loses its disk",
     "forget_ring": "{0} loses its copy of the ring",
-    "corrupt": "a record on {0}'s disk rots: {texts}",
+    "corrupt": "a record on {0}'s disk is corrupted: {texts}",
     "damage": "{0} cannot read {texts}",
     "hold_sync": "{0}'s disk stalls",
     "sync": "{0}'s disk finishes an fsync",
-    "release_sync": "{0}'s disk is quick again",
-    "produce": "a producer gives {0} {texts}",
+    "release_sync": "{0}'s disk resumes syncing",
+    "produce": "a producer sends {texts} to {0}",
     "ack": "a consumer acknowledges {texts} at {0}",
-    "join": "{0} is asked to let {1} join",
-    "leave": "{0} is asked to let {1} leave",
-    "stop": "{0} is asked to stop, and hands over",
+    "join": "{0} receives a request to add {1}",
+    "leave": "{0} receives a request to remove {1}",
+    "stop": "{0} shuts down and hands over its leadership",
 }
 
 
@@ -52,10 +53,12 @@ def shown(a: int, b: int, frame: Frame) -> Message:
 
 
 class RecordedSteps(Steps):
+    """A step interpreter that records a frame of the visualization after every event."""
+
     def __init__(self, config: dict[str, Any], recording: Recording) -> None:
         self.recording = recording
         self.told: dict[str, str] = {}
-        self.batch_of: dict[str, str] = {}  # a batch has its outcome under its first name
+        self.batch_of: dict[str, str] = {}  # A batch's outcome is stored under its first message.
         super().__init__(config)
         self.frame("the nodes start")
 
@@ -93,7 +96,7 @@ class RecordedSteps(Steps):
     def frame(self, event: str, *, minor: bool = False) -> None:
         for what, outcome in self.outcome.items():
             if self.told.get(what) != outcome:
-                self.recording.note(f"the answer to {what!r}: {outcome}")
+                self.recording.note(f"the response to {what!r}: {outcome}")
         self.told = dict(self.outcome)
         self.recording.in_flight(
             {
@@ -135,5 +138,9 @@ class RecordedSteps(Steps):
 
 
 def record(scenario: dict[str, Any], recording: Recording) -> str | None:
-    recording.legend = f"One partition; the owner is the last that a node knows of. {view.LEGEND}"
+    """Run a scenario into `recording`, and return the reason if it failed."""
+    recording.legend = (
+        "The table shows one partition. Each node's owner is the last leader that it knows "
+        f"of. {view.LEGEND}"
+    )
     return runner.play(scenario, lambda config: RecordedSteps(config, recording))

@@ -1,5 +1,8 @@
-"""`QueueClient` with its real nodes on virtual time (`client_world.py`): however a consumer ends,
-and whatever its work does to its event loop, messages are done once, or come back at once."""
+"""Tests of `QueueClient` against real nodes in virtual time (see `client_world.py`).
+
+However a consumer ends, and whatever its handler does to the event loop, each message must be
+processed once or returned to the queue immediately.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,7 @@ def test_what_was_not_done_goes_back_at_once_and_was_no_attempt(
                 await ends(q)
 
         await world.produce("jobs", 10)
-        for _ in range(6):  # more often than a message may fail
+        for _ in range(6):  # More times than max_deliveries allows.
             await world.program().run(work())
             assert await world.counts("jobs") == (10, 0, 0)
         assert await world.attempts("jobs") == dict.fromkeys(range(10), 1)
@@ -126,7 +129,7 @@ def test_what_is_on_its_way_to_a_client_that_closes_goes_back(tmp_path: Path) ->
                 await sleeps(q)
 
         await world.produce("jobs", 10)
-        for step in range(30):  # of 0.2 ms: among them are all moments of a delivery
+        for step in range(30):  # Steps of 0.2 ms hit every stage of a delivery.
             with suppress(TimeoutError):
                 await world.program().run(work(0.0002 * step))
             assert await world.counts("jobs") == (10, 0, 0)
@@ -135,7 +138,7 @@ def test_what_is_on_its_way_to_a_client_that_closes_goes_back(tmp_path: Path) ->
 
 
 def test_work_that_is_cancelled_again_and_again_has_failed(tmp_path: Path) -> None:
-    """A time limit around each message: the client lives on, so it is the message's fault."""
+    """The client survives each per-message timeout, so the cancellations count as attempts."""
 
     async def what(world: World) -> None:
         async def work() -> None:
@@ -168,7 +171,7 @@ def test_work_that_blocks_its_loop_is_done_once(tmp_path: Path) -> None:
         await world.produce("jobs", 3)
         program.run(work())
         rival = world.program()
-        rival.run(work())  # it is there all the time, and gets what is let go of
+        rival.run(work())  # This consumer would receive any message whose lease expired.
         await world.sleep(17)
         assert done == {0: 1, 1: 1, 2: 1}
         assert await world.counts("jobs") == (0, 0, 0)
@@ -192,7 +195,7 @@ def test_what_came_while_the_loop_was_blocked_is_not_begun_when_others_have_it(
 
         blocked.run(work(blocked))
         await world.sleep(0.1)
-        for n in range(6):  # the later ones wait in its socket
+        for n in range(6):  # The later messages wait in the blocked client's socket.
             await world.ask("POST", "/produce", {"queue": "jobs", "body": n})
         rival = world.program()
         rival.run(work(rival))
@@ -209,12 +212,12 @@ def test_a_process_that_hangs_loses_its_messages_and_notices(tmp_path: Path) -> 
         async def work() -> None:
             async with world.client() as q:
                 async for message in q.consume("jobs", visibility_ms=1000):
-                    assert message.body == 0, "begun, and another consumer has it"
+                    assert message.body == 0, "started a message that another consumer holds"
                     with suppress(LeaseLost):
                         async with message:
                             program.hang(40)
                             await asyncio.sleep(1)
-                        raise AssertionError("an ack that settled nothing")
+                        raise AssertionError("the ack of a lost message succeeded")
                     assert message.lost
                     told.set()
 
@@ -314,7 +317,7 @@ def test_a_consumer_has_its_queue_s_visibility_and_extends_in_time(
 
         program = world.program()
         program.run(work())
-        await world.sleep(1)  # it waits already when the queue is made
+        await world.sleep(1)  # The consumer subscribes before the queue exists.
         await world.ask("PUT", "/queues/jobs", {"visibility_ms": setting_ms})
         await world.produce("jobs", 1)
         await world.sleep(4 * lease_s)
@@ -342,7 +345,7 @@ def test_closing_waits_for_work_that_has_begun_and_settles_it(tmp_path: Path) ->
                 await q.close()
                 assert tasks[0].done()
                 assert not tasks[1].done()
-                assert await world.counts("jobs") == (2, 0, 0)  # it took too long, and went back
+                assert await world.counts("jobs") == (2, 0, 0)  # The slow one was returned.
                 for call in (q.produce("jobs", 1), anext(q.consume("jobs"))):
                     with pytest.raises(QueueError, match="closed"):
                         await call
@@ -480,7 +483,7 @@ def test_a_forked_child_leaves_its_parents_messages_alone(
 
 
 def test_copies_of_one_client_store_each_their_own_messages(tmp_path: Path) -> None:
-    """As the workers of a server have them, which forks after its modules are loaded."""
+    """Forking servers give each worker a copy of a client that was created at import time."""
 
     async def what(world: World) -> None:
         async def work(client: QueueClient) -> None:
@@ -530,7 +533,7 @@ def test_a_client_that_is_open_in_another_event_loop_says_so(tmp_path: Path) -> 
 
 
 def test_programs_of_all_kinds_lose_nothing_and_share_no_message(tmp_path: Path) -> None:
-    """`CLIENT_SEEDS` of `CLIENT_SECONDS` each; with odd ones no node fails."""
+    """Run `CLIENT_SEEDS` seeds for `CLIENT_SECONDS` each. No node fails on odd seeds."""
     total = Coverage()
     for seed in range(FIRST, FIRST + SEEDS):
         calm = bool(seed % 2)

@@ -1,4 +1,4 @@
-"""While every node is stopped, time goes by for messages, and not for who may ask again."""
+"""Tests that downtime counts toward delays, TTLs and retention, but not the dedupe window."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def test_lifetimes_delays_and_retention_go_on_while_everything_is_stopped(
         for machine in world.machines:
             machine.start()
         again = await produce("once", dedupe_id="id")
-        assert again == {**first, "duplicate": True}, "its client had no time to repeat it"
+        assert again == {**first, "duplicate": True}, (
+            "the client could not retry during the downtime"
+        )
         assert [m["body"] for m in await world.all_ready("q")] == ["alive", "due", "once"]
         assert (await world.ask("GET", "/queues/q"))["delayed"] == 1
         assert await world.all_ready("kept") == []

@@ -1,4 +1,4 @@
-"""What operators and tracers see from outside: series for each queue, lists, trace contexts."""
+"""Tests for monitoring: per-queue metrics, queue listings, trace contexts and error details."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_queues_are_listed_in_pages_and_a_few_in_each_turn_of_the_loop(
 
         for name in names:
             await world.produce(name, 1)
-        await world.sleep(4)  # until partitions are where they stay
+        await world.sleep(4)  # Wait for leadership to settle.
         monkeypatch.setattr(PartitionLeader, "queue_stats", counted)
         whole = await world.ask("GET", "/queues")
         assert [q["queue"] for q in whole.pop("queues")] == names

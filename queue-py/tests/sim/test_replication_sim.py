@@ -1,4 +1,8 @@
-"""Whole clusters of replication cores under faults (``harness.py``). ``SIM_SEEDS``: how many."""
+"""Simulations of clusters of replication cores under faults.
+
+`SIM_SEEDS` sets the number of seeds. The coverage requirements make sure that each simulation
+exercises the paths that it is meant to test.
+"""
 
 from __future__ import annotations
 

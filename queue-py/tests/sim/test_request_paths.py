@@ -1,4 +1,4 @@
-"""DESIGN.md shows the way of a produce, a consume and an ack. It is the way that they go."""
+"""Check the request paths that DESIGN.md lists against a trace of three simulated nodes."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ pytestmark = pytest.mark.sim
 PACKAGE = Path(message_queue.__file__).parent
 DESIGN = (PACKAGE.parent / "DESIGN.md").read_text(encoding="utf-8")
 Calls = list[tuple[str, str]]
-"""(file, function), in the order in which they were entered."""
+"""The (file, function) of each call, in order."""
 
 
 @pytest.fixture(scope="module")
 def calls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Calls]]:
-    """Of three nodes during each request, made several times through any of them."""
+    """Trace the calls on all three nodes while each request is sent through random nodes."""
     found: dict[str, list[Calls]] = {}
     own = {str(path): path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py")}
 
@@ -41,7 +41,7 @@ def calls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Calls]]:
                 sys.setprofile(before)
 
         await world.ask("PUT", "/queues/q", {})
-        await world.sleep(4)  # until partitions are where they stay
+        await world.sleep(4)  # Wait for leadership to settle.
         for _ in range(12):
             await traced("A produce", "POST", "/produce", {"queue": "q", "body": 1})
             message = await traced("A consume", "GET", "/consume?queue=q")

@@ -1,7 +1,8 @@
-"""Whole nodes on virtual time (`whole_node.py`, `whole_clients.py`): clients stream, take in
-batches,
-ack in runs, and letters die and are sent back, while everything fails; with even seeds the ring
-changes, too. ``WHOLE_SEEDS``: how many (``SIM_SEED_FROM`` from where), of ``WHOLE_SECONDS`` each.
+"""Simulations of complete nodes in virtual time (see `full_node_workload.py`).
+
+Clients stream messages, consume batches and redrive dead letters while nodes and links fail. On
+even seeds the ring changes too. `WHOLE_SEEDS` sets the number of seeds, `SIM_SEED_FROM` the first
+seed, and `WHOLE_SECONDS` the length of each run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The queue's nodes and messages as `--step` and `--html` show them (testkit/show)."""
+"""Rendering of the queue's nodes and messages for `--step` and `--html` (testkit/visualize)."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from message_queue.core.replication import Replicator
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
-    "A partition's leader (its owner) serves only while a majority renews its lease. An epoch is"
-    " one term of one leader. Heartbeats are left out unless --heartbeats is given."
+    "A partition's leader (its owner) serves only while a majority renews its lease. An epoch is "
+    "one term of one leader. Heartbeats are hidden unless --heartbeats is given."
 )
 
 
 def role(core: Replicator, partition: int, now_ms: int) -> Box:
+    """Describe a node's role in a partition."""
     replica = core.replicas.get(partition)
     if replica is None:
         return Box("no replica")
@@ -35,6 +36,7 @@ def role(core: Replicator, partition: int, now_ms: int) -> Box:
 
 
 def knows(node: Any) -> Row:
+    """Describe a node's state in every partition."""
     core = node.core
     if core is None:
         return {"state": "starting"}
@@ -59,6 +61,7 @@ def _detail(sent: PeerMessage) -> str:
 
 
 def message(source: str, target: str, sent: Frame) -> Message:
+    """Describe a frame. A frame that holds only heartbeats is marked as routine."""
     news = [each for each in sent.messages if not isinstance(each, Heartbeat | HeartbeatReply)]
     told = news or sent.messages
     kinds = "+".join(dict.fromkeys(type(each).__name__ for each in told))

@@ -1,5 +1,7 @@
-"""A few nodes of the replication core, their logs and what is in flight between them. Nothing
-happens unless a step says so (``scenario_steps.py``)."""
+"""A manually driven cluster of replication cores, with their logs and the frames in flight.
+
+Nothing happens unless a step in `steps.py` causes it.
+"""
 
 from __future__ import annotations
 
@@ -42,25 +44,25 @@ STEP_MS = 25
 
 
 class ScenarioError(Exception):
-    """What was expected is not so; the text says what is."""
+    """A step could not be carried out, or an expectation was not met."""
 
 
 class Node:
-    """One node: its log, what of it is on disk, and (while it runs) its core."""
+    """One node's log, how much of it is synced, and its core while it is running."""
 
     def __init__(self) -> None:
-        self.log: list[LogRecord | None] = []  # None: unreadable
+        self.log: list[LogRecord | None] = []  # None marks an unreadable record.
         self.synced = 0
         self.holding = False
         self.life = 0
         self.core: Replicator | None = None
         self.ring: Membership | None = None
         self.bodies: dict[tuple[int, int], bytes] = {}
-        self.batches: list[tuple[int, int]] = []  # (batch, length of the log with it)
+        self.batches: list[tuple[int, int]] = []  # (batch, log length at its end)
 
 
 class Cluster:
-    """Partition 0 on a few nodes; everything happens when a step says so."""
+    """A few nodes that replicate partition 0."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         self.n = int(config.get("nodes", 3))
@@ -77,15 +79,14 @@ class Cluster:
         self.cuts: set[tuple[int, int]] = set()
         self.ledger = CommitHistory()
         self.lsns: dict[str, tuple[int, int]] = {}
-        self.pending: dict[str, tuple[int, int, int]] = {}  # what -> (node, epoch, seq)
+        self.pending: dict[str, tuple[int, int, int]] = {}  # Operation -> (node, epoch, seq)
         self.outcome: dict[str, str] = {}
         self.marks: dict[int, int] = {}
         for i in range(self.founders):
             self.restart(i)
 
-    # -- the machinery ---------------------------------------------------------------------------
-
     def run(self, i: int, fx: Effects) -> None:
+        """Carry out the effects of one step of node `i`."""
         node = self.nodes[i]
         assert node.core is not None
         for record in fx.persist:
@@ -137,7 +138,7 @@ class Cluster:
             self.sync(i)
 
     def _adopted(self, i: int, ring: Membership) -> None:
-        """Node i knows that ring to be committed. A joiner starts when its admission is."""
+        """Record that node `i` adopted a ring, and start a joining node that it admits."""
         known = self.rings.setdefault(ring.version, ring)
         if known != ring:
             raise ScenarioError(f"two rings of version {ring.version}")
@@ -173,7 +174,7 @@ class Cluster:
                 del self.pending[what]
 
     def check(self) -> None:
-        """The invariants, after each step."""
+        """Check the invariants. This runs after every step."""
         for i, node in enumerate(self.nodes):
             if node.core is not None:
                 check_node(node.core)
@@ -187,7 +188,7 @@ class Cluster:
         check_leaders((n.core, self.now_ms) for n in self.nodes if n.core is not None)
 
     def sync(self, i: int) -> None:
-        """What node i wrote so far is on its disk."""
+        """Make everything that node `i` has written durable."""
         node = self.nodes[i]
         if node.core is not None and node.batches:
             batch, node.synced = node.batches[-1]
@@ -195,6 +196,7 @@ class Cluster:
             self.run(i, node.core.durable(batch, self.now_ms))
 
     def restart(self, i: int) -> None:
+        """Start node `i` from its log and connect it to the running nodes."""
         node = self.nodes[i]
         node.life += 1
         damaged = None in node.log
@@ -229,7 +231,7 @@ class Cluster:
             self.now_ms,
         )
         for j, other in enumerate(self.nodes):
-            if j != i and other.core is not None:  # the links between them
+            if j != i and other.core is not None:
                 known = j in node.core.peers, i in other.core.peers
                 if known[1]:
                     self.run(j, other.core.peer_connected(i, self.now_ms))
@@ -240,13 +242,13 @@ class Cluster:
         return initial_ring(tuple(str(i) for i in range(self.founders)), 1, self.copies)
 
     def _place(self, ring: Membership) -> dict[int, tuple[int, ...]]:
-        """The last members: so a fourth one takes the first one's place."""
+        """Place the partition on the last members, so that a joining node replaces the first."""
         members = tuple(position for position, _ in ring.members)
         return {P: members[-self.copies :], RING_PARTITION: members}
 
 
 def replay(log: Iterable[LogRecord | None], partition: int = P) -> PartitionState:
-    """A node's state from its log."""
+    """Rebuild a partition's state from a log, skipping unreadable records."""
     state = PartitionState(partition)
     for record in log:
         if record is not None and (

@@ -1,4 +1,4 @@
-"""What a scenario may do, and expect (the table is in README.md)."""
+"""The steps and expectations of a scenario, as listed in `tests/scenarios/README.md`."""
 
 from __future__ import annotations
 
@@ -20,41 +20,46 @@ from queue_support.scenarios.cluster import QUIET_ROUNDS, STEP_MS, Cluster, P, S
 
 
 class Steps(Cluster):
-    """A cluster to which things happen."""
+    """A cluster with one method for each kind of step."""
 
     def step(self, verb: str, *arguments: Any) -> None:
-        """One of STEPS."""
+        """Run the step named `verb`, which must be in `STEPS`."""
         getattr(self, verb)(*arguments)
 
     def say(self, caption: str) -> None:
-        """A story's caption: nothing happens to the cluster."""
+        """Show a caption. This has no effect on the cluster."""
 
     def hold_sync(self, i: int) -> None:
-        """From now on node i syncs only when told."""
+        """Make node `i` sync only on a `sync` step."""
         self.nodes[i].holding = True
 
     def release_sync(self, i: int) -> None:
+        """Sync node `i` and resume automatic syncing."""
         self.nodes[i].holding = False
         self.sync(i)
 
     def deliver(self, a: int, b: int) -> None:
-        """All that is in flight from a to b now."""
+        """Deliver all frames that are currently in flight from `a` to `b`."""
         for _ in range(len(self.links[a, b])):
             self._arrive(a, b, self.links[a, b].popleft())
 
     def deliver_one(self, a: int, b: int) -> None:
+        """Deliver the oldest frame from `a` to `b`."""
         if self.links[a, b]:
             self._arrive(a, b, self.links[a, b].popleft())
 
     def deliver_last(self, a: int, b: int) -> None:
+        """Deliver the newest frame from `a` to `b`."""
         if self.links[a, b]:
             self._arrive(a, b, self.links[a, b].pop())
 
     def duplicate(self, a: int, b: int) -> None:
+        """Duplicate the oldest frame from `a` to `b`."""
         if self.links[a, b]:
             self.links[a, b].append(self.links[a, b][0])
 
     def drop(self, a: int, b: int) -> None:
+        """Discard all frames from `a` to `b`."""
         self.links[a, b].clear()
 
     def _arrive(self, a: int, b: int, frame: Frame) -> None:
@@ -63,7 +68,7 @@ class Steps(Cluster):
             self.run(b, core.receive_all(a, frame.incarnation, frame.messages, self.now_ms))
 
     def wait(self, ms: int) -> None:
-        """Time passes; nodes tick, and what is in flight arrives (cuts excepted)."""
+        """Advance time in ticks, and deliver all frames after each tick."""
         until = self.now_ms + ms
         while self.now_ms < until:
             self.now_ms += STEP_MS
@@ -73,42 +78,46 @@ class Steps(Cluster):
             self.check()
 
     def sleep(self, ms: int) -> None:
-        """Time passes and nobody does anything (everybody is paused)."""
+        """Advance time while all nodes are paused."""
         self.now_ms += ms
 
     def tick(self, i: int) -> None:
+        """Run the timers of node `i`."""
         core = self.nodes[i].core
         if core is not None:
             self.run(i, core.tick(self.now_ms))
 
     def settle(self) -> None:
-        """Delivers until nothing is in flight."""
+        """Deliver frames until none is in flight."""
         for _ in range(QUIET_ROUNDS):
             if not any(self.links.values()):
                 return
             for a, b in self.links:
                 self.deliver(a, b)
-        raise ScenarioError("messages go round without end")
+        raise ScenarioError(f"frames are still in flight after {QUIET_ROUNDS} rounds")
 
     def cut(self, a: int, b: int) -> None:
-        """One way: from a to b; what is in flight is lost."""
+        """Break the link from `a` to `b`, and discard its frames."""
         self.cuts.add((a, b))
         self.links[a, b].clear()
 
     def heal(self, a: int, b: int) -> None:
+        """Restore the link from `a` to `b`."""
         self.cuts.discard((a, b))
 
     def isolate(self, i: int) -> None:
+        """Break all links to and from node `i`."""
         for j in range(self.n):
             if j != i:
                 self.cut(i, j)
                 self.cut(j, i)
 
     def heal_all(self) -> None:
+        """Restore all links."""
         self.cuts.clear()
 
     def crash(self, i: int) -> None:
-        """kill -9 and a power cut: what was not synced is lost."""
+        """Cut the power of node `i`, which loses its unsynced records."""
         node = self.nodes[i]
         node.core = None
         del node.log[node.synced :]
@@ -126,10 +135,11 @@ class Steps(Cluster):
                 self.run(j, other.core.peer_disconnected(i, self.now_ms))
 
     def join(self, at: int, i: int) -> None:
-        """Asks node ``at`` to let node i in."""
+        """Request that node `via` add node `i` to the ring."""
         self._change(at, Join(str(i)), f"join {i}")
 
     def leave(self, at: int, i: int) -> None:
+        """Request that node `via` remove node `i` from the ring."""
         self._change(at, Leave(str(i)), f"leave {i}")
 
     def _change(self, at: int, asked: Join | Leave, what: str) -> None:
@@ -143,17 +153,18 @@ class Steps(Cluster):
             self.run(at, answer.effects)
 
     def wipe(self, i: int) -> None:
+        """Crash node `i` and erase its log."""
         self.crash(i)
         node = self.nodes[i]
         node.log.clear()
         node.synced = 0
 
     def forget_ring(self, i: int) -> None:
-        """What a node that is down kept of the ring is lost, so it starts from its command line."""
+        """Erase the stored ring of a stopped node, so that it restarts with the initial ring."""
         self.nodes[i].ring = None
 
     def corrupt(self, i: int, kind: str) -> None:
-        """The first record of that kind in node i's log can't be read any more."""
+        """Make the first record of type `kind` in the log of node `i` unreadable."""
         log = self.nodes[i].log
         for at, record in enumerate(log):
             if type(record).__name__ == kind:
@@ -162,7 +173,7 @@ class Steps(Cluster):
         raise ScenarioError(f"node {i} has no {kind}")
 
     def produce(self, i: int, *names: str) -> None:
-        """Asks node i to store messages, as one batch."""
+        """Propose the named messages at node `i` as one batch."""
         drafts = tuple(PutDraft(b"", name.encode()) for name in names)
         first = self._propose(i, drafts, names[0])
         if first is not None:
@@ -171,6 +182,7 @@ class Steps(Cluster):
                 self.lsns[name] = (epoch, first + k)
 
     def ack(self, i: int, name: str) -> None:
+        """Propose an ack of the named message at node `i`."""
         epoch, seq = self.lsns[name]
         self._propose(i, (AckDraft(((epoch, seq, seq),)),), f"ack {name}")
 
@@ -192,13 +204,13 @@ class Steps(Cluster):
         return accepted.first
 
     def stop(self, i: int) -> None:
-        """SIGTERM: hand over."""
+        """Make node `i` hand over its leadership, as on SIGTERM."""
         core = self.nodes[i].core
         if core is not None:
             self.run(i, core.transfer_all(self.now_ms))
 
     def damage(self, i: int, name: str) -> None:
-        """Node i finds a message's body unreadable while it runs."""
+        """Make the running node `i` find the named message's body unreadable."""
         core = self.nodes[i].core
         epoch, seq = self.lsns[name]
         if core is not None:
@@ -207,6 +219,7 @@ class Steps(Cluster):
     # -- expectations ----------------------------------------------------------------------------
 
     def expect(self, wanted: dict[str, Any]) -> None:
+        """Raise `ScenarioError` unless the cluster matches every expectation."""
         serving = [
             i
             for i, node in enumerate(self.nodes)

@@ -1,5 +1,4 @@
-"""Clients that produce, consume and ack, and a judge outside: what must hold after every step, and
-the end."""
+"""The simulation harness for the replication core: clients, invariants and final checks."""
 
 from __future__ import annotations
 
@@ -21,15 +20,18 @@ from testkit.sim import (
 
 DRIFT = 0.002
 CLOCK_SLACK_MS = 25
-"""Cluster time may jump ahead by so much untold, and drift."""
+"""The allowance for drift and for jumps in cluster time that are too small to be reported."""
 
 
 class QueueHarness(Harness[SimNode]):
-    """Clients, invariants and the final judgement."""
+    """A harness that runs clients, checks invariants after each event, and verifies the history."""
 
     partitions = 2
     causes: frozenset[str] | None = None
-    """What may explain a second delivery; None: they bear no receipts here, and are counted."""
+    """The accepted causes of a redelivery.
+
+    With None, deliveries carry no receipts, so redeliveries are only counted.
+    """
     window_bytes = 2_000
     founding_ms = NEVER_MS
 
@@ -77,13 +79,14 @@ class QueueHarness(Harness[SimNode]):
         )
 
     def adopted(self, node: SimNode, ring: Membership) -> None:
-        """A node knows of a committed ring."""
+        """Observe that a node has adopted a committed ring."""
 
     def deciders(self, core: Replicator, partition: int) -> tuple[tuple[int, ...], ...]:
-        """The replica sets of which each needs a majority."""
+        """Return the replica sets that each need a majority."""
         return (self.preference[partition],)
 
     def durable(self, partition: int) -> dict[int, list[PartitionState]]:
+        """Return the synced states of a partition on each of its replicas."""
         names = self.world.names
         return {
             node: [
@@ -117,7 +120,10 @@ class QueueHarness(Harness[SimNode]):
             )
 
     async def ask(self, action: Any, deadline_ms: float) -> Any:
-        """Follows the owner until an answer or the deadline; ("moved", …) if nobody took it."""
+        """Send a request, following redirects to the leader until a response or the deadline.
+
+        The result is ("moved", leader) if no node accepted the request.
+        """
         world = self.world
         target = world.rng.choice(world.names)
         answer: Any = ("moved", None)
@@ -145,7 +151,7 @@ class QueueHarness(Harness[SimNode]):
                 await self.produce(me, partition, bodies, deadline_ms)
             else:
                 for message in await self.consume(me, partition, deadline_ms):
-                    if rng.random() < 0.85:  # else: a consumer that dies
+                    if rng.random() < 0.85:  # Otherwise the consumer dies without acking.
                         await self.settle(me, partition, message["id"], deadline_ms + 1_500)
             await world.sleep_ms(rng.uniform(0, 30))
 
@@ -196,7 +202,7 @@ class QueueHarness(Harness[SimNode]):
             history.unknown(operation)
 
     def finish(self) -> None:
-        """Everything healed: one owner each, all replicas equal, and the history adds up."""
+        """Check that each partition has one leader and identical replicas after all faults heal."""
         leftovers: list[str] = []
         for partition, nodes in enumerate(self.preference):
             cores = [self.world.nodes[self.world.names[node]].core for node in nodes]
@@ -209,7 +215,7 @@ class QueueHarness(Harness[SimNode]):
                     partition, self.world.nodes[self.world.names[node]].host.now_ms()
                 )
             ]
-            assert len(owners) == 1, f"partition {partition}: owners {owners} after healing"
+            assert len(owners) == 1, f"partition {partition}: leaders {owners} after healing"
             state = cores[nodes.index(owners[0])].state(partition)
             for node, core in zip(nodes, cores, strict=True):
                 other = core.state(partition)
@@ -220,7 +226,7 @@ class QueueHarness(Harness[SimNode]):
         self.judge(leftovers)
 
     def judge(self, leftovers: list[str]) -> None:
-        """The history adds up, with these messages still stored, and time went on as it should."""
+        """Check cluster time and the client history, given the IDs of the messages still stored."""
         self.check_time()
         verdict = total_queue.check(
             self.world.history, leftovers=leftovers, causes=self.causes, slack_ms=CLOCK_SLACK_MS
@@ -236,25 +242,25 @@ class QueueHarness(Harness[SimNode]):
         )
 
     def belongs(self, node: SimNode) -> bool:
-        """It is heard by the others."""
+        """Return whether a node is a member whose clock the others follow."""
         return True
 
     def times(self) -> tuple[float, int]:
-        """Now, and the latest cluster time."""
+        """Return the simulated time and the highest cluster time."""
         nodes = [node for node in self.world.nodes.values() if node.core and self.belongs(node)]
         known = [node.core.cluster_ms(node.host.now_ms()) for node in nodes if node.core]
         return self.world.clock.now_ms, max(known, default=0)
 
     def check_time(self) -> None:
-        """From when all was healed and the clients stopped: no faster than any clock, no slower."""
+        """Check that cluster time ran at the right speed after the clients stopped."""
         (began_ms, before_ms), (ended_ms, after_ms) = self.stopped_at, self.times()
         if before_ms:
             went_ms = ended_ms - began_ms
             off_ms = after_ms - before_ms - went_ms
-            assert abs(off_ms) <= went_ms * DRIFT + 2, f"{off_ms} ms wrong after {went_ms} ms"
+            assert abs(off_ms) <= went_ms * DRIFT + 2, f"off by {off_ms} ms after {went_ms} ms"
 
     def leftovers(self, partition: int, state: PartitionState) -> list[str]:
-        """The ids of the messages still stored."""
+        """Return the IDs of the messages that are still stored."""
         return [f"{partition}-{epoch}-{seq}" for epoch, seq in state.held.lsns()]
 
     def stop_clients(self) -> None:
@@ -263,7 +269,7 @@ class QueueHarness(Harness[SimNode]):
 
 
 class Stopping(QueueHarness):
-    """Clients stop some time before the end, so that everything in flight is settled."""
+    """A harness whose clients stop before the end, so that nothing is in flight at the checks."""
 
     stop_after_ms = 4_500.0
 

@@ -1,9 +1,11 @@
-"""Programs that work as people's do, and worse: they block their loop, fail, are cancelled, hang,
-die, close their client too early, while connections break and nodes come and go. The judges of
-queues say whether anything was lost, and whether every second delivery had a reason.
+"""A random workload of badly behaved programs that use `QueueClient`.
 
-In a *calm* run no node fails. Then a message that is being worked on is begun by nobody else,
-whatever its worker does, unless that process hangs or dies.
+The programs block their event loops, raise, get canceled, hang, die and close their clients early,
+while connections break and nodes restart. The history checker then verifies that no message was
+lost and that every redelivery had a cause.
+
+In a calm run, no node fails. A message that is being processed must then never be started by
+another consumer, unless its process hangs or dies.
 """
 
 from __future__ import annotations
@@ -26,11 +28,11 @@ SLACK_MS: Final = 50
 
 
 class Failure(Exception):
-    """Of somebody's work."""
+    """A simulated failure in a message handler."""
 
 
 class Slot:
-    """A place for programs, one after the other."""
+    """A worker that runs one program after another."""
 
     def __init__(self, players: Players, number: int) -> None:
         self.all = players
@@ -38,12 +40,12 @@ class Slot:
         self.rng = Random(players.rng.random())
         self.program = players.world.program(self.name)
         self.begun: list[Operation] = []
-        """Deliveries to the present program."""
+        """The deliveries to the current program."""
         self.untouched: dict[str, str] = {}
-        """Of these, nobody has begun to work on: id -> queue."""
+        """The queue of each delivered message that no handler has started, by message ID."""
 
     async def run(self) -> None:
-        """Lives, one after the other. Runs outside of them."""
+        """Start programs and end them at random until the workload stops."""
         world, lives = self.all.world, 0
         while not self.all.stopped:
             lives += 1
@@ -73,12 +75,12 @@ class Slot:
         self.all.coverage.hit(f"program: {how}")
 
     def excused(self) -> None:
-        """This process loses its leases: others may get its messages."""
+        """Record that this process loses its leases, so that redeliveries are expected."""
         for operation in self.begun:
             operation.argument = {"visibility_ms": VISIBILITY_MS}
         self.all.violent = True
 
-    # -- what a program does ---------------------------------------------------------------------
+    # The program
 
     async def _live(self) -> None:
         with suppress(asyncio.CancelledError, Failure):
@@ -163,14 +165,14 @@ class Slot:
 
 
 class Players:
-    """One run."""
+    """One run of the workload."""
 
     def __init__(self, world: World, *, calm: bool) -> None:
         self.world = world
         self.rng = world.rng
         self.calm = calm
         self.violent = False
-        """Some program hung or died."""
+        """Whether any program hung or died."""
         self.coverage: Coverage = world.coverage
         self.history = History(clock=lambda: int(world.loop.time() * 1e6))
         self.stopped = False
@@ -181,7 +183,7 @@ class Players:
         return self._bodies
 
     async def trouble(self) -> None:
-        """Connections break; nodes too, unless it is calm."""
+        """Break connections at random, and also nodes unless the run is calm."""
         world, rng, net = self.world, self.rng, self.world.net
         while not self.stopped:
             await world.sleep(rng.uniform(0.1, 1.5))
@@ -189,7 +191,7 @@ class Players:
             kind = rng.choice(kinds if self.calm else (*kinds, "kill", "stop", "pause", "silent"))
             machine = rng.choice(world.machines)
             host, _, port = machine.addr.partition(":")
-            # When it is calm, nobody is away for long enough to lose a lease.
+            # In a calm run, outages are too short for a lease to expire.
             address, for_s = (host, int(port)), rng.uniform(0.05, 0.2 if self.calm else 1.5)
             self.coverage.hit(f"fault: {kind}")
             match kind:
@@ -223,7 +225,7 @@ class Players:
                     pass
 
     async def play(self, seconds: float) -> Coverage:
-        """All of it, and the verdict."""
+        """Run the workload for `seconds`, check the history, and return the coverage."""
         world = self.world
         for queue in QUEUES:
             await world.ask("PUT", f"/queues/{queue}", {"max_deliveries": None})
@@ -236,7 +238,7 @@ class Players:
         if self.calm and not self.violent:
             for queue in QUEUES:
                 _, in_flight, _ = await world.counts(queue)
-                assert in_flight == 0, f"{in_flight} of {queue} belong to nobody"
+                assert in_flight == 0, f"{in_flight} messages of {queue} are leased to no consumer"
             self.coverage.hit("nothing left behind")
         await self._judge()
         return self.coverage

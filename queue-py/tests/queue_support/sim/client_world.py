@@ -1,8 +1,10 @@
-"""Programs that use `QueueClient`, and the nodes that they talk to by HTTP, on virtual time: whole
-nodes (`whole_node.py`) with their real front, and aiohttp at both ends (`testkit/sim/streams.py`).
+"""A simulated world in which programs use `QueueClient` against complete nodes over HTTP.
 
-A program is two processes of the loop, for a client has a thread of its own: the program can block
-its event loop (`block`), hang as a whole (`hang`), or die at once (`die`).
+The nodes come from `full_node.py` and run their real HTTP server. The network is in memory
+(`testkit/sim/streams.py`), and time is virtual.
+
+A program consists of one simulated process for its event loop and one for each client's lease
+thread. It can block only its event loop (`block`), hang completely (`hang`) or die (`die`).
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ T = TypeVar("T")
 
 
 class Program:
-    """One life of a program."""
+    """One run of a simulated program."""
 
     def __init__(self, loop: StreamLoop, name: str) -> None:
         self._loop = loop
@@ -42,16 +44,16 @@ class Program:
         self._paused_until_s: dict[Process, float] = {}
 
     def run(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start it. Who awaits the task sees how it ends, unless the program dies."""
+        """Start a coroutine in the program. Its task never completes if the program dies."""
         return self.main.spawn(work)
 
     async def block(self, seconds: float) -> None:
-        """`time.sleep`: nothing else happens on its loop meanwhile."""
+        """Block the program's event loop like `time.sleep`, while its threads keep running."""
         self._pause(seconds, self.main)
         await asyncio.sleep(0)
 
     def hang(self, seconds: float) -> None:
-        """SIGSTOP, and SIGCONT."""
+        """Suspend the whole program, like SIGSTOP followed by SIGCONT."""
         self._pause(seconds, self.main, *self.threads)
 
     def _pause(self, seconds: float, *processes: Process) -> None:
@@ -62,18 +64,19 @@ class Program:
             self._loop.call_at(until_s, self._resume, process, context=Context())
 
     def _resume(self, process: Process) -> None:
-        if self._loop.time() >= self._paused_until_s[process]:  # else it is paused for longer
+        # A later pause may have extended it.
+        if self._loop.time() >= self._paused_until_s[process]:
             process.resume()
 
     async def die(self) -> None:
-        """`os._exit`, or kill -9."""
+        """Kill the program without any cleanup, like `os._exit` or SIGKILL."""
         for process in (self.main, *self.threads):
             process.kill()
         await asyncio.sleep(0)
 
 
 class World(WholeCluster):
-    """Nodes that serve HTTP, and who uses them."""
+    """A cluster that serves HTTP, and the programs that use it."""
 
     def __init__(self, loop: StreamLoop, rng: Random, root: Path, founders: int) -> None:
         super().__init__(loop, rng, root, founders=founders)
@@ -96,33 +99,33 @@ class World(WholeCluster):
         async def accept(_: object, factory: ProtocolFactory, tls: object) -> Callable[[], None]:
             return (await self._loop.create_server(factory, host, int(port))).close
 
-        with socket.socket() as unused:  # the network is in memory
+        with socket.socket() as unused:  # The real network is not used.
             await front.listen(unused, None, accept)
 
     async def stop(self, machine: Machine) -> None:
-        """SIGTERM."""
+        """Shut a node down gracefully, as on SIGTERM."""
         if machine.process is not None and machine.node is not None:
             machine.process.spawn(self._streams[machine.index].stop())
             await self.sleep(0.7)
             await machine.stop()
 
     def program(self, name: str = "program") -> Program:
-        """Something that may use clients."""
+        """Create a program."""
         self.programs.append(Program(self._loop, name))
         return self.programs[-1]
 
     def client(self, *others: str, **options: Any) -> QueueClient:
-        """Of all nodes; `others`: addresses besides."""
+        """Create a client for all nodes, preceded by any extra addresses in `others`."""
         return QueueClient([*others, *(machine.addr for machine in self.machines)], **options)
 
     def thread(self, leases: LeaseKeeper) -> None:
-        """`Leases.start`: a thread is a process of its own here."""
+        """Replace `LeaseKeeper.start`, running the lease thread as a simulated process."""
         [program] = [program for program in self.programs if program.main is current_process()]
         program.threads.append(self._loop.process(f"{program.main.name}'s leases"))
         program.threads[-1].spawn(leases.run())
 
     async def ask(self, method: str, path: str, body: object = None) -> Any:
-        """As an operator does, until it is answered."""
+        """Send an HTTP request to random nodes until it succeeds, and return the JSON body."""
         while True:
             machine = self.rng.choice(self.machines)
             timeout = aiohttp.ClientTimeout(3)
@@ -137,29 +140,29 @@ class World(WholeCluster):
             await self.sleep(0.05)
 
     async def produce(self, queue: str, count: int) -> None:
-        """Numbers from 0 on, in one batch."""
+        """Produce the numbers 0 to `count` - 1 as one batch."""
         messages = [{"body": n} for n in range(count)]
         await self.ask("POST", "/produce", {"queue": queue, "messages": messages})
 
     async def counts(self, queue: str) -> tuple[int, int, int]:
-        """Of a queue: ready, in flight, dead."""
+        """Return a queue's (ready, in flight, dead) counts."""
         shown = await self.ask("GET", f"/queues/{queue}")
         return shown["ready"], shown["in_flight"], shown["dead"]
 
     async def all_ready(self, queue: str) -> list[dict[str, Any]]:
-        """As their next consumer gets them."""
+        """Consume and return all ready messages of a queue."""
         found: list[dict[str, Any]] = []
         while some := await self.ask("GET", f"/consume?queue={queue}&max=1000"):
             found += some["messages"]
         return found
 
     async def attempts(self, queue: str) -> dict[int, int]:
-        """By body, of all that is ready."""
+        """Consume all ready messages and return their attempt numbers by body."""
         return {m["body"]: m["attempt"] for m in await self.all_ready(queue)}
 
 
 def play(seed: int, root: Path, what: Callable[[World], Awaitable[T]], *, founders: int = 1) -> T:
-    """Have nodes, and do something with them. A failure names its seed."""
+    """Start a cluster and run `scenario` against it. Exceptions are annotated with the seed."""
     rng = Random(seed)
 
     async def main(loop: StreamLoop) -> T:

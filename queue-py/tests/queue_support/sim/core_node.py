@@ -1,5 +1,4 @@
-"""One node of the simulated cluster: persists, sends and answers as ``node/node.py`` does, with a
-delivery machine of ten lines."""
+"""A simulated node that runs the real replication core with minimal storage and delivery."""
 
 from __future__ import annotations
 
@@ -48,12 +47,12 @@ encoder = msgspec.msgpack.Encoder()
 
 
 def wire(frame: Frame) -> Frame:
-    """Every frame crosses the real codec."""
+    """Pass a frame through the real codec."""
     return frame_decoder.decode(encoder.encode(frame))
 
 
 class SimNode:
-    """``node/node.py`` in miniature."""
+    """A small model of `node/node.py` that carries out the core's effects in the same order."""
 
     def __init__(self, host: Host, harness: QueueHarness) -> None:
         self.host = host
@@ -70,7 +69,7 @@ class SimNode:
         self.waiting: dict[int, list[tuple[int, int, Any, Any]]] = {}
         self.marks: dict[tuple[int, int], int] = {}
 
-    # -- start -----------------------------------------------------------------------------------
+    # Startup
 
     def start(self, disk: Disk) -> None:
         stored = disk.get("incarnation", 0)
@@ -81,7 +80,7 @@ class SimNode:
         disk.sync("boot")
 
     def boot(self) -> None:
-        """The incarnation is durable: replay the log and begin."""
+        """Replay the log and start the core, once the incarnation is durable."""
         disk = self.host.disk
         log = disk.log("log")
         states: dict[int, PartitionState] = {}
@@ -90,7 +89,7 @@ class SimNode:
         for at, record in enumerate(log):
             if isinstance(record, Damaged):
                 if at == len(log) - 1:
-                    disk.truncate(at, "log")  # a torn tail: nothing that was told to anybody
+                    disk.truncate(at, "log")  # A torn write was never acknowledged.
                     self.host.cover("torn_tails")
                 else:
                     damaged += 1
@@ -116,7 +115,7 @@ class SimNode:
             self.run(self.core.peer_connected(peer, self.host.now_ms()))
 
     def withdraw(self, states: dict[int, PartitionState], damaged: int) -> None:
-        """As storage does: what can't be read is no longer known, and whose it was is unknown."""
+        """Withdraw all partitions, because the damage could belong to any of them."""
         self.host.cover("damaged_records", damaged)
         for partition in self.harness.all_partitions:
             state = states.setdefault(partition, PartitionState(partition))
@@ -129,9 +128,10 @@ class SimNode:
             self.host.disk.append(record, "log")
             state.apply(record)
 
-    # -- the order of things -----------------------------------------------------------------------
+    # Effects
 
     def run(self, fx: Effects) -> None:
+        """Carry out the effects of one step, and report them to the checker."""
         assert self.core is not None
         disk = self.host.disk
         if fx.jumped_ms:
@@ -171,10 +171,10 @@ class SimNode:
         for lost in fx.lost:
             self.lost(lost)
         for gained in fx.acquired:
-            assert all(lost.epoch != gained.epoch for lost in fx.lost), "gained what is lost"
+            assert all(lost.epoch != gained.epoch for lost in fx.lost), "acquired and lost"
             state = self.core.state(gained.partition)
             if self.core.may_serve(gained.partition, self.host.now_ms()):
-                # Not one that was paused while it was elected, and is long deposed.
+                # Skip a node that was paused during its election and has since been deposed.
                 self.harness.commits.check_new_leader(gained.partition, state)
             self.marks[gained.partition, gained.epoch] = 0
             for lsn in state.held.lsns():
@@ -198,9 +198,9 @@ class SimNode:
             self.run(self.core.bodies_read(read, tuple(found), (), self.host.now_ms()))
 
     def jumped(self, by_ms: int) -> None:
-        """Cluster time did."""
+        """Handle a jump in cluster time."""
 
-    # -- the delivery machine: whoever comes, in the order stored --------------------------------
+    # A minimal delivery machine, which delivers messages in stored order
 
     def gained(self, gained: LeadershipAcquired) -> None:
         assert self.core is not None
@@ -264,7 +264,7 @@ class SimNode:
                     before = shadows[record.partition].current_epoch
                     shadows[record.partition].apply(record)
                     assert shadows[record.partition].current_epoch >= before, (
-                        "a promise was taken back"
+                        "the stored epoch decreased"
                     )
         self.run(self.core.durable(token, self.host.now_ms()))
         self.sync()
@@ -273,7 +273,7 @@ class SimNode:
         if self.core is not None:
             assert self.harness.name_of(frame.sender, gone=True) == source
             if frame.incarnation > self.lives.get(frame.sender, 0):
-                # Its link is here, so it is up, and the one to it is dialled again.
+                # A frame from a new incarnation shows that the peer is up, so reconnect to it.
                 self.lives[frame.sender] = frame.incarnation
                 self.run(self.core.peer_connected(frame.sender, self.host.now_ms()))
             self.run(
@@ -293,14 +293,14 @@ class SimNode:
             self.run(self.core.peer_disconnected(position, self.host.now_ms()))
 
     def on_stop(self) -> None:
-        """SIGTERM: the core hands over; what the moment allows goes out before the end."""
+        """Start a handover, as on SIGTERM. The process may end before it completes."""
         if self.core is not None:
             self.run(self.core.transfer_all(self.host.now_ms()))
 
     # -- clients -----------------------------------------------------------------------------------
 
     def propose(self, partition: int, drafts: tuple[Any, ...], answer: Any, reply: Any) -> None:
-        """Answers with ``answer(epoch, first)`` once committed, or ("moved", owner)."""
+        """Propose drafts. Reply with `response(epoch, first)` on commit, or ("moved", leader)."""
         if self.core is None:
             reply.resolve(("moved", None))
             return
@@ -358,7 +358,7 @@ class SimNode:
 
 
 def twin(state: PartitionState) -> PartitionState:
-    """An independent copy."""
+    """Return an independent copy of a state."""
     other = PartitionState(state.partition)
     other.apply(state.checkpoint())
     return other

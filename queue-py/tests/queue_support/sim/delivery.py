@@ -1,6 +1,7 @@
-"""The replication core with the real delivery machine (``PartitionMachine``), as
-``node/partition_leader.py`` joins
-them: batches one after the other, long polls, dedupe, groups, delays, priorities, nacks, receipts.
+"""A simulation of the replication core together with the real `PartitionMachine`.
+
+It connects them as `node/partition_leader.py` does, but with one batch in flight at a time. The
+clients use long polls, dedupe IDs, groups, delays, priorities, nacks and receipts.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ ANSWER_WITHIN_MS = 1_600
 
 
 class DeliveryNode(SimNode):
-    """``PartitionLeader`` in miniature, one ``PartitionMachine`` a partition."""
+    """A small model of `PartitionLeader`, with one `PartitionMachine` for each led partition."""
 
     def __init__(self, host: Host, harness: DeliveryHarness) -> None:
         super().__init__(host, harness)
@@ -54,7 +55,7 @@ class DeliveryNode(SimNode):
         self.polls: dict[tuple[int, int, int], Any] = {}
         self.tokens = 0
 
-    # -- ownership -------------------------------------------------------------------------------
+    # Leadership
 
     def gained(self, gained: LeadershipAcquired) -> None:
         assert self.core is not None
@@ -104,7 +105,7 @@ class DeliveryNode(SimNode):
         assert self.core is not None
         return self.core.cluster_ms(self.host.now_ms())
 
-    # -- what the owner decided ------------------------------------------------------------------
+    # Results of the machines
 
     def finish(self, machine: PartitionMachine) -> None:
         finished, machine.finished = machine.finished, []
@@ -114,6 +115,7 @@ class DeliveryNode(SimNode):
                 reply.resolve(("moved", None) if answer is None else answer)
 
     def after(self, partition: int) -> None:
+        """Send responses and grants, check the invariants, and propose the next batch."""
         assert self.core is not None
         machine = self.owners[partition]
         machine.collect()
@@ -129,7 +131,7 @@ class DeliveryNode(SimNode):
             else:
                 self.host.cover("granted_to_a_waiter")
                 reply.resolve(self.rendered(partition, grant.entries))
-        assert not machine.dead_letters, "the queues have no limit of deliveries"
+        assert not machine.dead_letters, "the queues have no delivery limit"
         check(machine.queues)
         if machine.batched and not machine.in_flight:
             self.flush(partition)
@@ -227,7 +229,7 @@ class DeliveryNode(SimNode):
 
 
 class DeliveryHarness(Stopping):
-    """Clients that use everything the delivery machine offers."""
+    """A harness whose clients use all features of the delivery machine."""
 
     causes = total_queue.CAUSES
 
@@ -240,7 +242,7 @@ class DeliveryHarness(Stopping):
         super().begin()
 
     async def configure(self, partition: int) -> None:
-        """No dead letters, and settings that must survive."""
+        """Disable dead letters. This also checks that settings survive failovers."""
         changes = msgspec.json.encode({"max_deliveries": None, "visibility_ms": VISIBILITY_MS})
         op = Configure(f"q{partition}", changes)
         while not isinstance(await self.do(partition, op, 2_000), Response):
@@ -277,7 +279,7 @@ class DeliveryHarness(Stopping):
         for _ in range(4):
             if not dedupe or isinstance(answer, Response):
                 break
-            # In doubt: the same id again, and it must be one message in the end.
+            # The outcome is unknown. A retry with the same ID must not store a second copy.
             world.coverage.hit("deduped_retry")
             again = await self.do(partition, op, ANSWER_WITHIN_MS)
             answer = again if isinstance(again, Response) else TIMED_OUT
@@ -335,7 +337,7 @@ class DeliveryHarness(Stopping):
             if status == 200:
                 world.history.ok(operation)
             else:
-                assert status == 409, f"{message_id} was issued and is unknown"
+                assert status == 409, f"{message_id} was issued but is unknown"
                 world.history.fail(operation)
         elif isinstance(answer, tuple):
             world.history.fail(operation)

@@ -1,9 +1,11 @@
-"""Whole nodes, `node/node.py` with everything above and below it but sockets, played on virtual time:
-the real router with its retry queues, forwards and leaders, dead letters, two batches under way,
-runs and waiting batches, on the real log. What the other simulations replace is here as it is.
+"""Complete queue nodes that run in virtual time, with only sockets and clocks simulated.
 
-Links are connections: in order, and what is on its way is lost when one breaks. A disk keeps what
-was written when its process dies, and what was synced when the power fails.
+Unlike the core simulations, these use the real router, forwarding, dead letter moves, pipelined
+batches and log files.
+
+A link behaves like a TCP connection: it preserves order, and frames in transit are lost when it
+breaks. A disk keeps everything that was written if its process dies, and only what was synced if
+the power fails.
 """
 
 from __future__ import annotations
@@ -50,21 +52,21 @@ FOUNDERS: Final = 3
 WALL_MS: Final = 1_700_000_000_000
 DIAL_S: Final = (0.01, 0.2)
 CHECKED_EVERY: Final = 40
-"""Turns of the loop between two looks at who serves what."""
+"""The number of event loop iterations between checks of the invariants."""
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 
 
 class Links:
-    """`transport.links.Links` of one life of a machine."""
+    """A simulated `PeerTransport` for one incarnation of a node."""
 
     def __init__(self, cluster: WholeCluster, machine: Machine, peers: Iterable[int]) -> None:
         self._cluster = cluster
         self._machine = machine
         self.peers = set(peers)
-        """Positions that are dialled, and let in."""
+        """The positions that this node connects to and accepts."""
         self.up: dict[int, int] = {}
-        """Position -> which connection this is."""
+        """The connection number of each established outgoing link, by position."""
         self._batched: list[tuple[int, AnyMessage]] | None = None
 
     @property
@@ -72,7 +74,7 @@ class Links:
         return frozenset(self.up)
 
     def update_metrics(self, _: Metrics) -> None:
-        """Frames are not counted here."""
+        """Do nothing, because frames are not counted."""
 
     def send(self, position: int, message: AnyMessage) -> bool:
         if position not in self.up:
@@ -103,7 +105,7 @@ class Links:
     def send_all(
         self, messages: Sequence[tuple[int, AnyMessage]], spare: Container[int] = ()
     ) -> None:
-        """To linger is one of the delays that any frame meets here."""
+        """Send messages. The spare peers are ignored, because every frame gets a random delay."""
         if self._batched is not None:
             self._batched += messages
             return
@@ -116,7 +118,7 @@ class Links:
 
 
 class Machine:
-    """A computer: its disk outlives its processes. The first three found the cluster."""
+    """A simulated computer, whose disk outlives its processes."""
 
     def __init__(self, cluster: WholeCluster, index: int, directory: Path, *, joins: bool) -> None:
         self.cluster = cluster
@@ -140,7 +142,7 @@ class Machine:
         self.process.spawn(self._boot(self.process))
 
     async def _boot(self, process: Process) -> None:
-        """As `server.py` does."""
+        """Start a node in the same way as `server.py`."""
         founders = ",".join(f"127.0.0.1:{1 + n}" for n in range(self.cluster.founders))
         argv = [
             f"--id=n{self.index}",
@@ -161,7 +163,7 @@ class Machine:
         node = await QueueNode.open(config, place, Metrics(), EventHub(), self._data_dir)
         self.position = place.position
         self.links = Links(self.cluster, self, node.membership.urls())
-        node.attach(self.links)  # type: ignore[arg-type]  # what a node asks of its links
+        node.attach(self.links)  # type: ignore[arg-type]  # It has the methods that a node uses.
         node.start()
         self.node = node
         node.halted.add_done_callback(
@@ -175,7 +177,7 @@ class Machine:
         return Hello(self.position, f"n{self.index}", self.addr, "sim", self.node.incarnation)
 
     def erase(self) -> None:
-        """Its disk is lost."""
+        """Kill the node and erase its disk."""
         self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
 
@@ -192,7 +194,7 @@ class Machine:
             self.cluster.disks.power_failed(self.directory, self.cluster.rng)
 
     async def stop(self) -> None:
-        """SIGTERM."""
+        """Shut the node down gracefully, as on SIGTERM."""
         process, node = self.process, self.node
         if process is None or node is None:
             return
@@ -205,13 +207,13 @@ class Machine:
             self.kill()
 
     def run(self, function: Callable[..., object], *arguments: Any) -> None:
-        """In its process."""
+        """Call a function in the machine's process, if it is running."""
         if self.process is not None:
             self.process.call(function, *arguments)
 
 
 class Disks:
-    """What of each file is on the medium."""
+    """The synced size of every file, which determines what survives a power failure."""
 
     def __init__(self) -> None:
         self._synced: dict[int, int] = {}
@@ -229,7 +231,7 @@ class Disks:
 
 
 class WholeCluster:
-    """Machines, the wires between them, and what goes wrong with both."""
+    """Simulated machines, the links between them, and the faults that affect both."""
 
     def __init__(
         self, loop: VirtualLoop, rng: Random, root: Path, spare: int = 0, founders: int = FOUNDERS
@@ -247,11 +249,11 @@ class WholeCluster:
         self._arrived_s: dict[tuple[int, int], float] = {}
         self._cut: set[tuple[int, int]] = set()
         self._held: dict[tuple[int, int], list[tuple[int, int, int, bytes]]] = {}
-        """Wires (by machine) that swallow: what was sent meanwhile comes when they are whole."""
+        """Frames on stalled links, by machine pair. They are delivered when the link heals."""
         loop.after_iteration = self.each_turn
 
     async def serve(self, machine: Machine) -> None:
-        """It is up. Here its clients call it in person."""
+        """Start serving clients. The base class does nothing, as tests call the node directly."""
 
     async def sleep(self, seconds: float) -> None:
         done = self.loop.create_future()
@@ -259,14 +261,14 @@ class WholeCluster:
         await done
 
     def at(self, position: int) -> Machine | None:
-        """Who runs there."""
+        """Return the running machine at a position, or None."""
         for machine in self.machines:
             if machine.node is not None and machine.position == position:
                 return machine
         return None
 
     async def admission(self, joiner: Machine) -> RingAssignment | None:
-        """`POST /peer/join`, of whomever it reaches."""
+        """Simulate `POST /peer/join` to a random machine."""
         member = self.rng.choice(self.machines)
         process = member.process
         if member.node is None or process is None or (joiner.index, member.index) in self._cut:
@@ -285,10 +287,10 @@ class WholeCluster:
         timer.cancel()
         return place
 
-    # -- wires -----------------------------------------------------------------------------------
+    # Links
 
     def dial_all(self, machine: Machine) -> None:
-        """A machine has come up."""
+        """Connect a machine that has just started with all of its peers."""
         for position in machine.links.peers:
             self.dial_soon(machine, position)
         for other in self.machines:
@@ -321,20 +323,20 @@ class WholeCluster:
         dialler.run(dialler.node.on_up, answerer.hello())
 
     def _break(self, dialler: Machine, position: int) -> None:
-        """Its connection, if there is one: what is on its way is lost."""
+        """Break the link from `source` to a position, losing its frames, and reconnect later."""
         if dialler.node is not None and dialler.links.up.pop(position, None) is not None:
             dialler.run(dialler.node.on_down, position)
             self.dial_soon(dialler, position)
 
     def part(self, machine: Machine, position: int) -> None:
-        """It neither calls that position any more nor listens to it."""
+        """Close the links in both directions between a machine and a removed peer."""
         self._break(machine, position)
         other = self.at(position)
         if other is not None:
             self.loop.call_later(0.001, self._break, other, machine.position)
 
     def hang_up(self, gone: Machine) -> None:
-        """A machine is gone."""
+        """Break the links to a machine that has stopped."""
         for other in self.machines:
             if other is not gone:
                 self.loop.call_later(
@@ -353,7 +355,7 @@ class WholeCluster:
             return
         slow = self.rng.random() < 0.02
         after_s = self.rng.uniform(0.0001, 0.05 if slow else 0.002)
-        # Timers of one moment run in any order, frames of one connection do not.
+        # Timers with the same time fire in any order, so keep arrival times distinct.
         at_s = max(self.loop.time() + after_s, self._arrived_s.get(key, 0.0) + 1e-6)
         self._arrived_s[key] = at_s
         self.loop.call_at(at_s, self._arrive, key, source.position, sent)
@@ -364,7 +366,7 @@ class WholeCluster:
         if key in self._held:
             self._held[key].append(sent)
             return
-        # What a killed process had sent still comes, unless its peer has noticed.
+        # Frames from a killed process still arrive. Those on a broken link are lost.
         if source.node is not None and source.links.up.get(position) != connection:
             self.coverage.hit("frames_lost")
             return
@@ -374,20 +376,20 @@ class WholeCluster:
     # -- faults ----------------------------------------------------------------------------------
 
     def reset(self, a: Machine, b: Machine) -> None:
-        """A connection breaks."""
+        """Reset the connection from `a` to `b`."""
         self._break(a, b.position)
 
     def cut(self, a: Machine, b: Machine) -> None:
-        """Refused from now on."""
+        """Break the connection from `a` to `b` and refuse new ones."""
         self._cut.add((a.index, b.index))
         self._break(a, b.position)
 
     def swallow(self, a: Machine, b: Machine) -> None:
-        """Nothing passes, and nobody is told."""
+        """Stall the link from `a` to `b` without notifying either side."""
         self._held.setdefault((a.index, b.index), [])
 
     def heal(self) -> None:
-        """Every wire is whole."""
+        """Restore all links and deliver the stalled frames."""
         self._cut.clear()
         held, self._held = self._held, {}
         for key, frames in held.items():
@@ -396,7 +398,7 @@ class WholeCluster:
                 self._arrive(key, sender, sent)
 
     def power_cut(self) -> None:
-        """All at once."""
+        """Cut the power of all machines at once."""
         for machine in self.machines:
             machine.kill(power=True)
 
@@ -404,7 +406,7 @@ class WholeCluster:
         if process.alive:
             raise AssertionError(f"{process.name} halted: {why}")
 
-    # -- what must hold ---------------------------------------------------------------------------
+    # Invariants
 
     def each_turn(self) -> None:
         if self.loop.iterations % CHECKED_EVERY:
@@ -427,20 +429,20 @@ class WholeCluster:
                     self.coverage.hit("waiting_batches")
 
     def _one_leader_each(self, up: list[tuple[QueueNode, Process]]) -> None:
-        """Nobody delivers what somebody else delivers."""
+        """Assert that no two nodes can deliver the same partition's messages."""
         serving: set[int] = set()
         for node, process in up:
             for partition, leader in node.leaders.items():
                 if leader.machine.queues.held and node.replicator.may_serve(
                     partition, process.now_ms()
                 ):
-                    assert partition not in serving, f"partition {partition} has two owners"
+                    assert partition not in serving, f"partition {partition} has two leaders"
                     assert leader.machine.epoch == node.replicator.epoch(partition)
                     serving.add(partition)
 
 
 class _Thread(Executor):
-    """The log's thread: what it does is done at once, and known a moment later."""
+    """An executor that runs a call immediately and reports its result after a random delay."""
 
     def __init__(self, *_: object, **__: object) -> None:
         pass
@@ -463,7 +465,7 @@ def _hesitation_s() -> float:
 
 @contextmanager
 def played(loop: VirtualLoop, disks: Disks, rng: Random) -> Iterator[None]:
-    """The clocks and the disk that nodes use are the simulation's."""
+    """Patch the nodes' clocks, syncs and threads to use the simulation."""
 
     def clock_ms() -> int:
         process = current_process()
@@ -473,7 +475,7 @@ def played(loop: VirtualLoop, disks: Disks, rng: Random) -> Iterator[None]:
         return WALL_MS + int(loop.time() * 1000)
 
     def stopwatch_s() -> float:
-        # Sometimes the disk seems slow to the log, and its thread has to write.
+        # Make some syncs look slow, so that the log also uses its writer thread.
         nonlocal elapsed_s
         elapsed_s += rng.choice((0.0001, 0.0001, 0.003))
         return elapsed_s

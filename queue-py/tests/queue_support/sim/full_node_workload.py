@@ -1,6 +1,7 @@
-"""What clients of whole nodes do (`whole_node.py`), what goes wrong meanwhile, and the judges:
-every message accounted for, every second delivery explained, the order of a stream kept, and
-nothing lost or doubled on the way to the dead letters and back.
+"""A random workload with faults for the complete nodes in `full_node.py`.
+
+The final checks verify that every message is accounted for, that every redelivery has a cause, that
+streams keep their order, and that dead-lettering and redrives neither lose nor duplicate a message.
 """
 
 from __future__ import annotations
@@ -48,11 +49,11 @@ SICK, DEAD = "sick", "sick.dead"
 VISIBILITY_MS: Final = 700
 SLACK_MS: Final = 50
 PATIENCE_S: Final = 3.0
-"""A client hears within two seconds, unless its node is dead or stopped."""
+"""A node responds within two seconds unless it is dead or paused."""
 
 
 class Whole:
-    """One run."""
+    """One run of the workload."""
 
     def __init__(
         self, loop: VirtualLoop, rng: Random, root: Path, *, calm: bool, moves: bool
@@ -63,14 +64,14 @@ class Whole:
         self.moves = moves
         self.cluster = WholeCluster(loop, rng, root, spare=1 if moves else 0)
         self.doomed = rng.choice(self.cluster.machines)
-        """Whose disk may be lost: of every confirmed record another has a copy."""
+        """The only machine whose disk may be lost, so that every commit keeps another copy."""
         self.coverage = self.cluster.coverage
         self.history = History(clock=lambda: int(loop.time() * 1e6))
         self.stopped = False
         self.sick: dict[str, str] = {}
-        """Body -> what its produce was told: ok, fail or unknown."""
+        """The outcome of each poison message's produce, by body: "ok", "fail" or "unknown"."""
 
-    # -- one request -----------------------------------------------------------------------------
+    # Requests
 
     async def _told(self, answered: asyncio.Future[Any], patience_s: float) -> Any:
         timer = self.loop.call_later(patience_s, _resolve, answered, None)
@@ -82,7 +83,7 @@ class Whole:
     async def call(
         self, work: Callable[[Machine], Coroutine[Any, Any, Any]], patience_s: float = PATIENCE_S
     ) -> Any:
-        """What some machine answers; None: nothing, in that time. Who hangs up is noticed."""
+        """Run `work` on a random machine. On a timeout, cancel it and return None."""
         machine = self.rng.choice(self.cluster.machines)
         process, answered = machine.process, self.loop.create_future()
         if process is None or machine.node is None:
@@ -107,18 +108,18 @@ class Whole:
         return answer
 
     async def certain(self, op: Operation) -> Response:
-        """Asked until it is answered."""
+        """Retry an operation until it gets a response other than 503."""
         for _ in range(200):
             answer = await self.ask(op)
             if answer is not None and answer.status != 503:
                 return answer
             await self.cluster.sleep(0.1)
-        raise AssertionError(f"never answered: {op}")
+        raise AssertionError(f"no response to {op}")
 
     # -- producers -------------------------------------------------------------------------------
 
     async def stream(self, me: str) -> None:
-        """Sends without waiting for answers, through one machine as long as that does its part."""
+        """Pipeline produces through one machine at a time, as a streaming client does."""
         rng, count = self.rng, 0
         while not self.stopped:
             machine = rng.choice(self.cluster.machines)
@@ -158,7 +159,7 @@ class Whole:
                     assert parsed is not None
                     stored.append((parsed.lsn, name))
         if certain:
-            # Whatever refused some of them, and whoever owned the queue meanwhile.
+            # The order must hold despite rejections and changes of leader.
             assert stored == sorted(stored), f"order lost: {stored}"
             self.coverage.hit("ordered_sessions")
             if len({lsn >> 40 for lsn, _ in stored}) > 1:
@@ -194,7 +195,7 @@ class Whole:
             if messages and rng.random() < 0.1:
                 await self.nack(me, queue, messages[-1])
                 kept = [m for m in kept if m is not messages[-1]]
-            if kept and rng.random() < 0.03:  # its work outlasts the lease
+            if kept and rng.random() < 0.03:  # The work outlasts the lease.
                 await self.cluster.sleep(1.5 * VISIBILITY_MS / 1000)
             if kept and rng.random() < 0.9:
                 await self.ack(me, queue, kept, receipt)
@@ -219,7 +220,7 @@ class Whole:
         return messages, answer.receipt
 
     async def ack(self, me: str, queue: str, messages: list[dict[str, Any]], receipt: str) -> None:
-        """One by one in a list, or as the delivery that they were."""
+        """Ack messages either individually or as a whole delivery."""
         operation = self.history.invoke(me, "ack", queue, [m["id"] for m in messages])
         lsns = [name.lsn for m in messages if (name := parse_id(m["id"])) is not None]
         partition = partition_of(queue)
@@ -237,15 +238,15 @@ class Whole:
         if isinstance(op, SettleRuns):
             told = settled_runs_decoder.decode(answer.body)
             self.coverage.hit("acked_as_a_run")
-            assert not told.unknown, "issued, and unknown"
+            assert not told.unknown, "an issued message is unknown"
             gone = [409 if lsn in told.overtaken else 200 for lsn in lsns]
         else:
             gone = list(ack_statuses_decoder.decode(answer.body).statuses)
-        assert set(gone) <= {200, 409}, f"issued, and unknown: {gone}"
+        assert set(gone) <= {200, 409}, f"an issued message is unknown: {gone}"
         if 409 not in gone:
             self.history.ok(operation)
             return
-        # Those that were overtaken were not acked: as if each had been asked by itself.
+        # Record only the messages that were actually acked.
         self.coverage.hit("overtaken")
         operation.argument = [m["id"] for m, s in zip(messages, gone, strict=True) if s == 200]
         self.history.ok(operation)
@@ -262,7 +263,7 @@ class Whole:
             self.history.unknown(operation)
 
     async def direct(self, op: DirectOperation) -> Response | None:
-        """As a stream asks."""
+        """Send an operation through the router's callback interface, as a stream does."""
 
         async def begun(machine: Machine) -> Response:
             assert machine.node is not None
@@ -276,7 +277,7 @@ class Whole:
     # -- dead letters ----------------------------------------------------------------------------
 
     async def patient(self) -> None:
-        """Fills a queue whose every message dies, and sends the letters back, again and again."""
+        """Produce messages that all become dead letters, and redrive them repeatedly."""
         rng, count = self.rng, 0
         while not self.stopped:
             bodies = [f"s/{count + n}" for n in range(rng.choice((1, 20)))]
@@ -358,6 +359,7 @@ class Whole:
                     pass
 
     async def mend(self) -> None:
+        """Heal all faults and wait until the ring is stable and every partition has one leader."""
         self.cluster.heal()
         await self.cluster.sleep(2.5)
         for machine in self.cluster.machines:
@@ -374,12 +376,14 @@ class Whole:
             if settled and len(owned) == PARTITIONS and max(owned.values()) == 1:
                 return
             await self.cluster.sleep(0.05)
-        raise AssertionError(f"not whole again: {len(owned)} partitions are owned, rings {rings}")
+        raise AssertionError(
+            f"cluster did not recover: {len(owned)} partitions have a leader, rings: {rings}"
+        )
 
     # -- the ring --------------------------------------------------------------------------------
 
     async def operator(self) -> None:
-        """Lets machines in and out; whoever has left comes back as another node."""
+        """Add and remove machines at random. A machine that has left rejoins as a new node."""
         rng = self.rng
         while not self.stopped:
             await self.cluster.sleep(rng.uniform(0.1, 1.5))
@@ -403,14 +407,14 @@ class Whole:
                 self.coverage.hit("join" if op.join else "leave")
 
     def retire(self) -> None:
-        """Who has left is switched off and erased, to be let in again one day."""
+        """Stop and erase the machines that have left the ring, so that they can join again."""
         for machine in self.cluster.machines:
             if machine.node is not None and machine.node.membership.departed:
                 self.coverage.hit("departed")
                 machine.erase()
                 machine.joins = True
 
-    # -- from the beginning to the end -----------------------------------------------------------
+    # Running and checking
 
     async def play(self, seconds: float) -> Coverage:
         for machine in self.cluster.machines[:FOUNDERS]:
@@ -449,19 +453,19 @@ class Whole:
             self.coverage.hit(f"{kind}_ok", done)
         for cause in total_queue.CAUSES & verdict.counts.keys():
             self.coverage.hit(f"again: {cause}", verdict.counts[cause])
-        # Letters are moved, never copied: each stands where it died, or where it went.
+        # Each poison message must be in exactly one of the two queues.
         await self.cluster.sleep(8)
         await self.configure(SICK, max_deliveries=None)
         there = Counter([m["body"] for queue in (SICK, DEAD) for m in await self.drained(queue)])
         for body, status in self.sick.items():
             found = there.pop(body, 0)
             wanted = {"ok": (1,), "fail": (0,), "unknown": (0, 1)}[status]
-            assert found in wanted, f"{body}: produce {status}, and there are {found} of it"
+            assert found in wanted, f"{body}: produce was {status}, but {found} copies exist"
         assert not there, f"never produced: {there}"
         self.coverage.hit("letters", len(self.sick))
 
     async def drained(self, queue: str) -> list[dict[str, Any]]:
-        """All that a queue holds, once its leases are over; of a group one after the other."""
+        """Wait for leases to expire, then consume and ack all messages of a queue."""
         await self.cluster.sleep(1.5)
         found: list[dict[str, Any]] = []
         while True:
@@ -486,7 +490,7 @@ def _resolve(answered: asyncio.Future[Any], answer: Any) -> None:
 
 
 def _runs(lsns: Sequence[int], receipts: Sequence[str]) -> tuple[Run, ...]:
-    """Those that follow each other and were given under one receipt, as one."""
+    """Group consecutive LSNs with the same receipt into runs."""
     found: list[Run] = []
     for lsn, receipt in zip(lsns, receipts, strict=True):
         last = found[-1] if found else None
@@ -500,7 +504,7 @@ def _runs(lsns: Sequence[int], receipts: Sequence[str]) -> tuple[Run, ...]:
 def play(
     seed: int, root: Path, seconds: float = 12.0, *, calm: bool = False, moves: bool = False
 ) -> Coverage:
-    """One seed; raises AssertionError with the seed in it."""
+    """Run the workload with one seed. Exceptions are annotated with the seed."""
     rng = Random(seed)
     found: list[Coverage] = []
 

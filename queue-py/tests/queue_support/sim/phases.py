@@ -1,9 +1,11 @@
-"""Ring changes that are hit in the middle of every phase (``moving.py`` has operator and judge).
+"""A simulation that injects faults into every phase of a ring change.
 
-The core says what it does in notes: each is the moment for a fault, at the node that said so or at
-another one, at once or some milliseconds later, so that it falls between any two steps of a change.
-Rare phases are hit more often than common ones. And the operator is a hard one: as soon as any node
-knows that a leave is over, the machine that left is switched off and erased.
+It extends `ring_changes.py`. Each event that the core emits may trigger a fault on the same node or
+another one, immediately or a few milliseconds later, so faults land between any two steps of a
+change. Rare events trigger faults more often than common ones.
+
+The operator is aggressive too: it may erase a machine as soon as any node knows that its leave has
+finished.
 """
 
 from __future__ import annotations
@@ -35,20 +37,20 @@ PHASES: Final[Mapping[str, float]] = MappingProxyType(
         "disk_lost": 0.2,
     }
 )
-"""Note of the core -> how often it brings a fault."""
+"""The probability that each core event triggers a fault."""
 KINDS: Final = ("crash", "power", "pause", "isolate", "one_way", "wipe")
 WEIGHTS: Final = (5, 1, 3, 3, 2, 2)
 CALM_MS: Final = 120.0
-"""Between two faults, so that some changes come to an end."""
+"""The minimum time between faults, which lets some ring changes finish."""
 
 
 class Phases(Moving):
-    """Strikes when something is said."""
+    """A harness that injects faults in reaction to core events."""
 
     def __init__(self, world: World[SimNode]) -> None:
         super().__init__(world)
         self.doomed = world.rng.choice(world.names)
-        """The one machine whose disk may be lost: of every confirmed record another has a copy."""
+        """The only machine whose disk may be lost, so that every commit keeps another copy."""
         self.calm_until_ms = 0.0
 
     def copies(self, seed: int) -> int:
@@ -106,7 +108,7 @@ class Phases(Moving):
             self.erase(before.leaving[1].addr)
 
     def erase(self, name: str) -> None:
-        """Somebody saw that the leave is over: the machine is not needed any more."""
+        """Usually erase a machine whose leave has just finished."""
         world = self.world
         if name in {member.addr for member in nodes(self.latest or self.founding).values()}:
             return

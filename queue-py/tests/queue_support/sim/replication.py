@@ -1,7 +1,7 @@
-"""The replication core in a simulated cluster: what is run, with which faults. ``sim_node.py`` has
-the nodes, ``sim_judge.py`` the clients and the judge.
+"""Simulation scenarios for the replication core with a fixed set of nodes.
 
-``make sim SERVICE=queue SEED=7`` replays a run.
+`core_node.py` implements the nodes, and `checker.py` the clients and the checks.
+`make sim SERVICE=queue SEED=7` replays a run.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ WIPES = Scenario(
 
 
 class Rotting(Stopping):
-    """Records of one node's log rot while it is down."""
+    """A harness that corrupts records in one node's log while the node is down."""
 
     def begin(self) -> None:
         super().begin()

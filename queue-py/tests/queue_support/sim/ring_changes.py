@@ -1,8 +1,8 @@
-"""Rings that change while everything else goes wrong: nodes join, leave, are told to go back,
-die in the middle, and lose their disks. ``harness.py`` has the rest.
+"""A simulation of ring changes under faults, including reversed changes and lost disks.
 
-Three nodes found the cluster; two more stand by. An operator asks whoever it meets to let nodes in
-and out. Names are machines; a position is given to one at its admission, and never again.
+Three nodes bootstrap the cluster and two more stand by. An operator sends join and leave requests
+to random nodes. A name identifies a machine. The machine receives a position each time it is
+admitted, and positions are never reused.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ NOBODY = -1
 
 
 class MovingNode(SimNode):
-    """A node that may have to be admitted first."""
+    """A simulated node that may have to be admitted to the ring before it starts."""
 
     harness: Moving
 
@@ -64,7 +64,7 @@ class MovingNode(SimNode):
             super().on_timer(name)
 
     def admitted(self, position: int, ring: Membership) -> None:
-        """Some member knows this node by that position."""
+        """Store the assigned position and ring, and start the core once they are durable."""
         if self.core is not None or self.position != NOBODY:
             return
         self.position, self.ring = position, ring
@@ -99,7 +99,7 @@ class MovingNode(SimNode):
 
 
 class Moving(Stopping):
-    """The operator, and a judge who knows which rings were committed."""
+    """A harness that changes the ring and tracks which rings were committed."""
 
     partitions = 3
     stop_after_ms = 5_500.0
@@ -113,7 +113,7 @@ class Moving(Stopping):
         super().__init__(world)
         self.rings: dict[int, Membership] = {}
         self.joiners = set(world.names[FOUNDERS:])
-        """Machines whose command line says --join."""
+        """The machines that start with --join."""
         self.founding = Membership(
             1,
             FOUNDERS,
@@ -134,11 +134,11 @@ class Moving(Stopping):
         super().begin()
         self.world.spawn(self.operator())
 
-    # -- who is who ------------------------------------------------------------------------------
+    # Names and positions
 
     def seated(self, name: str, position: int) -> None:
         assert self.positions_given.setdefault(position, name) == name, (
-            f"position {position} given twice"
+            f"position {position} was assigned twice"
         )
 
     def position_of(self, name: str) -> int:
@@ -174,7 +174,7 @@ class Moving(Stopping):
         )
 
     def place(self, ring: Membership) -> dict[int, tuple[int, ...]]:
-        """A few of the partitions, and the ring's own."""
+        """Place only the simulated partitions and the ring's own partition."""
         found = placement(ring)
         return {p: found[p] for p in self.all_partitions}
 
@@ -200,8 +200,7 @@ class Moving(Stopping):
                 node.host.cover("join_finished" if before.joining is not None else "leave_finished")
 
     def noted(self, name: str, what: str) -> None:
-        """A node said so. An owner is about to hand a partition to other replicas: sometimes that
-        kills it."""
+        """React to a core event. Sometimes kill a leader that is about to move a partition."""
         rng = self.world.rng
         if what == "moving" and not self.stopped and rng.random() < 0.1:
             self.world.coverage.hit("owner_killed_in_a_move")
@@ -211,7 +210,7 @@ class Moving(Stopping):
         self.world.crash(name)
         self.world.clock.call_later(self.world.rng.uniform(50, 800), self.world.start, name)
 
-    # -- the operator, and nodes that want in ----------------------------------------------------
+    # The operator and joining nodes
 
     async def operator(self) -> None:
         world, rng = self.world, self.world.rng
@@ -235,7 +234,7 @@ class Moving(Stopping):
             )
 
     async def renew(self, name: str) -> bool:
-        """A machine that left comes back as another node, with an empty disk. False: not now."""
+        """Wipe a departed machine so that it can rejoin. Return False if it must wait."""
         world = self.world
         position = self.position_of(name)
         ring = self.latest or self.founding
@@ -252,8 +251,11 @@ class Moving(Stopping):
         return True
 
     async def admission(self, node: MovingNode) -> None:
-        """The joiner asks all whether it is in the ring by now. Only who may change the ring is
-        believed: a node that has left knows rings in which this machine was somebody else."""
+        """Ask all nodes whether the joining node has been admitted.
+
+        Only the leader of the ring's partition is trusted. A departed node may know an old ring in
+        which the same machine had another position.
+        """
         name = node.host.name
         reply = self.world.promise(timeout_ms=100)
 
@@ -274,10 +276,10 @@ class Moving(Stopping):
         elif node.host.alive:
             node.host.set_timer("ask", 50)
 
-    # -- clients and the end ---------------------------------------------------------------------
+    # Final checks
 
     def finish(self) -> None:
-        """The change under way has ended; members agree; who is no replica holds nothing."""
+        """Check that the ring is stable, members agree, and only replicas hold messages."""
         ring = self.latest or self.founding
         assert not is_changing(ring), f"the change is stuck: {ring}"
         members = dict(ring.members)
@@ -294,9 +296,9 @@ class Moving(Stopping):
                 for p, core in cores.items()
                 if core.may_serve(partition, self.world.nodes[members[p].addr].host.now_ms())
             ]
-            assert len(owners) == 1, f"partition {partition}: owners {owners} after healing"
+            assert len(owners) == 1, f"partition {partition}: leaders {owners} after healing"
             state = cores[owners[0]].state(partition)
-            assert set(state.replicas or replicas) == set(replicas), "not where the ring wants it"
+            assert set(state.replicas or replicas) == set(replicas), "the partition is misplaced"
             assert owners[0] in replicas
             for position, core in cores.items():
                 other = core.state(partition)
@@ -339,7 +341,7 @@ MOVES = Scenario(
 
 
 class Redundant(Moving):
-    """What has one copy is lost with its disk."""
+    """A harness that always uses three replicas, so that a lost disk loses no data."""
 
     def copies(self, seed: int) -> int:
         return 3
