@@ -507,7 +507,7 @@ def test_a_client_serves_one_event_loop_after_the_other(tmp_path: Path) -> None:
             async with made[0] as q:
                 message = await anext(q.consume("jobs"))
                 acking = asyncio.create_task(asyncio.sleep(0.1))
-                acking.add_done_callback(lambda _: message.leave("ack"))
+                acking.add_done_callback(lambda _: message.settle_in_background("ack"))
 
         await world.produce("jobs", 1)
         await world.program().run(work())

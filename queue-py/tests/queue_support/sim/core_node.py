@@ -39,7 +39,7 @@ from testkit.sim import (
 )
 
 if TYPE_CHECKING:
-    from sim_judge import QueueHarness
+    from queue_support.sim.checker import QueueHarness
 
 TICK_MS = 25
 VISIBILITY_MS = 400
