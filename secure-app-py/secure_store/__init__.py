@@ -1,4 +1,4 @@
-"""A secure key-value store on two nodes: TLS, roles, an audit log nobody can quietly change."""
+"""A replicated key-value store for secrets, with access control and a tamper-evident audit log."""
 
 from secure_store import _compat  # noqa: F401 - registers the earlier module names
 

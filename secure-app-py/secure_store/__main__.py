@@ -1,4 +1,4 @@
-"""`python -m secure_store`: the same as the command `secure-store`."""
+"""Run the `secure-store` command as `python -m secure_store`."""
 
 from secure_store.cli.main import main
 

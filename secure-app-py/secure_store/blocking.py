@@ -1,11 +1,13 @@
-"""The client for programs that are not asynchronous: the same names, arguments and errors.
+"""The blocking client, for programs that do not use asyncio.
 
+It has the same methods, arguments and errors as `secure_store.client`.
+
+Example:
+    ```python
     from secure_store.blocking import SecureClient, Trust
-
     store = SecureClient(["https://127.0.0.1:8000"], token, trust=Trust(cert=["server.crt"]))
     password = store.get("app/password").value
-
-Any thread may use it, and a forked process connects anew.
+    ```
 """
 
 from __future__ import annotations
@@ -56,7 +58,11 @@ __all__ = [
 
 
 class SecureClient(Blocking[client.SecureClient]):
-    """One client of the pair."""
+    """A blocking client for a pair of secure store nodes.
+
+    It is thread-safe, and reconnects automatically in a forked process. The arguments are those of
+    `secure_store.client.SecureClient`.
+    """
 
     @signature_of(client.SecureClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -64,7 +70,7 @@ class SecureClient(Blocking[client.SecureClient]):
 
     @property
     def primary(self) -> str:
-        """Where writes went last."""
+        """The URL of the node that the client currently considers the primary."""
         return self.inner().primary
 
     get = wrap_coroutine(client.SecureClient.get)

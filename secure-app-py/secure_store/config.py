@@ -1,7 +1,7 @@
-"""Flags and variables -> one frozen, validated `Config`. Nothing else reads the node's.
+"""The node's configuration, parsed from flags and environment variables.
 
-A start-up mistake is a `ConfigError`: one line on stderr and exit code 2, before anything was
-written.
+An invalid setting raises `ConfigError` before anything is written. The process then prints one line
+to stderr and exits with code 2.
 """
 
 from __future__ import annotations
@@ -28,24 +28,21 @@ from secure_store.vendor.nodekit.config.settings import (
 from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
 from secure_store.vendor.nodekit.system import process
 
-PREFIX = "SECURE_STORE_NODE"  # (SECURE_STORE_CERT is a client's)
+PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECURE_STORE_CERT.
 MAX_NAME_BYTES = 64
 DEFAULT_CERT = "server.crt"
 DEFAULT_KEY = "server.key"
-ABOUT = "One node of the secure key-value store. Operator's commands:\n"
+ABOUT = "Run one node of the secure key-value store. For the admin commands, see:\n"
 COMMANDS = "cert|key|token|policy|audit|backup|restore|promote|quarantine|doctor --help"
 
 
 def typed(command: str) -> str:
-    """An operator's command as people type it here: after `main.py`, or after `secure-store`."""
+    """Return an admin command with the program name in use, `main.py` or `secure-store`."""
     return f"{process.program.removesuffix(' serve')} {command}"
 
 
 def _name(text: str) -> str:
-    """A node name: 1-64 bytes of letters, digits, `.`, `_`, `-`, not starting with a dot.
-
-    It becomes a folder name and stands in log lines, so nothing else is allowed in it.
-    """
+    """Validate a node name. Its characters are restricted because it appears in paths and logs."""
     ok = text and len(text.encode()) <= MAX_NAME_BYTES and not text.startswith(".")
     if not (ok and all(c.isascii() and (c.isalnum() or c in "._-") for c in text)):
         raise ValueError(f"expected 1-64 letters, digits, '.', '_' or '-', got {text!r}")
@@ -53,7 +50,7 @@ def _name(text: str) -> str:
 
 
 def _url(text: str) -> str:
-    """`https://host:port`, nothing more."""
+    """Validate a URL of the form `https://host:port`."""
     try:
         url = addresses.parse_url(text)
     except ValueError as e:
@@ -65,89 +62,105 @@ def _url(text: str) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Config:
-    node_id: str = setting(_name, "name of this node, unique in the pair", flag="id")
-    addr: Address = setting(addresses.parse_address, "host:port for clients and for the other node")
+    """The validated settings of a node. Each `setting` field is a command-line flag."""
+
+    node_id: str = setting(_name, "Name of this node. It must differ from the peer's.", flag="id")
+    addr: Address = setting(
+        addresses.parse_address, "Address (host:port) to listen on, for both clients and the peer."
+    )
     replica: str | None = setting(
-        _url, "https://host:port of the replica: this node is the primary", default=None
+        _url,
+        "URL of the replica (https://host:port). A new node with this flag becomes the primary.",
+        default=None,
     )
     primary: str | None = setting(
         _url,
-        "https://host:port of the primary: this node is its replica, and never founds a "
-        "store of its own",
+        "URL of the primary (https://host:port). A new node with this flag waits to become its "
+        "replica and never starts a cluster of its own.",
         default=None,
     )
     mode: Mode | None = setting(
         lambda text: Mode(one_of("available", "strict")(text)),
-        "while the replica is away: go on alone and say so (available), or refuse writes (strict)",
+        "Behavior while the replica is unreachable: continue alone and mark responses as "
+        "degraded (available), or reject writes (strict).",
         flag="replication",
         default=None,
-        default_text="what the pair runs already, at first available",
+        default_text="the current mode, initially available",
     )
     cert: Path = setting(
         path,
-        "PEM certificate; made at start on loopback if absent",
+        "PEM certificate. On a loopback address, the default file is generated if it is missing.",
         default=None,
         default_text=DEFAULT_CERT,
     )
-    key: Path = setting(path, "PEM private key of --cert", default=None, default_text=DEFAULT_KEY)
-    make_cert: bool = False  # it may be made at start if both files are absent
+    key: Path = setting(path, "PEM private key for --cert.", default=None, default_text=DEFAULT_KEY)
+    make_cert: bool = False  # Whether the certificate may be generated if both files are missing.
     peer_certs: tuple[Path, ...] = setting(
         path,
-        "certificate that the other node may present; many times, so that old and new "
-        "overlap during a rotation",
+        "Certificate that the peer may present. Repeat the flag to accept both the old and the "
+        "new one during a renewal.",
         flag="peer_cert",
         many=True,
-        default_text="this node's own",
+        default_text="this node's own certificate",
     )
     tls_min: str = setting(
         one_of("1.2", "1.3"),
-        "oldest TLS version; 1.2 with forward-secret, authenticated ciphers "
-        "only; 1.3 if every client has it",
+        "Minimum TLS version. TLS 1.2 is limited to forward-secret AEAD ciphers. Use 1.3 if all "
+        "clients support it.",
         default="1.2",
     )
     tokens_file: Path | None = setting(
-        existing_file, "JSON list of static tokens; turns the demo tokens off", default=None
+        existing_file,
+        "JSON file with a list of static tokens. It disables the demo tokens.",
+        default=None,
     )
     policies_file: Path | None = setting(
         existing_file,
-        "JSON object: role -> rules, used until a policy of that role is put",
+        "JSON file that maps roles to rules. A policy set through the API takes precedence.",
         default=None,
     )
     master_key_file: Path | None = setting(
         existing_file,
-        "base64 of 32 bytes, mode 0600; made at first start on loopback if not given",
+        "File with the master key (32 bytes in base64, mode 0600). On a loopback address, the "
+        "default file is generated at the first start.",
         default=None,
         default_text="<data_dir>/master.key",
     )
     data_dir: Path = setting(
-        path, "where this node keeps its data", default=None, default_text="data/<id>"
+        path, "Directory for this node's data.", default=None, default_text="data/<id>"
     )
     audit_files: tuple[Path, ...] = setting(
         path,
-        "audit log; many times for copies",
+        "Path of the audit log. Repeat the flag to write several copies.",
         flag="audit_file",
         many=True,
         default_text="<data_dir>/audit/audit.log",
     )
     audit_keys: str = setting(
-        one_of("plain", "hmac"), "how key names stand in the audit log", default="plain"
+        one_of("plain", "hmac"),
+        "How the audit log records key names: in plaintext (plain) or hashed (hmac).",
+        default="plain",
     )
     url: str = setting(
         _url,
-        "https://host:port at which the other node reaches this one",
+        "URL (https://host:port) at which the peer reaches this node.",
         flag="advertise_url",
         default="",
         default_text="https://<addr>",
     )
-    max_body_bytes: int = setting(positive_int, "largest request body", default=2 << 20)
-    log_format: str = setting(one_of("text", "json"), "lines on stderr", default="text")
+    max_body_bytes: int = setting(
+        positive_int, "Maximum size of a request body, in bytes.", default=2 << 20
+    )
+    log_format: str = setting(
+        one_of("text", "json"), "Format of the log on stderr: text or json.", default="text"
+    )
     log_level: str = setting(LOG_LEVEL, LOG_LEVEL_HELP, default="info", classroom_default="lecture")
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
 
     def __post_init__(self) -> None:
         own_url = f"https://{self.addr}"
         if self.replica is not None and self.primary is not None:
-            raise ConfigError("--replica and --primary: a node is one or the other")
+            raise ConfigError("--replica and --primary cannot be used together")
         if self.replica in (own_url, self.url or own_url):
             raise ConfigError(f"--replica: {self.replica} is this node itself")
         values = vars(self)
@@ -160,45 +173,45 @@ class Config:
         if not self.audit_files:
             values["audit_files"] = (self.data_dir / "audit" / "audit.log",)
         if len(set(self.audit_files)) != len(self.audit_files):
-            raise ConfigError("--audit_file: names a file twice")
+            raise ConfigError("--audit_file: the same file is given twice")
         if not self.addr.is_loopback:
             self._check_exposed()
 
     @property
     def master_key_path(self) -> Path:
+        """The path of the master key file."""
         return self.master_key_file or self.data_dir / "master.key"
 
     @property
     def demo_tokens(self) -> bool:
-        """The seed's two tokens: on loopback only, and only while no token file was configured."""
+        """Whether the demo tokens are enabled: only on loopback, and without `--tokens_file`."""
         return self.addr.is_loopback and self.tokens_file is None
 
     def _check_exposed(self) -> None:
-        """Beyond loopback nothing is made up: no demo token, no made certificate, no made master
-        key."""
+        """On a non-loopback address, require explicit tokens, certificate and master key."""
         needed = ""
         if self.tokens_file is None:
-            needed = "--tokens_file is needed (the demo tokens work on loopback only)"
+            needed = "--tokens_file is required (the demo tokens work only on loopback)"
         elif not (self.master_key_path.exists() or (self.data_dir / "keyring.json").exists()):
-            needed = f"--master_key_file is needed ({typed('key')} makes one)"
+            needed = f"--master_key_file is required ({typed('key')} creates one)"
         elif not (self.cert.exists() and self.key.exists()):
-            needed = f"{self.cert} and {self.key} are needed ({typed('cert')} makes them)"
+            needed = f"{self.cert} and {self.key} are required ({typed('cert')} creates them)"
         if needed:
-            raise ConfigError(f"--addr: {self.addr} is beyond loopback: {needed}")
+            raise ConfigError(f"--addr: {self.addr} is a non-loopback address: {needed}")
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """Raises ConfigError (a bad flag, file, or combination of them) or HelpAsked."""
+    """Build the configuration, or raise `ConfigError` if it is invalid."""
     return settings.load(Config, argv, environ, PREFIX, ABOUT + typed(COMMANDS))
 
 
 def https_url(text: str, flag: str) -> str:
-    """`https://host:port`, nothing more; raises ConfigError naming `flag`."""
+    """Validate a URL of the form `https://host:port`, or raise `ConfigError` for `flag`."""
     return _flagged(_url, text, flag)
 
 
 def valid_name(text: str, flag: str) -> str:
-    """The name of a node; raises ConfigError naming `flag`."""
+    """Validate a node name, or raise `ConfigError` for `flag`."""
     return _flagged(_name, text, flag)
 
 

@@ -1,4 +1,4 @@
-"""What the rules and the pair decide, as a sentence with its reason. Values are never told."""
+"""Log messages that explain authorization and replication decisions. They never contain values."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from secure_store.core.tokens import Principal
 def denied(
     policies: PolicySet, principal: Principal, verb: Verb, key: str, shown: str | None = None
 ) -> str:
-    """`DENIED user: write kunci1 (no rule allows it)`. `shown`: how the key may be named."""
+    """Explain a denial, as in `DENIED user: write kunci1 (no rule allows it)`.
+
+    `display_key` replaces the key's name if the audit log hashes key names.
+    """
     who = ", ".join(principal.roles) or "nobody"
     rule = find_deciding_rule(policies.rules(principal.roles), verb, key)
     if rule is None:
@@ -21,46 +24,46 @@ def denied(
     elif rule.effect is Effect.DENY:
         why = f"the rule for {rule.pattern} denies it"
     elif not all(policies.allows(roles, verb, key) for roles in principal.ceilings):
-        why = "the token that made this one may not"
+        why = "a parent token lacks this permission"
     else:
-        why = "a stricter rule is being written"
+        why = "a stricter policy is being committed"
     return f"DENIED {who}: {verb} {key if shown is None else shown} ({why})"
 
 
 def decided(
     seq: int, changes: Sequence[Change], shown: Callable[[str], str], *, alone: bool
 ) -> str:
-    """A record counts from now on. `shown`: how a key may be named."""
+    """Explain that a record is decided. `format_key` formats key names for the log."""
     where = "on this disk" if alone else "on both disks"
-    return f"record {seq} is {where} and counts: {what(changes, shown)}"
+    return f"record {seq} is {where} and is now committed: {what(changes, shown)}"
 
 
 def what(changes: Sequence[Change], shown: Callable[[str], str]) -> str:
-    """What it changes."""
+    """Summarize a record's changes."""
     told = []
     for change in changes:
         match change:
             case PutValue(key, version):
                 told.append(f"{shown(key)} has version {version}")
             case MarkDeleted(key, _, deleted_ms):
-                told.append(f"{shown(key)} is {'deleted' if deleted_ms else 'back'}")
+                told.append(f"{shown(key)} is {'deleted' if deleted_ms else 'restored'}")
             case Destroy(key, version):
                 told.append(f"version {version} of {shown(key)} is destroyed")
             case PutToken():
-                told.append(f"a token for {', '.join(change.roles)}")
+                told.append(f"new token for {', '.join(change.roles)}")
             case PutPolicy(role):
-                told.append(f"the rules of {role}")
+                told.append(f"new rules for {role}")
             case _:
                 pass
-    return ", ".join(told) or "nothing that people see"
+    return ", ".join(told) or "internal changes only"
 
 
 def sent(message: Message) -> str | None:
-    """A step of replication leaves for the other node."""
+    """Explain an outgoing replication message, or return None if it is not worth logging."""
     match message:
         case Records(_, records) if records:
-            return f"record {records[-1].seq} goes to the replica"
+            return f"sending record {records[-1].seq} to the replica"
         case Ack(durable_seq):
-            return f"record {durable_seq} is on this disk: the primary is told"
+            return f"record {durable_seq} is on this disk: acknowledging it to the primary"
         case _:
             return None

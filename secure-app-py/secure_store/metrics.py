@@ -1,6 +1,6 @@
-"""Every metric's name in one place.
+"""The node's metrics.
 
-The hot path touches plain integers; Prometheus families are built only when somebody scrapes.
+The hot path only increments plain integers. Prometheus output is built when it is scraped.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _LABELS = {"latency_ms": ("of", "quantile")}
 
 @dataclass(slots=True)
 class Metrics:
-    """Counters; `gauges` are read when somebody scrapes."""
+    """The node's counters. The node fills in `gauges` just before each scrape."""
 
     requests: int = 0
     errors: int = 0
@@ -37,11 +37,13 @@ class Metrics:
     request_ms: Latency = field(default_factory=Latency)
 
     def as_json(self) -> dict[str, object]:
+        """Return all metrics as a dictionary."""
         names = [n for n in Metrics.__dataclass_fields__ if n not in ("gauges", "request_ms")]
         counters: dict[str, object] = {name: getattr(self, name) for name in names}
         latency = {"latency_ms": {"request": self.request_ms.percentiles()}}
         return {**counters, **self.gauges, **latency}
 
     def as_prometheus(self) -> bytes:
+        """Return all metrics in the Prometheus text format."""
         gauges = (*self.gauges, "latency_ms")
         return format_prometheus(PREFIX, self.as_json(), gauges=gauges, labels=_LABELS)

@@ -1,6 +1,6 @@
-"""Run one node: bind, start, serve until SIGTERM or Ctrl-C, stop within five seconds, exit code 0.
+"""Startup and shutdown of a node.
 
-Exit code 2 and one line on stderr for everything that is wrong before the node serves.
+The node serves until it receives SIGTERM or Ctrl-C, and then stops within five seconds.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ RELOAD_S = 1.0
 
 
 def main(argv: Sequence[str]) -> int:
-    """Returns the exit code: 0 stopped when asked, 1 halted by a fault, 2 could not start."""
+    """Run a node. Return 0 after a clean stop, 1 after a fault, or 2 if it cannot start."""
 
     def started() -> int:
         config = configuration.parse(argv)
@@ -72,10 +72,12 @@ def main(argv: Sequence[str]) -> int:
 
 
 def run(config: Config) -> int:
-    # Commits and audit lines are written by threads, which take the interpreter's lock at every
-    # statement: at its default of 5 ms a busy loop would hold each of them up for that long.
+    """Bind the socket, open the data directory and serve. Return the exit code."""
+    # The writer threads reacquire the GIL after every statement. At the default switch interval of
+    # 5 ms, a busy event loop would delay each statement by that much.
     sys.setswitchinterval(0.0005)
-    # Socket first, files that must be right next, directory last: a refusal leaves no trace.
+    # Check the socket and the configured files before touching the data directory, so that a failed
+    # start leaves nothing behind.
     listening = process.bind(config.addr, "--addr")
     with listening:
         static_tokens = load_tokens(config)
@@ -97,21 +99,26 @@ def run(config: Config) -> int:
 
 
 def keys_of(config: Config) -> Keyring:
-    """The node's keys; on loopback the master key is made at the first start, and announced. What
-    has been stored is opened by the keys of its time or by none: none is made for it."""
+    """Open the node's keyring, and generate a master key at the first start.
+
+    Keys are never generated for existing data, because new keys could not decrypt it.
+    """
     path = config.master_key_path
     keyring_path, store = config.data_dir / "keyring.json", config.data_dir / "store.db"
     if store.exists() and not keyring_path.exists():
-        raise ConfigError(f"keyring missing: {keyring_path} holds the keys of {store}; put it back")
+        raise ConfigError(
+            f"keyring missing: restore {keyring_path}, which contains the keys for {store}"
+        )
     if keyring_path.exists() and not store.exists() and any(map(segments, config.audit_files)):
         raise ConfigError(
-            f"database missing: {store} is gone and the audit log is there; put it back, or "
-            "restore a backup into an empty folder"
+            f"database missing: {store} does not exist, but the audit log does; put the file "
+            "back, or restore a backup into an empty directory"
         )
     if config.master_key_file is None and not (path.exists() or keyring_path.exists()):
         make_master_key(path)
         log.warning(
-            "made the master key %s: without it the data cannot be read, keep a copy elsewhere",
+            "generated the master key %s; keep a copy elsewhere, because the data cannot be read "
+            "without it",
             path,
         )
     return open_keyring(keyring_path, path, finish=True)
@@ -120,8 +127,11 @@ def keys_of(config: Config) -> Keyring:
 def load(
     config: Config, database: Database, keyring: Keyring
 ) -> tuple[PairState, Effects, tuple[Record, ...], ConservativeClock]:
-    """The machine as the disk left it, what it wants done first, the log not yet applied, and the
-    time that the last run had agreed on."""
+    """Verify the database and restore the state machine from it.
+
+    Returns:
+        The state, its startup effects, the records that are not applied yet, and the clock.
+    """
     try:
         database.force_sync()
         database.begin_read()
@@ -133,7 +143,9 @@ def load(
         if recovered is None or (recovered and recovered[-1].position != database.last()):
             raise ConfigError(f"{config.data_dir}: the log has a gap after record {applied.seq}")
         if older := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
-            raise ConfigError(f"{config.data_dir}: {older}; see the README, Troubleshooting")
+            raise ConfigError(
+                f"{config.data_dir}: {older}; see Troubleshooting in docs/operating.md"
+            )
         state, fx = machine.start(
             node_id=config.node_id,
             url=config.url,
@@ -151,7 +163,7 @@ def load(
         CorruptDataError,
         sqlite3.Error,
         UnicodeDecodeError,
-    ) as e:  # (SQLite quotes damaged names)
+    ) as e:  # SQLite's error messages may quote corrupt, undecodable names.
         raise ConfigError(f"{config.data_dir}: {e}") from None
     return state, fx, recovered, agreed
 
@@ -165,6 +177,7 @@ async def serve(
     *,
     made_cert: bool,
 ) -> int:
+    """Assemble the node, serve until a signal or a fault, and return the exit code."""
     stop = process.stop_requested()
     faults: list[str] = []
 
@@ -219,7 +232,7 @@ async def serve(
     )
 
     def renew() -> None:
-        log.info("SIGHUP: looking at the audit files and certificates anew")
+        log.info("SIGHUP: checking the audit files and certificates")
         audit.check_files()
 
     on_hang_up(stop, renew)
@@ -241,10 +254,10 @@ async def serve(
             for stream in (node.events, node.watches):
                 stream.close()
             await links.stop()
-            await front.stop(ANSWER_WITHIN_S)  # open requests get their answers, and audit lines
+            await front.stop(ANSWER_WITHIN_S)  # Let requests in flight finish and be audited.
             await node.stop()
     except TimeoutError:
-        log.warning("stopped without waiting any longer for open requests")
+        log.warning("shutdown timed out; abandoning the requests in flight")
     finally:
         reloading.cancel()
     for fault in faults:
@@ -254,7 +267,7 @@ async def serve(
 
 
 def recover_lines(node: StoreNode, database: Database, shown_seq: int) -> int:
-    """Write the audit lines of decided records that a crash has lost; gives how many."""
+    """Write the audit entries that a crash has lost, and return their number."""
     told = database.load_watermark()
     first, _, _ = database.log_size()
     after = max(told.record, first - 1)
@@ -265,27 +278,27 @@ def recover_lines(node: StoreNode, database: Database, shown_seq: int) -> int:
 def announce(
     config: Config, node: StoreNode, audit: AuditLog, *, made_cert: bool, lost_lines: int
 ) -> None:
-    """What the operator must know, and what the audit log must say, at each start."""
+    """Log startup warnings, and record the start in the audit log."""
     if made_cert:
-        log.warning("made the certificate %s and its key %s", config.cert, config.key)
+        log.warning("generated the certificate %s and its key %s", config.cert, config.key)
     for path in dict.fromkeys((config.cert, *config.peer_certs)):
         for problem in certificate_problems(path):
             log.warning("%s", problem)
     if config.demo_tokens:
         log.warning(
-            "DEMO TOKENS ARE ON: anyone on this machine can read and write with the two tokens of "
-            "the README. Give --tokens_file to turn them off."
+            "DEMO TOKENS ARE ON: any user of this machine can read and write with the two tokens "
+            "from the README. Pass --tokens_file to disable them."
         )
     if audit.torn_bytes:
         log.warning(
-            "the audit log ended in a torn line of %d bytes; it was set aside", audit.torn_bytes
+            "moved an incomplete last line of %d bytes out of the audit log", audit.torn_bytes
         )
     if lost_lines:
-        log.warning("wrote %d audit lines of writes that the last run had decided", lost_lines)
+        log.warning("recovered %d audit entries for writes of the previous run", lost_lines)
     if audit.missing:
         node.on_audit_lost(audit.missing)
     if audit.has_broken_chain:
-        log.error("the end of the audit log does not fit its MAC: run %s", typed("audit verify"))
+        log.error("the last audit entry does not match its MAC: run %s", typed("audit verify"))
     details = "demo tokens on" if config.demo_tokens else "demo tokens off"
     if (backup := restored_from(config.data_dir)) is not None:
         details += f"; restored from cluster {backup.cluster_id}, record {backup.seq}"
@@ -295,24 +308,26 @@ def announce(
 
 
 async def reload_certificates(tls: Tls) -> None:
-    """Take changed certificate files over without a restart: new connections use them."""
+    """Reload the certificate files whenever they change. New connections use the new ones."""
     complaint = ""
     while True:
         await asyncio.sleep(RELOAD_S)
         try:
             if tls.reload_if_changed():
-                log.warning("took over the changed certificate files")
+                log.warning("reloaded the changed certificate files")
             complaint = ""
         except ConfigError as e:
             if str(e) != complaint:
                 complaint = str(e)
-                log.error("kept the old certificate: %s", e)
+                log.error("keeping the old certificate: %s", e)
 
 
 def on_hang_up(stop: asyncio.Event, renew: Callable[[], None]) -> None:
-    """SIGHUP asks a service to take its files anew: log rotation sends it. The terminal that a node
-    was started from sends it, too, when it is closed: then the node stops in order (unless `nohup`
-    started it)."""
+    """Handle SIGHUP, which is sent both by log rotation and by a closing terminal.
+
+    If the node's terminal is gone and the node was not started with `nohup`, it stops cleanly.
+    Otherwise it calls `reload`.
+    """
     if sys.platform == "win32":
         return
     is_kept = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN

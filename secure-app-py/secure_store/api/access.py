@@ -1,4 +1,4 @@
-"""Who is asking: the Authorization header, brute force, and the audit line of every request."""
+"""Authentication, authorization checks and the audit entry of each request."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ UNAUTHORIZED = "Authorization token required or invalid"
 FORBIDDEN = "Insufficient permissions"
 MAX_TOKEN_CHARACTERS = 512
 _IN_URL = frozenset({"token", "access_token", "authorization"})
-# A target with at most one parameter, which is no token.
+# Matches the common targets that cannot contain a token, so that parsing can be skipped.
 _PLAIN = re.compile(r"[^?]*(?:\?(?:key|prefix|after|limit)=[A-Za-z0-9/._~:@-]*)?")
 
 
 def identify(asked: Asked) -> None:
-    """Find out who it is; raises ApiError 400, 401 or 429 (RFC 6750, sections 2 and 3)."""
+    """Set `context.principal`, or raise a 400, 401 or 429 (RFC 6750, sections 2 and 3)."""
     if _PLAIN.fullmatch(asked.target) is None:
         named = parse_qsl(asked.target.partition("?")[2], keep_blank_values=True)
         if not _IN_URL.isdisjoint(name.lower() for name, _ in named):
@@ -40,18 +40,19 @@ def identify(asked: Asked) -> None:
 
 
 def bearer(headers: Mapping[str, str]) -> str:
-    """The token in the Authorization header; empty: none (another scheme is none)."""
+    """Return the bearer token from the `Authorization` header, or "" if there is none."""
     scheme, _, token = headers.get("Authorization", "").partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
 def check_one_token(given: list[str]) -> None:
-    """Raises ApiError 400 for two Authorization headers."""
+    """Raise a 400 if there is more than one `Authorization` header."""
     if len(given) > 1:
         raise _invalid_request("More than one Authorization header")
 
 
 def invalid_token() -> ApiError:
+    """Build the 401 for a token that is not valid."""
     challenge = REALM + ', error="invalid_token"'
     return ApiError(401, UNAUTHORIZED, headers={"WWW-Authenticate": challenge})
 
@@ -62,7 +63,7 @@ def _invalid_request(error: str) -> ApiError:
 
 
 def _invalid_token(asked: Asked) -> ApiError:
-    """401, or 429 if there were too many of them."""
+    """Count an invalid token. Return a 401, or a 429 if the client has sent too many."""
     service = asked.service
     wait_ms = service.limiter.record_failure(asked.remote, time.monotonic_ns() // 1_000_000)
     if not wait_ms:
@@ -73,9 +74,12 @@ def _invalid_token(asked: Asked) -> ApiError:
 
 
 async def spend(asked: Asked) -> None:
-    """A token with a use limit: this use is on both disks before anything else happens. The uses
-    are counted at the primary, so the replica takes no such token (ApiError 421); ApiError 401 if
-    requests at the same time have taken the last ones."""
+    """Consume one use of a limited token, in a replicated write, before the request runs.
+
+    Raises:
+        ApiError: 421 on a replica, because only the primary counts uses. 401 if concurrent requests
+            have consumed the last use.
+    """
     principal, asked.principal = asked.principal, NOBODY
     require_primary(asked.service)
     try:
@@ -86,14 +90,14 @@ async def spend(asked: Asked) -> None:
 
 
 def require(asked: Asked, verb: Verb, key: str) -> None:
-    """Raise ApiError 403 unless the one who asks may do `verb` on `key`."""
+    """Raise a 403 unless the principal may perform `verb` on `key`."""
     if not asked.service.allows(asked.principal, verb, key):
         asked.service.log_denied(asked.principal, verb, key)
         raise forbidden()
 
 
 def forbidden(why: str = "") -> ApiError:
-    """The body is the same for every denial; `why` stands in the challenge."""
+    """Build a 403. All denials have the same body, so `reason` goes into `WWW-Authenticate`."""
     challenge = REALM + ', error="insufficient_scope"'
     if why:
         challenge += f', error_description="{why}"'
@@ -101,37 +105,40 @@ def forbidden(why: str = "") -> ApiError:
 
 
 def require_primary(service: Service) -> None:
-    """Raise ApiError 421 on a replica."""
+    """Raise a 421 on a replica."""
     if not service.accepts_writes():
         raise not_primary(service)
 
 
 def check_read_from(asked: Asked) -> None:
-    """Raise ApiError 421 on a replica if the client wants no answer that may be behind."""
+    """Raise a 421 on a replica if the request has the header `X-Read-From: primary`."""
     if not asked.service.accepts_writes() and asked.headers.get("X-Read-From") == "primary":
         raise not_primary(asked.service)
 
 
 def not_primary(service: Service) -> ApiError:
+    """Build the 421 that directs a client to the primary."""
     return ApiError(421, "Not the primary", primary=service.primary_url())
 
 
 def outcome_of(status: int) -> str:
-    """allowed, denied (who may not), or failed (what cannot be)."""
+    """Map an HTTP status to the audit outcome `allowed`, `denied` or `failed`."""
     if status < 400:
         return "allowed"
     return "denied" if status in (401, 403, 429) else "failed"
 
 
 def no_audit() -> ApiError:
-    """While no audit sink can be written."""
+    """Build the 503 for requests that arrive while the audit log cannot be written."""
     headers = {"Retry-After": "1"}
     return ApiError(503, "Audit log unavailable", headers=headers, definite=True)
 
 
 def note(asked: Asked, status: int, *, is_write: bool = False) -> asyncio.Future[None] | None:
-    """Write the request's line, unless it has one. Denials and writes get a future that is done
-    when it is durable."""
+    """Append the request's audit entry, unless it already has one.
+
+    For denials and writes, return a future that completes when the entry is durable.
+    """
     if asked.is_noted:
         return None
     asked.is_noted = True
@@ -161,10 +168,12 @@ def note(asked: Asked, status: int, *, is_write: bool = False) -> asyncio.Future
 
 
 async def until_durable(asked: Asked, durable: asyncio.Future[None], status: int) -> None:
-    """Raises ApiError 503 if the line cannot be made durable (then the outcome of a write is not
-    denied, only not confirmed)."""
+    """Wait until the audit entry is durable, or raise a 503.
+
+    If the request had succeeded, the 503 has `definite` set to false, because the write did happen.
+    """
     try:
-        await durable  # it fails by itself if the disk does, or hangs
+        await durable  # The audit log fails this future if the disk fails or hangs.
     except Exception as e:
         asked.service.metrics.audit_refusals += 1
         refusal = no_audit()
@@ -173,7 +182,7 @@ async def until_durable(asked: Asked, durable: asyncio.Future[None], status: int
 
 
 def audited(asked: Asked) -> AuditInfo:
-    """What the audit line of a write will say, for its record to carry."""
+    """Return the audit data to include in a write's log record."""
     service = asked.service
     return AuditInfo(
         service.node_id,
@@ -187,7 +196,7 @@ def audited(asked: Asked) -> AuditInfo:
 
 
 def note_hang_up(asked: Asked) -> None:
-    """The line of a request whose client went away before its answer (status 499, as nginx's)."""
+    """Audit a request whose client disconnected before the response, with nginx's status 499."""
     if asked.is_noted:
         return
     asked.is_noted = True

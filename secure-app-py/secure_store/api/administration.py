@@ -1,4 +1,4 @@
-"""Tokens, policies, the audit log, promotion, keys."""
+"""Handlers for tokens, policies, the audit log, promotion and key rotation."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ _policy = msgspec.json.Decoder(PolicyBody)
 _promote = msgspec.json.Decoder(PromoteBody)
 _rotate = msgspec.json.Decoder(RotateBody)
 _encode = msgspec.json.Encoder().encode
-TOKENS_A_TURN = 1000  # of the event loop: to list all at once would hold it up
-MAX_CEILINGS = 8  # how many different sets of roles may bound one token
+TOKENS_A_TURN = 1000  # Yield to the event loop after this many, so listing does not block it.
+MAX_CEILINGS = 8  # The most distinct sets of ancestor roles that a token may have.
 
 
 def whoami(asked: Asked) -> Answer:
-    """What a page may show to the holder of this token."""
+    """Describe the caller's token and the dashboard sections that it may see."""
     principal, allows = asked.principal, asked.service.allows
     return as_json(
         Whoami(
@@ -70,6 +70,7 @@ def whoami(asked: Asked) -> Answer:
 
 
 async def list_tokens(asked: Asked) -> Answer:
+    """List all tokens, or one page of them if the query has a `limit`."""
     query = read_query(asked, TokensQuery)
     access.require(asked, "admin", "tokens")
     tokens, parts = asked.service.tokens(), []
@@ -105,6 +106,7 @@ def _listed(token: PutToken) -> dict[str, object]:
 
 
 async def create_token(asked: Asked) -> Answer:
+    """Create a child of the caller's token."""
     body = read_json(asked, _token, decides_rights=True)
     for role in body.roles:
         checked(role, check_role_name, "roles")
@@ -134,35 +136,35 @@ async def create_token(asked: Asked) -> Answer:
     answer = _encode(
         {"status": "ok", "token": token, "accessor": accessor, "expires_ms": expires_ms or None}
     )
-    # No Idempotency-Key here: a remembered answer would store the token itself.
+    # Ignore any Idempotency-Key, because the cached response would store the token itself.
     try:
         return await write(asked, (AddOp(change),), lambda _: answer, remember=False)
-    except OperationFailedError:  # the token that asks for this one has been revoked meanwhile
+    except OperationFailedError:  # The caller's token was revoked in the meantime.
         raise access.invalid_token() from None
 
 
 def _ceilings(
     service: Service, principal: Principal, roles: tuple[str, ...]
 ) -> tuple[tuple[str, ...], ...]:
-    """What bounds a token that `principal` makes: its own roles, and what bounds it. Raises
-    ApiError 403 if it may not make one with these roles."""
+    """Return the ancestor roles that limit a new token, or raise a 403 if it is not allowed."""
     if principal.uses_left >= 0:
-        raise access.forbidden("a token with a use limit makes no others")
+        raise access.forbidden("a token with a use limit cannot create tokens")
     if service.would_escalate(principal, roles):
-        raise access.forbidden("the roles may do more than the token that asks for them")
+        raise access.forbidden("the requested roles have more permissions than this token")
     ceilings = tuple(dict.fromkeys((*principal.ceilings, principal.roles)))
     if len(ceilings) > MAX_CEILINGS:
-        raise access.forbidden("made with too many tokens in a row")
+        raise access.forbidden("the chain of parent tokens is too long")
     return ceilings
 
 
 def _expiry(now_ms: int, ttl_ms: int | None, parent_ms: int) -> int:
-    """A child does not outlive its parent; 0: never."""
+    """Return a new token's expiry time, which is never after its parent's. 0 means never."""
     wanted_ms = now_ms + ttl_ms if ttl_ms else 0
     return min(wanted_ms or parent_ms, parent_ms or wanted_ms)
 
 
 async def revoke_token(asked: Asked) -> Answer:
+    """Revoke a token and its descendants."""
     body = read_json(asked, _revoke, decides_rights=True)
     asked.key = f"token {body.accessor}" if body.accessor.isprintable() else "token"
     access.require(asked, "admin", "tokens")
@@ -174,12 +176,13 @@ async def revoke_token(asked: Asked) -> Answer:
 
 
 def list_policies(asked: Asked) -> Answer:
+    """Return the rules of all roles."""
     access.require(asked, "admin", "policies")
     return as_json({"roles": asked.service.policies()})
 
 
 def check_policy(asked: Asked) -> Answer:
-    """A dry run: nothing is done, nobody needs to have the role."""
+    """Report whether a role allows a verb on a key, without performing the operation."""
     role = _role(asked)
     query = read_query(asked, CheckQuery)
     checked_key(query.key)
@@ -195,6 +198,7 @@ def check_policy(asked: Asked) -> Answer:
 
 
 def get_policy(asked: Asked) -> Answer:
+    """Return the rules of one role."""
     role = _role(asked)
     access.require(asked, "admin", "policies")
     rules = asked.service.policies().get(role)
@@ -204,6 +208,7 @@ def get_policy(asked: Asked) -> Answer:
 
 
 async def put_policy(asked: Asked) -> Answer:
+    """Replace the rules of a role, unless the caller would lose access to policies."""
     role = _role(asked)
     body = read_json(asked, _policy, decides_rights=True)
     checked(body.rules, check_rules, "rules")
@@ -226,6 +231,7 @@ def _role(asked: Asked) -> str:
 
 
 async def read_audit(asked: Asked) -> Answer:
+    """Read or search the audit log of this node or its peer."""
     query = read_query(asked, AuditQuery)
     access.require(asked, "audit", "audit")
     service = asked.service
@@ -244,7 +250,7 @@ async def read_audit(asked: Asked) -> Answer:
 
 
 async def read_anchors(asked: Asked) -> Answer:
-    """The other node's signed heads that are kept here, as JSON lines."""
+    """Return the peer's signed checkpoints that this node stores, as JSON lines."""
     access.require(asked, "audit", "audit")
     path = asked.service.anchors_path()
     if path is None:
@@ -253,6 +259,7 @@ async def read_anchors(asked: Asked) -> Answer:
 
 
 async def promote(asked: Asked) -> Answer:
+    """Promote this replica to primary."""
     body = read_json(asked, _promote, empty=True, decides_rights=True)
     access.require(asked, "admin", "admin")
     asked.key = "force" if body.force else ""
@@ -268,7 +275,7 @@ async def promote(asked: Asked) -> Answer:
 
 
 async def rotate(asked: Asked) -> Answer:
-    """A new data key for this node (and master key); every node rotates its own."""
+    """Rotate this node's data key, and optionally its master key."""
     body = read_json(asked, _rotate, empty=True, decides_rights=True)
     access.require(asked, "admin", "admin")
     asked.key = "master" if body.master else ""

@@ -1,5 +1,12 @@
-"""What is done around every handler, in this order: is the audit log alive (503); who asks (401);
-the handler (400, 403, 421 …); the audit line, durable before the answer of a write or a denial."""
+"""The request pipeline around every handler.
+
+Each request goes through these steps:
+
+1. Check that the audit log is writable (503).
+2. Authenticate the client (401).
+3. Run the handler, which validates (400), authorizes (403) and checks the node's role (421).
+4. Append the audit entry. For writes and denials, wait until it is durable.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +41,9 @@ _NOWHERE = Route("*", "", lambda _: Answer(b""), "", is_public=True, action="unk
 
 
 class SecureApi(Api):
-    """The node's routes, for its front."""
+    """The store's HTTP application. `peer_routes` are served in addition to the standard routes."""
 
     def __init__(self, service: Service, config: Config, peer_routes: Sequence[Route]) -> None:
-        """`peer_routes` are the transport's."""
         rows = (*ROUTES, *peer_routes)
         own = (config.addr, parse_address(config.url.removeprefix("https://")))
         super().__init__(
@@ -52,7 +58,6 @@ class SecureApi(Api):
         self._rows = {(row.method, row.path): row for row in rows}
 
     def _row(self, route: Route) -> table.Route:
-        """The route as the front's table has it."""
 
         def answer(call: Request) -> Coroutine[Any, Any, None] | None:
             return self._begin(route, call)
@@ -66,16 +71,16 @@ class SecureApi(Api):
         )
 
     def _let_in(self, route: Route, asked: Asked) -> None:
-        """Raise ApiError 503, 400, 401 or 429 unless anybody may look further at it."""
+        """Check the audit log and the token, or raise a 503, 400, 401 or 429."""
         if not route.is_probe and self._service.audit.unavailable_reason() is not None:
             raise access.no_audit()
         if not route.is_public:
             access.identify(asked)
 
-    # --- a call -----------------------------------------------------------------------------------
+    # The fast path, for ordinary requests
 
     def _begin(self, route: Route, call: Request) -> Coroutine[Any, Any, None] | None:
-        """Answer, or give what will."""
+        """Respond immediately if possible. Otherwise return a coroutine that responds."""
         began_ns = time.perf_counter_ns()
         asked = Asked(
             self._service,
@@ -94,7 +99,7 @@ class SecureApi(Api):
                 found = _limited(route, asked)
             else:
                 found = cast("Handler", route.handler)(asked)
-        except Exception as e:  # noqa: BLE001 - every exception becomes an answer
+        except Exception as e:  # noqa: BLE001 - every exception becomes a response
             found = self._refusal(asked, e)
         if not isinstance(found, Answer | ApiError):
             return self._later(route, call, asked, found, began_ns)
@@ -113,10 +118,10 @@ class SecureApi(Api):
         try:
             found = await answer
         except asyncio.CancelledError:
-            # The client hung up: there is nobody to answer, but what it had begun goes on.
+            # The client has disconnected. A write that it started continues.
             access.note_hang_up(asked)
             raise
-        except Exception as e:  # noqa: BLE001 - every exception becomes an answer
+        except Exception as e:  # noqa: BLE001 - every exception becomes a response
             found = self._refusal(asked, e)
         durable = access.note(asked, found.status, is_write=route.is_write)
         await self._tell(call, asked, found, durable, began_ns)
@@ -129,7 +134,7 @@ class SecureApi(Api):
         durable: asyncio.Future[None] | None,
         began_ns: int,
     ) -> None:
-        """Answer when the audit line is durable."""
+        """Send the response once the audit entry is durable."""
         if durable is not None:
             try:
                 await access.until_durable(asked, durable, found.status)
@@ -147,7 +152,7 @@ class SecureApi(Api):
         self._service.metrics.request_ms.observe((time.perf_counter_ns() - began_ns) / 1e6)
 
     def _refusal(self, asked: Asked, e: Exception) -> ApiError:
-        """Any exception of a handler; what nobody foresaw is logged and is a 500."""
+        """Convert a handler's exception. An unexpected one is logged and becomes a 500."""
         error = api_error(e, self._service)
         if error is None:
             what = f"{asked.action} (request {asked.request_id})"
@@ -155,11 +160,14 @@ class SecureApi(Api):
             error = internal_error()
         return error
 
-    # --- aiohttp's way: streams, and whatever is unusual ------------------------------------------
+    # The aiohttp path, for streams and unusual requests
 
     async def handle_aiohttp_request(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Who may not is told so before its body is read (and asked again when it has come); what
-        no handler has seen, and streams that did not begin, get their audit line here."""
+        """Handle a request that aiohttp has parsed.
+
+        The token is checked before the body is read, and again afterward. Requests that never reach
+        a handler, and streams that fail to start, get their audit entry here.
+        """
         request_id = clean_request_id(request.headers.get("X-Request-Id"))
         route = self._find(request)
         asked = request[ASKED] = Asked(
@@ -184,7 +192,7 @@ class SecureApi(Api):
                 access.note_hang_up(asked)
             raise
         if route.dialect is not None and not response.prepared:
-            response.force_close()  # the next request may be a LIST, which aiohttp cannot read
+            response.force_close()  # The next request may use LIST, which aiohttp cannot parse.
         if table.BUFFERED_REQUEST in request or asked.is_noted or route.is_probe:
             return response
         asked.request_id = response.headers["X-Request-Id"]
@@ -209,6 +217,7 @@ class SecureApi(Api):
         return self.add_common_headers(self.format_error(request, e), asked.request_id)
 
     def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
+        """Format an error, in the style of the route's compatibility dialect if it has one."""
         asked = request[ASKED]
         if asked.dialect is None:
             return super().format_error(request, error)
@@ -222,12 +231,12 @@ class SecureApi(Api):
             if asked.principal.uses_left >= 0:
                 await access.spend(asked)
             return await handler(asked, request)
-        except Exception as e:  # noqa: BLE001 - some are ours to word
+        except Exception as e:  # noqa: BLE001 - known errors are mapped, others re-raised
             raise api_error(e, self._service) or e from None
 
 
 async def _limited(route: Route, asked: Asked) -> Answer:
-    """With a token that has a use limit."""
+    """Consume one use of the token, then run the handler."""
     await access.spend(asked)
     found = cast("Handler", route.handler)(asked)
     return found if isinstance(found, Answer) else await found

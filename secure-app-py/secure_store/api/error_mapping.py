@@ -1,4 +1,4 @@
-"""The core's refusals as answers."""
+"""The mapping from exceptions to HTTP error responses."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ RETRY = {"Retry-After": "1"}
 
 
 def api_error(error: Exception, service: Service) -> ApiError | None:
-    """`error` as clients see it; None if nobody foresaw it."""
+    """Return the HTTP error for an exception, or None if the exception is unexpected."""
     match error:
         case ApiError():
-            if error.status == 503:  # whoever does not know says so: a retry may double an effect
+            if error.status == 503:  # Errors with an unknown outcome set `definite` themselves.
                 error.details.setdefault("definite", True)
             return error
         case plan.OperationFailedError():

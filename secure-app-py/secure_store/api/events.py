@@ -1,10 +1,9 @@
-"""GET /events: what happens in the node, as server-sent events.
+"""Server-sent events for `GET /events`.
 
-Who names `kinds` gets only those. Some are for pages, which name them (node/dashboard_feed.py): `state`, `keys`
-and `lines`.
+A client can select event kinds with `kinds`. The dashboard's kinds (`state`, `keys` and `lines`)
+are sent only if they are requested. See `node/dashboard_feed.py`.
 
-A stream lives no longer than the token that opened it: it ends when that is revoked (`recheck`),
-and at the moment it expires.
+A stream ends as soon as its token is revoked or expires.
 """
 
 from __future__ import annotations
@@ -17,8 +16,13 @@ from secure_store.vendor.nodekit.http import events
 
 
 class Subscriber(events.Subscriber):
-    """One open stream of `principal`. `is_valid()`: whether its token may still be used; `kinds`:
-    None for all but those that are for pages."""
+    """An open event stream.
+
+    Args:
+        principal: The client that opened the stream.
+        is_valid: Returns whether the client's token is still valid.
+        kinds: The requested event kinds. None selects all except the dashboard's.
+    """
 
     farewell = b"event: end\ndata: {}\n\n"
 
@@ -30,34 +34,36 @@ class Subscriber(events.Subscriber):
     ) -> None:
         super().__init__(kinds)
         self.principal = principal
-        self.line_seq = -1  # the last line of the audit log that it was told
+        self.line_seq = -1  # The last audit entry sent to this subscriber.
         self.ended = False
         self._is_valid = is_valid
 
     def recheck(self) -> None:
-        """Tokens have changed: it ends now if its own is no longer valid."""
+        """End the stream if its token is no longer valid."""
         if not self._is_valid():
             self.ended = True
             self.wake.set()
 
     def is_over(self) -> bool:
+        """Return whether the stream must end."""
         return self.ended or not self._is_valid()
 
     async def take(self, within_s: float) -> bytes:
+        """Wait for data, but no longer than the token is valid."""
         if expires_ms := self.principal.expires_ms:
             within_s = min(within_s, expires_ms / 1000 - time.time())
         return await super().take(within_s)
 
 
 class EventHub(events.Streams[Subscriber]):
-    """Fan-out to subscribers. `publish` never waits."""
+    """The subscribers of `GET /events`."""
 
     def publish(self, kind: str, **fields: object) -> None:
-        """Send `{"kind": …, **fields}` to everyone who listens; free when nobody does."""
+        """Queue an event for all interested subscribers, without blocking."""
         for subscriber in self.subscribers:
             if subscriber.wants(kind):
                 subscriber.send_event(kind, fields)
 
     def naming(self, kind: str) -> list[Subscriber]:
-        """Those who have asked for this kind."""
+        """Return the subscribers that explicitly requested this kind."""
         return [subscriber for subscriber in self.subscribers if subscriber.has_requested(kind)]

@@ -1,4 +1,4 @@
-"""GET /openapi.json, made from the table that the routes are registered from: it cannot drift."""
+"""The `Route` type, and the OpenAPI document that is generated from the route table."""
 
 from __future__ import annotations
 
@@ -13,23 +13,25 @@ from secure_store.api.request import Dialect, Handler, Stream
 from secure_store.api.responses import Problem, Refusal
 from secure_store.vendor.nodekit.http import routes as table
 
-ROLE_SCHEMA = {"type": "string", "pattern": "^[a-z][a-z0-9._-]{0,63}$"}  # policy.check_role_name
+# See policy.check_role_name.
+ROLE_SCHEMA = {"type": "string", "pattern": "^[a-z][a-z0-9._-]{0,63}$"}
 _SENTENCES = {
     200: "OK",
-    304: "The client has this version (If-None-Match)",
-    400: "Bad input: invalid JSON, a field, a query parameter, a token in the URL",
-    401: "No valid token",
-    403: "Not allowed",
+    304: "The client already has this version (If-None-Match)",
+    400: "Invalid JSON, field or query parameter, or a token in the URL",
+    401: "The token is missing or invalid",
+    403: "The token lacks the required permission",
     404: "Not found",
-    409: "It is not as it was expected",
-    412: "It is another version than If-Match or If-None-Match wants",
-    413: "Too large",
-    421: "Not the primary: `primary` says who is",
+    409: "The request conflicts with the current state",
+    412: "The version does not satisfy If-Match or If-None-Match",
+    413: "The request is too large",
+    421: "This node is not the primary; `primary` contains the primary's URL",
     422: "The Idempotency-Key was used for another request",
     429: "Too many invalid tokens from this address",
-    503: "Not now; `definite` false: the outcome is unknown",
-    507: "There is no room for more",
+    503: "Temporarily unavailable; if `definite` is false, the outcome is unknown",
+    507: "A storage limit has been reached",
 }
+# The response headers of each status, and whether they are always present.
 _HEADERS = {
     304: {"ETag": True},
     400: {"WWW-Authenticate": False},
@@ -37,13 +39,13 @@ _HEADERS = {
     403: {"WWW-Authenticate": False},
     429: {"Retry-After": True},
     503: {"Retry-After": False},
-}  # whether each is there in every such answer
-_EVERY = (400, 401, 403, 421, 429, 503)  # 421: a token with a use limit, at the replica
+}
+_EVERY = (400, 401, 403, 421, 429, 503)  # A replica sends 421 to tokens with a use limit.
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One row of the HTTP table."""
+    """An HTTP route with its handler, its documentation and its audit settings."""
 
     method: str
     path: str
@@ -51,23 +53,23 @@ class Route:
     summary: str
     body: type[msgspec.Struct] | None = None
     query: type[msgspec.Struct] | None = None
-    answer: type[msgspec.Struct] | None = None  # the body of a 200, if that is JSON
-    refusals: tuple[int, ...] = ()  # besides those that every route of its kind may give
+    answer: type[msgspec.Struct] | None = None  # The JSON body of a 200.
+    refusals: tuple[int, ...] = ()  # In addition to the statuses common to all routes.
     media_types: tuple[str, ...] = ("application/json",)
-    headers: tuple[str, ...] = ()  # of a 200, not in every one
-    is_public: bool = False  # answers without a token
-    is_probe: bool = False  # says nothing worth an audit line
-    is_write: bool = False  # its audit line is durable before its answer
-    action: str = ""  # what the audit log calls it (default: the handler's name)
-    streams: bool = False  # its handler takes aiohttp's request too, and gives its response
-    dialect: Dialect | None = None  # it is another product's
+    headers: tuple[str, ...] = ()  # Headers that a 200 may have.
+    is_public: bool = False  # No token is required.
+    is_probe: bool = False  # Requests are not audited.
+    is_write: bool = False  # The audit entry is durable before the response.
+    action: str = ""  # The audit action. It defaults to the handler's name.
+    streams: bool = False  # The handler also takes the aiohttp request and returns its response.
+    dialect: Dialect | None = None  # Set for routes that emulate another product's API.
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "action", self.action or self.handler.__name__)
 
 
 def document(routes: Sequence[Route], title: str) -> bytes:
-    """The OpenAPI 3.1 document as JSON."""
+    """Return the OpenAPI 3.1 document as JSON."""
     made = table.openapi_document(
         [_described(route) for route in routes], title, __version__, Refusal, Problem
     )
@@ -76,7 +78,7 @@ def document(routes: Sequence[Route], title: str) -> bytes:
         operation = made["paths"][route.path][route.method.lower()]
         if route.is_public:
             operation["security"] = []
-        if route.body is not None:  # none is `{}`
+        if route.body is not None:  # A missing body counts as `{}`.
             fields = msgspec.structs.fields(route.body)
             operation["requestBody"]["required"] = any(field.required for field in fields)
     return msgspec.json.encode(made)
@@ -102,7 +104,7 @@ def _described(route: Route) -> table.Route:
 
 
 def statuses(route: Route) -> list[int]:
-    """Every status that the route may answer with, but for 500."""
+    """Return every status that the route may respond with, except 500."""
     common = (400,) if route.is_public else _EVERY
     with_body = (413,) if route.body is not None else ()
     return sorted({200, *common, *with_body, *route.refusals})

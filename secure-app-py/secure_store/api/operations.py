@@ -1,4 +1,4 @@
-"""Keys: get, set, delete, list, history, txn, watch."""
+"""Handlers for reading, writing, listing and watching keys."""
 
 from __future__ import annotations
 
@@ -58,15 +58,17 @@ _encode = msgspec.json.Encoder().encode
 
 _VERBS: dict[str, Verb] = {"set": "write", "delete": "delete", "check": "read"}
 
-# The usual read: nothing to decode, or to refuse.
+# Matches the common read, which needs no percent-decoding or further validation.
 _PLAIN_GET = re.compile(r"/get\?key=([A-Za-z0-9/._~:@-]{1,256})")
 
 
 def not_found() -> ApiError:
+    """Build the 404 for a missing key."""
     return ApiError(404, "Key not found")
 
 
 def get(asked: Asked) -> Answer | Awaitable[Answer]:
+    """Read a value. This is a plain function so that the common case needs no coroutine."""
     plain = _PLAIN_GET.fullmatch(asked.target)
     if plain is not None and ".." not in plain[1]:
         key, version = plain[1], None
@@ -105,6 +107,7 @@ def _found(asked: Asked, key: str, wanted: int | None) -> Answer:
 
 
 async def set_value(asked: Asked) -> Answer:
+    """Store a new version of a key."""
     body = await read_values(asked, SetBody)
     key = asked.key = checked_key(body.key)
     text = await run_offloaded(compact, bytes(body.value))
@@ -115,6 +118,7 @@ async def set_value(asked: Asked) -> Answer:
 
 
 async def delete(asked: Asked) -> Answer:
+    """Soft-delete the current version of a key."""
     body = read_json(asked, _delete)
     key = asked.key = checked_key(body.key)
     access.require(asked, "delete", key)
@@ -123,6 +127,7 @@ async def delete(asked: Asked) -> Answer:
 
 
 async def undelete(asked: Asked) -> Answer:
+    """Restore a soft-deleted version."""
     body = read_json(asked, _version)
     key = asked.key = checked_key(body.key)
     access.require(asked, "delete", key)
@@ -131,6 +136,7 @@ async def undelete(asked: Asked) -> Answer:
 
 
 async def destroy(asked: Asked) -> Answer:
+    """Permanently remove a version or a whole key."""
     body = read_json(asked, _version)
     key = asked.key = checked_key(body.key)
     access.require(asked, "delete", key)
@@ -139,6 +145,7 @@ async def destroy(asked: Asked) -> Answer:
 
 
 async def txn(asked: Asked) -> Answer:
+    """Perform several operations atomically."""
     body = await read_values(asked, TxnBody)
     ops = await run_offloaded(_txn_ops, asked.body, body)
     asked.key = " ".join(dict.fromkeys(op.key for op in body.ops))
@@ -183,7 +190,7 @@ async def write(
     numbered: bool = False,
     key: str | None = None,
 ) -> Answer:
-    """`decide`, and answer with what `render` gives."""
+    """Call `submit_write`, and respond with the body that `render` returns."""
     written, headers = await decide(
         asked, ops, render, remember=remember, numbered=numbered, key=key
     )
@@ -200,9 +207,17 @@ async def decide(
     is_lenient: bool = False,
     key: str | None = None,
 ) -> tuple[WriteResult, Headers]:
-    """Decide a permitted write; gives what its answer has to say, too. `remember`: under its
-    Idempotency-Key, if it has one; `numbered`: a refusal says which operation it is about;
-    `is_lenient`: see plan.Write; `key`: what its conditions are about."""
+    """Perform an authorized write, and return its result and response headers.
+
+    Args:
+        context: The request.
+        ops: The operations to perform atomically.
+        render: Builds the response body from the version of each operation.
+        cache_response: Whether to honor the `Idempotency-Key` header.
+        report_index: Whether an error response identifies the failed operation.
+        ignore_missing: Whether to skip operations on missing keys or versions.
+        key: The key that `If-Match` and `If-None-Match` refer to.
+    """
     service = asked.service
     wanted = conditions(asked, key)
     access.require_primary(service)
@@ -234,12 +249,13 @@ async def _idempotency(asked: Asked) -> Idempotency | None:
     only_if = "\0".join(named).encode() if any(named) else b""
     path = unquote_utf8(asked.target.partition("?")[0])
     what = hashlib.sha256(path.encode() + b"\0" + asked.body + only_if).digest()
-    await asked.service.ensure_bootstrapped()  # who repeats this later means the same store
+    await asked.service.ensure_bootstrapped()  # The scope hash needs the cluster's token key.
     scope = asked.service.scope_hash(asked.principal, key)
     return Idempotency(scope, what, time.time_ns() // 1_000_000 + IDEMPOTENCY_MS)
 
 
 async def list_keys(asked: Asked) -> Answer:
+    """List the keys under a prefix that the caller may see."""
     query = read_query(asked, ListQuery)
     prefix = asked.key = checked_prefix(query.prefix, "prefix")
     after = asked.service.cursor_key(query.after)
@@ -252,6 +268,7 @@ async def list_keys(asked: Asked) -> Answer:
 
 
 async def history(asked: Asked) -> Answer:
+    """Return the retained versions of a key."""
     query = read_query(asked, KeyQuery)
     key = asked.key = checked_key(query.key)
     access.require(asked, "read", key)
@@ -264,6 +281,7 @@ async def history(asked: Asked) -> Answer:
 
 
 async def watch(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
+    """Stream changes to the keys under a prefix."""
     query = read_query(asked, WatchQuery)
     prefix = asked.key = checked_prefix(query.prefix, "prefix")
     service, principal = asked.service, asked.principal
@@ -282,7 +300,7 @@ async def watch(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
 
 
 def _missed(service: Service, watcher: Watcher, last_id: str) -> bytes:
-    """What a watcher that comes back has missed; to a new one, where it begins."""
+    """Return the events that a resuming watcher missed, or the position for a new one."""
     if not last_id:
         return service.watch_position()
     found = service.changes_after(last_id)

@@ -1,4 +1,4 @@
-"""One request as the handlers see it, and what they give back."""
+"""The request and response types that handlers use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Answer(msgspec.Struct, gc=False):
-    """What a handler gives, unless it raises."""
+    """A handler's response. Errors are raised as `ApiError` instead."""
 
     body: bytes
     status: int = 200
@@ -28,12 +28,12 @@ class Answer(msgspec.Struct, gc=False):
 
 
 def as_json(value: object, headers: Headers = ()) -> Answer:
-    """Compact JSON of anything that msgspec can encode."""
+    """Build a 200 response with `value` encoded as compact JSON."""
     return Answer(_encode(value), 200, headers)
 
 
 class Asked:
-    """A request that somebody may make: who he is, and what its audit line will say."""
+    """A request, its principal and the data for its audit entry."""
 
     __slots__ = (
         "action",
@@ -61,35 +61,35 @@ class Asked:
         dialect: Dialect | None = None,
     ) -> None:
         self.service = service
-        self.action = action  # what the audit log calls it
-        self.target = target  # path and query, as they came
+        self.action = action  # The audit action.
+        self.target = target  # The raw path and query.
         self.headers = headers
         self.remote = remote
         self.request_id = request_id
         self.dialect = dialect
-        self.names: Mapping[str, str] = {}  # what stands in the path for `{role}`
+        self.names: Mapping[str, str] = {}
         self.body = b""
         self.principal = NOBODY
-        self.key = ""  # what it is about, for the audit log
-        self.is_noted = False  # the audit line is written, or will be with the record
+        self.key = ""  # The subject of the request, for the audit log.
+        self.is_noted = False  # The audit entry exists, or is part of the write's record.
 
     def query(self) -> dict[str, str]:
-        """The query's fields. Raises ApiError 400."""
+        """Return the query parameters, or raise a 400."""
         return parse_query(self.target)
 
     def reading(self) -> Headers:
-        """The headers of an answer that may be behind."""
+        """Return the headers for a read response, which indicate degraded replication."""
         return DEGRADED if self.service.is_degraded() else ()
 
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """How the clients of another product say who they are, and are told what went wrong."""
+    """The authentication and error conventions of another product's API."""
 
-    token: Callable[[Mapping[str, str]], str]  # from the headers; empty: none was sent
+    token: Callable[[Mapping[str, str]], str]  # Extracts the token, or returns "".
     refusal: Callable[[Asked, ApiError], Answer]
 
 
-# A handler may answer at once, or be a coroutine function.
+# A handler returns a response directly or is a coroutine function.
 Handler = Callable[[Asked], Answer | Awaitable[Answer]]
 Stream = Callable[[Asked, web.BaseRequest], Awaitable[web.StreamResponse]]

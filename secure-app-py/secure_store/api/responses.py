@@ -1,7 +1,7 @@
-"""What answers look like, for /openapi.json: each 200's body as a struct, and what else may come.
+"""The schemas of response bodies, for `/openapi.json`.
 
-The handlers of the hot path put their bytes together themselves; the schemathesis test holds every
-answer of a running pair against these (tests/cluster/test_openapi.py).
+Handlers on the hot path build their JSON by hand. `tests/cluster/test_openapi.py` checks the
+responses of a running pair against these schemas.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ Ok = Literal["ok"]
 
 
 class _Exact(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Has these fields and no others."""
+    """Base class for responses that have no additional fields."""
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """Every answer but a good one: a stable sentence, and details that differ."""
+    """An error response. `error` is a stable message, and other fields vary."""
 
     error: str
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """The same as RFC 9457 has it, for `Accept: application/problem+json`."""
+    """An error response in RFC 9457 format, sent for `Accept: application/problem+json`."""
 
     type: str
     title: str
@@ -41,14 +41,14 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class Value(_Exact, frozen=True):
-    """GET /get."""
+    """The response to `GET /get`."""
 
     key: str
     value: msgspec.Raw
 
 
 class Stored(_Exact, frozen=True):
-    """POST /set."""
+    """The response to `POST /set`."""
 
     status: Ok
     key: str
@@ -56,36 +56,38 @@ class Stored(_Exact, frozen=True):
 
 
 class Changed(_Exact, frozen=True):
-    """POST /delete, /undelete, /destroy."""
+    """The response to `POST /delete`, `/undelete` and `/destroy`."""
 
     status: Ok
     key: str
 
 
 class Transacted(_Exact, frozen=True):
-    """POST /txn: the version of each operation's key."""
+    """The response to `POST /txn`, with the resulting version of each operation."""
 
     status: Ok
     versions: tuple[Count, ...]
 
 
 class History(_Exact, frozen=True):
-    """GET /history: oldest first."""
+    """The response to `GET /history`, oldest version first."""
 
     key: str
     versions: tuple[VersionInfo, ...]
 
 
 class AuditPage(_Exact, frozen=True):
-    """GET /audit: lines as they stand in the file. `before`, of a search: how far it has looked,
-    which is where to go on; null: everything."""
+    """The response to `GET /audit`.
+
+    For a search, pass `before` to get the next page. It is null if there are no older entries.
+    """
 
     entries: tuple[dict[str, str | int], ...]
     before: Count | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class Rights(_Exact, frozen=True):
-    """What a token may see besides keys."""
+    """The administrative data that a token may read."""
 
     audit: bool
     policies: bool
@@ -93,9 +95,9 @@ class Rights(_Exact, frozen=True):
 
 
 class Whoami(_Exact, frozen=True):
-    """GET /whoami. Times are UTC milliseconds, null: never."""
+    """The response to `GET /whoami`. `expires_ms` is in UTC milliseconds, or null for never."""
 
-    node: str  # that answers
+    node: str  # The node that responded.
     name: str
     roles: tuple[str, ...]
     expires_ms: Count | None
@@ -103,19 +105,19 @@ class Whoami(_Exact, frozen=True):
 
 
 class TokenInfo(_Exact, frozen=True):
-    """A token without its secret. Times are UTC milliseconds, null: never."""
+    """A token without its secret. Times are UTC milliseconds, and null means never."""
 
     accessor: str
     name: str
     roles: tuple[str, ...]
     created_ms: Count
     expires_ms: Count | None
-    uses_left: Count | None  # null: no limit
+    uses_left: Count | None  # Null means unlimited.
     parent: str | None
 
 
 class Tokens(_Exact, frozen=True):
-    """GET /tokens. With `limit`: how many there are in all, and the `after` of the next page."""
+    """The response to `GET /tokens`. `total` and `next` are present if `limit` was given."""
 
     tokens: tuple[TokenInfo, ...]
     total: Count | None = None
@@ -123,7 +125,7 @@ class Tokens(_Exact, frozen=True):
 
 
 class TokenMade(_Exact, frozen=True):
-    """POST /tokens: the only time that `token` is shown."""
+    """The response to `POST /tokens`. The token cannot be retrieved again."""
 
     status: Ok
     token: str
@@ -132,34 +134,34 @@ class TokenMade(_Exact, frozen=True):
 
 
 class TokenRevoked(_Exact, frozen=True):
-    """DELETE /tokens."""
+    """The response to `DELETE /tokens`."""
 
     status: Ok
     accessor: str
 
 
 class Policies(_Exact, frozen=True):
-    """GET /policies."""
+    """The response to `GET /policies`."""
 
     roles: dict[str, tuple[Rule, ...]]
 
 
 class Policy(_Exact, frozen=True):
-    """GET /policies/{role}."""
+    """The response to `GET /policies/{role}`."""
 
     role: str
     rules: tuple[Rule, ...]
 
 
 class PolicyPut(_Exact, frozen=True):
-    """PUT /policies/{role}."""
+    """The response to `PUT /policies/{role}`."""
 
     status: Ok
     role: str
 
 
 class PolicyVerdict(_Exact, frozen=True):
-    """GET /policies/{role}/check: `rule` null: no rule speaks of it."""
+    """The response to `GET /policies/{role}/check`. `rule` is null if no rule matches."""
 
     role: str
     verb: Verb
@@ -169,7 +171,7 @@ class PolicyVerdict(_Exact, frozen=True):
 
 
 class Promoted(_Exact, frozen=True):
-    """POST /admin/promote."""
+    """The response to `POST /admin/promote`."""
 
     status: Ok
     epoch: Count
@@ -178,7 +180,7 @@ class Promoted(_Exact, frozen=True):
 
 
 class Rotated(_Exact, frozen=True):
-    """POST /admin/rotate."""
+    """The response to `POST /admin/rotate`."""
 
     status: Ok
     data_key: Count
@@ -187,14 +189,17 @@ class Rotated(_Exact, frozen=True):
 
 
 class Peer(_Exact, frozen=True):
-    """The other node, as far as it is known."""
+    """The name and URL of the peer. They are empty if unknown."""
 
     id: str
     url: str
 
 
 class Replication(_Exact, frozen=True, kw_only=True):
-    """GET /replication. `replica_lag` (records; null: unknown) only at a primary with a link."""
+    """The response to `GET /replication`.
+
+    `replica_lag` is present only on a connected primary. It counts records, and is null if unknown.
+    """
 
     role: Role
     cluster_id: str
@@ -209,13 +214,13 @@ class Replication(_Exact, frozen=True, kw_only=True):
     last_contact_ms_ago: Count | None
     peer: Peer
     refused: str | None
-    apart: str | None  # what keeps the other node away
+    apart: str | None  # Why the nodes are disconnected.
     sealed: bool
     replica_lag: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class AuditState(_Exact, frozen=True):
-    """Of this node's audit log, and the other node's heads that are kept here."""
+    """The state of this node's audit log, and the last anchor stored for the peer's log."""
 
     seq: Count
     failure: str | None
@@ -223,7 +228,7 @@ class AuditState(_Exact, frozen=True):
 
 
 class Status(Replication, frozen=True, kw_only=True):
-    """GET /status."""
+    """The response to `GET /status`."""
 
     id: str
     url: str
@@ -235,19 +240,19 @@ class Status(Replication, frozen=True, kw_only=True):
 
 
 class Alive(_Exact, frozen=True):
-    """GET /healthz."""
+    """The response to `GET /healthz`."""
 
     status: Literal["alive"]
 
 
 class Ready(_Exact, frozen=True):
-    """GET /readyz."""
+    """The response to `GET /readyz`."""
 
     status: Literal["ready"]
 
 
 class Counters(msgspec.Struct, frozen=True):
-    """GET /metrics: counters and gauges by name, and recent latencies (ms)."""
+    """The response to `GET /metrics`: counters, gauges and recent latencies in milliseconds."""
 
     requests: Count
     latency_ms: dict[str, dict[str, float]]

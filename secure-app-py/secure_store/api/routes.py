@@ -1,4 +1,4 @@
-"""The HTTP table, and what every service has."""
+"""The route table, and the handlers for status, health, metrics and the dashboard."""
 
 from __future__ import annotations
 
@@ -37,18 +37,22 @@ _PAGES = StaticFiles("secure_store.dashboard")
 
 
 def status(asked: Asked) -> Answer:
+    """Return the status of this node."""
     return as_json(asked.service.status())
 
 
 def replication(asked: Asked) -> Answer:
+    """Return the replication status."""
     return as_json(asked.service.replication())
 
 
 def healthz(asked: Asked) -> Answer:
+    """Report that the process is alive."""
     return as_json({"status": "alive"})
 
 
 def readyz(asked: Asked) -> Answer:
+    """Report that the node can serve requests, or raise a 503 with the reason."""
     reason = asked.service.not_ready_reason()
     if reason is not None:
         raise health.not_ready(reason)
@@ -56,6 +60,7 @@ def readyz(asked: Asked) -> Answer:
 
 
 def metrics(asked: Asked) -> Answer:
+    """Return the metrics as JSON or in the Prometheus text format."""
     wanted = asked.query().get("format")
     if wanted is None and health.prefers_text(asked.headers.get("Accept")):
         wanted = "prometheus"
@@ -65,6 +70,7 @@ def metrics(asked: Asked) -> Answer:
 
 
 async def events(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
+    """Stream events. A client that selects kinds also gets the peer's, unless it sets `here`."""
     service, principal = asked.service, asked.principal
     query = read_query(asked, EventsQuery)
     service.events.check_capacity()
@@ -77,14 +83,17 @@ async def events(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
 
 
 def openapi(asked: Asked) -> Answer:
+    """Return the OpenAPI document."""
     return Answer(_DOCUMENT)
 
 
 def dashboard(asked: Asked) -> Answer:
+    """Return the dashboard's HTML page."""
     return _page_file("index.html")
 
 
 def page_file(asked: Asked) -> Answer:
+    """Return one of the dashboard's static files."""
     return _page_file(asked.names["file"])
 
 
@@ -125,7 +134,7 @@ ROUTES = (
         "POST",
         "/delete",
         operations.delete,
-        "Delete softly",
+        "Soft-delete the current version of a key",
         body=DeleteBody,
         answer=responses.Changed,
         refusals=(404, 412, *_WRITE),
@@ -136,7 +145,7 @@ ROUTES = (
         "POST",
         "/undelete",
         operations.undelete,
-        "Bring a deleted version back",
+        "Restore a soft-deleted version",
         body=VersionBody,
         answer=responses.Changed,
         refusals=(404, 412, 422),
@@ -147,7 +156,7 @@ ROUTES = (
         "POST",
         "/destroy",
         operations.destroy,
-        "Forget a version, or a key, for good",
+        "Permanently remove a version or a key",
         body=VersionBody,
         answer=responses.Changed,
         refusals=(404, 412, 422),
@@ -158,7 +167,7 @@ ROUTES = (
         "GET",
         "/list",
         operations.list_keys,
-        "Keys that the caller may list",
+        "List the keys that the caller may see",
         query=ListQuery,
         answer=responses.Listing,
         headers=("X-Replication",),
@@ -167,7 +176,7 @@ ROUTES = (
         "GET",
         "/history",
         operations.history,
-        "Versions of a key",
+        "List the versions of a key",
         query=KeyQuery,
         answer=responses.History,
         refusals=_OF_A_KEY,
@@ -177,7 +186,7 @@ ROUTES = (
         "POST",
         "/txn",
         operations.txn,
-        "Several operations, all or nothing",
+        "Perform several operations atomically",
         body=TxnBody,
         answer=responses.Transacted,
         refusals=(404, *_WRITE),
@@ -188,7 +197,7 @@ ROUTES = (
         "GET",
         "/watch",
         operations.watch,
-        "Changes as they are decided",
+        "Stream changes to keys",
         query=WatchQuery,
         media_types=_SSE,
         streams=True,
@@ -197,7 +206,7 @@ ROUTES = (
         "GET",
         "/audit",
         administration.read_audit,
-        "Lines of this node's audit log",
+        "Read or search the audit log",
         query=AuditQuery,
         answer=responses.AuditPage,
         refusals=(404,),
@@ -206,7 +215,7 @@ ROUTES = (
         "GET",
         "/audit/anchors",
         administration.read_anchors,
-        "The other node's signed heads that are kept here",
+        "Get the stored checkpoints of the peer's audit log",
         refusals=(404,),
         media_types=("application/jsonl",),
     ),
@@ -214,14 +223,14 @@ ROUTES = (
         "GET",
         "/whoami",
         administration.whoami,
-        "Whose token it is, and what it may see",
+        "Describe the caller's token",
         answer=responses.Whoami,
     ),
     Route(
         "GET",
         "/tokens",
         administration.list_tokens,
-        "Tokens (never the secrets)",
+        "List tokens, without their secrets",
         query=TokensQuery,
         answer=responses.Tokens,
     ),
@@ -229,7 +238,7 @@ ROUTES = (
         "POST",
         "/tokens",
         administration.create_token,
-        "Make a token; it is shown once",
+        "Create a token",
         body=TokenBody,
         answer=responses.TokenMade,
         refusals=(507,),
@@ -240,7 +249,7 @@ ROUTES = (
         "DELETE",
         "/tokens",
         administration.revoke_token,
-        "Revoke a token and its children",
+        "Revoke a token and its descendants",
         body=RevokeBody,
         answer=responses.TokenRevoked,
         refusals=(404, 422),
@@ -251,14 +260,14 @@ ROUTES = (
         "GET",
         "/policies",
         administration.list_policies,
-        "Every role and its rules",
+        "List all roles and their rules",
         answer=responses.Policies,
     ),
     Route(
         "GET",
         "/policies/{role}/check",
         administration.check_policy,
-        "Whether a role may do a verb on a key, and by which rule",
+        "Test whether a role allows a verb on a key",
         query=CheckQuery,
         answer=responses.PolicyVerdict,
         refusals=(404,),
@@ -267,7 +276,7 @@ ROUTES = (
         "GET",
         "/policies/{role}",
         administration.get_policy,
-        "A role's rules",
+        "Get a role's rules",
         answer=responses.Policy,
         refusals=(404,),
     ),
@@ -296,19 +305,25 @@ ROUTES = (
         "POST",
         "/admin/rotate",
         administration.rotate,
-        "A new data key for this node (master: and master key)",
+        "Rotate this node's data key, and optionally its master key",
         body=RotateBody,
         answer=responses.Rotated,
         refusals=(409,),
         is_write=True,
     ),
-    Route("GET", "/status", status, "State of this node", answer=responses.Status),
-    Route("GET", "/replication", replication, "State of the pair", answer=responses.Replication),
+    Route("GET", "/status", status, "Get the status of this node", answer=responses.Status),
+    Route(
+        "GET",
+        "/replication",
+        replication,
+        "Get the replication status",
+        answer=responses.Replication,
+    ),
     Route(
         "GET",
         "/healthz",
         healthz,
-        "The process is alive",
+        "Check that the process is alive",
         answer=responses.Alive,
         is_public=True,
         is_probe=True,
@@ -317,7 +332,7 @@ ROUTES = (
         "GET",
         "/readyz",
         readyz,
-        "The node can serve (503: not yet, with the reason)",
+        "Check that the node can serve requests",
         answer=responses.Ready,
         refusals=(503,),
         headers=("X-Replication",),
@@ -328,7 +343,7 @@ ROUTES = (
         "GET",
         "/metrics",
         metrics,
-        "Counters, as JSON or for Prometheus",
+        "Get metrics as JSON or in Prometheus format",
         answer=responses.Counters,
         media_types=("application/json", "text/plain"),
     ),
@@ -336,12 +351,12 @@ ROUTES = (
         "GET",
         "/events",
         events,
-        "Server-sent events",
+        "Stream node events",
         query=EventsQuery,
         media_types=_SSE,
         streams=True,
     ),
-    Route("GET", "/openapi.json", openapi, "This document"),
+    Route("GET", "/openapi.json", openapi, "Get this OpenAPI document"),
     Route(
         "GET",
         "/",
@@ -355,7 +370,7 @@ ROUTES = (
         "GET",
         "/page/{file}",
         page_file,
-        "What the dashboard loads",
+        "Get a static file of the dashboard",
         refusals=(404,),
         media_types=("text/javascript", "text/css", "image/svg+xml", "text/html"),
         is_public=True,

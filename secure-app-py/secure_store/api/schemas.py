@@ -1,4 +1,4 @@
-"""Requests as frozen structs, and the decoding that turns bad input into a 400 naming the field."""
+"""Request schemas, and decoding that turns invalid input into a 400 that names the field."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ MAX_VALUE_BYTES = 1 << 20
 MAX_TTL_MS = 10 * 365 * 86_400_000
 
 T = TypeVar("T")
-MAX_DIGITS = 308  # of a whole number: more than fit into a double (RFC 8259, section 6)
+MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 _TOO_LONG = b"0" * (MAX_DIGITS + 1)
 _DIGITS = bytes.maketrans(b"123456789", b"000000000")
 _ops = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])
 _decoder_of = cache(msgspec.json.Decoder)
-_MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # which is 0 to a whole number
+_MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # Parsing -0 as an integer would lose the sign.
 
 
-# Patterns stand in /openapi.json only (core.policy checks more than they say).
+# The patterns only document the schema. core.policy performs the full validation.
 _NO_CONTROLS = {"pattern": r"^[^\u0000-\u001f\u007f]+$", "examples": ["a/b"]}
 Key = Annotated[str, Meta(min_length=1, max_length=256, extra_json_schema=_NO_CONTROLS)]
 RoleName = Annotated[str, Meta(extra_json_schema={"pattern": r"^[a-z][a-z0-9._-]{0,63}$"})]
@@ -43,7 +43,7 @@ PositiveMs = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
 
 
 class SetBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /set. `expected_version`: what a read gives now, 0 for nothing."""
+    """The body of `POST /set`. An `expected_version` of 0 requires that the key has no value."""
 
     key: Key
     value: msgspec.Raw
@@ -52,21 +52,24 @@ class SetBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DeleteBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /delete: soft, the newest version can be undeleted."""
+    """The body of `POST /delete`."""
 
     key: Key
     expected_version: ExpectedVersion | None = None
 
 
 class VersionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /undelete (default: the newest version) and /destroy (default: the whole key)."""
+    """The body of `POST /undelete` and `POST /destroy`.
+
+    Without `version`, undelete restores the newest version and destroy removes the whole key.
+    """
 
     key: Key
     version: VersionNumber | None = None
 
 
 class TxnOp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One operation of a transaction; `value` belongs to set, `check` needs expected_version."""
+    """One operation of a transaction. `set` requires `value`, and `check` a version."""
 
     op: Literal["set", "delete", "check"]
     key: Key
@@ -76,13 +79,13 @@ class TxnOp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TxnBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /txn: all or nothing."""
+    """The body of `POST /txn`."""
 
     ops: Annotated[tuple[TxnOp, ...], Meta(min_length=1, max_length=128)]
 
 
 class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /tokens."""
+    """The body of `POST /tokens`."""
 
     roles: Annotated[tuple[RoleName, ...], Meta(min_length=1, max_length=16)]
     ttl_ms: PositiveMs | None = None
@@ -91,63 +94,80 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """DELETE /tokens."""
+    """The body of `DELETE /tokens`."""
 
     accessor: Annotated[str, Meta(min_length=1, max_length=64)]
 
 
 class PolicyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """PUT /policies/{role}."""
+    """The body of `PUT /policies/{role}`."""
 
     rules: tuple[Rule, ...]
 
 
 class PromoteBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /admin/promote. `force`: my word that the old primary is stopped."""
+    """The body of `POST /admin/promote`. Set `force` only if the old primary is stopped."""
 
     force: bool = False
 
 
 class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /admin/rotate. `master`: the master key too, taken from `<master key>.next`."""
+    """The body of `POST /admin/rotate`. `master` also installs `<master key>.next`."""
 
     master: bool = False
 
 
 class GetQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of `GET /get`."""
+
     key: Key
     version: VersionNumber | None = None
 
 
 class KeyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of `GET /history`."""
+
     key: Key
 
 
 class ListQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of `GET /list`."""
+
     prefix: Annotated[str, Meta(max_length=256)] = ""
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
     after: Annotated[str, Meta(max_length=512)] = ""
 
 
 class TokensQuery(msgspec.Struct, frozen=True):
-    """GET /tokens: all, oldest first; with `limit` so many, by accessor, from behind `after` on."""
+    """The query of `GET /tokens`.
+
+    Without `limit`, all tokens are listed, oldest first. With it, they are paged by accessor.
+    """
 
     limit: Annotated[int, Meta(ge=1, le=1000)] | None = None
     after: Annotated[str, Meta(max_length=256)] = ""
 
 
 class CheckQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of `GET /policies/{role}/check`."""
+
     verb: Verb
     key: Key
 
 
 class WatchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query of `GET /watch`."""
+
     prefix: Annotated[str, Meta(max_length=256)] = ""
 
 
 class AuditQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """GET /audit: lines after `after`; or, with `search`, the newest before `before` (0: of all)
-    that have this text in them. `node`: whose log, by its name; without it this node's."""
+    """The query of `GET /audit`.
+
+    By default, entries after `after` are returned. With `search`, the newest matching entries
+    before `before` are returned, where 0 means the end of the log. `node` selects the peer's log by
+    name.
+    """
 
     after: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -157,8 +177,11 @@ class AuditQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EventsQuery(msgspec.Struct, frozen=True):
-    """GET /events. `kinds`: only these, with commas between them. `here`: of this node alone; else
-    who names kinds gets the other node's state and lines as well."""
+    """The query of `GET /events`.
+
+    `kinds` is a comma-separated list of event kinds. A client that sets it also receives the peer's
+    state and audit entries, unless `here` is true.
+    """
 
     kinds: Annotated[str, Meta(max_length=256)] = ""
     here: bool = False
@@ -171,14 +194,21 @@ def read_json(
     empty: bool = False,
     decides_rights: bool = False,
 ) -> T:
-    """The body as the decoder's type, whatever the Content-Type says; `empty`: no body is `{}`;
-    `decides_rights`: no name may stand twice in an object (nodekit/formats/strict_json.py), else not in the
-    outermost one: what values hold is people's own. Raises ApiError 400."""
+    """Decode the request body as JSON, regardless of `Content-Type`, or raise a 400.
+
+    Args:
+        context: The request.
+        decoder: The decoder for the expected type.
+        allow_empty: Whether to treat a missing body as `{}`.
+        check_nested_keys: Whether to reject duplicate keys at every level, as bodies that affect
+            permissions require. Otherwise only the top level is checked, because stored values are
+            opaque.
+    """
     return _decoded(asked.body or (b"{}" if empty else b""), decoder, decides_rights)
 
 
 def read_values(asked: Asked, kind: type[T]) -> Awaitable[T]:
-    """`read_json` of a body with values in it, which may be large."""
+    """Decode a body that contains values. A large one is decoded in another process."""
     return run_offloaded(_decoded_as, asked.body, kind)
 
 
@@ -190,7 +220,7 @@ def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool
     try:
         value = json_body.decode(body, decoder)
     except ApiError as e:
-        e.details.pop("near", None)  # an excerpt of the body, which may be a secret's
+        e.details.pop("near", None)  # This excerpt of the body may contain a secret.
         raise
     body = text.to_utf8(body)
     if json_body.is_too_deep(body):
@@ -201,7 +231,7 @@ def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool
 
 
 def check_names(body: bytes, *, is_outermost: bool) -> None:
-    """Raise ApiError 400 for a name that stands twice in an object, or in the outermost one."""
+    """Raise a 400 if a JSON object contains a duplicate key."""
     try:
         strict_json.check_unique_keys(body, top_level_only=is_outermost)
     except ValueError as e:
@@ -209,13 +239,13 @@ def check_names(body: bytes, *, is_outermost: bool) -> None:
 
 
 def check_ops(body: bytes) -> None:
-    """Raise ApiError 400 for an operation of a transaction in which a name stands twice."""
+    """Raise a 400 if an operation of a transaction contains a duplicate key."""
     for op in _ops.decode(text.to_utf8(body))["ops"]:
         check_names(bytes(op), is_outermost=True)
 
 
 def read_query(asked: Asked, struct: type[T]) -> T:
-    """The query string as `struct` (numbers are read from text); raises ApiError 400."""
+    """Convert the query string to `struct`, or raise a 400."""
     try:
         return msgspec.convert(asked.query(), struct, strict=False)
     except msgspec.ValidationError as e:
@@ -223,7 +253,7 @@ def read_query(asked: Asked, struct: type[T]) -> T:
 
 
 def checked(given: T, check: Callable[[T], object], field: str) -> T:
-    """`given`, if this check of core.policy lets it pass; raises ApiError 400."""
+    """Return `value` if it passes a check from `core.policy`, or raise a 400."""
     try:
         check(given)
     except PolicyError as e:
@@ -232,22 +262,25 @@ def checked(given: T, check: Callable[[T], object], field: str) -> T:
 
 
 def checked_key(key: str, field: str = "key") -> str:
-    """A clean key (see core.policy.check_path); raises ApiError 400."""
+    """Return `key` if it is a valid key, or raise a 400."""
     return checked(key, check_key, field)
 
 
 def checked_prefix(prefix: str, field: str) -> str:
-    """Empty, or the beginning of a clean key; raises ApiError 400."""
+    """Return `prefix` if it is empty or a valid path, or raise a 400."""
     return prefix and checked(prefix, lambda path: check_path(path, field), field)
 
 
 def compact(raw: bytes, field: str = "value") -> bytes:
-    """A JSON value as compact text, its numbers as they were written, at most MAX_VALUE_BYTES;
-    raises ApiError 400 or 413."""
+    """Re-encode a JSON value compactly, preserving the text of its numbers.
+
+    Raises:
+        ApiError: 400 if the JSON is invalid, or 413 if it exceeds `MAX_VALUE_BYTES`.
+    """
     try:
         text = msgspec.json.encode(_with_numbers(raw))
     except UnicodeError:
-        detail = "not UTF-8 text: send it as UTF-8"
+        detail = "the value is not valid UTF-8"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as e:
         detail = json_body.describe_decode_error(e, raw)
@@ -258,7 +291,7 @@ def compact(raw: bytes, field: str = "value") -> bytes:
 
 
 def _number(text: str) -> msgspec.Raw:
-    """A number by its text: there are more of them than Python's float has."""
+    """Keep a number as text, because converting it to a float could lose digits."""
     if math.isinf(float(text)):
         raise ValueError("Number out of range")
     return msgspec.Raw(text)
@@ -268,7 +301,7 @@ _numbered = msgspec.json.Decoder(float_hook=_number)
 
 
 def _with_numbers(raw: bytes) -> Any:
-    """A JSON value whose numbers keep their text. What is infinite to a reader is refused."""
+    """Decode a JSON value with numbers as text. Reject numbers that overflow a double."""
     if raw[:1] == b'"':
         return _numbered.decode(raw)
     if (

@@ -1,8 +1,8 @@
-"""GET /watch: decided changes under a prefix, as server-sent events, each checked for permission.
+"""Server-sent events for `GET /watch`: the decided changes under a prefix.
 
-The last event of a record carries the record's `id`. A client that comes back with it
-(`Last-Event-ID`) gets what came since, from the log, at either node; if that is no longer kept, or
-another history has replaced it, it gets an event `lost` first.
+Read permission is checked for every event. The last event of each record carries the record's `id`.
+A client that reconnects to either node with `Last-Event-ID` receives the changes that it missed. If
+those were trimmed from the log, or the log has diverged, it receives a `lost` event instead.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ LOST = b"event: lost\ndata: {}\n\n"
 
 
 class Watcher(Subscriber):
-    """One open stream. `may_read(key)` is asked for every event."""
+    """An open watch stream. `may_read(key)` is called for every event."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Watcher(Subscriber):
         self.may_read = may_read
 
     def visible(self, changes: Iterable[Change], position: Position) -> bytes:
-        """One record's events, as this watcher may see them."""
+        """Encode the events of one record that this watcher may see."""
         lines = [
             line
             for change in changes
@@ -52,12 +52,12 @@ class Watcher(Subscriber):
 
 
 def event_id(position: Position) -> bytes:
-    """Names a record of one history: 16 digits of its hash go with its number."""
+    """Return a record's event ID: its sequence number and 16 hex digits of its hash."""
     return b"%d-%s" % (position.seq, position.hash.hex()[:16].encode())
 
 
 def parse_event_id(text: str) -> tuple[int, str] | None:
-    """(seq, the hash's digits); None if it is not one of ours."""
+    """Return the sequence number and hash digits of an event ID, or None if it is malformed."""
     number, dash, digits = text.partition("-")
     ok = dash and number.isascii() and number.isdigit() and len(number) <= 18 and len(digits) == 16
     return (int(number), digits) if ok else None
@@ -69,7 +69,7 @@ def _event(change: PutValue | MarkDeleted | Destroy) -> bytes:
         case PutValue():
             kind, data["value"] = b"set", msgspec.Raw(change.value)
         case MarkDeleted(settings=KeySettings()):
-            return b""  # no version changes
+            return b""  # A settings change affects no version.
         case MarkDeleted():
             kind = b"delete" if change.deleted_ms else b"undelete"
         case Destroy():
@@ -78,17 +78,18 @@ def _event(change: PutValue | MarkDeleted | Destroy) -> bytes:
 
 
 class WatchHub(Streams[Watcher]):
-    """Fan-out of decided changes; free when nobody watches."""
+    """The subscribers of `GET /watch`."""
 
     def __init__(self) -> None:
         super().__init__(MAX_WATCHERS, "Too many watchers")
 
     def publish(self, changes: tuple[Change, ...], position: Position) -> None:
+        """Queue a decided record's events for all watchers."""
         for watcher in self.subscribers:
             if not watcher.ended and (lines := watcher.visible(changes, position)):
                 watcher.put(lines)
 
     def lost(self) -> None:
-        """A snapshot has replaced what was here: nobody knows what changed."""
+        """Notify all watchers that they may have missed changes, as happens after a snapshot."""
         for watcher in self.subscribers:
             watcher.put(LOST)

@@ -1,4 +1,4 @@
-"""What comes back to the client's user: typed errors, values, and one node's answer."""
+"""Exceptions raised by the client."""
 
 from __future__ import annotations
 
@@ -6,16 +6,22 @@ from typing import Any
 
 
 class SecureError(Exception):
-    """Base of all errors of this client."""
+    """Base class of all client errors."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Process pools pickle errors; by default that calls `__init__` with the message alone."""
+        """Support pickling, which by default would call `__init__` with only the message."""
         return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class Refused(SecureError):
-    """The request itself is refused; `status` and `body` of the answer. If not `definite`, an
-    earlier try of a write has had no answer, and may have happened, or still happen."""
+    """A node rejected the request.
+
+    Attributes:
+        status: The HTTP status.
+        body: The decoded response body.
+        definite: False if an earlier attempt of the same write received no response. That attempt
+            may have taken effect, or may still do so.
+    """
 
     def __init__(self, status: int, body: dict[str, Any], *, definite: bool = True) -> None:
         super().__init__(f"{status}: {body.get('error', 'refused')}")
@@ -25,28 +31,33 @@ class Refused(SecureError):
 
 
 class Unauthenticated(Refused):
-    """401: the token is unknown, expired, used up or revoked."""
+    """The token is unknown, expired, exhausted or revoked (HTTP 401)."""
 
 
 class Forbidden(Refused):
-    """403: the token's roles do not allow this."""
+    """The token lacks the required permission (HTTP 403)."""
 
 
 class NotFound(Refused):
-    """404: there is no such key, version, token or role."""
+    """The key, version, token or role does not exist (HTTP 404)."""
 
 
 class Conflict(Refused):
-    """409: `expected_version` is not the current one (`current_version`), or a promotion is
-    refused."""
+    """The version is not the expected one, or a promotion was rejected (HTTP 409)."""
 
     @property
     def current_version(self) -> int | None:
+        """The key's current version after a version conflict, or None for other conflicts."""
         return self.body.get("current_version")
 
 
 class Unavailable(SecureError):
-    """No answer in time. If not `definite`, a write may have happened, or still happen."""
+    """No node completed the request in time.
+
+    Attributes:
+        definite: True if the request certainly had no effect. Otherwise a write may have taken
+            effect, or may still do so.
+    """
 
     def __init__(self, message: str, *, definite: bool) -> None:
         super().__init__(message)
@@ -54,11 +65,14 @@ class Unavailable(SecureError):
 
 
 class Untrusted(SecureError):
-    """A node could not prove that it is one of ours; nothing was sent to it."""
+    """A node's certificate could not be verified. The request and token were not sent."""
 
 
 class Broken(Exception):
-    """A try without an answer. `definite`: the request was not even sent."""
+    """An attempt received no response. `definite` is true if the request was never sent.
+
+    The client handles this error internally and never raises it to callers.
+    """
 
     def __init__(self, message: str, *, definite: bool) -> None:
         super().__init__(message)

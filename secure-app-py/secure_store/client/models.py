@@ -8,22 +8,40 @@ import msgspec
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A value and its version."""
+    """A value read from the store.
+
+    Attributes:
+        value: The decoded JSON value.
+        version: The version number of the value.
+    """
 
     value: Any
     version: int
 
 
 class Written(msgspec.Struct, frozen=True):
-    """A decided write. `degraded`: it is on one disk only, because the replica is away."""
+    """The result of a successful write.
+
+    Attributes:
+        version: The affected version of the key, or None if the write has none.
+        degraded: True if only the primary has stored the write, because the replica is unreachable.
+    """
 
     version: int | None
     degraded: bool
 
 
 class Change(msgspec.Struct, frozen=True):
-    """One event of a watch. `kind`: set, delete, undelete, destroy, or lost (some were missed:
-    read again what matters)."""
+    """An event from `SecureClient.watch`.
+
+    Attributes:
+        kind: One of `set`, `delete`, `undelete`, `destroy` and `lost`. After `lost`, some changes
+            were missed, so read the keys that you depend on again.
+        key: The key that changed.
+        version: The affected version.
+        value: The new value, for `set`.
+        id: The position to pass as `last_id` to resume. Only a write's last event has one.
+    """
 
     kind: str
     key: str = ""
@@ -33,7 +51,13 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class NewToken(msgspec.Struct, frozen=True):
-    """A token that was made; this is the only time that it is shown."""
+    """A newly created token.
+
+    Attributes:
+        token: The secret. It cannot be retrieved again, and `repr` omits it.
+        accessor: The public identifier, used to list and revoke the token.
+        expires_ms: The expiry time in UTC milliseconds, or None if the token never expires.
+    """
 
     token: str
     accessor: str

@@ -1,4 +1,4 @@
-"""Which node to ask next: the client's knowledge of where the primary may be."""
+"""Selection of the node to try next while the client looks for the primary."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from collections.abc import Sequence
 
 
 class Search:
-    """For one request. It begins where the last one was answered, goes where a node says that the
-    primary is, and from there, if that leads nowhere, to the next of the given URLs: what a node
-    says may be an address that only that node can reach."""
+    """The search for the primary during one request.
+
+    It starts at the node that served the previous request and follows redirects. If a node fails,
+    it moves on to the next configured URL, because a redirect may name an address that the client
+    cannot reach.
+    """
 
     def __init__(self, urls: Sequence[str], first: str) -> None:
         self._urls = urls
@@ -16,13 +19,13 @@ class Search:
         self.url = first
 
     def follow(self, told: str | None) -> None:
-        """It is not the primary, which is there, it says (None: it does not know)."""
+        """Follow a redirect to `primary_url`, or try the next URL if that is None."""
         if told is None or told == self.url:
             self.go_on()
         else:
             self.url = told
 
     def go_on(self) -> None:
-        """To the next one."""
+        """Move on to the next configured URL."""
         self._at = (self._at + 1) % len(self._urls)
         self.url = self._urls[self._at]

@@ -1,4 +1,4 @@
-"""Response."""
+"""Parsing of HTTP responses for the client."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import msgspec
 
 from secure_store.client.errors import Conflict, Forbidden, NotFound, Refused, Unauthenticated
 
-NOT_NOW = (429, 502, 503, 504)  # by a node, or by what stands in front of it
+NOT_NOW = (429, 502, 503, 504)  # From a node or from a proxy in front of it.
 _REFUSALS = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict}
 
 
 class Answer:
-    """What a node said."""
+    """A parsed HTTP response."""
 
     def __init__(self, response: aiohttp.ClientResponse, raw: bytes) -> None:
         self.status = response.status
@@ -29,20 +29,22 @@ class Answer:
         except (msgspec.DecodeError, UnicodeDecodeError):
             decoded = None
         self.body: dict[str, Any] = decoded if isinstance(decoded, dict) else {}
-        # What stands between us and the nodes speaks HTTP as well, and answers for them.
+        # A proxy or load balancer may respond with a redirect or an HTML page of its own.
         is_moved = self.status in range(300, 400)
         self.is_a_nodes = not is_moved and (bool(self.body) or self.status in NOT_NOW)
 
     @property
     def error(self) -> str:
+        """The error message, or the status if the body has none."""
         return str(self.body.get("error", self.status))
 
     @property
     def definite(self) -> bool:
-        """Whether a request that was answered so has certainly not happened."""
+        """Whether this error response proves that the request had no effect."""
         is_known = "error" in self.body and self.status not in (500, 502, 504)
         return bool(self.body.get("definite", is_known))
 
 
 def refusal(answer: Answer, *, definite: bool) -> Refused:
+    """Return the exception for an error response."""
     return _REFUSALS.get(answer.status, Refused)(answer.status, answer.body, definite=definite)

@@ -25,19 +25,43 @@ from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_js
 BACKOFF_S = (0.02, 0.5)
 CONNECT_TIMEOUT_S = 2.0
 ANSWER_TIMEOUT_S = 5.0
-BLOCKED_S = 0.1  # a timer that is so late tells of a blocked loop
-SILENCE_S = 40.0  # a watch that says nothing for so long, not even a keep-alive, is dead
+BLOCKED_S = 0.1  # A timer that fires this late indicates a blocked event loop.
+SILENCE_S = 40.0  # A watch without data or keep-alives for this long is reconnected.
 PAGE = 500
 MAX_CONTEXTS = 16
-Rows = list[dict[str, Any]]  # (SecureClient has a method of the name `list`)
+Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a method.
 Versions = list[int]
-_Place = tuple[int, asyncio.AbstractEventLoop]  # a process, and one of its event loops
+_Place = tuple[int, asyncio.AbstractEventLoop]  # A process ID and an event loop.
 _fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class SecureClient:
-    """One client of the pair at `urls`. `persist_s`: how long a request is tried while no node can
-    answer it. Use it by `async with`."""
+    """An asyncio client for a pair of secure store nodes.
+
+    The client finds the primary and follows it after a failover. Each write carries an idempotency
+    key, so it can be retried until its outcome is known and takes effect only once. Retries use
+    exponential backoff with jitter and honor `Retry-After`. Time during which the event loop is
+    blocked does not count toward `persist_s`.
+
+    The token is sent only to nodes that `trust` has verified. It never appears in logs, errors or
+    `repr`.
+
+    Open the client with `async with`, separately in each process and event loop. A write that is in
+    flight when the client closes or the caller is canceled may still take effect.
+
+    Every request may raise `Unauthenticated`, `Forbidden`, `Unavailable` or `Untrusted`.
+
+    Args:
+        urls: The nodes' URLs (`https://host:port`), as a sequence or a comma-separated string.
+        token: The bearer token.
+        trust: How to verify the nodes' certificates.
+        persist_s: How long to retry a request, in seconds.
+        read_from: With `"primary"`, reads go to the primary and never return older data than
+            before. With `"any"`, a replica may serve them.
+
+    Raises:
+        ValueError: A URL or the token is malformed.
+    """
 
     def __init__(
         self,
@@ -50,18 +74,19 @@ class SecureClient:
     ) -> None:
         self._urls = [_checked(url) for url in (urls.split(",") if isinstance(urls, str) else urls)]
         if not self._urls:
-            raise ValueError("at least one URL is needed")
+            raise ValueError("at least one URL is required")
         if not token or not token.isascii() or not token.isprintable():
-            raise ValueError("the token is empty, or holds characters that no token has")
+            raise ValueError("the token must be a nonempty string of printable ASCII characters")
         self._authorization = f"Bearer {token}"
         self._trust = trust
         self._persist_s = persist_s
         self._read_from = read_from
         self._primary = self._urls[0]
         self._contexts: dict[str, NodeContext] = {}
-        # A forked process keeps its parent's: to drop them would close the parent's connections.
+        # A forked child keeps its parent's sessions, because discarding them would close the
+        # parent's connections.
         self._sessions: dict[_Place, aiohttp.ClientSession] = {}
-        self._blocks = Counter[_Place]()  # of `async with`: the last one that ends closes
+        self._blocks = Counter[_Place]()  # Nested `async with` blocks share one session.
         self._was_opened = False
 
     def __repr__(self) -> str:
@@ -87,34 +112,56 @@ class SecureClient:
         here = _here()
         if self._blocks[here] > 1:
             self._blocks[here] -= 1
-        elif self._blocks.pop(here, 0):  # (a forked process leaves its parent's block, too)
+        elif self._blocks.pop(here, 0):  # A forked child also exits its parent's block.
             await self._sessions.pop(here).close()
 
     @property
     def primary(self) -> str:
-        """Where writes went last."""
+        """The URL of the node that the client currently considers the primary."""
         return self._primary
 
     def context(self, url: str) -> NodeContext:
-        """The TLS context of one node."""
+        """Return the TLS context for the node at `url`."""
         found = self._contexts.get(url)
         if found is None:
-            if len(self._contexts) >= MAX_CONTEXTS:  # nodes have moved a lot
+            if len(self._contexts) >= MAX_CONTEXTS:  # Bound the cache if addresses keep changing.
                 self._contexts.clear()
             found = self._contexts[url] = self._trust.context()
         return found
 
-    # --- keys ---------------------------------------------------------------------------------
+    # Keys
 
     async def get(self, key: str, *, version: int | None = None, exact: bool = False) -> Entry:
-        """`exact`: Decimals with all their digits instead of floats. Raises NotFound, Forbidden,
-        Unavailable …"""
+        """Read a value.
+
+        Args:
+            key: The key to read.
+            version: The version to read. The default is the current one.
+            exact: Decode fractional numbers as `Decimal` instead of `float`.
+
+        Returns:
+            The value and its version.
+
+        Raises:
+            NotFound: The key or version does not exist, is deleted or has expired.
+        """
         answer = await self._read("/get", {"key": key, "version": version})
         body = decode_exactly(answer.raw) if exact else answer.body
         return Entry(body["value"], answer.version or 0)
 
     async def get_json(self, key: str, *, version: int | None = None) -> Entry:
-        """As `get`, but the value is its JSON text, a `msgspec.Raw`, which `set` takes too."""
+        """Read a value without decoding it.
+
+        Args:
+            key: The key to read.
+            version: The version to read. The default is the current one.
+
+        Returns:
+            The version and the JSON text as a `msgspec.Raw`, which `set` also accepts.
+
+        Raises:
+            NotFound: The key or version does not exist, is deleted or has expired.
+        """
         answer = await self._read("/get", {"key": key, "version": version})
         return Entry(_fields(answer.raw)["value"].copy(), answer.version or 0)
 
@@ -126,24 +173,86 @@ class SecureClient:
         expected_version: int | None = None,
         ttl_ms: int | None = None,
     ) -> Written:
-        """`expected_version`: what a read gives now, 0 for nothing; raises Conflict if not so.
-        Raises TypeError or ValueError for what JSON would change: infinity, bytes, a date."""
+        """Store a new version of a key.
+
+        Args:
+            key: The key to write.
+            value: Any value that can be represented as JSON.
+            expected_version: Write only if this is the current version. With 0, write only if the
+                key has no value.
+            ttl_ms: Lifetime of the value, in milliseconds.
+
+        Returns:
+            The result, with the new version number.
+
+        Raises:
+            Conflict: `expected_version` is not the current version.
+            TypeError: The value contains a type that JSON lacks, such as bytes or a date.
+            ValueError: The value contains something that JSON would alter, such as infinity.
+        """
         body = _given(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
         return await self._write("/set", {**body, "value": _json(value, "value")})
 
     async def delete(self, key: str, *, expected_version: int | None = None) -> Written:
-        """Soft: `undelete` brings it back."""
+        """Soft-delete the current version of a key. `undelete` restores it.
+
+        Args:
+            key: The key to delete.
+            expected_version: Delete only if this is the current version.
+
+        Returns:
+            The result, with the deleted version's number.
+
+        Raises:
+            Conflict: `expected_version` is not the current version.
+            NotFound: The key has no value.
+        """
         return await self._write("/delete", _given(key=key, expected_version=expected_version))
 
     async def undelete(self, key: str, *, version: int | None = None) -> Written:
+        """Restore a soft-deleted version.
+
+        Args:
+            key: The key to restore.
+            version: The version to restore. The default is the newest one.
+
+        Returns:
+            The result, with the restored version's number.
+
+        Raises:
+            NotFound: The version does not exist or is not soft-deleted.
+        """
         return await self._write("/undelete", _given(key=key, version=version))
 
     async def destroy(self, key: str, *, version: int | None = None) -> Written:
-        """For good: one version's value, or the key with all it was."""
+        """Permanently remove one version or a whole key.
+
+        Args:
+            key: The key.
+            version: The version to remove. By default, the key is removed with all its history.
+
+        Returns:
+            The result of the write.
+
+        Raises:
+            NotFound: The key or version does not exist.
+        """
         return await self._write("/destroy", _given(key=key, version=version))
 
     async def txn(self, ops: Iterable[Mapping[str, Any]]) -> Versions:
-        """All or nothing; `ops` as in POST /txn. Gives the version of each operation's key."""
+        """Perform several operations atomically.
+
+        Args:
+            ops: The operations, as in `POST /txn`. Each has an `op` (`set`, `delete` or `check`)
+                and a `key`, and may have a `value`, an `expected_version` and a `ttl_ms`.
+
+        Returns:
+            The resulting version of each operation's key.
+
+        Raises:
+            Conflict: An `expected_version` did not match. Nothing was changed.
+            NotFound: A key to delete has no value. Nothing was changed.
+        """
         encoded = [
             {name: _json(value, f"ops[{at}].{name}") for name, value in dict(op).items()}
             for at, op in enumerate(ops)
@@ -153,7 +262,14 @@ class SecureClient:
         return versions
 
     async def list(self, prefix: str = "") -> AsyncIterator[str]:
-        """The keys under `prefix` that the token may list, page by page."""
+        """Iterate over the keys that the token may list, fetching them page by page.
+
+        Args:
+            prefix: Only list keys that start with this string.
+
+        Yields:
+            The keys in sorted order.
+        """
         after: str | None = ""
         while after is not None:
             query = {"prefix": prefix, "after": after, "limit": PAGE}
@@ -163,19 +279,40 @@ class SecureClient:
             after = page["next"]
 
     async def history(self, key: str) -> Rows:
-        """Every kept version with its times."""
+        """List the retained versions of a key.
+
+        Args:
+            key: The key.
+
+        Returns:
+            One dictionary per version, oldest first, with its number, state and timestamps.
+
+        Raises:
+            NotFound: The key does not exist.
+        """
         versions: Rows = (await self._read("/history", {"key": key})).body["versions"]
         return versions
 
     async def watch(
         self, prefix: str = "", *, last_id: str = "", exact: bool = False
     ) -> AsyncIterator[Change]:
-        """Changes as they are decided, for as long as the caller listens. A broken stream is taken
-        up where it broke, at whichever node answers (`last_id`: where an earlier one ended).
-        `exact`: as in `get`.
+        """Iterate over changes as they happen.
 
-        Raises Unauthenticated when the token is revoked, Unavailable when no node answers."""
-        silent = 0  # streams in a row that ended without a word
+        If the stream breaks, the client reconnects to either node and resumes where it left off.
+
+        Args:
+            prefix: Only report keys that start with this string.
+            last_id: Resume after the change with this `id`.
+            exact: Decode fractional numbers as `Decimal` instead of `float`.
+
+        Yields:
+            Each change to a key that the token may read.
+
+        Raises:
+            Unauthenticated: The token was revoked or has expired.
+            Unavailable: No node responded within `persist_s`.
+        """
+        silent = 0  # Consecutive streams that ended without an event.
         while True:
             response = await self._open_watch(prefix, last_id)
             silent += 1
@@ -185,13 +322,13 @@ class SecureClient:
                     if change.kind:
                         yield change
             except (aiohttp.ClientError, OSError, TimeoutError):
-                pass  # it broke: the next one goes on from `last_id`
+                pass  # Reconnect and resume from `last_id`.
             finally:
                 response.close()
             if silent:
                 await asyncio.sleep(_pause_s(silent, 0.0))
 
-    # --- tokens, policies, nodes --------------------------------------------------------------
+    # Tokens, policies and nodes
 
     async def create_token(
         self,
@@ -201,38 +338,105 @@ class SecureClient:
         uses: int | None = None,
         name: str = "",
     ) -> NewToken:
-        """Not repeated if its outcome is unknown (a token that nobody has seen may exist then)."""
+        """Create a child of the client's token.
+
+        This request is not retried if its outcome is unknown. In that case, a token may exist whose
+        secret was never delivered.
+
+        Args:
+            roles: The new token's roles. They must not grant more than the client's token has.
+            ttl_ms: Lifetime in milliseconds. A token never outlives its parent.
+            uses: Maximum number of requests that the token may make.
+            name: A label for the token list.
+
+        Returns:
+            The new token.
+        """
         named = [roles] if isinstance(roles, str) else list(roles)
         body = _given(roles=named, name=name, ttl_ms=ttl_ms, uses=uses)
         answer = await self._change("POST", "/tokens", body, repeatable=False)
         return msgspec.convert(answer.body, NewToken)
 
     async def tokens(self) -> Rows:
+        """List all tokens.
+
+        Returns:
+            One dictionary per token, with its accessor and metadata but not its secret.
+        """
         rows: Rows = (await self._read("/tokens", {})).body["tokens"]
         return rows
 
     async def revoke_token(self, accessor: str) -> Written:
-        """It and what was made with it. `degraded`: the replica does not know yet."""
+        """Revoke a token and all of its descendants.
+
+        Args:
+            accessor: The token's accessor.
+
+        Returns:
+            The result. If it is `degraded`, the replica has not applied the revocation yet.
+
+        Raises:
+            NotFound: The token does not exist.
+        """
         answer = await self._change("DELETE", "/tokens", {"accessor": accessor})
         return Written(None, answer.degraded)
 
     async def policies(self) -> dict[str, Rows]:
-        """Every role's rules."""
+        """Read all policies.
+
+        Returns:
+            The rules of each role.
+        """
         roles: dict[str, Rows] = (await self._read("/policies", {})).body["roles"]
         return roles
 
     async def policy(self, role: str) -> Rows:
+        """Read the policy of one role.
+
+        Args:
+            role: The name of the role.
+
+        Returns:
+            The role's rules.
+
+        Raises:
+            NotFound: The role does not exist.
+        """
         path = f"/policies/{quote(role, safe='')}"
         rules: Rows = (await self._read(path, {})).body["rules"]
         return rules
 
     async def put_policy(self, role: str, rules: Sequence[Mapping[str, Any]]) -> Written:
+        """Replace the rules of a role, creating the role if necessary.
+
+        Args:
+            role: The name of the role.
+            rules: The rules. Each has a `pattern`, `verbs` and an optional `effect`.
+
+        Returns:
+            The result of the write.
+
+        Raises:
+            Conflict: The change would remove the client's own access to policies.
+        """
         body = {"rules": [dict(rule) for rule in rules]}
         answer = await self._change("PUT", f"/policies/{quote(role, safe='')}", body)
         return Written(None, answer.degraded)
 
     async def check_policy(self, role: str, verb: str, key: str) -> dict[str, Any]:
-        """Whether `role` may do `verb` on `key`, and the rule that decides."""
+        """Test whether a role allows an operation, without performing it.
+
+        Args:
+            role: The name of the role.
+            verb: The operation, such as `read` or `write`.
+            key: The key.
+
+        Returns:
+            A dictionary with `allowed` and the deciding `rule`, which is None if no rule matches.
+
+        Raises:
+            NotFound: The role does not exist.
+        """
         path = f"/policies/{quote(role, safe='')}/check"
         found: dict[str, Any] = (await self._read(path, {"verb": verb, "key": key})).body
         return found
@@ -240,7 +444,23 @@ class SecureClient:
     async def ask(
         self, url: str, method: str, path: str, body: Any = None, *, timeout_s: float = 10.0
     ) -> dict[str, Any]:
-        """One request to one node, tried once: `/status`, `/admin/promote`, `/admin/rotate` …"""
+        """Send one request to a specific node, without retries.
+
+        Use this for node-specific routes such as `/status`, `/admin/promote` and `/admin/rotate`.
+
+        Args:
+            url: The node's URL.
+            method: The HTTP method.
+            path: The request path.
+            body: The request body, which is encoded as JSON.
+            timeout_s: How long to wait for the response, in seconds.
+
+        Returns:
+            The decoded response body.
+
+        Raises:
+            Refused: The node responded with an error status.
+        """
         if self._is_closed:
             raise Unavailable("the client is closed", definite=True)
         try:
@@ -251,7 +471,7 @@ class SecureClient:
             raise refusal(answer, definite=answer.definite)
         return answer.body
 
-    # --- asking until somebody answers --------------------------------------------------------
+    # Sending and retrying
 
     async def _write(self, path: str, body: dict[str, Any]) -> Written:
         answer = await self._change("POST", path, body)
@@ -277,12 +497,12 @@ class SecureClient:
         *,
         repeatable: bool,
     ) -> Answer:
-        """Send until the outcome is known, for `persist_s` at most."""
+        """Retry a request until its outcome is known, for at most `persist_s`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._persist_s
         is_read = method == "GET"
         search = Search(self._urls, self._primary)
-        definite = True  # nothing that was sent can have happened
+        definite = True  # No attempt so far can have taken effect.
         for tries in range(1, 1_000_000):
             if self._is_closed:
                 raise Unavailable("the client is closed", definite=definite)
@@ -308,7 +528,7 @@ class SecureClient:
             if not (definite or repeatable):
                 raise Unavailable(f"{why}; the outcome is unknown", definite=False)
             if self._primary == url:
-                self._primary = search.url  # other requests need not find that out, too
+                self._primary = search.url  # Let concurrent requests skip the failed node.
             deadline += _blocked_s(loop.time() - began, limit_s)
             pause_s, began = _pause_s(tries, wait_s), loop.time()
             if began + pause_s >= deadline:
@@ -327,10 +547,10 @@ class SecureClient:
         idempotency_key: str,
         timeout_s: float,
     ) -> Answer:
-        """One try at one node; raises Broken (no answer), Untrusted."""
+        """Make one attempt. Raise `TransportError` if no node responds, or `Untrusted`."""
         headers = {"Authorization": self._authorization}
         if method == "GET" and self._read_from == "primary":
-            headers["X-Read-From"] = "primary"  # a replica answers 421, and says where it is
+            headers["X-Read-From"] = "primary"  # A replica then responds with a 421 redirect.
         if idempotency_key:
             headers["Idempotency-Key"] = idempotency_key
         data = msgspec.json.encode(body) if body is not None else None
@@ -353,13 +573,16 @@ class SecureClient:
         except aiohttp.ClientConnectorError as e:
             raise Broken(str(e.os_error), definite=True) from None
         except aiohttp.ConnectionTimeoutError:
-            raise Broken("no connection in time", definite=True) from None
+            raise Broken("timed out while connecting", definite=True) from None
         except TimeoutError:
-            raise Broken("no answer in time", definite=False) from None
+            raise Broken("timed out while waiting for the response", definite=False) from None
         except (aiohttp.ClientError, OSError) as e:
             raise Broken(str(e) or type(e).__name__, definite=False) from None
         if not answer.is_a_nodes:
-            raise Broken(f"no node answers there, but HTTP {answer.status}", definite=False)
+            raise Broken(
+                f"received HTTP {answer.status} from a server that is not a store node",
+                definite=False,
+            )
         return answer
 
     @property
@@ -370,7 +593,7 @@ class SecureClient:
             raise RuntimeError(
                 "this client was opened in another process or event loop: use `async with` here too"
             )
-        raise RuntimeError("use it by `async with`")
+        raise RuntimeError("the client is not open: use `async with`")
 
     @property
     def _is_closed(self) -> bool:
@@ -423,19 +646,22 @@ def _here() -> _Place:
 
 
 def _pause_s(tries: int, at_least_s: float) -> float:
-    """How long to wait after so many tries."""
+    """Return the delay after a failed attempt: exponential backoff with full jitter."""
     most_s = min(BACKOFF_S[1], BACKOFF_S[0] * 2 ** min(tries, 10))
     return max(at_least_s, random.uniform(0, most_s))  # noqa: S311 - jitter
 
 
 def _blocked_s(took_s: float, most_s: float) -> float:
-    """How much does not count of what should have taken `most_s` at most: if it took longer, the
-    event loop was blocked, and nobody knows what came when."""
+    """Return the time to exclude from the deadline because the event loop was blocked.
+
+    If an operation overran its limit, the loop was blocked for an unknown part of it, so all of it
+    is excluded.
+    """
     return took_s if took_s > most_s + BLOCKED_S else 0.0
 
 
 def _told(answer: Answer) -> str | None:
-    """Where a node that is not the primary says that it is (to be verified like any other)."""
+    """Return the primary's URL from a 421 response, if it is well formed."""
     told = answer.body.get("primary")
     try:
         return _checked(told) if isinstance(told, str) else None
@@ -444,7 +670,7 @@ def _told(answer: Answer) -> str | None:
 
 
 async def _changes(response: aiohttp.ClientResponse, exact: bool) -> AsyncIterator[Change]:
-    """The events of a stream, until it ends. One without a kind only says where it is."""
+    """Parse the events of a watch stream. An event without a kind only carries a position."""
     decode = decode_exactly if exact else msgspec.json.decode
     fields: dict[str, str] = {}
     buffer = b""
@@ -464,7 +690,7 @@ async def _changes(response: aiohttp.ClientResponse, exact: bool) -> AsyncIterat
 
 
 def _json(value: Any, name: str) -> msgspec.Raw:
-    """Encoded once, so that each try sends the same. Raises TypeError, ValueError."""
+    """Encode a value once, so that every retry sends the same bytes."""
     return msgspec.Raw(to_json(value, name))
 
 
@@ -473,14 +699,18 @@ def _given(**fields: Any) -> dict[str, Any]:
 
 
 def _texts(query: Mapping[str, Any]) -> dict[str, str]:
-    """Raises as `_json` does: a URL would drop half a surrogate pair, and so name another key."""
+    """Convert a query to strings, after validating it like a JSON body.
+
+    URL encoding would silently drop a lone surrogate, and so address a different key.
+    """
     return {name: str(query[name]) for name in _given(**query)}
 
 
 def _checked(url: str) -> str:
-    """`https://host:port`; raises ValueError."""
+    """Return a URL as `https://host:port`, or raise `ValueError`."""
     parts = urlsplit(url.strip())
-    is_host = parts.hostname and parts.port != 0  # (`port` raises ValueError if it is no number)
+    # Reading `port` raises ValueError if it is malformed.
+    is_host = parts.hostname and parts.port != 0
     if parts.scheme != "https" or not is_host or parts.path not in ("", "/") or parts.query:
         raise ValueError(f"expected https://host:port, got {url!r}")
     return f"https://{parts.netloc}"

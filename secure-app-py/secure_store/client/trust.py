@@ -1,9 +1,8 @@
-"""How a client knows a node: by an authority, or by the very certificate (pinned).
+"""Verification of a node's certificate, through a certificate authority or a pin.
 
-The seed's certificate has no name in it, so no name can be compared; a pin says more than a name
-anyway. The pin is compared inside the handshake, before a byte of the request (and so of the token)
-is sent. One context remembers the last TLS session of its node and offers it on the next
-connection, which saves the node its signature.
+Pinning also works for certificates without a host name, such as the walkthrough's. The pin is
+checked during the handshake, before any part of the request or the token is sent. Each context
+offers its last TLS session on the next connection, which saves the node a signature.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ _PEM = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
 
 
 class TrustError(ValueError):
-    """What was given to trust by is unusable; the text says why."""
+    """The trust settings are invalid, or a certificate file cannot be read."""
 
 
 class _Pinned(ssl.SSLObject):
-    """A TLS connection that ends in its handshake if the certificate is none of the pinned ones."""
+    """A TLS connection whose handshake fails unless the certificate is pinned."""
 
     def do_handshake(self) -> None:
         super().do_handshake()
@@ -37,16 +36,16 @@ class _Pinned(ssl.SSLObject):
 
 
 class NodeContext(ssl.SSLContext):
-    """A client's context for one node; made by `Trust.context`."""
+    """The TLS client context for one node. Create it with `Trust.context`."""
 
     pins: frozenset[bytes] = frozenset()
     _last: ssl.SSLObject | None = None
 
     def check(self, certificate: bytes | None) -> None:
-        """Raise SSLCertVerificationError unless the certificate (DER) is a pinned one."""
+        """Raise `SSLCertVerificationError` if there are pins and none matches the certificate."""
         if not self.pins or (certificate and hashlib.sha256(certificate).digest() in self.pins):
             return
-        raise ssl.SSLCertVerificationError("the certificate is not the pinned one")
+        raise ssl.SSLCertVerificationError("the certificate does not match any pinned certificate")
 
     def wrap_bio(
         self,
@@ -56,9 +55,9 @@ class NodeContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        """asyncio and uvloop make their TLS connections by this; it offers the last session."""
+        """Create a TLS connection that resumes the last session. The event loop calls this."""
         if session is None and self._last is not None:
-            session = self._last.session  # with TLS 1.3 the ticket came after the handshake
+            session = self._last.session  # In TLS 1.3, the ticket arrives after the handshake.
         name: Any = server_hostname
         made = super().wrap_bio(incoming, outgoing, server_side, name, session)
         self._last = made
@@ -66,14 +65,24 @@ class NodeContext(ssl.SSLContext):
 
     @property
     def session_reused(self) -> bool | None:
-        """Whether the newest connection resumed an earlier session."""
+        """Whether the latest connection resumed a session, or None before the first one."""
         return self._last.session_reused if self._last is not None else None
 
 
 class Trust:
-    """`ca`: a PEM file of authorities (the host's name is checked). `cert`: PEM files of the nodes'
-    own certificates. `pin`: their SHA-256, hex, colons allowed. None given: the system's
-    authorities. Raises TrustError."""
+    """The settings for verifying the nodes' certificates.
+
+    Without `ca`, `cert` or `pin`, the system's certificate authorities are trusted.
+
+    Args:
+        ca: A PEM file of certificate authorities. The host name is verified.
+        cert: One or more PEM files with the nodes' own certificates, which are pinned.
+        pin: One or more SHA-256 certificate fingerprints in hex. Colons are allowed.
+        tls_min: The minimum TLS version.
+
+    Raises:
+        TrustError: `ca` is combined with `cert` or `pin`, or a file or fingerprint is invalid.
+    """
 
     def __init__(
         self,
@@ -84,7 +93,7 @@ class Trust:
         tls_min: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3,
     ) -> None:
         if ca is not None and (cert or pin):
-            raise TrustError("trust by an authority or by pinned certificates, not by both")
+            raise TrustError("use either a certificate authority or pinned certificates, not both")
         self._ca = str(ca) if ca is not None else None
         paths = [cert] if isinstance(cert, str | Path) else cert
         certificates = [der for path in paths for der in _certificates(Path(path))]
@@ -94,10 +103,10 @@ class Trust:
         )
         self._by_hash_alone = bool(pin)
         self._tls_min = tls_min
-        self.context()  # a bad file is told of now
+        self.context()  # Report an invalid file now rather than on first use.
 
     def context(self) -> NodeContext:
-        """A new context, for one node."""
+        """Create a TLS context for one node."""
         context = NodeContext(ssl.PROTOCOL_TLS_CLIENT)
         context.sslobject_class = _Pinned
         context.minimum_version = self._tls_min
@@ -106,14 +115,14 @@ class Trust:
             if self._pins:
                 context.check_hostname = False
                 if self._by_hash_alone:
-                    # There is no chain to check: the handshake proves that the other side holds the
-                    # key of its certificate, and the pin says that it is this certificate.
+                    # There is no chain to verify. The handshake proves that the server has the
+                    # certificate's key, and the pin identifies the certificate.
                     context.verify_mode = ssl.CERT_NONE
                 else:
                     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
                     context.load_verify_locations(cadata=self._certificates)
             elif self._ca is not None:
-                # Also a node's own certificate, as every Python from 3.13 on takes it by default.
+                # Accept a node's own certificate as the CA, as Python 3.13 does by default.
                 context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
                 load_trusted(context, Path(self._ca))
             else:
@@ -124,7 +133,7 @@ class Trust:
 
 
 def _certificates(path: Path) -> list[bytes]:
-    """All in a PEM file, as DER: during a renewal the old and the new one stand there."""
+    """Return all certificates in a PEM file as DER. There are two during a renewal."""
     try:
         text = read(path)
     except (OSError, TextError) as e:
@@ -141,5 +150,5 @@ def _digest(text: str) -> bytes:
     except ValueError:
         digest = b""
     if len(digest) != 32:
-        raise TrustError("a pin is the SHA-256 of a certificate: 64 hex digits")
+        raise TrustError("a pin must be the SHA-256 of a certificate: 64 hex digits")
     return digest
