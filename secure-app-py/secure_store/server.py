@@ -15,11 +15,10 @@ import sqlite3
 import sys
 from collections.abc import Callable, Sequence
 
-from secure_store import config as configuration
 from secure_store.api import access
 from secure_store.api.app import SecureApi
 from secure_store.api.openapi import Route
-from secure_store.config import Config, ConfigError, typed
+from secure_store.config import Config, ConfigError, parse, typed
 from secure_store.core import machine
 from secure_store.core.changes import Genesis, encode_changes
 from secure_store.core.cluster_clock import ConservativeClock
@@ -64,7 +63,7 @@ def main(argv: Sequence[str]) -> int:
     """Run a node. Return 0 after a clean stop, 1 after a fault, or 2 if it cannot start."""
 
     def started() -> int:
-        config = configuration.parse(argv)
+        config = parse(argv)
         logs.configure(config.node_id, config.log_format, config.log_level)
         return run(config)
 

@@ -14,8 +14,7 @@ from msgspec import Meta
 
 from secure_store.api.request import Asked
 from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
-from secure_store.vendor.nodekit.formats import encoding as text
-from secure_store.vendor.nodekit.formats import strict_json
+from secure_store.vendor.nodekit.formats import encoding, strict_json
 from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import run_offloaded
@@ -222,7 +221,7 @@ def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool
     except ApiError as e:
         e.details.pop("near", None)  # This excerpt of the body may contain a secret.
         raise
-    body = text.to_utf8(body)
+    body = encoding.to_utf8(body)
     if json_body.is_too_deep(body):
         raise ApiError(400, "JSON nested too deeply")
     if decides_rights or isinstance(value, msgspec.Struct):
@@ -240,7 +239,7 @@ def check_names(body: bytes, *, is_outermost: bool) -> None:
 
 def check_ops(body: bytes) -> None:
     """Raise a 400 if an operation of a transaction contains a duplicate key."""
-    for op in _ops.decode(text.to_utf8(body))["ops"]:
+    for op in _ops.decode(encoding.to_utf8(body))["ops"]:
         check_names(bytes(op), is_outermost=True)
 
 
