@@ -1,4 +1,4 @@
-"""Tests of `--advertise_addr`, for nodes that are reached at another address than they listen on."""
+"""Tests of `--advertise_addr`, for nodes behind NAT or published ports."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
             await node.wait_url(f"http://{reservation.address}/readyz")
 
         async def redirects_to_advertised_owner() -> bool:
-            """Return whether the owner accepts a same-origin produce, and the other node names it."""
+            """Return whether the owner stores a produce and the other node redirects to it."""
             responses = {}
             for address in outside:
                 async with HttpClient("127.0.0.1", int(address.partition(":")[2])) as client:

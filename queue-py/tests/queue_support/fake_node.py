@@ -103,7 +103,7 @@ class FakeNode:
     def _complete(self, operation: DirectOperation, done: Callable[[Response], None]) -> None:
         queue = operation.queue if isinstance(operation, Produce) else ""
         if queue == "boom":
-            raise RuntimeError("planted")
+            raise RuntimeError("simulated failure")
         if queue.startswith("wait") or (
             isinstance(operation, Settle) and operation.partition == WAITING_PARTITION
         ):
@@ -154,7 +154,7 @@ class FakeNode:
         queue = operation.queue
         await asyncio.sleep(0)
         if queue == "boom":
-            raise RuntimeError("planted")
+            raise RuntimeError("simulated failure")
         if queue == "gone":
             return Delivered(definite_failure("No quorum"))
         if queue.startswith("wait"):

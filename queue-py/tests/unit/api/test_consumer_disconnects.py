@@ -166,12 +166,12 @@ async def test_unexpected_exception_returns_500_and_keeps_connection(
 ) -> None:
     async with serving(tmp_path) as server, connected(server) as connection:
         for request in (
-            "a crash",
+            "produce crashes",
             "consume crashes",
             "ack and fetch crashes",
-            "ack, nonsense",
-            "acks, one nonsense",
-            "an owner that answers nonsense",
+            "ack, malformed result",
+            "acks, one malformed result",
+            "malformed owner response",
         ):
             caplog.clear()
             status_line, headers, body = await connection.request(COMMON_REQUESTS[request])
@@ -219,12 +219,12 @@ async def test_shutdown_finishes_requests_in_flight(tmp_path: Path) -> None:
         stopping = asyncio.ensure_future(server.stop(20.0))
         await until(lambda: server.is_stopping)
         respond(STORED)
-        assert (await busy.answer())[0] == b"HTTP/1.1 201 Created"
+        assert (await busy.read_response())[0] == b"HTTP/1.1 201 Created"
         async with asyncio.timeout(20):
             for each in (busy, idle, partial):
                 assert await each.reader.read() == b"", "no further response is expected"
             await stopping
-        assert len(server.node.asked) == 1
+        assert len(server.node.operations) == 1
 
 
 async def test_shutdown_cancels_long_poll_without_leasing(

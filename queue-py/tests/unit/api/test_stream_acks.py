@@ -59,7 +59,7 @@ async def test_acks_in_one_step_form_one_operation_per_partition() -> None:
         (ack(1, 4), ack(1, 5), ack(UNAVAILABLE_PARTITION, 1), ack(1, 7), ack(1, 8)),
         strict=True,
     ):
-        client.say(item)
+        client.submit(item)
     await until(lambda: all(client.received for client in clients))
     assert node.operations == [
         Settle(1, (lsn(4), lsn(5), lsn(7), lsn(8)), (None,) * 4),
@@ -70,8 +70,8 @@ async def test_acks_in_one_step_form_one_operation_per_partition() -> None:
 
 async def test_later_item_does_not_overtake_ack() -> None:
     node, [client] = connect_clients(1)
-    client.say(ack(1, 4))
-    client.say({"op": "nack", "cid": 2, "message_id": fake_id(1, 4)})
+    client.submit(ack(1, 4))
+    client.submit({"op": "nack", "cid": 2, "message_id": fake_id(1, 4)})
     await until(lambda: len(client.received) == 2)
     assert [type(operation) for operation in node.operations] == [Settle, Nack]
 

@@ -62,7 +62,7 @@ class FakeCore:
         self.batches.append(len(drafts))
         return Accepted(64, first, Effects())
 
-    def together(self) -> AbstractContextManager[None]:
+    def batching(self) -> AbstractContextManager[None]:
         return nullcontext()
 
 

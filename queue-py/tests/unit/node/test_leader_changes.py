@@ -104,7 +104,7 @@ class FakeReplicator:
 class FakeTransport:
     """A peer transport that sends nothing."""
 
-    together = staticmethod(nullcontext)
+    batching = staticmethod(nullcontext)
 
 
 @pytest_asyncio.fixture
