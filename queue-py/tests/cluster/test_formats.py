@@ -23,9 +23,8 @@ import msgspec
 import pytest
 
 from message_queue.storage.recovery import recover
+from queue_support.nodes import queue_cluster
 from testkit.cluster import HttpClient, Reply
-
-from .nodes import queue_cluster
 
 pytestmark = pytest.mark.cluster
 FIXTURES = Path(__file__).parents[1] / "fixtures"

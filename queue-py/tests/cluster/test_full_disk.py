@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.placement.ring import HashRing, partition_of
+from queue_support.nodes import queue_cluster, until
 from testkit.cluster import Reply
-
-from .nodes import queue_cluster, until
 
 pytestmark = pytest.mark.cluster
 

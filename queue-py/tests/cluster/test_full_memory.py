@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from message_queue.core.delivery.partition_queues import ENTRY_BYTES
+from message_queue.core.delivery.queue_table import ENTRY_BYTES
+from queue_support.nodes import MAIN, owner_of, queue_cluster, until
 from testkit.cluster import HttpClient, Reply
-
-from .nodes import MAIN, owner_of, queue_cluster, until
 
 pytestmark = pytest.mark.cluster
 

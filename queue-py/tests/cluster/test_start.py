@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from queue_support.nodes import queue_cluster, until
 from testkit.cluster import HttpClient, Reply
-
-from .nodes import queue_cluster, until
 
 pytestmark = pytest.mark.cluster
 
