@@ -1,4 +1,4 @@
-"""What people see at `/`, in a real browser: any node's page shows the whole cluster."""
+"""Browser tests of the dashboard, which shows the whole cluster from any node."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
     await expect(page.get_by_role("heading", name="mail")).to_be_focused()
     await page.get_by_role("button", name="Dead letters 1").click()
     row = page.get_by_role("table", name="messages").locator("tbody tr")
-    await expect(row).to_contain_text('{"to":"<b>ann</b>"}')  # a body is text, whatever is in it
+    await expect(row).to_contain_text('{"to":"<b>ann</b>"}')  # HTML in a body is shown as text.
     await expect(row).to_contain_text("Delivered once, never acknowledged")
 
     await page.get_by_role("button", name="Redrive…").click()
@@ -77,7 +77,7 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
     await page.get_by_role("button", name="Send…").click()
     await page.get_by_label("Body").fill(NUMBERS)
     await page.get_by_role("button", name="Send", exact=True).click()
-    await expect(row).to_contain_text(NUMBERS)  # not rounded, on either way
+    await expect(row).to_contain_text(NUMBERS)  # Neither sending nor displaying rounds the numbers.
 
     await page.get_by_role("button", name="Purge…").click()
     await page.get_by_role("button", name="Cancel").click()
@@ -107,13 +107,13 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
     rows = page.get_by_role("table", name="queues").locator("tbody tr")
     await expect(rows).to_have_count(100)
     await expect(rows.first).to_contain_text("tenant/077")
-    history = rows.first.get_by_role("img", include_hidden=True)  # a phone has no room for it
+    history = rows.first.get_by_role("img", include_hidden=True)  # Hidden on a phone.
     await expect(history).to_have_attribute("aria-label", re.compile("tenant/077: now 101"))
     await expect(page.get_by_text("The first 100 of")).to_be_visible()
     await page.get_by_role("searchbox", name="Search queues").fill("tenant/119")
     await expect(rows).to_have_count(1)
     await page.get_by_role("searchbox", name="Search queues").fill("")
-    await page.get_by_role("button", name="Queue", exact=True).click()  # by name
+    await page.get_by_role("button", name="Queue", exact=True).click()  # Sort by name.
     await expect(rows.filter(has_text="tenant/").first).to_contain_text("tenant/000")
     assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
     await page.get_by_role("button", name="Oldest").click()
@@ -145,7 +145,7 @@ async def test_queues_are_asked_for_only_when_something_has_happened_on_some_nod
     page = await visitor.open(cluster.url(1, f"/#{queue}"))
     await expect(page.get_by_role("button", name="Ready 1")).to_be_visible()
     await wait_until_idle(page, "/queues", poll_path="/nodes")
-    # The end of a delay is nobody's request.
+    # An expiring delay is a change too, although no request causes it.
     await post_with_retry(cluster, 0, "/produce", {"queue": queue, "body": 2, "delay_ms": 1500})
     await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
     await page.get_by_role("link", name="All queues").click()
@@ -173,7 +173,7 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
             for n in names:
                 message = {"queue": f"many/{n:04}", "body": n, "dedupe_id": dedupe_id}
                 reply = await client.post("/produce", message)
-                while not isinstance(reply, Reply) or reply.status == 503:  # a slow disk
+                while not isinstance(reply, Reply) or reply.status == 503:  # The disk may be slow.
                     assert alone.nodes[0].running
                     reply = await client.post("/produce", message)
                 assert reply.status in (200, 201), reply
@@ -194,15 +194,15 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
         await expect(page.locator(".told.bad")).to_contain_text("Insufficient permissions")
 
         visitor.expect_error("net::ERR_")
-        visitor.expect_error("503")  # while the node reads its log
+        visitor.expect_error("503")  # Returned while the node recovers.
         state = page.get_by_role("banner").get_by_role("status")
         alone.kill(0)
         await expect(state).to_contain_text("Connection lost")
         await alone.start_all()
         await fill(range(9876, 9877), "second")
-        await expect(state).to_have_text("Live")  # with the token it had
+        await expect(state).to_have_text("Live")  # The dashboard reuses its token.
         await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
-        await visitor.close()  # before the node does
+        await visitor.close()  # Close the page before the node stops.
 
 
 async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Cluster) -> None:
@@ -214,7 +214,7 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
     drawn = page.locator("svg.ring")
     await expect(drawn.locator("g")).to_have_count(len((await get_ring(cluster, 1))["partitions"]))
     await expect(drawn.get_by_text("led by node3")).to_have_count(0)
-    # It is let in before it runs, so the change lasts until the page has shown it.
+    # Admit the node before starting it, so that the change lasts until the dashboard shows it.
     addr = cluster.url(INITIAL_NODES, "/").split("/")[2]
     async with cluster.client(0) as client:
         admitted = await client.post("/admin/join", {"addr": addr})

@@ -1,4 +1,4 @@
-"""What is deep in line, many letters, and what a start makes of it: real nodes, little memory."""
+"""Tests of deep queues and large redrives across restarts and failovers, on real nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 
 
 async def ask(client: HttpClient, method: str, path: str, body: object = None) -> Reply:
-    """An answer that says something for certain; tried again while a partition changes hands."""
+    """Send a request, and retry it after 503, 429 or a connection error."""
     give_up = time.monotonic() + 20
     while True:
         reply = await (client.get(path) if method == "GET" else client.post(path, body))
@@ -40,8 +40,7 @@ def number_of(message: dict[str, str]) -> int:
 async def test_messages_beyond_the_memory_keep_their_order_through_a_power_cut(
     tmp_path: Path,
 ) -> None:
-    """One megabyte of memory, five of messages, with headers, a purge and an early ack among
-    them; the next life begins with a snapshot."""
+    """The nodes have 1 MB of memory for 5 MB of messages, and restart from a snapshot."""
     flags = ("--memory_bytes=1000000", "--segment_bytes=1000000")
     async with queue_cluster(tmp_path, flags=flags) as cluster:
         async with cluster.client(0) as client:
@@ -56,7 +55,7 @@ async def test_messages_beyond_the_memory_keep_their_order_through_a_power_cut(
                     client, "POST", "/produce", {"queue": "deep", "messages": messages}
                 )
                 assert made.status == 201, made
-            # One from the depth is acked by name, another made to wait, without being delivered.
+            # Ack one message deep in the queue and delay another, although neither was delivered.
             ids = made.json["ids"]
             assert (await ask(client, "POST", "/ack", {"message_id": ids[0]})).status == 200
             late = {"message_id": ids[1], "delay_ms": 3_600_000}
@@ -76,7 +75,7 @@ async def test_messages_beyond_the_memory_keep_their_order_through_a_power_cut(
                 seen += [number_of(m) for m in got]
                 ids = [m["id"] for m in got]
                 assert (await ask(client, "POST", "/ack", {"message_ids": ids})).status == 200
-        # A delay that nobody stored ends with the power; the ack does not.
+        # The nack's delay is not durable and ends with the power cut. The ack is durable.
         assert seen == [n for n in range(2501) if n != 2001]
 
 
@@ -96,7 +95,7 @@ async def test_a_redrive_of_thousands_goes_on_under_the_next_owner_without_a_dup
         async def all_dead() -> bool:
             return (await ask(client, "GET", "/queues/sick")).json["dead"] == count  # type: ignore[no-any-return]
 
-        await until("all are dead letters", all_dead)
+        await until("all messages are dead letters", all_dead)
         peek = (await ask(client, "GET", "/queues/sick.dead/peek?max=1")).json["messages"][0]
         assert (peek["source"], peek["reason"]) == ("sick", "max_deliveries")
         settings = {"max_deliveries": 5, "visibility_ms": 600_000}
@@ -109,18 +108,18 @@ async def test_a_redrive_of_thousands_goes_on_under_the_next_owner_without_a_dup
             async def some_are_back() -> bool:
                 return (await ask(other, "GET", "/queues/sick")).json["ready"] > 0  # type: ignore[no-any-return]
 
-            await until("the first letters are back", some_are_back)
+            await until("the redrive has started", some_are_back)
             cluster.nodes[owner].kill()
             await running
             third.close()
-            await until("all are back", lambda: _is_back(other, count))
+            await until("the redrive has finished", lambda: _is_back(other, count))
             seen: list[int] = []
             while len(seen) < count:
                 reply = await ask(other, "GET", "/consume?queue=sick&max=1000&wait_ms=5000")
                 assert reply.status == 200, f"{len(seen)} of {count}"
                 seen += [number_of(m) for m in reply.json["messages"]]
             assert sorted(seen) == list(range(count))
-            # It is over: the next one finds nothing, and is not refused.
+            # The redrive has ended, so a new one is accepted and finds nothing.
             again = await ask(other, "POST", "/queues/sick/redrive", {})
             assert (again.status, again.json["messages"]) == (200, 0)
 

@@ -1,4 +1,4 @@
-"""What survives what: real processes, killed, paused, cut off and robbed of their disks."""
+"""Fault tests with real processes: kills, pauses, partitions, lost disks and corruption."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_a_power_cut_of_all_nodes_loses_nothing_and_resurrects_nothing(
         stored: list[str] = []
 
         async def pipeliner(number: int) -> None:
-            """Writes twenty at once; notes those that were answered."""
+            """Pipeline twenty produces at a time, and record the IDs that are confirmed."""
             client = await Pipeline.open(cluster, number)
             with suppress(OSError, EOFError):
                 while not stop.is_set():
@@ -63,7 +63,7 @@ async def test_a_power_cut_of_all_nodes_loses_nothing_and_resurrects_nothing(
         work = [asyncio.create_task(producer(n)) for n in range(4)]
         work += [asyncio.create_task(consumer(n)) for n in range(2)]
         work += [asyncio.create_task(pipeliner(n)) for n in range(2)]
-        await until("a few hundred operations", lambda: at_least(history, 300))
+        await until("300 operations have succeeded", lambda: at_least(history, 300))
         cluster.power_cut()
         stop.set()
         await asyncio.gather(*work)
@@ -75,7 +75,7 @@ async def test_a_power_cut_of_all_nodes_loses_nothing_and_resurrects_nothing(
 
 
 async def waits_for(cluster: Cluster, index: int, queue: str) -> str:
-    """One long poll; the id of what it brings."""
+    """Wait for one message and return its ID."""
     async with cluster.client(index) as client:
         reply = await client.get(f"/consume?queue={queue}&wait_ms=20000", timeout_s=25)
     assert isinstance(reply, Reply), reply
@@ -89,8 +89,11 @@ async def at_least(history: History, count: int) -> bool:
 
 
 async def end_leases(cluster: Cluster, history: History, queue: str) -> None:
-    """Judge: leases do not outlive the owner's epoch by more than they were passed on, so all that
-    is stored is ready within a lease; here it is acked instead of waited for."""
+    """Check the history against the messages that the queue still holds.
+
+    Messages that were delivered but not acked count as stored, so that the check does not have to
+    wait for their leases to expire.
+    """
     async with cluster.client(0) as client:
         shown = await client.get(f"/queues/{queue}")
     assert isinstance(shown, Reply)
@@ -101,12 +104,12 @@ async def end_leases(cluster: Cluster, history: History, queue: str) -> None:
         history, leftovers=left | in_flight, causes={total_queue.OWNER, total_queue.LEASE}
     )
     verdict.require()
-    # Nothing is hidden: what is stored is what could be leased now, and what was leased before.
+    # Every stored message is either ready now or was leased earlier.
     assert len(left) <= stored <= len(left | in_flight)
 
 
 def delivered_not_acked(history: History, queue: str) -> set[str]:
-    """Messages whose lease may still run: handed out, and no ack succeeded."""
+    """Return the IDs of the messages that may still be leased."""
     acked = {o.argument for o in history if o.kind == "ack" and o.status == "ok"}
     delivered = {
         message["id"]
@@ -144,9 +147,9 @@ async def test_killing_the_owner_under_load_loses_nothing_and_leaves_nobody_wait
 
         work = [asyncio.create_task(producer(n)) for n in range(4)]
         work.append(asyncio.create_task(consumer()))
-        await until("load", lambda: at_least(history, 200))
-        # In the same partition: one who waits, at another node, for what was put off under the
-        # owner that dies now.
+        await until("the load is running", lambda: at_least(history, 200))
+        # Also start a long poll through another node, for a delayed message in the same partition.
+        # It must survive the owner's failure.
         quiet = next(
             name for n in range(10_000) if partition_of(name := f"q{n}") == partition_of("load")
         )
@@ -162,7 +165,7 @@ async def test_killing_the_owner_under_load_loses_nothing_and_leaves_nobody_wait
                 figures = await client.get(f"/queues/{quiet}")
             return isinstance(figures, Reply) and figures.json["waiting_consumers"] == 1
 
-        await until("the poll has come to the owner", stands_in_line)
+        await until("the long poll has reached the owner", stands_in_line)
         cluster.kill(owner)
         killed = time.monotonic()
         probe = Recorder(cluster, history, "probe", others[0])
@@ -171,15 +174,15 @@ async def test_killing_the_owner_under_load_loses_nothing_and_leaves_nobody_wait
         async def taken_over() -> bool:
             return is_stored(await probe.produce("load", f"probe/{next(probes)}"))
 
-        await until("another owner", taken_over)
+        await until("a new owner has taken over", taken_over)
         outage_s = time.monotonic() - killed
         done = sum(o.status == "ok" for o in history)
-        await until("load goes on", lambda: at_least(history, done + 100))
+        await until("the load has resumed", lambda: at_least(history, done + 100))
         assert await waiting == put_off.json["id"]
         stop.set()
         await asyncio.gather(*work)
         probe.close()
-        assert outage_s < 10, "the contract says 2 s on an idle machine"
+        assert outage_s < 10, "the guarantee is 2 s on an idle machine"
         await cluster.start_all()
         await end_leases(cluster, history, "load")
 
@@ -200,7 +203,7 @@ async def test_an_owner_cut_off_from_both_replicas_refuses_and_the_others_take_o
             assert isinstance(refused, Reply)
             assert refused.status == 503
             assert "definite" in refused.json
-            assert time.monotonic() - began < 5, "the contract says 2 s on an idle machine"
+            assert time.monotonic() - began < 5, "the guarantee is 2 s on an idle machine"
 
             async def served() -> bool:
                 reply = await outside.post("/produce", {"queue": "split", "body": "after"})
@@ -216,13 +219,14 @@ async def test_an_owner_cut_off_from_both_replicas_refuses_and_the_others_take_o
                 reply = await inside.get("/readyz")
                 return isinstance(reply, Reply) and reply.status == 200
 
-            await until("the cut-off node is back", whole)
+            await until("the isolated node is ready again", whole)
             seen = await inside.get("/queues/split/peek?max=100")
             assert isinstance(seen, Reply)
             bodies = [m["body"] for m in seen.json["messages"]]
             assert bodies[0] == "before"
             assert "after" in bodies
-            # A produce with an unknown outcome may have been stored; a definite refusal may not.
+            # A produce with an unknown outcome may be stored, but a definitely rejected one must
+            # not be.
             if refused.json["definite"]:
                 assert "lost side" not in bodies
 
@@ -241,13 +245,13 @@ async def test_a_paused_owner_that_wakes_up_serves_nothing_old(tmp_path: Path) -
                 ack = await client.post("/ack", {"message_id": name})
                 return isinstance(ack, Reply) and ack.status == 200
 
-            await until("another owner takes the ack", acked)
+            await until("a new owner accepts the ack", acked)
             async with cluster.client(owner) as sleeper:
                 asked = asyncio.create_task(sleeper.get("/consume?queue=pause"))
                 await asyncio.sleep(0.1)
                 cluster.resume(owner)
                 answer = await asked
-                # Acked is acked, whoever is asked and however long it slept.
+                # The acked message must stay gone, even on the node that missed the ack.
                 if isinstance(answer, Reply):
                     assert answer.status in (204, 503)
                 for _ in range(5):
@@ -278,7 +282,7 @@ async def test_a_node_that_lost_its_disk_is_filled_again_before_it_counts(tmp_pa
             return reply.json["storage"]["stored_records"] >= 20
 
         await until("the wiped node has copies", filled)
-        # Now the first two lose theirs, one after the other: the third has kept everything.
+        # Restart the other two nodes in turn. The recovered node must still have every message.
         for index in (0, 1):
             cluster.kill(index)
             await end_of_absence(cluster, index)
@@ -324,8 +328,8 @@ async def test_a_flipped_bit_is_reported_quarantined_and_healed_from_the_peers(
             assert isinstance(reply, Reply)
             return reply.json["storage"]["stored_records"] == 40
 
-        await until("the node has everything again", whole)
-        # The healed node now serves all of it with a peer that has nothing of its own.
+        await until("the node has all records again", whole)
+        # Wipe a peer, so that the cluster depends on the repaired copy.
         cluster.kill(0)
         shutil.rmtree(cluster.views[0].data_dir)
         await end_of_absence(cluster, 0)
@@ -350,7 +354,7 @@ async def test_a_stop_hands_over_without_loss_or_duplicate(tmp_path: Path) -> No
             leased = reply.json["messages"]
             assert await cluster.nodes[owner].terminate() == 0
             again = await leftovers(cluster, "handover", via=other)
-            # What is leased stays leased at the new owner, and its receipts are good.
+            # The new owner keeps the leases, and accepts their receipts.
             assert again == set(produced[5:])
             for message in leased:
                 body = {"message_id": message["id"], "receipt": message["receipt"]}

@@ -1,16 +1,18 @@
-"""What earlier versions of the queue stored opens today, whole.
+"""Tests that data directories written by earlier versions can still be read completely.
 
 `fixtures/format_COMMIT.tar.xz` holds the data directories of three nodes that ran that commit with
-`--segment_bytes=65536`: settings changed twice, priorities, headers, groups, dedupe ids, dead
-letters and a redrive, leases, acks in the middle of batches, a purge, a deleted queue, 2,400
-messages that passed through (so segments were compacted), an orderly stop, a start, more of the
-same, then kill -9 of all. node0 writes a snapshot of its index from 50 records on instead of 20,000
-(`compaction.TAIL_COST`). The nodes' reserve files are left out. `stored.json` is what that same
-commit delivered from a copy of them.
+`--segment_bytes=65536`. The workload changed settings twice, and used priorities, headers, groups,
+deduplication IDs, dead letters, a redrive, leases, acks in the middle of batches, a purge and a
+deleted queue. It passed 2,400 messages through a queue, so that segments were compacted. The nodes
+were then stopped cleanly, restarted, given more of the same work, and killed with SIGKILL.
 
-fe99f0f is the first format, with delays and lifetimes of years. Since 17510b4 the log and the
-snapshot keep a node's clocks beside cluster time: nothing in there waits for a moment, for it would
-have come.
+node0 was modified to write an index snapshot after 50 records instead of 20,000. The disk reserve
+files are omitted. `stored.json` lists what the same commit delivered from a copy of the
+directories.
+
+fe99f0f is the first format. Its fixture has delays and TTLs of several years. Since 17510b4, the
+log and the snapshot also store a node's clocks, so that downtime counts. That fixture has no delays
+or TTLs, because they would expire as it ages.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ async def test_all_that_an_earlier_version_stored_is_found(tmp_path: Path, commi
 
 
 async def taken(client: HttpClient, queue: str) -> list[dict[str, Any]]:
-    """All that is ready, in order; acked, so that groups go on."""
+    """Return all ready messages in order. Ack them, so that their groups advance."""
     found: list[dict[str, Any]] = []
     while messages := (await answer(client, "GET", f"/consume?queue={queue}&max=1000"))["messages"]:
         found += messages

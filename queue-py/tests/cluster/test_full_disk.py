@@ -1,4 +1,4 @@
-"""An owner whose disk is full: new messages are refused, acks go on, and then it recovers."""
+"""A test of an owner with a full disk, which rejects new messages, accepts acks, and recovers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
 
 
 def queue_owned_by(node: int) -> str:
-    """A queue whose best owner is the node at this position."""
+    """Return the name of a queue whose preferred owner is the node at this position."""
     ring = HashRing(range(3), 128, 3)
     names = (f"full{n}" for n in range(1000))
     return next(q for q in names if ring.preference[partition_of(q)][0] == node)
@@ -30,7 +30,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     directory.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=16m", "queue-test", str(directory)]
     if sys.platform != "linux" or subprocess.run(command, capture_output=True).returncode:
-        pytest.skip("needs Linux and the right to mount a tmpfs")
+        pytest.skip("needs Linux and permission to mount a tmpfs")
     try:
         yield directory
     finally:
@@ -53,14 +53,14 @@ async def test_a_full_disk_refuses_messages_takes_acks_and_recovers(
                 if reply.status == 507:
                     refused = reply
                     break
-                # A busy machine may be too slow for one (503), and has room for the next.
+                # A busy machine may time out with 503 before the disk is full.
                 assert reply.status in (201, 503), reply
                 if reply.status == 201:
                     ids.append(reply.json["id"])
             assert refused is not None, "16 MiB cannot hold 40 MB"
             assert refused.json == {"error": "Disk full", "definite": True}
             assert "retry-after" in refused.headers
-            # Everything that was answered with 201 is there, and can be acked: that frees space.
+            # Every confirmed message can still be consumed and acked, which frees space.
             seen: set[str] = set()
             while True:
                 reply = await client.get(f"/consume?queue={queue}&max=5")
@@ -78,10 +78,11 @@ async def test_a_full_disk_refuses_messages_takes_acks_and_recovers(
                 reply = await client.post("/produce", {"queue": queue, "body": "after"})
                 return isinstance(reply, Reply) and reply.status == 201
 
-            await until("the node takes messages again", recovered)
+            await until("the node accepts messages again", recovered)
         assert cluster.nodes[0].running
         cluster.power_cut()
-        with pytest.raises(OSError, match="No space"):  # a node starts on a full disk, too
+        # Fill the disk to check that the node still starts.
+        with pytest.raises(OSError, match="No space"):
             (small_disk / "filler").write_bytes(bytes(16 << 20))
         await cluster.start_all()
         async with cluster.client(0) as client:
@@ -91,6 +92,6 @@ async def test_a_full_disk_refuses_messages_takes_acks_and_recovers(
 
 
 async def owned_by_first(client: object, queue: str) -> bool:
-    """Node 0 answers for the queue itself."""
+    """Return whether the client's node serves the queue without forwarding."""
     reply = await client.get(f"/consume?queue={queue}&forward=false")  # type: ignore[attr-defined]
     return isinstance(reply, Reply) and reply.status == 204

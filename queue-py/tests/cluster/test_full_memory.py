@@ -1,4 +1,4 @@
-"""An owner whose memory is full: new messages wait, all else goes on, and then it recovers."""
+"""A test of an owner with full memory, which rejects only new messages and then recovers."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ pytestmark = pytest.mark.cluster
 SMALL = f"""
 import sys
 sys.path.insert(0, {str(MAIN.parent)!r})
-from message_queue import memory, server
-memory.METADATA_LEAST = 1 << 20  # 256 MiB are more than a test should fill
+from message_queue import server
+from message_queue.node import memory_budget
+memory_budget.MIN_METADATA_BYTES = 1 << 20  # Filling the default 256 MiB would take too long.
 sys.exit(server.main(sys.argv[1:]))
 """
 AT_ONCE = 500
@@ -29,7 +30,7 @@ async def post(client: HttpClient, path: str, body: object) -> Reply:
 
 
 async def test_a_full_memory_puts_new_messages_off_takes_acks_and_recovers(tmp_path: Path) -> None:
-    """Filled with what cannot leave it: delayed, grouped, mortal and leased messages."""
+    """Fill the memory with state that cannot be evicted: delays, groups, TTLs and leases."""
     flags = ("--memory_bytes=500000",)
     async with queue_cluster(tmp_path, flags=flags, main=("-c", SMALL)) as cluster:
         owner = await owner_of(cluster, "full")
@@ -49,16 +50,16 @@ async def test_a_full_memory_puts_new_messages_off_takes_acks_and_recovers(tmp_p
                 taken = await client.get("/consume?queue=full&max=100")
                 assert isinstance(taken, Reply)
                 leased += taken.json["messages"] if taken.status == 200 else []
-            assert refused is not None, f"{len(stored)} messages in play fit into 1.5 MB"
+            assert refused is not None, f"{len(stored)} active messages should not fit in 1.5 MB"
             assert int(refused.headers["retry-after"]) > 0
             assert refused.json["error"] == "Node's memory is full of messages"
             status = (await client.get("/status")).json  # type: ignore[union-attr]
-            # The node looks at its memory ten times a second: some batches more may have come.
+            # The node measures its memory ten times per second, so a few more batches can get in.
             assert status["message_memory_bytes"] < 1_500_000 + 16 * AT_ONCE * ENTRY_BYTES
             again = await post(other, "/produce", {"queue": "full", "body": "through another node"})
             assert (again.status, "retry-after" in again.headers) == (429, True)
 
-            # What is there goes on: settled, put back, kept longer, settled with a fetch.
+            # Ack, nack, extend, and ack with `next` all still work.
             one, two, three = leased[:3]
             named = {"message_id": one["id"], "receipt": one["receipt"]}
             assert (await post(client, "/ack", named)).status == 200
@@ -78,4 +79,4 @@ async def test_a_full_memory_puts_new_messages_off_takes_acks_and_recovers(tmp_p
                 reply = await post(other, "/produce", {"queue": "full", "body": "after"})
                 return reply.status == 201
 
-            await until("the node takes messages again", recovered)
+            await until("the node accepts messages again", recovered)

@@ -1,5 +1,6 @@
-"""The HTTP table of queue.md, row by row and sentence by sentence, as an outsider reads it: three
-real nodes and HTTP. ``test_walkthrough.py`` has the way through; faults are in ``test_faults.py``.
+"""Black-box tests of the behavior described in docs/http.md, against three real nodes.
+
+See `test_walkthrough.py` for end-to-end flows and `test_faults.py` for failures.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ HALF_A_DAY_MS = 12 * 3600 * 1000
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with queue_cluster(tmp_path_factory.mktemp("page")) as cluster:
+    async with queue_cluster(tmp_path_factory.mktemp("http")) as cluster:
         yield cluster
 
 
@@ -35,7 +36,6 @@ async def client(cluster: Cluster) -> AsyncIterator[HttpClient]:
 
 
 async def take(client: HttpClient, queue: str, **query: Any) -> Any:
-    """One message."""
     asked = "".join(f"&{key}={value}" for key, value in query.items())
     reply = await get(client, f"/consume?queue={queue}{asked}")
     assert reply.status == 200, reply
@@ -164,7 +164,8 @@ async def test_an_unknown_queue_is_empty_and_a_long_poll_waits_for_it(
     cluster: Cluster, client: HttpClient
 ) -> None:
     assert (await get(client, "/consume?queue=unheard")).status == 204
-    assert (await get(client, "/queues/unheard")).status == 404  # asking made none
+    # Consuming did not create the queue.
+    assert (await get(client, "/queues/unheard")).status == 404
     async with cluster.client(2) as other:
         poll = asyncio.create_task(get(other, "/consume?queue=unheard&wait_ms=20000"))
         await asyncio.sleep(0.1)
@@ -245,7 +246,7 @@ async def test_a_lease_is_extended_to_twelve_hours_in_total_and_no_longer(
     assert (reply.status, reply.json["field"]) == (400, "visibility_ms")
     reply = await post(client, "/extend", {**body, "visibility_ms": HALF_A_DAY_MS - 600_000})
     assert reply.status == 200
-    # Counted from the delivery: what has gone by meanwhile is not to be had again.
+    # The limit is counted from the delivery, so elapsed time is deducted.
     await asyncio.sleep(0.05)
     reply = await post(client, "/extend", {**body, "visibility_ms": HALF_A_DAY_MS})
     assert reply.status == 400, reply
@@ -261,7 +262,7 @@ async def test_an_ack_with_next_settles_and_then_fetches_like_consume(
     ack = {"message_id": first["id"], "receipt": first["receipt"]}
     reply = await post(client, "/ack", {**ack, "next": {"queue": "and-next", "max": 2}})
     assert [m["body"] for m in reply.json["messages"]] == [1, 2]
-    # What was not settled fetches nothing.
+    # A failed ack does not consume.
     never = {"message_id": "0-1-1-0000", "next": {"queue": "and-next"}}
     assert (await post(client, "/ack", never)).status == 404
     poll = {**ack, "next": {"queue": "and-next", "wait_ms": 20_000, "visibility_ms": 60_000}}
@@ -274,7 +275,9 @@ async def test_an_ack_with_next_settles_and_then_fetches_like_consume(
         body = {**held, "next": {"queue": "and-next", **wrong}}
         reply = await post(client, "/ack", body)
         assert (reply.status, reply.json["field"]) == (400, f"next.{next(iter(wrong))}")
-    assert (await take(client, "and-next"))["id"] == held["message_id"], "400 changes nothing"
+    assert (await take(client, "and-next"))["id"] == held["message_id"], (
+        "a 400 response changes nothing"
+    )
 
 
 async def test_a_receipt_that_was_never_given_settles_nothing(client: HttpClient) -> None:
@@ -288,7 +291,9 @@ async def test_a_receipt_that_was_never_given_settles_nothing(client: HttpClient
         reply = await post(client, "/ack", {"message_id": name, "receipt": receipt})
         assert (reply.status, reply.json["field"]) == (400, "receipt")
     assert await settle(client, name, given) == 200
-    assert await settle(client, name, "whatever") == 200, "it is gone, and stays so"
+    assert await settle(client, name, "whatever") == 200, (
+        "any receipt is accepted for a removed message"
+    )
 
 
 async def test_a_full_queue_takes_a_retry_of_what_filled_it(client: HttpClient) -> None:
@@ -301,7 +306,7 @@ async def test_a_full_queue_takes_a_retry_of_what_filled_it(client: HttpClient) 
     assert (await post(client, "/produce", {**fields, "dedupe_id": "two"})).status == 429
 
 
-# --- queues ---------------------------------------------------------------------------------------
+# --- Queues ---------------------------------------------------------------------------------------
 
 
 async def test_a_queue_shows_its_figures_owner_replicas_and_settings(
@@ -347,7 +352,8 @@ async def test_a_purge_takes_what_is_in_flight_or_delayed_and_forgets_dedupe_ids
     shown = (await get(client, "/queues/purge")).json
     assert (shown["ready"], shown["in_flight"], shown["delayed"]) == (0, 0, 0)
     assert await settle(client, leased["id"], leased["receipt"]) == 200
-    again = await produce(client, "purge", 3, dedupe_id="d")  # 201: a new message
+    # Returns 201, so this is a new message.
+    again = await produce(client, "purge", 3, dedupe_id="d")
     assert again != first
     assert (await take(client, "purge"))["body"] == 3
 
@@ -376,7 +382,7 @@ async def test_dead_letters_bear_their_source_and_one_redrive_runs_at_a_time(
     batch = {"queue": "work", "messages": [{"body": n, "headers": {"n": n}} for n in range(300)]}
     ids = (await post(client, "/produce", batch)).json["ids"]
     assert len((await get(client, "/consume?queue=work&max=1000")).json["messages"]) == 300
-    await until("all are dead", lambda: ready_is(client, "work.dead", 300))
+    await until("all messages are dead letters", lambda: ready_is(client, "work.dead", 300))
     letters = (await get(client, "/queues/work.dead/peek?max=1000")).json["messages"]
     assert sorted(letter["source_id"] for letter in letters) == sorted(ids)
     assert {(letter["source"], letter["reason"]) for letter in letters} == {
@@ -389,7 +395,7 @@ async def test_dead_letters_bear_their_source_and_one_redrive_runs_at_a_time(
     assert (unknown.status, unknown.json["field"]) == (400, "most")
     some = await post(client, "/queues/work/redrive", {"max": 3})
     assert (some.status, some.json["messages"]) == (200, 3)
-    await until("three are back", lambda: ready_is(client, "work", 3))
+    await until("three messages are redriven", lambda: ready_is(client, "work", 3))
 
     owner = await owner_of(cluster, "work.dead")
     others = [cluster.client(owner) for _ in range(6)]
@@ -399,7 +405,7 @@ async def test_dead_letters_bear_their_source_and_one_redrive_runs_at_a_time(
     statuses = sorted(reply.status for reply in replies)
     assert statuses[0] == 200
     assert statuses[-1] == 409
-    await until("all are back", lambda: ready_is(client, "work", 300))
+    await until("all messages are redriven", lambda: ready_is(client, "work", 300))
     assert (await get(client, "/consume?queue=work.dead")).status == 204
 
 
@@ -411,7 +417,7 @@ async def test_letters_are_sent_back_by_the_name_of_their_queue_whatever_it_is_c
     for name in ids:
         await take(client, "mill")
         assert (await post(client, "/nack", {"message_id": name})).status == 200
-    await until("all are dead", lambda: ready_is(client, "morgue", 3))
+    await until("all messages are dead letters", lambda: ready_is(client, "morgue", 3))
     none = await post(client, "/queues/unrelated/redrive", {})
     assert (none.status, none.json["messages"]) == (200, 0)
     for where, most in (("morgue", 1), ("mill", 2)):
@@ -420,7 +426,7 @@ async def test_letters_are_sent_back_by_the_name_of_their_queue_whatever_it_is_c
     assert [(await take(client, "mill"))["body"] for _ in range(3)] == [0, 1, 2]
 
 
-# --- who answers ----------------------------------------------------------------------------------
+# --- Routing and cluster information --------------------------------------------------------------
 
 
 async def test_whoever_is_not_the_owner_says_so_when_told_not_to_forward(
@@ -472,6 +478,6 @@ async def test_a_waiting_consumer_of_a_configured_queue_is_shown(
     await put(client, "/queues/patience", {"visibility_ms": 30_000})
     async with cluster.client(0) as other:
         poll = asyncio.create_task(get(other, "/consume?queue=patience&wait_ms=20000"))
-        await until("it waits", lambda: has_waiting_consumer(client, "patience"))
+        await until("the consumer is waiting", lambda: has_waiting_consumer(client, "patience"))
         await produce(client, "patience", 1)
         assert (await poll).status == 200

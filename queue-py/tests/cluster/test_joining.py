@@ -1,4 +1,4 @@
-"""A fourth node comes and another goes, while clients work: real processes, and a judge."""
+"""Tests of nodes joining and leaving under load, with real processes and the history checker."""
 
 from __future__ import annotations
 
@@ -30,10 +30,12 @@ QUEUES = tuple(f"jobs{n}" for n in range(10))
 
 
 class Load:
-    """Clients that keep to the nodes they are told."""
+    """Producers and consumers that use the nodes in `targets`.
+
+    `planned` means that no node fails, so every ack must succeed.
+    """
 
     def __init__(self, cluster: Cluster, *, planned: bool = True) -> None:
-        """``planned``: nothing fails, so no delivery is lost to its consumer."""
         self.cluster = cluster
         self.planned = planned
         self.history = History()
@@ -54,13 +56,13 @@ class Load:
         await asyncio.gather(*self._work)
 
     async def some(self) -> None:
-        """A few dozen more operations."""
+        """Wait until 40 more operations have started."""
         wanted = len(self.history) + 40
 
         async def enough() -> bool:
             return len(self.history) >= wanted
 
-        await until("clients go on", enough)
+        await until("the clients have made progress", enough)
 
     def _turns(self, seed: int) -> Iterator[tuple[str, random.Random]]:
         rng = random.Random(seed)
@@ -80,18 +82,18 @@ class Load:
         for queue, rng in self._turns(100 + number):
             recorder.target = rng.choice(self.targets)
             messages = await recorder.consume(queue, 5, wait_ms=rng.choice((0, 50)))
-            # Long enough for an owner to change between delivery and ack.
+            # Wait long enough for the owner to change between the delivery and the ack.
             await asyncio.sleep(rng.uniform(0, 0.2))
             for message in messages:
                 done = await recorder.ack(queue, message)
-                assert done or not self.planned, "its lease did not survive the move"
+                assert done or not self.planned, "the lease did not survive the move"
         recorder.close()
 
     async def judge(self, ask_index: int) -> Verdict:
         left: set[str] = set()
         for queue in QUEUES:
             left |= await leftovers(self.cluster, queue, ask_index)
-        # Where no owner is lost, that is no excuse for a second delivery.
+        # In a planned change, a new owner does not justify a duplicate delivery.
         causes = {total_queue.LEASE} if self.planned else {total_queue.LEASE, total_queue.OWNER}
         return total_queue.check(
             self.history, leftovers=left, exclusive=self.planned, causes=causes
@@ -110,7 +112,7 @@ async def test_a_node_joins_and_another_leaves_without_a_loss_or_a_duplicate(
             await cluster.ready(3)
             after = await wait_for_preferred_owners(cluster, 0)
             moved = sum(before[p] != after[p] for p in before)
-            assert 0 < moved <= 32, f"{moved} of 64 owners changed; about 16 should"
+            assert 0 < moved <= 32, f"{moved} of 64 owners changed, expected about 16"
             load.targets = [0, 1, 2, 3]
             await load.some()
 
@@ -134,23 +136,23 @@ async def test_a_node_joins_and_another_leaves_without_a_loss_or_a_duplicate(
         print(verdict)
         verdict.require()
         doubts = [o for o in load.history if o.status == "unknown"]
-        assert not doubts, f"a planned move left clients in doubt: {doubts[:3]}"
+        assert not doubts, f"a planned change caused unknown outcomes: {doubts[:3]}"
         assert verdict.counts["duplicates"] == 0, verdict
         for index in (1, 2, 3):
             assert await cluster.nodes[index].terminate() == 0
-    # All start at new addresses: who joined is found, and finds the others, though the ring that
-    # each of them stored knows only where they were.
+    # Restart all nodes at new addresses. The node that joined and its peers must find each other,
+    # although their stored rings have only the old addresses.
     async with bootstrapped(tmp_path, starting=(1, 2, 3)) as moved:
         addresses = {view.bind() for view in moved.views[1:]}
 
         async def found() -> bool:
             return {node["addr"] for node in (await get_ring(moved, 3))["nodes"]} == addresses
 
-        await until("each knows where the others are", found)
+        await until("the nodes know the new addresses", found)
 
 
 async def left(cluster: Cluster, index: int) -> None:
-    """That node says that it is no member any more, and serves nobody."""
+    """Wait until a node reports that it has left the cluster, and rejects requests."""
 
     async def says_so() -> bool:
         async with cluster.client(index) as client:
@@ -164,7 +166,7 @@ async def left(cluster: Cluster, index: int) -> None:
             and answer.json["definite"] is True
         )
 
-    await until("the leaver knows that it has left", says_so)
+    await until("the node knows that it has left", says_so)
 
 
 async def test_a_change_survives_the_death_of_everybody_in_the_middle_of_it(
@@ -183,10 +185,10 @@ async def test_a_change_survives_the_death_of_everybody_in_the_middle_of_it(
             await load.end()
         await cluster.start_all()
         await wait_for_members(cluster, 2, 3, {0, 1, 2, 3})
-        cluster.kill(3)  # with its place by now, and the same --join
+        cluster.kill(3)  # Restart with the same --join, now that it has a position.
         cluster.start(3)
         await cluster.ready(3)
-        # And one that leaves, with what it still has to hand over: it comes back to do so.
+        # Kill a leaving node before it has handed over. It finishes after the restart.
         leaver = {"addr": cluster.views[0].bind()}
         assert (await post_with_retry(cluster, 1, "/admin/leave", leaver)).status == 202
         cluster.kill(0)
@@ -204,7 +206,7 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         nobody = {"addr": cluster.views[3].bind()}
         accepted = await post_with_retry(cluster, 1, "/admin/join", nobody)
         assert accepted.status == 202
-        # Who looks where it asked takes no change for over that has not come there yet.
+        # The node that accepted the change must already show it in /ring.
         seen = await get_ring(cluster, 1)
         assert (seen["version"], seen["change"]["kind"]) == (accepted.json["version"], "join")
         assert accepted.json["status"] == "joining"
@@ -213,7 +215,7 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         assert other.status == 409
         assert other.json["error"] == "Another ring change is in progress"
         assert other.json["change"]["addr"] == nobody["addr"]
-        assert (await post_with_retry(cluster, 2, "/admin/join", nobody)).status == 202  # a retry
+        assert (await post_with_retry(cluster, 2, "/admin/join", nobody)).status == 202  # Retry.
         assert (await post_with_retry(cluster, 2, "/admin/leave", nobody)).status == 202
         await wait_for_members(cluster, 0, 4, {0, 1, 2})
 
@@ -223,7 +225,7 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         assert wrong.json["field"] == "addr"
         assert (await post_with_retry(cluster, 0, "/admin/join", {})).status == 400
 
-        # Now the first one stops, stays away, and is replaced.
+        # Stop the first node and replace it.
         address = cluster.views[0].bind()
         began_s = time.monotonic()
         stopping = asyncio.create_task(cluster.nodes[0].terminate())
@@ -236,7 +238,7 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         handed_over_s = time.monotonic() - began_s
         assert await stopping == 0
         print(f"handed over after {handed_over_s * 1000:.0f} ms")
-        assert handed_over_s < 5  # a second, on a machine that is not busy with other tests
+        assert handed_over_s < 5  # About one second on an idle machine.
 
         assert (await post_with_retry(cluster, 1, "/admin/leave", {"addr": address})).status == 202
         await wait_for_members(cluster, 1, 6, {1, 2})
@@ -246,6 +248,6 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         cluster.start(3)
         await wait_for_members(cluster, 2, 8, {1, 2, 4})
         await cluster.ready(3)
-        # The one that was away learns that it is no member any more.
+        # When the replaced node restarts, it learns that it is no longer a member.
         cluster.start(0)
         await left(cluster, 0)

@@ -1,4 +1,4 @@
-"""QueueClient against real nodes: leases kept and lost, nodes killed and stopped under it."""
+"""Tests of `QueueClient` against real nodes, including lost leases and node failures."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ async def test_no_more_is_held_than_prefetched_and_the_rest_goes_back_unattempte
         counts = await figures(cluster, "prefetch")
         return (counts["ready"], counts["in_flight"]) == (20, 0)
 
-    await until("what was fetched ahead is ready again", all_back)
+    await until("the prefetched messages are ready again", all_back)
     async with await first(q, "prefetch", prefetch=1) as message:
         assert (message.body, message.attempt) == (10, 1)
 
@@ -116,8 +116,8 @@ async def test_who_lost_the_lease_is_told(cluster: Cluster, q: QueueClient) -> N
 
     async def work() -> None:
         async with message, cluster.client(1) as other:
-            await other.post("/nack", {"message_id": message.id})  # an operator meddles
-            # The client may have fetched it ahead, and then gives it back in a moment.
+            await other.post("/nack", {"message_id": message.id})  # An operator takes it away.
+            # The client may prefetch the message again, but it releases it a moment later.
             taken = await other.get("/consume?queue=lost&wait_ms=10000")
             assert isinstance(taken, Reply)
             assert taken.json["id"] == message.id
@@ -125,7 +125,8 @@ async def test_who_lost_the_lease_is_told(cluster: Cluster, q: QueueClient) -> N
     with pytest.raises(LeaseLost):
         await work()
     assert message.lost
-    assert (await figures(cluster, "lost"))["in_flight"] == 1  # the other one's, untouched
+    # The other consumer's lease is intact.
+    assert (await figures(cluster, "lost"))["in_flight"] == 1
 
 
 async def test_calls_side_by_side_share_frames(q: QueueClient) -> None:
@@ -148,7 +149,7 @@ async def test_a_lone_call_waits_for_no_company(
 async def test_who_was_answered_together_waits_for_no_company(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first of them to go on finds the others answered, though they have not gone on yet."""
+    """The first task to resume must not count the other completed requests as in flight."""
     await q.produce("rounds", 0)
     monkeypatch.setattr(connection, "LINGER_S", 600.0)
 
@@ -190,7 +191,7 @@ async def main():
                 print(message.body, flush=True)
                 if sys.argv[2] == "terminated":
                     time.sleep(600)
-                asyncio.get_running_loop().stop()  # and main() is left where it stands
+                asyncio.get_running_loop().stop()  # This abandons main() in mid-block.
                 await asyncio.sleep(600)
 
 if sys.argv[2] == "blocking":
@@ -205,13 +206,13 @@ loop.run_forever()
 """
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM")
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM")
 async def test_a_process_that_ends_gives_its_messages_back_though_its_loop_does_not_run(
     cluster: Cluster, q: QueueClient
 ) -> None:
     terminated = -signal.SIGTERM
     for queue, code in (("terminated", terminated), ("blocking", terminated), ("stopped", 0)):
-        await q.produce_many(queue, range(5))  # fewer than it would take: none may come back to it
+        await q.produce_many(queue, range(5))  # Fewer than `prefetch`, so spare credit remains.
         worker = await asyncio.create_subprocess_exec(
             sys.executable, "-c", WORKER, cluster.urls[0], queue, cwd=MAIN.parent, stdout=PIPE
         )
@@ -254,9 +255,9 @@ async def test_the_command_sends_long_lines_and_names_what_it_cannot_send(cluste
 async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection.random, "shuffle", lambda _: None)  # the first url first
+    monkeypatch.setattr(connection.random, "shuffle", lambda _: None)  # Connect to the first URL.
     async with queue_cluster(tmp_path) as cluster, QueueClient(cluster.urls) as q:
-        async with cluster.client(0) as admin:  # however often a slow machine loses a lease
+        async with cluster.client(0) as admin:  # A slow machine may lose many leases.
             reply = await admin.request("PUT", "/queues/jobs", body=b'{"max_deliveries":null}')
             assert isinstance(reply, Reply)
             assert reply.status == 200
@@ -269,7 +270,7 @@ async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(
             while not stop.is_set():
                 n = next(numbers)
                 produced[n] = await q.produce("jobs", n)
-                await asyncio.sleep(0.02)  # no more than a slow machine can eat
+                await asyncio.sleep(0.02)  # Do not outrun the consumer on a slow machine.
 
         async def work_on(message: Message) -> None:
             with suppress(LeaseLost):
@@ -291,24 +292,24 @@ async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(
 
         work = [asyncio.create_task(producer()) for _ in range(6)]
         eating = asyncio.create_task(consumer())
-        await fifty_more("it begins")
+        await fifty_more("producing has started")
         for round_ in range(2):
             victim = 0 if round_ == 0 else await owner_of(cluster, "jobs", via=0)
             if round_ == 0:
-                cluster.kill(victim)  # the one that the client talks to
+                cluster.kill(victim)  # The client is connected to this node.
             else:
                 assert await cluster.nodes[victim].terminate() == 0
-            await fifty_more("it goes on without")
+            await fifty_more("producing continues without the node")
             cluster.start(victim)
             await cluster.ready(victim)
-            await fifty_more("it goes on with")
+            await fifty_more("producing continues after the restart")
         stop.set()
         await asyncio.gather(*work)
 
         async def all_seen() -> bool:
             return seen.keys() >= produced.keys()
 
-        await until("all are consumed", all_seen)
+        await until("all messages are consumed", all_seen)
         eating.cancel()
         await asyncio.gather(eating, return_exceptions=True)
         stored = Counter({n: len(ids) for n, ids in seen.items()})
@@ -323,7 +324,7 @@ async def test_a_produce_that_may_not_be_repeated_is_of_unknown_outcome(tmp_path
         for index in range(3):
             cluster.pause(index)
         asked = asyncio.create_task(q.produce("once", 1, once=False))
-        await until("it is sent", lambda: sent(q))
+        await until("the produce is sent", lambda: sent(q))
         cluster.kill(0)
         with pytest.raises(OutcomeUnknown):
             await asked

@@ -1,10 +1,12 @@
-"""The ring changes, and changes again, while machines are killed, paused, cut off, restarted and
-lose their disk, and clients work; judged by total-queue. Half of the faults hit whoever comes or
-goes. ``SOAK=5``: five minutes (skipped without; the simulation's ``phases`` does the same at every
-run). ``CHAOS_SEED`` draws others.
+"""A soak test of continuous ring changes under faults, verified by the total-queue checker.
 
-Three nodes found the cluster, two stand by. The operator lets nodes in and out, calls changes off,
-erases a machine as soon as a member says that it has left, and starts it again later as a new node.
+Three nodes bootstrap the cluster, and two more machines stand by. While clients work, an operator
+adds and removes nodes and cancels changes. It erases a machine as soon as a member reports that it
+has left, and later adds it again as a new node. Meanwhile, nodes are killed, paused, partitioned,
+restarted and wiped. Half of the faults target the node that is joining or leaving.
+
+The test runs only if `SOAK` is set, for that many minutes. `CHAOS_SEED` selects the faults. The
+phased simulation covers the same ground in every test run.
 """
 
 from __future__ import annotations
@@ -29,39 +31,39 @@ SEED = int(os.environ.get("CHAOS_SEED", "1"))
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.timeout(600 + 120 * SOAK_MINUTES),
-    pytest.mark.skipif(not SOAK_MINUTES, reason="a soak: SOAK=minutes"),
+    pytest.mark.skipif(not SOAK_MINUTES, reason="soak test: set SOAK to a number of minutes"),
 ]
 
 MACHINES = 5
 QUEUES = ("alpha", "beta", "gamma", "delta")
 OVER_WITHIN_S = 180.0
-"""A change with nothing broken any more."""
+"""How long a ring change may take once all faults are repaired."""
 
 
 class Operator:
-    """Changes the ring, and breaks what takes part in it."""
+    """An actor that changes the ring and injects faults."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.cluster = cluster
         self.rng = random.Random(seed)
         self.doomed = self.rng.randrange(MACHINES)
-        """Whose disk is lost, again and again: of every confirmed record another has a copy."""
+        """The only machine whose disk is wiped, so that every confirmed record has another copy."""
         self.members = set(range(INITIAL_NODES))
-        """Machines of the ring as last seen, whoever comes or goes included."""
+        """The machines in the last ring seen, including any that is joining or leaving."""
         self.new: set[int] = set()
-        """Started with an empty disk, and not yet seen in the ring."""
+        """Machines that were started with an empty disk and have not appeared in the ring yet."""
         self.met: dict[str, int] = {}
         self.addresses = [view.bind() for view in cluster.views]
         self.known = {addr: machine for machine, addr in enumerate(self.addresses)}
         self.mover: int | None = None
-        """Who comes or goes just now: half of the faults are for it."""
+        """The machine that is joining or leaving."""
         self.version = 0
 
     def hit(self, what: str) -> None:
         self.met[what] = self.met.get(what, 0) + 1
 
     async def ring(self) -> dict[str, Any] | None:
-        """As some member knows it that is not behind what was seen before."""
+        """Return the newest ring that a member reports, unless it is older than one seen before."""
         found: dict[str, Any] | None = None
         for index in self.rng.sample(sorted(self.members), len(self.members)):
             async with self.cluster.client(index) as client:
@@ -81,7 +83,7 @@ class Operator:
         return found
 
     async def ask(self, verb: str, machine: int) -> int:
-        """Asks whoever it meets; the status, 0 without an answer."""
+        """Send a join or leave to a random member. Return the status, or 0 without a response."""
         index = self.rng.choice(sorted(self.members))
         async with self.cluster.client(index) as client:
             reply = await client.post(
@@ -90,7 +92,7 @@ class Operator:
         return reply.status if isinstance(reply, Reply) else 0
 
     async def turn(self) -> None:
-        """One change, or a part of one, and a fault in the middle of it."""
+        """Start, cancel or continue a ring change, and usually inject a fault during it."""
         rng = self.rng
         seen = await self.ring()
         if seen is None:
@@ -112,19 +114,19 @@ class Operator:
                     self.hit("join")
             else:
                 status = await self.ask("leave", rng.choice(sorted(self.members)))
-                self.hit("leave" if status == 202 else "leave refused")
+                self.hit("leave" if status == 202 else "leave rejected")
         elif rng.random() < 0.15:
             machine = self.known[change["addr"]]
             other = "leave" if change["kind"] == "join" else "join"
             if await self.ask(other, machine) == 202:
-                self.hit(f"{change['kind']} turned round")
+                self.hit(f"{change['kind']} canceled")
         await asyncio.sleep(rng.choice((0.0, rng.uniform(0, 0.4), rng.uniform(0, 2))))
         if rng.random() < 0.75:
             await self.strike()
         return None
 
     def erase(self, machine: int) -> None:
-        """It is no member: it may be switched off, and what it had is not needed."""
+        """Stop a machine that is not a member, and delete its data."""
         self.cluster.kill(machine)
         directory = self.cluster.views[machine].data_dir
         if directory.exists():
@@ -140,7 +142,7 @@ class Operator:
         victim = rng.choice(running)
         if self.mover in running and rng.random() < 0.5:
             victim = self.mover
-        self.hit(f"{kind} of who moves" if victim == self.mover else kind)
+        self.hit(f"{kind} of changing node" if victim == self.mover else kind)
         for_s = rng.uniform(0.1, 2.0)
         match kind:
             case "kill":
@@ -183,7 +185,7 @@ class Operator:
                     cluster.start(machine)
 
     async def mend(self) -> None:
-        """Nothing is broken any more: the change under way comes to its end, and all serve."""
+        """Repair all faults, and wait until the current change is complete and all members serve."""
         self.cluster.heal()
         give_up_s = time.monotonic() + OVER_WITHIN_S
         while True:
@@ -227,5 +229,5 @@ async def test_a_ring_that_changes_all_the_time_loses_nothing_and_brings_nothing
             stop.set()
             await asyncio.gather(*tasks)
         stored = await drain(cluster, QUEUES, min(operator.members))
-        told = f"seed {SEED}, {turns} turns, ring {operator.version}, {operator.met}"
+        told = f"seed {SEED}, {turns} rounds, ring {operator.version}, {operator.met}"
         check_history(history, stored, tmp_path / "ring_chaos.jsonl", told)

@@ -1,4 +1,4 @@
-"""A start that takes long: the node says so, and can be stopped."""
+"""A test that a slowly starting node reports its state and can be stopped."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from testkit.cluster import HttpClient, Reply
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="there are no named pipes to wait for")
+@pytest.mark.skipif(sys.platform == "win32", reason="needs named pipes")
 async def test_a_node_that_reads_its_log_is_alive_and_says_why_it_cannot_serve(
     tmp_path: Path,
 ) -> None:
-    """Its index snapshot is a pipe that nobody writes to: no log takes longer to read."""
+    """The index snapshot is a FIFO without a writer, so recovery blocks indefinitely."""
     log = tmp_path / "data0" / "log"
     log.mkdir(parents=True)
     os.mkfifo(log / "index.snapshot")
@@ -28,8 +28,10 @@ async def test_a_node_that_reads_its_log_is_alive_and_says_why_it_cannot_serve(
     try:
         cluster.start(0)
         async with cluster.client(0) as client:
-            await until("it is alive", lambda: answers(client, "/healthz", 200, ""))
-            await until("it says why", lambda: answers(client, "/readyz", 503, "reading its log"))
+            await until("the node is live", lambda: answers(client, "/healthz", 200, ""))
+            await until(
+                "it is recovering", lambda: answers(client, "/readyz", 503, "reading its log")
+            )
             reply = await client.post("/produce", {"queue": "q", "body": 1})
             assert isinstance(reply, Reply)
             assert (reply.status, reply.json["error"]) == (503, "Not ready")
@@ -38,10 +40,12 @@ async def test_a_node_that_reads_its_log_is_alive_and_says_why_it_cannot_serve(
 
         cluster.start(0)
         async with cluster.client(0) as client:
-            await until("it says why", lambda: answers(client, "/readyz", 503, "reading its log"))
-            # Opened for writing and closed again: an empty snapshot, which is no good one.
+            await until(
+                "it is recovering", lambda: answers(client, "/readyz", 503, "reading its log")
+            )
+            # Opening and closing the FIFO yields an empty snapshot, which is invalid and ignored.
             await asyncio.to_thread((log / "index.snapshot").write_bytes, b"")
-            await until("it serves", lambda: answers(client, "/readyz", 200, ""))
+            await until("the node is ready", lambda: answers(client, "/readyz", 200, ""))
         assert not (log / "index.snapshot").exists()
     finally:
         cluster.close()

@@ -1,4 +1,4 @@
-"""`/stream` on three real nodes: the rows of HTTP as items, credit, and hostile frames."""
+"""Tests of `/stream` on three real nodes: operations, credit and invalid frames."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ async def test_many_items_are_under_way_at_once_and_keep_their_order(cluster: Cl
             assert [message["body"] for message in got] == list(range(600))
             break
         else:
-            pytest.fail("five queues in a row changed hands meanwhile")
+            pytest.fail("the owner changed during five attempts in a row")
         await stream.send(
             *(
                 {"op": "ack", "cid": f"a{n}", "message_id": m["id"], "receipt": m["receipt"]}
@@ -119,13 +119,13 @@ async def test_a_whole_delivery_is_acked_in_a_word_on_any_connection(cluster: Cl
         held = await stream.messages(40)
         (receipt, count), *more = stream.receipts
         assert (receipt is not None, count, more) == (True, 40, [])
-        # One of them is somebody else's by now, one was acked by itself.
+        # Let another consumer take over one message, and ack another one separately.
         await stream.request("nack", message_id=held[7]["id"], receipt=held[7]["receipt"])
         await stream.request("ack", message_id=held[9]["id"], receipt=held[9]["receipt"])
         await other.send({"op": "subscribe", "cid": "s", "queue": "whole", "credit": 1})
         (again,) = await other.messages(1)
         assert (again["id"], again["attempt"]) == (held[7]["id"], 2)
-        assert other.receipts == [(None, 1)], "one message needs no other receipt than its own"
+        assert other.receipts == [(None, 1)], "a single message has no delivery receipt"
         acked = await other.request("ack", delivery=receipt)
         assert acked["status"] == 409
         assert acked["body"] == {
@@ -153,7 +153,7 @@ async def test_no_more_is_delivered_than_there_is_credit(cluster: Cluster) -> No
         await stream.send({"op": "subscribe", "cid": 9, "queue": "credit", "credit": 0})
         await stream.send({"op": "credit", "subscription": 9, "credit": 4})
         got = await stream.messages(4)
-        # A question and its answer later, nothing more has come.
+        # After a full round trip, nothing more has been delivered.
         assert (await stream.request("produce", queue="credit", body="last"))["status"] == 201
         assert not stream.delivered
         assert (await figures(cluster, "credit"))["in_flight"] == 4
@@ -179,18 +179,18 @@ async def test_credit_beside_an_ack_is_used_at_once_only_by_who_needs_it(cluster
             receipt = message["receipt"]
             return {"op": "ack", "cid": "a", "message_id": message["id"], "receipt": receipt}
 
-        # Three are left at the client: the next comes in the frame that answers the ack.
+        # The client still holds three messages, so the next one comes with the ack's response.
         await stream.send(acked(held.pop(0)), more)
         assert (await stream.response("a"))["status"] == 200
         assert [message["body"] for message in stream.delivered] == [4]
         held += await stream.messages(1)
-        # One is left, and the ack is not waited for: what there is credit for comes at once.
+        # The client holds only one message, so deliveries do not wait for the acks.
         await stream.send(more, more, *(acked(held.pop(0)) for _ in range(3)), more)
         held += await stream.messages(2)
-        # The rest comes as well, with no word from the client.
+        # The remaining credit is used without any further item from the client.
         held += await stream.messages(1)
         assert [message["body"] for message in held] == [4, 5, 6, 7]
-        # What no ack waits for is not put off.
+        # Without an ack in flight, a delivery is not deferred.
         await stream.response("a")
         await stream.send(more)
         assert [message["body"] for message in await stream.messages(1)] == [8]
@@ -214,8 +214,8 @@ async def test_what_was_not_sent_when_the_connection_closed_is_ready_again(
 
         async with cluster.client(0) as client:
             await client.request("PUT", "/queues/gone", body=b"{}")
-        await until("the subscription waits", waiting)
-    await until("nobody waits any more", nobody_waits)
+        await until("the subscription is waiting", waiting)
+    await until("the subscription is gone", nobody_waits)
     async with cluster.client(1) as client:
         await client.post("/produce", {"queue": "gone", "body": 1})
         reply = await client.get("/consume?queue=gone")
@@ -312,15 +312,15 @@ async def test_a_foreign_origin_and_a_plain_get_are_refused(cluster: Cluster) ->
 
 
 async def test_who_does_not_read_is_not_read_from(cluster: Cluster) -> None:
-    """A client that only sends fills no memory of the node: what it is not told is bounded."""
+    """A client that only sends must not make the node buffer responses without limit."""
     async with StreamClient(cluster, 0) as deaf:
         item = '{"op":"ack","cid":"' + "c" * 60 + '","message_id":"never-issued"}'
         frame = "[" + ",".join([item] * 1000) + "]"
         with suppress(TimeoutError):
             async with asyncio.timeout(4):
-                for _ in range(5000):  # until both sockets' buffers and the node's bound are full
+                for _ in range(5000):  # Blocks once all buffers are full.
                     await deaf.ws.send_str(frame)
-                pytest.fail("the node took half a gigabyte from a client that reads nothing")
+                pytest.fail("the node accepted 500 MB from a client that reads nothing")
         async with StreamClient(cluster, 0) as other:
             assert (await other.request("produce", queue="deaf", body=1))["status"] == 201
-        deaf.ws._response.close()  # no closing handshake with someone who reads nothing
+        deaf.ws._response.close()  # Skip the close handshake, which would block.

@@ -1,5 +1,7 @@
-"""The seed's walkthrough and the HTTP table, on three real nodes, of which one speaks as a later
-release may."""
+"""End-to-end tests of the walkthrough and the HTTP API on three real nodes.
+
+One node imitates a future release, which checks that peer messages are forward compatible.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,10 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
     try:
         cluster.start(0)
         cluster.start(1)
-        await until("two founders name the third", lambda: _waits_for_the_third(cluster))
+        await until(
+            "two initial nodes report that they wait for the third",
+            lambda: _waits_for_the_third(cluster),
+        )
         await cluster.start_all()
         yield cluster
     finally:
@@ -36,7 +41,7 @@ async def _waits_for_the_third(cluster: Cluster) -> bool:
     async with cluster.client(0) as client:
         reply = await client.get("/readyz")
     if not isinstance(reply, Reply):
-        return False  # it does not listen yet
+        return False  # The node is not listening yet.
     third = f"a new cluster waits for {cluster.views[2].bind()}"
     return reply.status == 503 and str(reply.json["reason"]).endswith(third)
 
@@ -140,13 +145,13 @@ async def test_a_long_poll_is_woken_by_produce_delay_and_lease_end(cluster: Clus
         await put(client, "/queues/poll", {"visibility_ms": 30_000})
         for fields in ({}, {"delay_ms": 300}):
             poll = asyncio.create_task(get(waiting, "/consume?queue=poll&wait_ms=15000"))
-            await until("somebody waits", lambda: has_waiting_consumer(client, "poll"))
+            await until("a consumer is waiting", lambda: has_waiting_consumer(client, "poll"))
             await produce(client, "poll", "x", **fields)
             assert (await poll).status == 200
             first = (await poll).json
             nack = {"message_id": first["id"], "receipt": first["receipt"], "delay_ms": 200}
             poll = asyncio.create_task(get(waiting, "/consume?queue=poll&wait_ms=15000"))
-            await until("somebody waits", lambda: has_waiting_consumer(client, "poll"))
+            await until("a consumer is waiting", lambda: has_waiting_consumer(client, "poll"))
             assert (await post(client, "/nack", nack)).status == 200
             second = (await poll).json
             assert second["id"] == first["id"]
@@ -161,13 +166,14 @@ async def test_a_consumer_that_hung_up_has_leased_nothing(cluster: Cluster) -> N
             await put(client, "/queues/hang-up", {"visibility_ms": 30_000})
             gone = cluster.client(index)
             poll = asyncio.create_task(gone.get("/consume?queue=hang-up&wait_ms=15000"))
-            await until("it waits", lambda: has_waiting_consumer(client, "hang-up"))
+            await until("the poll is waiting", lambda: has_waiting_consumer(client, "hang-up"))
             gone.close()
             poll.cancel()
             name = await produce(client, "hang-up", "x")
             got = (await get(client, "/consume?queue=hang-up&wait_ms=10000")).json
             assert got["id"] == name
-            # Whatever the message did on its way, it was no attempt.
+            # Even if the message was briefly leased to the closed connection, that is not an
+            # attempt.
             assert got["attempt"] == 1
             await post(client, "/ack", {"message_id": name})
 
@@ -184,7 +190,7 @@ async def test_pipelined_requests_are_answered_in_their_order_by_any_node(
         answers = [await client.read() for _ in range(16)]
         assert [status for status, _ in answers] == [201] * 12 + [200, 200, 201, 200]
         names = [json.loads(body)["id"] for _, body in answers[:12] + answers[14:15]]
-        # What was asked behind them sees all that is stored by then.
+        # Each consume sees all the messages that were produced before it.
         taken = [[m["id"] for m in json.loads(answers[n][1])["messages"]] for n in (12, 15)]
         assert taken == [names[:12], names[12:]]
         settle = {"message_ids": names, "next": {"queue": queue}}
@@ -201,7 +207,7 @@ async def test_who_hung_up_with_more_behind_a_poll_has_leased_nothing(cluster: C
         for index in (owner, (owner + 1) % 3):
             gone = await Pipeline.open(cluster, index)
             gone.write([get_request(poll)] * 5)
-            await until("it waits", lambda: has_waiting_consumer(client, "hang-up-behind"))
+            await until("a poll is waiting", lambda: has_waiting_consumer(client, "hang-up-behind"))
             await gone.close()
             name = await produce(client, "hang-up-behind", "x")
             got = (await get(client, "/consume?queue=hang-up-behind&wait_ms=10000")).json
@@ -294,7 +300,7 @@ async def test_a_redrive_sends_dead_letters_back_to_their_source(cluster: Cluste
         async def all_dead() -> bool:
             return (await get(client, "/queues/again")).json["dead"] == 3
 
-        await until("all are dead", all_dead)
+        await until("all messages are dead letters", all_dead)
         await put(client, "/queues/again", {"max_deliveries": 5, "visibility_ms": 30_000})
         reply = await post(client, "/queues/again/redrive", {})
         assert (reply.status, reply.json["messages"]) == (200, 3)

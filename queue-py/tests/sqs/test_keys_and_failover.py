@@ -1,4 +1,4 @@
-"""Three real nodes that verify signatures, of which one is killed."""
+"""Tests of SQS signature verification and failover, on three real nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What programs written for SQS do, with boto3 and with Celery, on three real nodes."""
+"""Tests of the SQS API with boto3 and Celery, on three real nodes."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def nodes(cluster: Cluster) -> list[Any]:
-    """A client of each node."""
+    """One boto3 client for each node."""
     return [sqs_client(url) for url in cluster.urls]
 
 
@@ -169,7 +169,7 @@ def test_queues_are_found_described_changed_and_deleted(nodes: list[Any]) -> Non
     with pytest.raises(one.exceptions.QueueDoesNotExist):
         one.get_queue_url(QueueName="list-0")
     with pytest.raises(one.exceptions.QueueDoesNotExist):
-        one.send_message(QueueUrl=urls[0], MessageBody="to nobody")
+        one.send_message(QueueUrl=urls[0], MessageBody="undeliverable")
 
 
 def test_what_sqs_refuses_raises_what_programs_catch(sqs: Any) -> None:
@@ -321,7 +321,7 @@ def test_the_query_protocol_answers_xml_whatever_curl_has_sent(cluster: Cluster)
     assert found.findtext(".//{*}StringValue") == "no base64!"
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="Celery does not run there")
+@pytest.mark.skipif(sys.platform == "win32", reason="Celery does not support Windows")
 def test_celery_works_with_the_queue_as_its_broker(cluster: Cluster, tmp_path: Path) -> None:
     program = WORKER.format(key=KEY, address=cluster.views[0].bind())
     (tmp_path / "worker.py").write_text(program, "utf-8")

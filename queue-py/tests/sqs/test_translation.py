@@ -1,4 +1,4 @@
-"""Digests, signatures and forms, without a node."""
+"""Unit tests of SQS digests, message conversion, signatures and form parsing."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LONG = "Number.java.lang.Long"
 
 @pytest.mark.parametrize(
     ("values", "md5"),
-    [  # as SQS gave them: moto's tests, tests/test_sqs/test_sqs.py
+    [  # Digests from real SQS, taken from moto's test suite.
         (
             {"SOME_Valid.attribute-Name": AttributeValue("Number", "1493147359900")},
             "36655e7e9d7c0e8479fa3f3f42247ae7",
@@ -121,7 +121,7 @@ def test_no_attribute_of_a_queue_is_endless(name: str) -> None:
 
 
 def signed(secret: str, body: bytes, path: str = "/", *, with_action: bool = True) -> Request:
-    """A request as an SDK signs it."""
+    """Return a request that botocore has signed."""
     request = AWSRequest("POST", f"http://127.0.0.1:8000{path}", data=body)
     if with_action:
         request.headers["X-Amz-Target"] = "AmazonSQS.SendMessage"
