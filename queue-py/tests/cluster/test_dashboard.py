@@ -165,11 +165,11 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
             f"--addr={view.bind()}",
             f"--peers={view.bind()}",
             f"--dataDir={view.data_dir}",
-            tokens_file(tmp_path, looks="read", works="write"),
+            tokens_file(tmp_path, reader="read", writer="write"),
         ]
 
     async def fill(names: range, dedupe_id: str = "first") -> None:
-        async with alone.client(0, {"Authorization": "Bearer works"}) as client:
+        async with alone.client(0, {"Authorization": "Bearer writer"}) as client:
             for n in names:
                 message = {"queue": f"many/{n:04}", "body": n, "dedupe_id": dedupe_id}
                 reply = await client.post("/produce", message)
@@ -181,7 +181,7 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
     async with Cluster(argv, 1, root=tmp_path) as alone:
         await asyncio.gather(*(fill(range(first, 10_000, 100)) for first in range(100)))
         page = await visitor.open(alone.url(0, "/"))
-        await visitor.enter_token(page, "looks")
+        await visitor.enter_token(page, "reader")
         await expect(page.get_by_text("The first 100 of 10,000")).to_be_visible()
         await page.get_by_role("searchbox", name="Search queues").fill("many/9876")
         await page.get_by_role("link", name="many/9876").click()
@@ -227,9 +227,8 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
         cluster, 0, "/produce", {"queue": "meanwhile", "messages": [{"body": 1}] * 2}
     )
     await expect(page.get_by_role("link", name="meanwhile")).to_be_visible()
-    await expect(page.get_by_text("Cannot list the queues")).to_have_count(
-        0
-    )  # it has no queues yet
+    # The unreachable node leads no partition yet, so no queues are missing.
+    await expect(page.get_by_text("Cannot list the queues")).to_have_count(0)
     cluster.start(INITIAL_NODES)
     await expect(nodes.filter(has_text="node3")).to_contain_text("Member")
     await expect(drawn.get_by_text("led by node3")).not_to_have_count(0)
