@@ -158,7 +158,7 @@ class World:
             acknowledged=dict(self.acknowledged),
             first_outcomes=dict(self.first_outcomes),
             members=dict(self.members),
-            taken=dict(self.received_from),
+            received_from=dict(self.received_from),
             machines=dict(machines),
         )
 
@@ -208,7 +208,7 @@ class World:
             moves.append(("deliver", index))
             if budget.drop:
                 moves.append(("drop", index))
-            if budget.repeat:
+            if budget.duplicate:
                 moves.append(("repeat", index))
         if budget.crash:
             moves += [("crash", name) for name in self.case.scripts]
@@ -216,7 +216,7 @@ class World:
             moves += [("evict", name) for name, m in self.machines.items() if m.cache.lines]
         if budget.time:
             moves.append(("time", ""))
-            if budget.sleep:
+            if budget.pause:
                 moves += [("time", name) for name in self.case.scripts]
         return moves
 
@@ -250,7 +250,7 @@ class World:
                 self.budget = replace(budget, drop=budget.drop - 1)
             case "repeat":
                 self.in_flight.append(self.in_flight[subject])
-                self.budget = replace(budget, duplicate=budget.repeat - 1)
+                self.budget = replace(budget, duplicate=budget.duplicate - 1)
             case "crash":
                 self.budget = replace(budget, crash=budget.crash - 1)
                 epoch = self._mutable_machine(subject).epoch
@@ -263,7 +263,7 @@ class World:
                 self._execute(subject, step)
             case "time":
                 self.budget = replace(
-                    budget, time=budget.time[1:], pause=budget.sleep - bool(subject)
+                    budget, time=budget.time[1:], pause=budget.pause - bool(subject)
                 )
                 self._advance(budget.time[0], subject)
 

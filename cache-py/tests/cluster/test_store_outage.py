@@ -35,7 +35,7 @@ async def test_while_the_store_is_away_reads_are_503_and_what_is_written_waits(
         await wait_connected(cluster)
         origin.values = {"old": b"1", "unread": b"1"}
         await answer(a.get("/read?key=old"))
-        origin.outage_reason = 500
+        origin.error_status = 500
         assert (await answer(a.get("/read?key=old")))["hit"] is True  # it is still coherent
         written = await answer(a.post("/write", {"key": "old", "value": 2}))
         assert written["version"] == 2
@@ -65,7 +65,7 @@ async def test_while_the_store_is_away_reads_are_503_and_what_is_written_waits(
         assert (unread.status, unread.json["definite"]) == (503, True)
         assert "The store does not answer" in unread.json["reason"]
         assert "GET answered 500" in unread.json["reason"]
-        origin.outage_reason = 0
+        origin.error_status = 0
 
         async def stored() -> bool:
             return origin.values == {"old": b"2", "unread": b"1"}

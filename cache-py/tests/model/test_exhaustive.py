@@ -47,7 +47,7 @@ def test_symmetry_reduction_at_most_halves_the_worlds() -> None:
 
 
 def _do_nothing(*_: Any) -> None:
-    """A step that somebody forgot."""
+    """Replace a method with a no-op."""
 
 
 MUTATIONS: dict[str, tuple[type, str, Callable[..., Any], Case]] = {

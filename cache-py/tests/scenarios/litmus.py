@@ -298,8 +298,8 @@ def main(argv: list[str]) -> int:
         verdicts = run_simulated(tests, range(first, first + runs))
     failed = 0
     for test, verdict in zip(tests, verdicts, strict=True):
-        if verdict.seen:
-            print(f"{test['name']} FAILED seed {verdict.seed}: {verdict.seen}")
+        if verdict.violation:
+            print(f"{test['name']} FAILED seed {verdict.seed}: {verdict.violation}")
         elif verdict.runs == 0 or verdict.inconclusive > verdict.runs:
             print(f"{test['name']} FAILED seed 0: {verdict.inconclusive} runs were inconclusive")
         else:

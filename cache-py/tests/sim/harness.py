@@ -622,7 +622,7 @@ class FullDiskHarness(MembersHarness):
             name = world.rng.choice(self.names)
             for reason in (DISK_FULL, ""):
                 await world.sleep_ms(world.rng.uniform(1, 120))
-                world.submit(name, lambda node, reason=reason: node.fill(reason))  # type: ignore[misc]
+                world.submit(name, lambda node, reason=reason: node.set_write_block(reason))  # type: ignore[misc]
 
 
 class DurableHarness(CacheHarness):
