@@ -1,4 +1,4 @@
-"""Draw DESIGN.md's state diagrams (Mermaid) from the transition tables: `python tests/draw_diagrams.py`."""
+"""Print the Mermaid state diagrams for DESIGN.md, generated from the transition tables."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _mermaid(table: dict[Any, Any]) -> str:
 
 
 def diagrams() -> dict[str, str]:
-    """The line's and the entry's diagram, by name; events that change no state are left out."""
+    """Return the line and entry diagrams by name. Self-transitions are omitted."""
     return {"line": _mermaid(LINES), "entry": _mermaid(ENTRIES)}
 
 

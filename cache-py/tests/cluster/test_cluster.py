@@ -1,4 +1,4 @@
-"""Real processes: the seed's walkthrough, kill -9, SIGSTOP, partitions."""
+"""Tests with real processes: the walkthrough, kill -9, SIGSTOP and partitions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes for all tests that leave them as they found them, or broken and mendable."""
+    """A three-node cluster that is shared by the tests. `cluster` repairs it before each one."""
     cluster = Cluster(argv(), 3, root=tmp_path_factory.mktemp("shared"), proxied=("http",))
     cluster.prepare()
     try:
@@ -30,7 +30,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 async def cluster(running: Cluster) -> Cluster:
-    """The shared nodes, all up, ready and linked."""
+    """The shared cluster, with all nodes running and connected."""
     running.heal()
     await running.start_all()
     await wait_connected(running)
@@ -53,7 +53,7 @@ _fresh = itertools.count()
 
 
 async def key_at(cluster: Cluster, home: int) -> str:
-    """A new key whose home is node `home`."""
+    """Return an unused key whose home is node `home`."""
     while True:
         key = f"key{next(_fresh)}"
         if await home_of(cluster, key) == home:
@@ -108,7 +108,8 @@ async def test_nodes_may_be_started_one_after_another(tmp_path: Path) -> None:
         async with cluster.client(0) as client:
             early = {"key": "early", "value": 1}
             reply = await client.post("/write", early)
-            if isinstance(reply, Reply) and reply.status == 503:  # the key's home is to come
+            # The key's home has not started yet.
+            if isinstance(reply, Reply) and reply.status == 503:
                 assert reply.json["definite"] is True
                 assert "no connection to http://" in reply.json["reason"]
             cluster.start(1)
@@ -140,7 +141,7 @@ async def test_kill_9_of_all_nodes_loses_no_acknowledged_change(cluster: Cluster
         assert isinstance(gone, Reply)
         assert gone.status == 404
         again = await ok(await c.post("/write", {"key": "gone", "value": 2}))
-        assert again.json["version"] > 1  # a version never means two values
+        assert again.json["version"] > 1  # Versions are not reused.
 
 
 async def test_a_paused_sharer_delays_a_writer_by_one_lease_and_is_never_stale(
@@ -157,21 +158,21 @@ async def test_a_paused_sharer_delays_a_writer_by_one_lease_and_is_never_stale(
             assert time.monotonic() - began < LEASE_MS / 1000 + 1.0
         finally:
             cluster.resume(2)
-        # Its copy was never taken away by a message, and yet it must not show it.
+        # The paused node missed the invalidation, but its lease has expired.
         reply = await c.get(f"/read?key={key}")
         assert isinstance(reply, Reply)
         assert reply.status == 503 or reply.json["value"] == "new", reply
 
 
 class Watch:
-    """How long calls take, and how long the machine itself takes for one that costs nothing."""
+    """Tracks the slowest request, and the latency of a trivial one as a measure of load."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.slowest_s = self.lag_s = 0.0
 
     async def call(self, node: int, path: str, body: object, name: str) -> Reply:
-        """One call on a connection of its own."""
+        """Send one request on a new connection, and record its latency."""
         began = time.monotonic()
         async with self._cluster.client(node) as client:
             reply = await client.request(
@@ -186,7 +187,7 @@ class Watch:
         return reply
 
     async def machine(self, *nodes: int) -> None:
-        """Until it is cancelled."""
+        """Poll `/healthz` on `nodes` until canceled."""
         while True:
             for node in nodes:
                 began = time.monotonic()
@@ -199,7 +200,7 @@ class Watch:
 async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
     cluster: Cluster,
 ) -> None:
-    """Node 1 is dead. Node 2 is no longer reached by node 0, whose own messages still arrive."""
+    """Node 1 is killed, and messages from node 0 to node 2 are dropped."""
     cut_off, dead = await key_at(cluster, 0), [await key_at(cluster, 1) for _ in range(6)]
     async with cluster.client(0) as a, cluster.client(2) as c:
         for key in (cut_off, dead[0]):
@@ -229,13 +230,13 @@ async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
         machine.cancel()
         assert watch.slowest_s < 5.0 + watch.lag_s
         for (node, path, body, _), reply in zip(calls, replies, strict=True):
-            if "other" in path:  # its home may be well
+            if "other" in path:  # Its home may be available.
                 assert reply.status in (404, 503), reply
                 continue
             assert reply.status == 503, (node, path, reply)
             assert reply.json["error"] == "Unavailable"
             assert reply.json["reason"]
-            # A read has done nothing; a change may have been done, once its home is back.
+            # A failed read is definite. A write may still be applied when its home returns.
             assert reply.json["definite"] in ((True,) if body is None else (True, False)), reply
         batch = [*read.json["results"], *written.json["results"]]
         assert [each.get("value", each.get("error")) for each in batch] == [
@@ -249,14 +250,14 @@ async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
             again = await c.get(f"/read?key={key}", timeout_s=8.0)
             return again.json["value"] if isinstance(again, Reply) and again.status == 200 else None
 
-        assert await until(lambda: value_of(cut_off), "the healed node reads again") == "new"
-        assert await until(lambda: value_of(dead[0]), "the dead home is back") == "old"
+        assert await until(lambda: value_of(cut_off), "the healed node serves reads") == "new"
+        assert await until(lambda: value_of(dead[0]), "the killed home is back") == "old"
 
 
 async def test_the_least_recently_used_line_goes_and_is_read_again_from_memory(
     tmp_path: Path,
 ) -> None:
-    # A line also goes with its lease, which must not end on a machine that stalls.
+    # Use a long lease, so that no copy expires on a slow machine.
     lasting = Cluster(argv("--lease_ms=60000"), 3, root=tmp_path, proxied=("http",))
     async with lasting as cluster, cluster.client(1) as b:
         await wait_connected(cluster)
@@ -269,7 +270,7 @@ async def test_the_least_recently_used_line_goes_and_is_read_again_from_memory(
         for number in range(10):
             await ok(await b.post("/write", {"key": f"slot{number}", "value": number}))
         await ok(await b.get("/read?key=slot0"))
-        async with cluster.client(2) as c:  # what another node does is no use of it here
+        async with cluster.client(2) as c:  # Another node's read does not affect b's LRU order.
             await ok(await c.get("/read?key=slot1"))
         for number in range(10, 13):
             await ok(await b.post("/write", {"key": f"slot{number}", "value": number}))
@@ -287,11 +288,11 @@ async def test_a_stranger_with_another_member_list_is_named_and_members_go_on(
     tmp_path: Path,
 ) -> None:
     def two_lists(view: object) -> list[str]:
-        command = argv()(view)  # type: ignore[arg-type]  # the cluster's view
+        command = argv()(view)  # type: ignore[arg-type]  # a NodeView
         if view.index == 2:  # type: ignore[attr-defined]
             command = [c for c in command if not c.startswith("--dial")]
             peers = next(c for c in command if c.startswith("--peers"))
-            command[command.index(peers)] = peers.split(",")[0]  # without itself and the other
+            command[command.index(peers)] = peers.split(",")[0]  # Keep only the first peer.
         return command
 
     cluster = Cluster(two_lists, 3, root=tmp_path)
@@ -307,7 +308,7 @@ async def test_a_stranger_with_another_member_list_is_named_and_members_go_on(
                 reply = await client.get("/status")
                 return isinstance(reply, Reply) and len(reply.json["peers_connected"]) == 1
 
-        await until(met, "the two know each other")
+        await until(met, "the first two nodes are connected")
         async with cluster.client(0) as client:
             for number in itertools.count():
                 here = f"here{number}"
@@ -321,7 +322,7 @@ async def test_a_stranger_with_another_member_list_is_named_and_members_go_on(
                 reply = await client.get("/readyz")
                 return isinstance(reply, Reply) and reply.status == 503 and "--peers" in reply.text
 
-        await until(refused, "/readyz of the stranger says what is wrong")
+        await until(refused, "/readyz of the third node reports the mismatch")
         await cluster.nodes[0].wait_log("was started with other --peers than this node")
         for index in range(2):
             async with cluster.client(index) as client:

@@ -1,4 +1,4 @@
-"""The page at /, as people see it in a browser: three real nodes, on which something happens."""
+"""Browser tests of the dashboard, against three real nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NOTE_ARROW = """cell => new MutationObserver(() => {
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    # A lease that outlives a busy machine's pauses: copies go when somebody writes, not before.
+    # Use a long lease, so that copies do not expire on a busy machine.
     flags = argv("--capacity=20000", "--lease_ms=3000")
     async with Cluster(flags, 3, root=tmp_path_factory.mktemp("page")) as nodes:
         await wait_connected(nodes)
@@ -47,7 +47,7 @@ async def write(cluster: Cluster, node: int, key: str, value: object = 1) -> Non
 
 
 def cells(page: Page, key: str) -> Locator:
-    """Of the row of `key`, one for each node."""
+    """Return the cells in the row of `key`, one per node."""
     row = page.get_by_role("row").filter(has=page.get_by_role("rowheader", name=key, exact=True))
     return row.get_by_role("cell")
 
@@ -60,7 +60,7 @@ async def test_any_node_shows_every_copy_as_it_changes_and_who_took_it_away(
     await expect(cells(page, "city")).to_have_text(["I", "M", "I"])
     await ask(cluster, 2, "/read?key=city")
     await expect(cells(page, "city")).to_have_text(["I", "S", "S"])
-    # The arrow is there for a moment only, so the page itself takes note of it.
+    # The arrow disappears quickly, so record it with a MutationObserver.
     await cells(page, "city").nth(1).evaluate(NOTE_ARROW)
     await write(cluster, 2, "city")
     await expect(cells(page, "city").nth(1)).to_have_attribute("data-arrow", "arrow right")
@@ -104,7 +104,7 @@ async def test_of_ten_thousand_keys_the_first_hundred_are_shown_and_any_is_found
         await ask(cluster, first // 1000 % 3, "/mwrite", {"items": items})
     page = await visitor.open(cluster.url(1))
     await expect(page.get_by_text("Showing 100 of 10,")).to_be_visible()
-    await expect(page.get_by_role("rowheader")).to_have_count(103)  # and the nodes
+    await expect(page.get_by_role("rowheader")).to_have_count(103)  # 100 keys and 3 nodes.
     search = page.get_by_role("searchbox")
     await search.fill("MANY/0987")
     await expect(cells(page, "many/09876")).to_have_text(["M", "I", "I"])
@@ -130,7 +130,7 @@ async def test_what_people_wrote_stays_text(visitor: Visitor, cluster: Cluster) 
     await page.get_by_role("button", name="Write", exact=True).click()
     await expect(page.locator("pre")).to_have_count(0)
     await page.get_by_role("button", name="Read on this node").click()
-    await expect(page.locator("pre")).to_have_text("12345678901234567.89")  # not rounded
+    await expect(page.locator("pre")).to_have_text("12345678901234567.89")  # Not rounded.
 
 
 async def test_a_lost_connection_says_so_and_comes_back(visitor: Visitor, cluster: Cluster) -> None:
@@ -138,7 +138,7 @@ async def test_a_lost_connection_says_so_and_comes_back(visitor: Visitor, cluste
     page = await visitor.open(cluster.url(0))
     state = page.get_by_role("banner").get_by_role("status")
     await expect(state).to_have_text("Live")
-    # A key that can be written while this node is away.
+    # Choose keys that can be written while nodeA is down.
     homes = {f"a{n}": await ask(cluster, 1, f"/directory?key=a{n}") for n in range(20)}
     meanwhile, before, *_ = (key for key, entry in homes.items() if entry["home"] != "nodeA")
     await write(cluster, 0, before)
@@ -148,7 +148,7 @@ async def test_a_lost_connection_says_so_and_comes_back(visitor: Visitor, cluste
     await cluster.start_all()
     await expect(state).to_have_text("Live")
     await expect(cells(page, meanwhile)).to_have_text(["I", "M", "I"])
-    await ask(cluster, 0, f"/read?key={before}")  # the only copy went with the node
+    await ask(cluster, 0, f"/read?key={before}")  # nodeA had the only copy.
     await expect(cells(page, before)).to_have_text(["E", "I", "I"])
 
 
@@ -158,11 +158,11 @@ async def test_a_token_is_asked_for_and_gives_no_more_than_its_right(
     flags = argv(tokens_file(tmp_path, looks="read", works="write"))
     async with Cluster(flags, 2, root=tmp_path) as nodes:
         page = await visitor.open(nodes.url(0))
-        await visitor.enter_token(page, "a wrong one")
+        await visitor.enter_token(page, "wrong token")
         await expect(page.get_by_role("alert")).to_be_visible()
         await visitor.enter_token(page, "looks")
         await expect(page.get_by_role("banner").get_by_role("status")).to_have_text("Live")
-        async with nodes.client(1, {"Authorization": "Bearer works"}) as client:
+        async with nodes.client(1, {"Authorization": "Bearer writer"}) as client:
             await client.post("/write", {"key": "guarded", "value": 1})
         await expect(cells(page, "guarded")).to_have_text(["I", "M"])
         visitor.expect_error("403")
@@ -171,4 +171,4 @@ async def test_a_token_is_asked_for_and_gives_no_more_than_its_right(
         await page.get_by_label("Value", exact=True).fill("2")
         await page.get_by_role("button", name="Write", exact=True).click()
         await expect(page.locator(".told.bad")).to_contain_text("Insufficient permissions")
-        await visitor.close()  # before the nodes do
+        await visitor.close()  # Close the browser before the nodes stop.

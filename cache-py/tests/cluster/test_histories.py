@@ -1,6 +1,7 @@
-"""Histories under faults on real processes, judged per key: every one must be linearizable.
+"""Linearizability of per-key histories on real processes under faults.
 
-`SOAK=1` goes on for `SOAK_MINUTES` (default 10), faults drawn by seed, alone and together.
+`SOAK=1` enables a soak test that injects random combinations of faults for `SOAK_MINUTES` (default
+10).
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ from cache_support.processes import argv, wait_connected
 from testkit.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
-IN_FAULT, AFTER = 20, 120  # calls
+IN_FAULT, AFTER = 20, 120
 
 
 async def suffer(cluster: Cluster, load: Load, faults: Iterable[Fault]) -> None:
-    """All of `faults` at once, for longer than a lease, under load; then a time without any."""
+    """Apply all `faults` under load for longer than a lease, and then let the cluster recover."""
     async with AsyncExitStack() as stack:
         for fault in faults:
             await stack.enter_async_context(fault)
@@ -48,8 +49,6 @@ async def suffer(cluster: Cluster, load: Load, faults: Iterable[Fault]) -> None:
 
 
 async def test_faults_under_load_leave_every_history_linearizable(tmp_path: Path) -> None:
-    """No read is ever stale, no acknowledged change is ever lost or done twice, and a named one has
-    one answer, whatever happens meanwhile: to a home, to an owner, to both."""
     async with Cluster(argv(), 3, root=tmp_path, proxied=("http",)) as cluster:
         await wait_connected(cluster)
         async with running_load(cluster, 0) as load:
@@ -60,13 +59,13 @@ async def test_faults_under_load_leave_every_history_linearizable(tmp_path: Path
             await load.wait_for_requests(AFTER)
             await suffer(cluster, load, [isolated(cluster, 2)])
         kinds = Counter(f"{op.kind} {op.status}" for op in load.recorder.history)
-        print(f"{len(load.recorder.history)} calls, {load.retry_count} asked again", dict(kinds))
+        print(f"{len(load.recorder.history)} calls, {load.retry_count} retries", dict(kinds))
 
 
-@pytest.mark.skipif(not os.environ.get("SOAK"), reason="SOAK=1 asks for it")
+@pytest.mark.skipif(not os.environ.get("SOAK"), reason="set SOAK=1 to run the soak test")
 @pytest.mark.timeout(0)
 async def test_soak(tmp_path: Path) -> None:
-    """One cluster, one history a seed, up to three faults at a time, as long as asked."""
+    """Check one history per seed on the same cluster, with up to three faults at a time."""
     until_s = time.monotonic() + 60 * float(os.environ.get("SOAK_MINUTES", "10"))
     seed = int(os.environ.get("SOAK_SEED", "0"))
     flags = os.environ.get("SOAK_FLAGS", "").split()
@@ -79,7 +78,8 @@ async def test_soak(tmp_path: Path) -> None:
                 for _ in range(5):
                     drawn = rng.sample(FAULTS, rng.choice((1, 1, 2, 2, 3)))
                     seen.update(fault.__name__ for fault in drawn)
-                    # A paused node answers nobody, so it must be the first to come back.
+                    # Resume paused nodes first, because the other faults wait for all nodes to be
+                    # ready.
                     drawn.sort(key=lambda fault: fault is paused)
                     nodes = rng.sample(range(3), len(drawn))
                     at = zip(drawn, nodes, strict=True)
@@ -91,7 +91,7 @@ async def test_soak(tmp_path: Path) -> None:
             calls += len(history)
             kinds = dict(Counter(str(operation.status) for operation in history))
             print(
-                f"seed {seed}: {len(history)} calls, {kinds}, {load.retry_count} asked again, "
+                f"seed {seed}: {len(history)} calls, {kinds}, {load.retry_count} retries, "
                 f"{dict(seen)}: {undecided or 'linearizable'}",
                 flush=True,
             )

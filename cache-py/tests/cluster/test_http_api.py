@@ -1,4 +1,4 @@
-"""Each row of the HTTP table, from outside, on three real nodes."""
+"""End-to-end tests of each HTTP route, against three real nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cache_support.processes import argv, until, wait_connected
 from testkit.cluster import Cluster, HttpClient, Reply
 
 pytestmark = pytest.mark.cluster
-# What Prometheus sends.
+# The Accept header that Prometheus sends.
 SCRAPER = (
     "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.4,*/*;q=0.1"
 )
@@ -117,7 +117,7 @@ async def test_a_named_change_is_remembered_over_the_death_of_all_nodes(
         await answer(named(nodes[0], path, body, f"over-death{number}"), status)
         for number, (path, body, status) in enumerate(calls)
     ]
-    for _, body, _ in calls[1:]:  # what had no effect would have one now
+    for _, body, _ in calls[1:]:  # After these writes, the requests would have an effect.
         await answer(nodes[2].post("/write", {"key": body["key"], "value": 1}))
     running.power_cut()
     await running.start_all()
@@ -132,7 +132,7 @@ async def test_a_named_change_is_remembered_over_the_death_of_all_nodes(
             return reply.status == status and bool(reply.json == first[number])
 
         for number in range(len(calls)):
-            await until(lambda n=number: again(n), "the same answer after the restart")
+            await until(lambda n=number: again(n), "the response is replayed after the restart")
         assert (await answer(c.get("/read?key=killed")))["value"] == 3
         assert (await answer(c.get("/read?key=killed-delete")))["value"] == 1
 
@@ -204,7 +204,7 @@ async def test_each_item_of_a_batch_has_its_own_result_in_its_own_place(
         reply = await nodes[2].get("/read?key=soon")
         return isinstance(reply, Reply) and reply.status == 404
 
-    await until(over, "its time is over")
+    await until(over, "the value has expired")
     keys = ["null", "none", "twice", "twice", "soon"]
     read = (await answer(nodes[1].post("/mread", {"keys": keys})))["results"]
     assert read[0] == {
@@ -247,7 +247,7 @@ async def test_a_batch_goes_to_each_home_in_one_round(nodes: list[HttpClient]) -
     read = await answer(nodes[1].post("/mread", {"keys": [*keys[:999], "absent-one"]}))
     assert [each.get("value") for each in read["results"]] == [*keys[:999], None]
     assert read["results"][-1] == {"key": "absent-one", "error": "Key not found"}
-    # One frame to each of two homes, a few more for what else goes on (renewals, acks).
+    # One frame per remote home, plus some for renewals and acknowledgments.
     assert await frames(nodes[0]) - before < 40
     assert await frames(nodes[1]) - before_read < 40
 
@@ -255,7 +255,7 @@ async def test_a_batch_goes_to_each_home_in_one_round(nodes: list[HttpClient]) -
 async def test_the_directory_tells_owner_sharers_and_version_also_of_an_idle_key(
     nodes: list[HttpClient],
 ) -> None:
-    for number in range(6):  # keys of all three homes
+    for number in range(6):  # Enough keys to cover all three homes.
         key = f"directory{number}"
         idle = await answer(nodes[0].get(f"/directory?key={key}"))
         assert (idle["state"], idle["owner"], idle["version"]) == ("U", None, 0)
@@ -279,7 +279,7 @@ async def test_the_directory_knows_the_version_of_what_only_the_store_has(
     await answer(nodes[0].post("/write", {"key": "stored", "value": 1}))
     await answer(nodes[0].post("/write", {"key": "stored", "value": 2}))
     running.kill(2)
-    began = time.monotonic()  # a node that stops waits for nobody who is dead
+    began = time.monotonic()  # Shutdown must not wait for the dead node.
     assert await asyncio.gather(*(running.nodes[n].terminate() for n in (0, 1))) == [0, 0]
     assert time.monotonic() - began < 5.0
     await running.start_all()
@@ -287,7 +287,7 @@ async def test_the_directory_knows_the_version_of_what_only_the_store_has(
     async with running.client(1) as b:
         entry = await answer(b.get("/directory?key=stored"))
         assert (entry["state"], entry["version"]) == ("U", 2)
-        # The first to read it has it alone, so that its own write needs no permission.
+        # The first reader gets state E, so its write needs no upgrade.
         assert await answer(b.get("/read?key=stored")) == {
             "key": "stored",
             "value": 2,
@@ -364,16 +364,16 @@ async def test_a_deadline_is_a_404_everywhere_and_survives_a_restart(
 ) -> None:
     await answer(nodes[0].post("/write", {"key": "brief", "value": 1, "ttl_ms": 300}))
     await answer(nodes[0].post("/write", {"key": "long", "value": 1, "ttl_ms": 1_500}))
-    await nodes[1].get("/read?key=long")  # a copy of it, if the machine is not too busy
+    await nodes[1].get("/read?key=long")  # Create a copy, unless it has already expired.
 
     async def is_gone(key: str) -> bool:
         replies = [await each.get(f"/read?key={key}") for each in nodes]
         return all(isinstance(each, Reply) and each.status == 404 for each in replies)
 
-    await until(lambda: is_gone("brief"), "its time is over")
+    await until(lambda: is_gone("brief"), "the value has expired")
     written = await answer(nodes[1].post("/write", {"key": "brief", "value": 2}))
-    assert written["version"] == 3  # the end of its time was a change like any other
+    assert written["version"] == 3  # The expiry used version 2.
     running.power_cut()
     await running.start_all()
-    await until(lambda: is_gone("long"), "its time is over after the restart as well")
+    await until(lambda: is_gone("long"), "the value has expired after the restart")
     assert (await answer(nodes[2].get("/read?key=brief")))["value"] == 2

@@ -1,5 +1,4 @@
-"""Members that join and leave while clients go on, and come back elsewhere: real processes. (More,
-on virtual time: tests/members.)"""
+"""Membership changes with real processes. `tests/members` has more cases on virtual time."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ FIRST_FORMAT = Path(__file__).parents[1] / "fixtures" / "first_format.tar.xz"
 
 
 def founders(count: int) -> Any:
-    """Node `count` and those after it are no founders: they join."""
+    """Return a command builder in which nodes from index `count` on use `--join`."""
 
     def command(view: NodeView) -> list[str]:
         flags = argv()(view)
@@ -51,7 +50,7 @@ async def settled(cluster: Cluster, node: int, count: int) -> None:
         known = await members(cluster, node)
         return bool(known) and known["change"] is None and len(known["members"]) == count
 
-    await until(done, f"node {node} knows {count} members and no change", START_TIMEOUT_S)
+    await until(done, f"node {node} lists {count} members and no change", START_TIMEOUT_S)
 
 
 async def leave(cluster: Cluster, node: int, asked: int, **more: object) -> Reply:
@@ -77,8 +76,8 @@ async def test_members_join_and_leave_under_load_and_are_killed_meanwhile(tmp_pa
             async def joining() -> bool:
                 return (await members(cluster, 0)).get("version", 1) > 1
 
-            await until(joining, "the newcomer is let in", START_TIMEOUT_S)
-            cluster.kill(1)  # in the middle of it, or right after
+            await until(joining, "the join has started", START_TIMEOUT_S)
+            cluster.kill(1)  # During the handover, or just after it.
             cluster.start(1)
             await settled(cluster, 3, 4)
             await load.wait_for_requests(100)
@@ -102,7 +101,7 @@ async def _linked(cluster: Cluster, node: int, count: int) -> bool:
 
 
 def moved(view: NodeView) -> list[str]:
-    """Nodes 3 to 5 are nodes 0 to 2 at other addresses."""
+    """Build command lines in which nodes 3 to 5 are nodes 0 to 2 at new addresses."""
     base = view.index // 3 * 3
     who = view.index - base
     others = [f"http://{view.real(base + other)}" for other in range(3) if other != who]
@@ -118,7 +117,7 @@ def moved(view: NodeView) -> list[str]:
 
 
 async def test_data_of_the_first_release_is_served_at_other_addresses(tmp_path: Path) -> None:
-    """All move at once, and then one by itself."""
+    """Move all nodes at once, and then one more node on its own."""
     with tarfile.open(FIRST_FORMAT) as archive:
         archive.extractall(tmp_path, filter="data")
     for who in range(3):
@@ -144,13 +143,13 @@ async def test_data_of_the_first_release_is_served_at_other_addresses(tmp_path: 
             cluster.start(index)
         for index in (3, 4, 5):
             await cluster.ready(index)
-            await until(lambda i=index: _linked(cluster, i, 2), "they have found each other")  # type: ignore[misc]
+            await until(lambda i=index: _linked(cluster, i, 2), "the nodes are connected")  # type: ignore[misc]
         await asyncio.gather(*(check(node) for node in (3, 4, 5)))
         cluster.kill(5)
         cluster.start(2)
         await cluster.ready(2)
         for index in (2, 3, 4):
-            await until(lambda i=index: _linked(cluster, i, 2), "the others know where it is")  # type: ignore[misc]
+            await until(lambda i=index: _linked(cluster, i, 2), "the nodes are reconnected")  # type: ignore[misc]
         await check(3)
         await check(2)
     finally:

@@ -1,4 +1,4 @@
-"""A store that is away, and a home that dies meanwhile."""
+"""An outage of the backing store, during which the homes are killed."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ async def test_while_the_store_is_away_reads_are_503_and_what_is_written_waits(
         origin.values = {"old": b"1", "unread": b"1"}
         await answer(a.get("/read?key=old"))
         origin.error_status = 500
-        assert (await answer(a.get("/read?key=old")))["hit"] is True  # it is still coherent
+        assert (await answer(a.get("/read?key=old")))["hit"] is True  # Hits still work.
         written = await answer(a.post("/write", {"key": "old", "value": 2}))
         assert written["version"] == 2
-        async with cluster.client(1) as hasty:  # in time it would be 503, as in test_main_memories
+        async with cluster.client(1) as hasty:  # The 503 may take longer than this timeout.
             unread = await hasty.get("/read?key=unread", timeout_s=1.0)
             assert isinstance(unread, NoReply) or unread.status == 503, unread
         cluster.power_cut()
@@ -48,29 +48,29 @@ async def test_while_the_store_is_away_reads_are_503_and_what_is_written_waits(
 
         async def said() -> bool:
             replies = [await client.get("/readyz") for client in (a, b)]
-            return any(isinstance(r, Reply) and "answered 500" in r.text for r in replies)
+            return any(isinstance(r, Reply) and "returned 500" in r.text for r in replies)
 
-        await until(said, "the home of what waits says why it is not ready")
+        await until(said, "a home reports the outage")
 
         async def newest() -> bool:
             reply = await b.get("/read?key=old", timeout_s=10)
-            if isinstance(reply, NoReply):  # it is not up yet
+            if isinstance(reply, NoReply):  # The node is still starting.
                 return False
             assert reply.status == 503 or reply.json["value"] == 2
             return reply.status == 200
 
-        await until(newest, "the log still has it")
+        await until(newest, "the write is recovered from the log")
         unread = await b.get("/read?key=unread", timeout_s=10)
         assert isinstance(unread, Reply)
         assert (unread.status, unread.json["definite"]) == (503, True)
-        assert "The store does not answer" in unread.json["reason"]
-        assert "GET answered 500" in unread.json["reason"]
+        assert "The store is unavailable" in unread.json["reason"]
+        assert "GET returned 500" in unread.json["reason"]
         origin.error_status = 0
 
         async def stored() -> bool:
             return origin.values == {"old": b"2", "unread": b"1"}
 
-        await until(stored, "it is stored after all")
+        await until(stored, "the write reaches the origin")
         assert (await answer(b.get("/read?key=unread")))["value"] == 1
 
 
@@ -95,5 +95,7 @@ def test_redis_without_its_library_is_one_line_and_exit_code_2(tmp_path: Path) -
         check=False,
     )
     assert done.returncode == 2
-    assert done.stderr.strip() == "main.py: error: --store: redis needs redis-py: pip install redis"
+    assert (
+        done.stderr.strip() == "main.py: error: --store: Redis requires redis-py: pip install redis"
+    )
     assert not (tmp_path / "data").exists()

@@ -1,4 +1,4 @@
-"""Clients and peers over TLS: the same service, and no other way in."""
+"""Client and peer connections over TLS."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def answer(reply: Any) -> Any:
 
 
 def certificate(folder: Path, name: str) -> list[str]:
-    """A certificate that vouches for itself, as flags."""
+    """Create a self-signed certificate, and return the flags that use and trust it."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
@@ -78,7 +78,7 @@ async def test_over_tls_all_is_as_without_and_a_stranger_is_no_peer(tmp_path: Pa
             *(theirs if stranger else ours),
         ]
 
-    secret = {"CLUSTER_SECRET": "of the cluster"}
+    secret = {"CLUSTER_SECRET": "test secret"}
     async with (
         Cluster(argv, 3, root=tmp_path, scheme="https", env=secret) as cluster,
         cluster.client(0) as a,
@@ -93,11 +93,12 @@ async def test_over_tls_all_is_as_without_and_a_stranger_is_no_peer(tmp_path: Pa
             async def met(client: HttpClient = client, other: int = other) -> bool:
                 return cluster.url(other) in await peers(client)
 
-            await until(met, "those who trust each other are linked")
+            await until(met, "the trusted nodes are connected")
         home = Placement(cluster.urls).home
         names = (f"tls{number}" for number in range(3_000))
         keys = [name for name in names if home(name) != cluster.url(2)][:600]
-        items = [{"key": key, "value": key * 50} for key in keys]  # frames of many TLS records
+        # Each frame spans many TLS records.
+        items = [{"key": key, "value": key * 50} for key in keys]
         written = await answer(a.post("/mwrite", {"items": items}))
         assert [each["version"] for each in written["results"]] == [1] * 600
         read = await answer(b.post("/mread", {"keys": keys}))

@@ -1,4 +1,4 @@
-"""Fixtures of the tests in this folder."""
+"""Fixtures for the tests of embedded nodes."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Workers that share a list of addresses: started, replaced, killed, too few and too many, in
-simulation."""
+"""Simulated worker processes that share a list of addresses."""
 
 from __future__ import annotations
 
@@ -13,21 +12,21 @@ from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from mesi_cache.embedded.lifecycle import SINGLE_SLOT_TIMEOUT_S
 from testkit.sim.streams import StreamLoop
 
-KEYS = [f"k{number}" for number in range(12)]  # at all homes
+KEYS = [f"k{number}" for number in range(12)]  # Enough keys to cover every home.
 
 
 @pytest.fixture(autouse=True)
 def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)  # where the data directories of several nodes are
+    monkeypatch.chdir(tmp_path)  # The default data directories are relative paths.
 
 
 def worker(count: int = 2) -> CacheNode:
-    """As each worker of a program makes it."""
+    """Create a node with a shared list of `count` addresses, as each worker would."""
     return CacheNode(addr=[f"127.0.0.1:{number + 1}" for number in range(count)])
 
 
 async def visit_all(by: Worker, number: int) -> None:
-    """Requests at one moment, to every home; none may fail."""
+    """Increment all keys concurrently, and assert that each reaches `expected`."""
     visits = [by.call(by.cache.incr(key)) for key in KEYS]
     assert await asyncio.gather(*visits) == [number] * len(KEYS)
 
@@ -46,22 +45,23 @@ def test_one_worker_serves_all_addresses_and_gives_one_to_who_comes(workers: Wor
         await one.call(one.cache.stop())
         assert not loop.net.listening
         began_s = loop.time()
-        again = await workers.start(worker(3), "again")  # uvicorn --reload
+        again = await workers.start(worker(3), "again")  # As with uvicorn --reload.
         await visit_all(again, 5)
-        assert loop.time() < began_s + 1  # nobody has a lease that is to be waited for
+        assert loop.time() < began_s + 1  # No old lease has to expire.
 
     workers.run(main, seed=1)
 
 
 def test_new_workers_replace_old_ones_and_no_request_fails(workers: Workers) -> None:
-    """As gunicorn does it on a hangup: new ones first, then the old ones are told to go."""
+    """On SIGHUP, gunicorn starts the new workers before it stops the old ones."""
 
     async def main(loop: StreamLoop) -> None:
         old = [await workers.start(worker(), f"old {number}") for number in (1, 2)]
         await visit_all(old[0], 1)
         urls = {each.cache.url for each in old}
         new = [await workers.start(worker(), f"new {number}") for number in (1, 2)]
-        assert loop.time() < 5  # they begin, if only to wait: uvicorn stops the old ones then
+        # Startup must not block, because uvicorn waits for it before stopping old workers.
+        assert loop.time() < 5
         leaving = [each.call(each.cache.stop()) for each in old]
         await asyncio.gather(visit_all(new[0], 2), *leaving)
         await visit_all(new[1], 3)
@@ -86,14 +86,14 @@ def test_a_worker_too_many_says_so_and_gets_the_next_free_address(workers: Worke
     async def main(loop: StreamLoop) -> None:
         one, two = [await workers.start(worker(), name) for name in ("one", "two")]
         three = await workers.start(worker(), "three")
-        with pytest.raises(CacheUnavailable, match="as many as there are processes"):
+        with pytest.raises(CacheUnavailable, match="one address for each process"):
             await three.call(three.cache.get("k"))
         await two.call(two.cache.stop())
         await visit_all(three, 1)
         await one.call(one.cache.stop())
         four = await workers.start(worker(), "four")
         five = await workers.start(worker(), "five")
-        await five.call(five.cache.stop())  # while it waits
+        await five.call(five.cache.stop())  # Stop it while it is waiting for a slot.
         await visit_all(four, 2)
 
     workers.run(main, seed=4)
@@ -104,11 +104,11 @@ def test_a_home_that_was_closed_waits_for_copies_that_others_still_show(
 ) -> None:
     async def main(loop: StreamLoop) -> None:
         home, other = [await workers.start(cache) for cache in nodes(2, tmp_path)]
-        await until(lambda: bool(other.cache.status()["peers_connected"]), "they are linked")
+        await until(lambda: bool(other.cache.status()["peers_connected"]), "they are connected")
         key = next(key for key in KEYS if other.cache.home(key) == home.cache.url)
         await home.call(home.cache.set(key, "old"))
         assert await other.call(other.cache.get(key)) == "old"
-        loop.net.silent.add(("127.0.0.1", 1))  # so that it learns of nothing
+        loop.net.silent.add(("127.0.0.1", 1))  # Hide the restart from the other node.
         loop.net.silent.add(("127.0.0.1", 2))
         await home.call(home.cache.stop())
         await home.call(home.cache.start())
@@ -146,7 +146,7 @@ def test_the_list_of_addresses_may_grow_and_shrink(workers: Workers, tmp_path: P
                 for each in running:
                     number += 1
                     await visit_all(each, number)
-                await asyncio.sleep(8)  # who has to leave does
+                await asyncio.sleep(8)  # Give removed members time to leave.
             members = running[0].cache._member.node.members()["members"]
             assert len(members) == count
             for each in running:

@@ -1,4 +1,4 @@
-"""`--store` and `--write_policy`, with a real Redis where there is one."""
+"""Tests of `--store` and `--write_policy`. The Redis tests need a `redis-server`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from mesi_cache.core.settings import Settings
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Calls give up after one second instead of four."""
+    """Make calls time out after one second instead of four."""
     monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
 
 
@@ -97,7 +97,7 @@ async def test_a_value_that_the_origin_cannot_give_fails_alone(
         failed = await asyncio.gather(a.get("long"), a.get("binary"), return_exceptions=True)
         assert all(isinstance(each, CacheUnavailable) for each in failed)
         assert await a.get("good") == 1
-        assert await a.get("..") is None  # the folder above is not ours
+        assert await a.get("..") is None  # Must not request the parent path.
         assert await a.set("..", 7) == 1
         assert await a.get("good") == 1
         assert a.metrics()["store_failures"]
@@ -114,9 +114,9 @@ async def test_write_through_has_stored_what_it_has_answered(
         origin.error_status = 503
         async with asyncio.timeout(20):
             with pytest.raises(CacheUnavailable) as failed:
-                await a.set(key, 9)  # at its home, so everything about it waits there
+                await a.set(key, 9)  # a is the home, so the write waits for its store.
         assert failed.value.definite is False
-        with pytest.raises(CacheUnavailable) as failed:  # not the old value, not the new one
+        with pytest.raises(CacheUnavailable) as failed:  # Reads fail too, but definitely.
             await b.read("another")
         assert failed.value.definite is True
         origin.error_status = 0
@@ -134,7 +134,7 @@ async def test_write_through_has_stored_what_it_has_answered(
 async def test_back_unsafe_keeps_all_of_it_after_an_orderly_stop(tmp_path: Path) -> None:
     async with nodes(2, tmp_path, write_policy="back_unsafe", lease_ms=200) as (a, b):
         await a.set_many({f"k{number}": number for number in range(20)})
-        assert sum(path.stat().st_size for path in tmp_path.rglob("log-*.bin")) == 0  # noqa: ASYNC240 - a handful
+        assert sum(path.stat().st_size for path in tmp_path.rglob("log-*.bin")) == 0  # noqa: ASYNC240 - only a few files
         await again(a, b)
         assert await b.get_many([f"k{number}" for number in range(20)]) == {
             f"k{number}": number for number in range(20)
@@ -148,7 +148,7 @@ async def test_what_the_log_holds_is_not_lost_when_the_policy_becomes_unsafe(
         config = a._member.config
         assert a._member.node is not None
         monkey = a._member.node._memory._store
-        monkey.save = _never  # type: ignore[method-assign]  # so that only the log has it
+        monkey.save = _never  # type: ignore[method-assign]  # keep it in the log
         await a.set("k", "logged")
     unsafe = CacheNode(
         addr=str(config.addr),
@@ -163,7 +163,7 @@ async def test_what_the_log_holds_is_not_lost_when_the_policy_becomes_unsafe(
 async def _never(_: object) -> None:
     from mesi_cache.storage.store import StoreUnavailableError
 
-    raise StoreUnavailableError("not now")
+    raise StoreUnavailableError("simulated outage")
 
 
 @needs_redis
@@ -213,5 +213,5 @@ async def test_a_redis_that_dies_makes_no_value_old_and_loses_nothing(
                 await b.get("other")
             await until(
                 lambda: any("redis" in str(each.status()["store_trouble"]) for each in (a, b)),
-                "the trouble is said",
+                "the outage is reported",
             )

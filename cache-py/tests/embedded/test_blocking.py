@@ -1,4 +1,4 @@
-"""The node of a program without asyncio takes what the asynchronous one takes."""
+"""Tests of the blocking `CacheNode`, for programs without asyncio."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mesi_cache.blocking import CacheNode, VersionMismatch
 
 @pytest.fixture
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CacheNode]:
-    # A busy machine is no outage.
+    # Keep a slow machine from opening the circuit breaker.
     monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     with CacheNode(addr=f"127.0.0.1:{free_ports(1)[0]}", data_dir=tmp_path) as node:
         yield node
@@ -53,5 +53,5 @@ def test_functions_of_one_factory_keep_their_results_apart(cache: CacheNode) -> 
 def test_an_error_comes_back_whole_from_a_process_pool(cache: CacheNode) -> None:
     with pytest.raises(VersionMismatch) as caught:
         cache.cas("k", 7, "value")
-    back = pickle.loads(pickle.dumps(caught.value))  # noqa: S301 - our own
+    back = pickle.loads(pickle.dumps(caught.value))  # noqa: S301 - trusted data
     assert (type(back), str(back), back.version) == (VersionMismatch, str(caught.value), 0)

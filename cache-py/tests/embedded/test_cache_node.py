@@ -1,4 +1,4 @@
-"""`CacheNode` in the test's own process: what a Python program sees of the cache."""
+"""Tests of the public API of `CacheNode`, with nodes in the test process."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_a_hit_needs_no_message_and_gives_a_copy_of_its_own(tmp_path: Path
         for _ in range(100):
             value = await a.get(key)
             assert value == {"list": [1]}
-            value["list"].append(2)  # the caller's own copy
+            value["list"].append(2)  # Must not affect the cached value.
         assert a.metrics()["hits"] == hits + 100
         assert a.metrics()["coherence_messages"] == sent
 
@@ -95,7 +95,7 @@ async def test_a_change_with_a_name_counts_once_whichever_node_is_asked_again(
         for node in (a, b):
             with pytest.raises(KeyReused):
                 await node.incr("n", 6, once="one")
-            for other in range(32):  # nor for other keys: some have a home that has never seen it
+            for other in range(32):  # Reuse is also detected for keys with other homes.
                 with pytest.raises(KeyReused):
                     await node.incr(f"other {other}", 5, once="one")
         with pytest.raises(ValueError, match="once"):
@@ -103,7 +103,7 @@ async def test_a_change_with_a_name_counts_once_whichever_node_is_asked_again(
         assert await a.get("n") == 5
         assert [
             key for key in a._member.require_node().machine.cache.lines if key.startswith("\x00")
-        ] == []  # a claim holds no slot
+        ] == []  # Claims on idempotency keys occupy no slot.
 
 
 async def test_a_deadline_is_kept_on_every_node(tmp_path: Path) -> None:
@@ -128,7 +128,7 @@ async def test_a_deadline_is_kept_on_every_node(tmp_path: Path) -> None:
         async def gone() -> bool:
             return await b.get("short") is None and await a.get("short") is None
 
-        await until_async(gone, "its time is over on both")
+        await until_async(gone, "the value has expired on both nodes")
         assert await b.ttl("new") is not None
 
 
@@ -151,23 +151,23 @@ async def test_what_is_no_value_is_refused(tmp_path: Path) -> None:
                 await a.set("k", 1, ttl=ttl)
         for by in (True, 1.5, 1 << 60):
             with pytest.raises(ValueError, match="by"):
-                await a.incr("k", by)  # type: ignore[arg-type]  # that is the point
+                await a.incr("k", by)  # type: ignore[arg-type]  # invalid on purpose
         with pytest.raises(TypeError):
-            await a.get_many([1])  # type: ignore[list-item]  # that is the point
+            await a.get_many([1])  # type: ignore[list-item]  # invalid on purpose
         assert await a.get("k") is None
 
 
 @pytest.mark.parametrize(
     ("value", "error", "says"),
     [
-        (math.inf, ValueError, "no inf"),
-        ({"a": [1, math.nan]}, ValueError, r"value.a\[1\]: JSON has no nan"),
-        ((1, {2}), TypeError, r"value\[1\]: JSON has no set"),
-        ({1: 2}, TypeError, "no key 1"),
-        ({"at": dt.date(2026, 12, 18)}, TypeError, "value.at: JSON has no date"),
-        (b"bytes", TypeError, "no bytes"),
-        (Entry(1, 2, None), TypeError, "no Entry"),
-        ({"price": Decimal("0.10")}, TypeError, "Decimal would come back as a float"),
+        (math.inf, ValueError, "cannot represent inf"),
+        ({"a": [1, math.nan]}, ValueError, r"value.a\[1\]: JSON cannot represent nan"),
+        ((1, {2}), TypeError, r"value\[1\]: JSON cannot represent set"),
+        ({1: 2}, TypeError, "JSON keys must be strings, got 1"),
+        ({"at": dt.date(2026, 12, 18)}, TypeError, "value.at: JSON cannot represent date"),
+        (b"bytes", TypeError, "cannot represent bytes"),
+        (Entry(1, 2, None), TypeError, "cannot represent Entry"),
+        ({"price": Decimal("0.10")}, TypeError, "Decimal would be read back as a float"),
     ],
 )
 async def test_what_json_would_change_is_refused(
@@ -189,7 +189,7 @@ async def test_what_json_carries_comes_back_equal(tmp_path: Path) -> None:
             got = await b.get("k")
             assert (got, type(got)) == (value, type(value))
         await a.set("k", msgspec.Raw(b"[1.10, 1e999]"))
-        assert [await b.get("k"), await b.get("k")] == [[1.1, math.inf]] * 2  # a miss, a hit
+        assert [await b.get("k"), await b.get("k")] == [[1.1, math.inf]] * 2  # A miss, then a hit.
 
 
 async def test_it_takes_nothing_that_belongs_to_the_process(tmp_path: Path) -> None:
@@ -245,7 +245,7 @@ async def test_a_home_that_is_away_is_said_and_nothing_old_is_shown(
         began = asyncio.get_running_loop().time()
 
         async def reads() -> None:
-            while asyncio.get_running_loop().time() < began + 10:  # until the lease is over
+            while asyncio.get_running_loop().time() < began + 10:  # Raises once the lease expires.
                 assert await a.get(key) == 1
                 await asyncio.sleep(0.01)
 
@@ -262,7 +262,7 @@ async def test_each_worker_takes_the_first_free_address(
     addrs = [f"127.0.0.1:{port}" for port in free_ports(2)]
     async with CacheNode(addr=addrs) as a, CacheNode(addr=addrs) as b:
         assert [a.url, b.url] == [f"http://{addr}" for addr in addrs]
-        await until(lambda: bool(a.status()["peers_connected"]), "they are linked")
+        await until(lambda: bool(a.status()["peers_connected"]), "they are connected")
         await a.set("k", 1)
         assert await b.get("k") == 1
         with pytest.raises(ConfigError, match="already in use"):
@@ -280,10 +280,10 @@ def test_a_flag_that_may_be_repeated_takes_a_list() -> None:
     ("flags", "says"),
     [
         ({"capacity": 0}, "--capacity"),
-        ({"colour": "red"}, "--colour"),
-        ({"addr": "0.0.0.0:1"}, "beyond loopback"),
-        ({"addr": []}, "no address"),
-        ({"addr": ["127.0.0.1:1", "127.0.0.1:2"], "id": "x"}, "one node"),
+        ({"color": "red"}, "--color"),
+        ({"addr": "0.0.0.0:1"}, "non-loopback address"),
+        ({"addr": []}, "at least one address"),
+        ({"addr": ["127.0.0.1:1", "127.0.0.1:2"], "id": "x"}, "several addresses"),
         ({"peers": ["somewhere"]}, "--peers"),
     ],
 )

@@ -1,4 +1,4 @@
-"""`CacheClient` and the command against real nodes, and against nodes that fail as scripted."""
+"""Tests of `CacheClient` and the command line, against real and scripted nodes."""
 
 from __future__ import annotations
 
@@ -91,12 +91,12 @@ async def test_the_command_keeps_the_text_of_numbers(tmp_path: Path) -> None:
 
 
 class Scripted(CacheClient):
-    """Of the nodes a and b, which give these answers in turn."""
+    """A client for the nodes a and b that receives the given responses in order."""
 
     def __init__(self, *answers: Row) -> None:
         super().__init__("a,b")
         self._answers = iter(answers)
-        self.asked = ""  # in capitals: with an Idempotency-Key
+        self.asked = ""  # One letter per request, uppercase if it had an idempotency key.
         self.names: list[str | None] = []
         self.body: Any = None
 
@@ -124,7 +124,7 @@ async def test_a_change_goes_on_only_where_it_cannot_happen_twice(
     try:
         assert await cache.set("k", 1, once=once) == outcome
     except CacheUnavailable as e:
-        assert e.definite is outcome  # noqa: PT017 - one of two outcomes
+        assert e.definite is outcome  # noqa: PT017 - either result is possible
     assert cache.asked == asked
     assert set(cache.names) == {once}
 

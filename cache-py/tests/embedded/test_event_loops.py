@@ -1,5 +1,4 @@
-"""A node that is called from other event loops, after its loop has ended, in forks, and when it is
-not running."""
+"""Use of a node from other event loops, after its loop has ended, and after a fork."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from testkit.sim.streams import StreamLoop
 
 
 async def in_another_thread(work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-    """On an event loop of its own."""
+    """Run `function` on a new event loop in another thread."""
     return await asyncio.to_thread(lambda: asyncio.run(work()))
 
 
@@ -28,7 +27,7 @@ async def test_calls_from_another_event_loop_are_done_on_the_nodes_own(
 ) -> None:
     monkeypatch.setattr(
         "mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0
-    )  # a busy machine is no outage
+    )  # Keep a slow machine from opening the circuit breaker.
     async with nodes(2, tmp_path) as (a, b):
         calls = 0
 
@@ -69,7 +68,7 @@ async def test_a_call_that_waits_for_a_blocked_loop_ends(
 
         thread = threading.Thread(target=lambda: asyncio.run(elsewhere()))
         thread.start()
-        thread.join()  # as a program that calls something blocking
+        thread.join()  # Block the node's event loop.
         assert told
 
 
@@ -112,10 +111,10 @@ async def test_a_node_that_was_never_started_or_is_closed_says_so(tmp_path: Path
     for call in (cache.get("k"), cache.set_many({"k": 1}), f.invalidate()):
         with pytest.raises(RuntimeError, match="has been stopped"):
             await call
-    assert await f() == "called"  # who still works on something while the program ends
+    assert await f() == "called"  # Memoized functions keep working during shutdown.
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="no forks here")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="requires os.fork")
 def test_a_fork_of_a_running_node_says_so_and_holds_nothing(tmp_path: Path) -> None:
     ports = free_ports(2)
     cache = CacheNode(addr=f"127.0.0.1:{ports[0]}", data_dir=tmp_path / "a", lease_ms=100)
@@ -133,13 +132,13 @@ def test_a_fork_of_a_running_node_says_so_and_holds_nothing(tmp_path: Path) -> N
             await own.set("k", 3)
 
     def child() -> int:
-        """In a thread without the parent's event loop."""
+        """Run `in_child` in a thread that does not have the parent's event loop."""
         failures: list[BaseException] = []
 
         def work() -> None:
             try:
                 asyncio.run(in_child())
-            except BaseException as e:  # noqa: BLE001 - all that a parent gets is a number
+            except BaseException as e:  # noqa: BLE001 - reported through the exit status
                 failures.append(e)
 
         thread = threading.Thread(target=work)
@@ -153,14 +152,14 @@ def test_a_fork_of_a_running_node_says_so_and_holds_nothing(tmp_path: Path) -> N
         async with cache:
             await cache.set("k", 1)
             pid = os.fork()
-            if not pid:  # a worker that lives on when its parent has gone
+            if not pid:  # The child outlives the parent's node.
                 os.close(w)
                 code = child()
                 os.read(r, 1)
                 os._exit(code)
             os.close(r)
             assert await cache.get("k") == 1
-        async with cache:  # the port and the directory are free, though the child lives
+        async with cache:  # The child must not hold the port or the directory.
             assert await cache.get("k") == 1
         os.close(w)
         assert (await asyncio.to_thread(os.waitpid, pid, 0))[1] == 0
@@ -175,7 +174,7 @@ def test_a_fork_shows_nothing_though_its_copies_leases_still_run(
         one = await workers.start(CacheNode(addr="127.0.0.1:1", data_dir=tmp_path))
         await one.call(one.cache.set("k", "old"))
         assert await one.call(one.cache.get("k")) == "old"
-        one.cache._member.after_fork()  # as the hook does it in the child
+        one.cache._member.after_fork()  # Simulate the hook that runs in the child.
         with pytest.raises(RuntimeError, match="forked from"):
             await one.call(one.cache.get("k"))
 

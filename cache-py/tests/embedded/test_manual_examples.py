@@ -1,4 +1,4 @@
-"""The examples in docs/python.md run as they stand there (on free ports, in a scratch folder)."""
+"""Run the examples in docs/python.md, on free ports and in a temporary directory."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "python.md"
 
 
 def example(name: str, ports: list[int]) -> ModuleType:
-    """The example as a module; its ports 9000 and 9001 become `ports`."""
+    """Execute an example as a module, with the ports 9000 and 9001 replaced by `ports`."""
     text = PAGE.read_text(encoding="utf-8")
     found = re.search(rf"<!-- example: {name} -->\n```python\n(.*?)```", text, re.DOTALL)
     assert found is not None
     source = found[1].replace(":9000", f":{ports[0]}").replace(":9001", f":{ports[1]}")
     module = ModuleType(f"example_{name}")
-    exec(compile(source, f"python.md {name}", "exec"), module.__dict__)  # noqa: S102 - our own text
+    exec(compile(source, f"python.md {name}", "exec"), module.__dict__)  # noqa: S102 - trusted source
     return module
 
 
 async def linked(cache: Any) -> None:
-    await until(lambda: len(cache.status()["peers_connected"]) == 1, "the nodes are linked")
+    await until(lambda: len(cache.status()["peers_connected"]) == 1, "the nodes are connected")
 
 
 @asynccontextmanager
@@ -43,7 +43,7 @@ async def serving(app: web.Application) -> AsyncIterator[str]:
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     assert site._server is not None
-    port = site._server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]  # asyncio's own
+    port = site._server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]  # an asyncio.Server
     try:
         yield f"http://127.0.0.1:{port}"
     finally:
@@ -54,7 +54,7 @@ async def test_the_aiohttp_example(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.chdir(tmp_path)
     ports = free_ports(2)
     one, two = example("aiohttp", ports), example("aiohttp", ports[::-1])
-    two.names = one.names  # both have the same database
+    two.names = one.names  # Share one database.
     async with serving(one.app) as first, serving(two.app) as second:
         await linked(one.cache)
         await linked(two.cache)
@@ -111,6 +111,6 @@ async def test_the_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 async def test_the_client_example(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    async with nodes(1, tmp_path) as (node,):  # the first of its two nodes is down
+    async with nodes(1, tmp_path) as (node,):  # The example's first address has no node.
         await asyncio.to_thread(example, "client", [*free_ports(1), int(node.url.split(":")[2])])
     assert capsys.readouterr().out == "Balikpapan\n"

@@ -1,4 +1,4 @@
-"""`@cache.memoize`: computed once for all nodes, and never kept beyond an invalidation."""
+"""Tests of `@cache.memoize` with real nodes."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[CacheNode]]:
     monkeypatch.setattr(
         "mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0
-    )  # a busy machine is no outage
+    )  # Keep a slow machine from opening the circuit breaker.
     async with nodes(2, tmp_path, lease_ms=500) as started:
         yield started
 
 
 class Source:
-    """What is memoized: counts its calls, and may be held up."""
+    """A data source that counts its calls and can be blocked."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -73,7 +73,7 @@ async def test_a_stampede_is_one_call_whatever_the_node(pair: list[CacheNode]) -
 
 
 async def test_a_result_computed_before_an_invalidation_is_not_kept(pair: list[CacheNode]) -> None:
-    for at in (0, 1):  # invalidated where it is computed, and elsewhere
+    for at in (0, 1):  # On the computing node, and then on the other one.
         source = Source()
         on = [node.memoize(prefix=f"old{at}")(source.load) for node in pair]
         source.go.clear()
@@ -82,9 +82,9 @@ async def test_a_result_computed_before_an_invalidation_is_not_kept(pair: list[C
         source.value = "second"
         assert await on[at].invalidate("x") is True
         after = [asyncio.ensure_future(load("x")) for load in on]
-        await until(lambda s=source: s.calls == 2, "a new computation has begun")
+        await until(lambda s=source: s.calls == 2, "a new computation has started")
         source.go.set()
-        assert await before == "first"  # it asked before
+        assert await before == "first"  # This call started before the invalidation.
         assert await asyncio.gather(*after) == ["second"] * 2
         assert [await load("x") for load in on] == ["second"] * 2
         assert source.calls == 2
@@ -141,7 +141,7 @@ async def test_a_result_is_forgotten_when_its_time_is_over(pair: list[CacheNode]
     async def forgotten() -> bool:
         return await load("x") == "second"
 
-    await until_async(forgotten, "it is computed anew")
+    await until_async(forgotten, "the result is recomputed")
     assert source.calls == 2
 
 
@@ -159,7 +159,7 @@ async def test_a_function_that_takes_longer_than_a_claim_keeps_it(
         marker = await pair[1].entry(on[1].key("x"))
         return bool(marker and marker.version > 1 and marker.ttl and marker.ttl > 2.1)
 
-    await until_async(renewed, "the claim lives longer than it was made for")
+    await until_async(renewed, "the claim has been renewed")
     source.go.set()
     assert await asyncio.gather(*calls) == ["first"] * 2
     assert source.calls == 1
@@ -194,7 +194,7 @@ def test_equal_calls_have_one_key_and_different_ones_have_not() -> None:
     with pytest.raises(TypeError, match="key="):
         g.key(object())
     with pytest.raises(TypeError):
-        cache.memoize()(print)  # type: ignore[arg-type]  # no coroutine function
+        cache.memoize()(print)  # type: ignore[arg-type]  # not a coroutine function
 
 
 async def test_a_result_may_have_a_type(pair: list[CacheNode]) -> None:
@@ -211,7 +211,7 @@ async def test_a_result_may_have_a_type(pair: list[CacheNode]) -> None:
 
     assert [await city("x") for _ in range(2)] == [City("x")] * 2
     assert calls == 1
-    await pair[1].set(city.key("x"), {"value": 7})  # what an older program may have left
+    await pair[1].set(city.key("x"), {"value": 7})  # A result in an outdated format.
     assert await city("x") == City("x")
     assert calls == 2
 
@@ -270,7 +270,7 @@ async def test_a_hit_is_equal_to_what_the_function_gave(
     for f in (on[0], on[0], on[1]):
         result, plain = await f(), await function()
         assert type(result) is type(plain)
-        if function is cities:  # equal to themselves only
+        if function is cities:  # These compare by identity.
             result, plain = [type(each) for each in result], [City]
         assert result == plain
     assert calls == 1
@@ -299,7 +299,7 @@ async def test_models_of_pydantic_are_arguments_and_results(pair: list[CacheNode
     for node in pair:
         found = await node.memoize(prefix="search")(search)(Search(text="x", tags={"a", "b"}))
         assert found == await search(Search(text="x"))
-    assert calls == 3  # two of them here
+    assert calls == 3  # One memoized call and two direct ones.
 
 
 async def test_a_result_of_a_class_that_nobody_names_is_what_json_has_for_every_caller(
@@ -313,12 +313,12 @@ async def test_a_result_of_a_class_that_nobody_names_is_what_json_has_for_every_
     source.value = None
     assert await plain("x") == [{"name": "x"}]
     source.value = [City(math.inf)]
-    with pytest.raises(TypeError, match="no infinity and no nan"):
+    with pytest.raises(TypeError, match="cannot represent infinity or NaN"):
         await plain("z")
     source.value = {"city": City("x"), "born": dt.date(2001, 2, 3)}
     assert await as_dict("x") == {"city": {"name": "x"}, "born": "2001-02-03"}
     source.value = {"city": math.nan}
-    with pytest.raises(TypeError, match="no infinity and no nan"):
+    with pytest.raises(TypeError, match="cannot represent infinity or NaN"):
         await as_dict("y")
 
 
@@ -377,13 +377,13 @@ async def test_a_claim_whose_owner_died_is_taken_over_when_its_time_is_over(
 ) -> None:
     source = Source()
     load = pair[0].memoize(prefix="dead")(source.load)
-    await pair[1].set(load.key("x"), {"pending": "of a process that is no more"}, ttl=0.5)
+    await pair[1].set(load.key("x"), {"pending": "token of a dead process"}, ttl=0.5)
     assert await load("x") == "first"
     assert source.calls == 1
 
 
 async def test_who_asks_after_an_invalidation_never_gets_what_is_older(tmp_path: Path) -> None:
-    """Three nodes, a source that changes all the time, calls of all lengths."""
+    """Stress three nodes with a constantly changing source and computations of varying length."""
     rng = random.Random(11)
     async with nodes(3, tmp_path, capacity=2) as started:
         newest, invalidated, calls, kept = dict.fromkeys("abc", 0), dict.fromkeys("abc", 0), 0, 0
@@ -419,4 +419,4 @@ async def test_who_asks_after_an_invalidation_never_gets_what_is_older(tmp_path:
 
         writing = asyncio.ensure_future(asyncio.gather(writer(), writer()))
         await asyncio.gather(writing, *(reader() for _ in range(12)))
-        assert kept > calls > 0  # it is a cache after all
+        assert kept > calls > 0  # Some reads must have been hits.

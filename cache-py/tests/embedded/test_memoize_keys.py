@@ -1,4 +1,4 @@
-"""Keys of memoized calls: equal calls have one, in every process, and no two others share one."""
+"""Keys of memoized calls, which must be equal across processes only for equal calls."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ NOON = dt.datetime(2026, 12, 18, 12)
 WIB = dt.timezone(dt.timedelta(hours=7))
 ID = UUID(int=5)
 
-# All different, though JSON, == or a hash make many of them alike.
+# These must all have different keys, although JSON, == or hash() conflate many of them.
 VALUES: list[Any] = [
     None,
     True,
@@ -182,7 +182,7 @@ ANNOTATIONS: list[Any] = [
     Optional[dt.date],
     UUID | str,
     dt.date | dt.datetime,  # noqa: UP045
-    Annotated[UUID, "of whom"],
+    Annotated[UUID, "user ID"],
     Annotated[int, {}],
     list,
     list[int],
@@ -206,7 +206,7 @@ ANNOTATIONS: list[Any] = [
 
 @pytest.fixture(scope="module")
 def cache() -> CacheNode:
-    return CacheNode(addr="127.0.0.1:9000")  # never started: a key needs no node
+    return CacheNode(addr="127.0.0.1:9000")  # Computing keys does not need a running node.
 
 
 def keys_of(function: Callable[..., Any], cache: CacheNode, **how: Any) -> Callable[..., str]:
@@ -268,7 +268,7 @@ def test_equal_values_have_one_key(one: Any, other: Any, annotated: bool, cache:
 
 
 class Nanoseconds(dt.datetime):
-    """Knows more than its base class."""
+    """A datetime subclass that is not equal to its conversion to the base class."""
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -354,7 +354,7 @@ print(cache.memoize()(load).key({"b", "a", "c", ("x", 1), None, enum.Enum}))
 
 
 def test_every_process_has_the_same_keys() -> None:
-    """Whatever the seed of its hashes."""
+    """Keys must not depend on PYTHONHASHSEED."""
     service = str(Path(__file__).parents[2])
     running = [
         subprocess.Popen(
@@ -422,7 +422,7 @@ def test_functions_that_differ_in_what_they_were_made_with_have_keys_of_their_ow
 
 def test_a_function_that_cannot_be_told_from_another_is_refused(cache: CacheNode) -> None:
     class Table:
-        """Who knows which."""
+        """An object that cannot be compared across processes."""
 
         async def load(self, i: int) -> None: ...
 
@@ -434,14 +434,14 @@ def test_a_function_that_cannot_be_told_from_another_is_refused(cache: CacheNode
         (renamed(renamed(loader({"a": mine}))), renamed(renamed(loader({"b": mine})))),
     ):
         kept = cache.memoize()(first)
-        again = cache.memoize(ttl=1)(first)  # is the same function
+        again = cache.memoize(ttl=1)(first)  # The same function is allowed.
         assert kept.key(1) == again.key(1)
         with pytest.raises(TypeError, match="prefix="):
             cache.memoize()(second)
         assert cache.memoize(prefix="other")(second).key(1) == "other:[1]"
-        kept.app = kept  # as an application that refers to its handlers
+        kept.app = kept  # A reference cycle, as between an app and its handlers.
         del kept, again
-        cache.memoize()(second)  # the name is free
+        cache.memoize()(second)  # The name is free again.
 
 
 @pytest.mark.parametrize(
@@ -480,15 +480,15 @@ def test_classes_of_one_factory_have_keys_of_their_own(cache: CacheNode) -> None
 
 
 def test_two_functions_of_one_name_in_a_module_are_refused(cache: CacheNode) -> None:
-    """As people name handlers whose names they never use."""
+    """Handlers are often all named `_`."""
     module: dict[str, Any] = {"__name__": "shop", "cache": cache}
     handler = "@cache.memoize()\nasync def _(): return {}\n"
-    exec(compile(handler.format(1), "shop.py", "exec"), module)  # noqa: S102 - our own text
+    exec(compile(handler.format(1), "shop.py", "exec"), module)  # noqa: S102 - trusted source
     first = module["_"]
-    exec(compile(handler.format(1), "shop.py", "exec"), module)  # noqa: S102 - run again
+    exec(compile(handler.format(1), "shop.py", "exec"), module)  # noqa: S102 - same code again
     with pytest.raises(TypeError, match="prefix="):
-        exec(compile(handler.format(2), "shop.py", "exec"), module)  # noqa: S102 - another
-    exec(compile(handler.format(2), "cell 2", "exec"), module)  # noqa: S102 - a notebook's next try
+        exec(compile(handler.format(2), "shop.py", "exec"), module)  # noqa: S102 - different code
+    exec(compile(handler.format(2), "cell 2", "exec"), module)  # noqa: S102 - a notebook cell
     assert first.key() == "shop._:[]"
 
 
@@ -518,7 +518,7 @@ def test_what_cannot_be_told_apart_is_refused(value: Any, cache: CacheNode) -> N
 def test_a_text_that_key_makes_must_be_one(cache: CacheNode) -> None:
     async def f(i: int) -> None: ...
 
-    with pytest.raises(TypeError, match="no text"):
+    with pytest.raises(TypeError, match="not a string"):
         keys_of(f, cache, key=lambda i: i)(7)
     with pytest.raises(TypeError, match="prefix="):
         keys_of(functools.partial(f, 1), cache)
@@ -536,14 +536,12 @@ class Api:
 
 def test_a_method_is_asked_on_its_object(cache: CacheNode) -> None:
     class Api:
-        """Has pages."""
-
         def __init__(self, shop: str) -> None:
             self.shop = shop
 
         @cache.memoize(prefix="page", key=lambda self, n=1: f"{self.shop}/{n}")
         async def page(self, n: int = 1) -> int:
-            """One of them."""
+            """Return one page."""
             return n
 
         @cache.memoize(prefix="made")
@@ -561,8 +559,8 @@ def test_a_method_is_asked_on_its_object(cache: CacheNode) -> None:
     assert api.free.key(2) == Api.free.key(2) == "free:[2]"
     assert inspect.iscoroutinefunction(api.page)
     assert list(inspect.signature(api.page).parameters) == ["n"]
-    assert (api.page.__name__, api.page.__doc__) == ("page", "One of them.")
+    assert (api.page.__name__, api.page.__doc__) == ("page", "Return one page.")
     assert api.page == api.page
     assert api.page != Api("b").page
-    with pytest.raises(TypeError, match="on the object"):
+    with pytest.raises(TypeError, match="on an instance"):
         Api.page.key(2)

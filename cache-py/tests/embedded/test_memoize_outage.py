@@ -1,4 +1,4 @@
-"""What an outage of the cache costs a memoized function, in virtual seconds."""
+"""The latency that a cache outage adds to memoized functions, measured in virtual time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from testkit.sim.streams import StreamLoop
 
 
 class Timed:
-    """A function that counts its calls, memoized."""
+    """A memoized function that counts its calls."""
 
     def __init__(self, cache: CacheNode, prefix: str = "f") -> None:
         self.calls = 0
@@ -26,7 +26,7 @@ class Timed:
         return 2 * i
 
     async def waits(self, numbers: range) -> float:
-        """How long a client waits for these calls, one after the other."""
+        """Call the function with each number in turn, and return the total time."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         for i in numbers:
@@ -35,9 +35,9 @@ class Timed:
 
 
 async def linked(workers: Workers, root: Path) -> tuple[Worker, Worker]:
-    """Two members of one cluster."""
+    """Start two connected nodes."""
     one, two = [await workers.start(cache) for cache in nodes(2, root)]
-    await until(lambda: bool(one.cache.status()["peers_connected"]), "they are linked")
+    await until(lambda: bool(one.cache.status()["peers_connected"]), "they are connected")
     return one, two
 
 
@@ -57,9 +57,9 @@ def test_an_outage_costs_one_short_wait_at_most(
             assert REQUEST_TIMEOUT_S <= waited_s < REQUEST_TIMEOUT_S + 0.5
         workers.kill(two)
         loop.net.unsilence(("127.0.0.1", 2))
-        await asyncio.sleep(10)  # the leases of its copies end
-        assert await one.call(f.waits(range(200))) < 1  # there is nobody to wait for
-        assert await one.call(g.waits(range(100))) < 1  # knows it already
+        await asyncio.sleep(10)  # Let the leases expire.
+        assert await one.call(f.waits(range(200))) < 1  # Calls fail fast.
+        assert await one.call(g.waits(range(100))) < 1  # g shares the circuit breaker.
         assert f.calls > 200
         calls = f.calls
         two = await workers.start(nodes(2, tmp_path)[1])
@@ -69,7 +69,7 @@ def test_an_outage_costs_one_short_wait_at_most(
         assert f.calls < calls + 200
         calls = f.calls
         await one.call(f.waits(range(200)))
-        assert f.calls == calls  # all are kept again
+        assert f.calls == calls  # All results are cached again.
 
     workers.run(main, seed=1)
 
@@ -96,8 +96,8 @@ def test_a_result_that_is_ready_does_not_wait_for_the_cache(
         assert await one.call(waits(range(20))) < 3 + 2 * REQUEST_TIMEOUT_S
         loop.net.unsilence(home)
         await asyncio.sleep(5)
-        # Now it begins when some have asked, and their claims are on the way: these arrive late,
-        # and nobody works for them.
+        # Start the outage while claims are in flight. They arrive late, and no computation is
+        # running for them.
         loop.call_later(0.001, loop.net.silent.add, home)
         loop.call_later(1, loop.net.unsilence, home)
         assert await one.call(waits(range(20, 200))) < 3 + 2 * REQUEST_TIMEOUT_S
@@ -109,14 +109,14 @@ def test_a_result_that_is_ready_does_not_wait_for_the_cache(
 
 def test_one_bad_key_costs_the_others_nothing(workers: Workers, tmp_path: Path) -> None:
     class Failing(CacheNode):
-        """Its store has an error for one key."""
+        """A node whose store fails for one key."""
 
         bad = "f:[7]"
 
         async def read(self, key: str) -> Found | None:
             if key == self.bad:
                 await asyncio.sleep(4)
-                raise CacheUnavailable(Unavailable(True, "The store fails"), key)
+                raise CacheUnavailable(Unavailable(True, "The store is unavailable"), key)
             return await super().read(key)
 
     async def main(loop: StreamLoop) -> None:
@@ -128,7 +128,8 @@ def test_one_bad_key_costs_the_others_nothing(workers: Workers, tmp_path: Path) 
         f.calls = 0
         for _ in range(3):
             assert await one.call(f.waits(range(10))) < 0.5
-        assert f.calls <= 2 + 3  # two were asked for while it was not known whose fault it is
+        # Three calls for the failing key, and two while the whole circuit was open.
+        assert f.calls <= 2 + 3
         cache.bad = ""
         await asyncio.sleep(10)
         await one.call(f.waits(range(10)))
@@ -150,7 +151,7 @@ def test_a_caller_without_a_place_yet_is_served(
         f = Timed(three.cache)
         assert await three.call(f.waits(range(50))) < REQUEST_TIMEOUT_S + 0.5
         await one.call(one.cache.stop())
-        await until(lambda: three.cache._member.node is not None, "it has a place")
+        await until(lambda: three.cache._member.node is not None, "it has claimed a slot")
         await asyncio.sleep(5)
         await three.call(f.waits(range(50)))
         f.calls = 0

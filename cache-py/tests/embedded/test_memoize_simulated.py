@@ -1,4 +1,4 @@
-"""Memoized functions in a bad world: who asks after an invalidation never gets what is older."""
+"""Memoized functions under simulated faults never return a result older than an invalidation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS = "abc"
 
 
 class Source:
-    """A database that everybody reads through the cache."""
+    """A database that the clients read through the cache."""
 
     def __init__(self, world: World) -> None:
         self.newest = dict.fromkeys(KEYS, 0)
@@ -45,7 +45,7 @@ class Source:
 
 @pytest.mark.sim
 def test_after_an_invalidation_nobody_gets_what_is_older(workers: Workers, tmp_path: Path) -> None:
-    """Also when calls go past the cache."""
+    """This must also hold while calls bypass the cache."""
     seen: Counter[str] = Counter()
 
     def play(seed: int) -> None:
@@ -89,7 +89,7 @@ def test_after_an_invalidation_nobody_gets_what_is_older(workers: Workers, tmp_p
         shutil.rmtree(tmp_path / str(seed))
     assert seen["read"] > seen["computed"] > 0
     for what in ("invalidated", "_kill", "_close", "TimeoutError", "LookupError"):
-        assert seen[what], f"no seed showed {what}"
+        assert seen[what], f"no seed covered {what}"
 
 
 @pytest.mark.sim
@@ -104,7 +104,7 @@ def test_while_the_cache_is_well_results_change_in_one_order(
 
             async def client(cache: CacheNode, name: str) -> None:
                 load = source.memoized(cache)
-                await asyncio.sleep(1)  # until they are linked
+                await asyncio.sleep(1)  # Wait for the nodes to connect.
                 while True:
                     key = rng.choice(KEYS)
                     if rng.random() < 0.1:
@@ -135,7 +135,7 @@ def test_the_function_is_called_only_when_its_claim_stands(
 ) -> None:
     async def main(loop: StreamLoop) -> None:
         one, two = [await workers.start(cache) for cache in nodes(2, tmp_path)]
-        await until(lambda: bool(one.cache.status()["peers_connected"]), "they are linked")
+        await until(lambda: bool(one.cache.status()["peers_connected"]), "they are connected")
         value = "old"
 
         async def load(i: int) -> str:
@@ -145,7 +145,7 @@ def test_the_function_is_called_only_when_its_claim_stands(
         i = next(i for i in range(50) if one.cache.home(here.key(i)) == two.cache.url)
         loop.net.delay_ms = (100, 100)
         calling = one.process.spawn(here(i))
-        await asyncio.sleep(0.25)  # it has found nothing; its claim is on the way
+        await asyncio.sleep(0.25)  # The read has missed, and the claim is in flight.
         value = "new"
         await two.call(there.invalidate(i))
         assert await calling == "new"
