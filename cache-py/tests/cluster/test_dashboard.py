@@ -155,12 +155,12 @@ async def test_a_lost_connection_says_so_and_comes_back(visitor: Visitor, cluste
 async def test_a_token_is_asked_for_and_gives_no_more_than_its_right(
     visitor: Visitor, tmp_path: Path
 ) -> None:
-    flags = argv(tokens_file(tmp_path, looks="read", works="write"))
+    flags = argv(tokens_file(tmp_path, reader="read", writer="write"))
     async with Cluster(flags, 2, root=tmp_path) as nodes:
         page = await visitor.open(nodes.url(0))
         await visitor.enter_token(page, "wrong token")
         await expect(page.get_by_role("alert")).to_be_visible()
-        await visitor.enter_token(page, "looks")
+        await visitor.enter_token(page, "reader")
         await expect(page.get_by_role("banner").get_by_role("status")).to_have_text("Live")
         async with nodes.client(1, {"Authorization": "Bearer writer"}) as client:
             await client.post("/write", {"key": "guarded", "value": 1})

@@ -529,11 +529,6 @@ def test_keyword_arguments_are_no_positional_dict(cache: CacheNode) -> None:
     assert len({key(1), key(1, {"a": 2}), key(1, a=2), key(1, {"a": 2}, a=2), key(1, {})}) == 5
 
 
-class Api:
-    def __init__(self, shop: str) -> None:
-        self.shop = shop
-
-
 def test_a_method_is_asked_on_its_object(cache: CacheNode) -> None:
     class Api:
         def __init__(self, shop: str) -> None:
