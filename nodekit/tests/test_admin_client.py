@@ -56,7 +56,8 @@ program = commands.Program(
 @click.option("--dedupe-id")
 def echo(as_json, dedupe_id):
     terminal.print_value(
-        commands.value(commands.given(dedupe_id, "VALUE"), as_json), always_json=True
+        commands.parse_value(commands.argument_or_stdin(dedupe_id, "VALUE"), as_json),
+        always_json=True,
     )
 
 

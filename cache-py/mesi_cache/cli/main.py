@@ -37,7 +37,7 @@ def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
     ]
 
 
-main = commands.program(
+main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="mesi_cache",
         plan=_plan,
@@ -48,23 +48,23 @@ main = commands.program(
 
 
 @main.command(short_help="Print the value of a key.")
-@commands.urls(main)
-@commands.access(main)
+@commands.url_option(main)
+@commands.auth_options(main)
 @commands.as_json
 @click.argument("key")
 def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> None:
     """Print the value of KEY. Exit code 1 if there is none."""
     row = _ask(url, token, lambda cache: cache.rows((key,)))[key]
     if row.definite is not None:
-        commands.stop(f"{key}: {row.reason}", commands.AWAY)
+        commands.fail(f"{key}: {row.reason}", commands.EXIT_UNAVAILABLE)
     if not row.value:
         sys.exit(1)
     terminal.print_value(_as_json(row) if as_json else _as_text(row))
 
 
 @main.command("set", short_help="Write a key.")
-@commands.urls(main)
-@commands.access(main)
+@commands.url_option(main)
+@commands.auth_options(main)
 @commands.as_json
 @click.option("--ttl", "ttl_s", type=click.FloatRange(0.001), help="Seconds until it is forgotten.")
 @click.argument("key")
@@ -82,7 +82,7 @@ def set_(
     \b
     mesi-cache set city Balikpapan
     mesi-cache set limits --json '{"requests": 100}' --ttl 60"""
-    given = commands.value(commands.given(value, "VALUE"), as_json)
+    given = commands.parse_value(commands.argument_or_stdin(value, "VALUE"), as_json)
     once = secrets.token_hex(16)
     version = _ask(url, token, lambda cache: cache.set(key, given, ttl=ttl_s, once=once))
     if as_json:
@@ -90,8 +90,8 @@ def set_(
 
 
 @main.command(short_help="Print the values of keys whenever they change.")
-@commands.urls(main)
-@commands.access(main)
+@commands.url_option(main)
+@commands.auth_options(main)
 @commands.as_json
 @click.option(
     "--every",
@@ -130,15 +130,15 @@ def _ask(
     urls: tuple[str, ...], token: str | None, work: Callable[[CacheClient], Awaitable[T]]
 ) -> T:
     async def ask() -> T:
-        async with CacheClient(urls, token=token, tls=commands.trusted()) as cache:
+        async with CacheClient(urls, token=token, tls=commands.tls_context()) as cache:
             return await work(cache)
 
     try:
         return asyncio.run(ask())
     except CacheUnavailable as e:
-        commands.stop(f"no node answers: {e}", commands.AWAY)
+        commands.fail(f"no node answers: {e}", commands.EXIT_UNAVAILABLE)
     except (CacheError, ValueError) as e:
-        commands.stop(f"refused: {e}", 1)
+        commands.fail(f"refused: {e}", 1)
 
 
 def _as_json(row: Row) -> str:

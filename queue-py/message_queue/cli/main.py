@@ -53,7 +53,7 @@ def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
     ]
 
 
-main = command.program(
+main = command.create_program(
     dev_cluster.ClusterSpec(
         package="message_queue",
         plan=_plan,
@@ -68,18 +68,18 @@ def _ask(work: Coroutine[Any, Any, int]) -> int:
     try:
         return asyncio.run(work)
     except Unavailable as e:
-        command.stop(f"no node answers: {e}", command.AWAY)
+        command.fail(f"no node answers: {e}", command.EXIT_UNAVAILABLE)
     except OutcomeUnknown as e:
-        command.stop(f"it may have been done or not: {e}", command.AWAY)
+        command.fail(f"it may have been done or not: {e}", command.EXIT_UNAVAILABLE)
     except Refused as e:
-        command.stop(f"refused: {e}", 1)
+        command.fail(f"refused: {e}", 1)
     except ValueError as e:  # the client names the argument
-        command.stop(str(e), 2)
+        command.fail(str(e), 2)
 
 
 @main.command(short_help="Put a message into a queue.")
-@command.urls(main)
-@command.access(main)
+@command.url_option(main)
+@command.auth_options(main)
 @command.as_json
 @click.option("--lines", is_flag=True, help="A message of each input line that is not empty.")
 @click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Many times.")
@@ -138,16 +138,16 @@ def send(
     }
     if lines and (body is not None or dedupe_id is not None):
         raise click.UsageError("--lines takes the bodies from the standard input, without ids")
-    text = command.given(body, "BODY")
+    text = command.argument_or_stdin(body, "BODY")
     texts = filter(None, text.replace("\r\n", "\n").split("\n")) if lines else [text]
-    bodies = [command.value(each, as_json) for each in texts]
+    bodies = [command.parse_value(each, as_json) for each in texts]
 
     def tell(ids: Iterable[str]) -> None:
         for message_id in map(str, ids):
             terminal.print_value({"id": message_id} if as_json else message_id, always_json=as_json)
 
     async def produce() -> int:
-        async with QueueClient(url, token=token, tls=command.trusted()) as q:
+        async with QueueClient(url, token=token, tls=command.tls_context()) as q:
             if not lines:
                 tell([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **how)])
             else:  # told batch by batch: after a refusal the ids show how far it came
@@ -174,8 +174,8 @@ def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 @main.command(short_help="Take messages out of a queue and print them.")
-@command.urls(main)
-@command.access(main)
+@command.url_option(main)
+@command.auth_options(main)
 @command.as_json
 @click.option(
     "--max", "count", type=click.IntRange(1), default=1, show_default=True, help="How many at most."
@@ -198,7 +198,7 @@ def receive(
 
     async def consume() -> int:
         taken = 0
-        async with QueueClient(url, token=token, tls=command.trusted()) as q:
+        async with QueueClient(url, token=token, tls=command.tls_context()) as q:
             messages = q.consume(queue, prefetch=min(count, MOST_AT_ONCE))
             while taken < count and (message := await _next(messages, wait_s)) is not None:
                 async with message:
@@ -241,8 +241,8 @@ def _text(message: Message) -> str:
 
 
 @main.command(cls=command.WrapperCommand, short_help="Run a command for each message of a queue.")
-@command.urls(main)
-@command.access(main)
+@command.url_option(main)
+@command.auth_options(main)
 @click.option(
     "--jobs", type=click.IntRange(1, 1000), default=1, show_default=True, help="How many at once."
 )
@@ -285,14 +285,16 @@ def work(
 
     async def serve(commands: subprocesses.CommandRunner) -> int:
         worker = _Worker(commands, words, retry_s)
-        async with QueueClient(url, token=token, tls=command.trusted()) as q:
+        async with QueueClient(url, token=token, tls=command.tls_context()) as q:
             try:
                 await worker.work(q.consume(queue, prefetch=jobs), idle_s)
             except asyncio.CancelledError:
                 if not commands.last_signal:
                     raise
             if not (q.connections or commands.last_signal):
-                command.stop(f"no node answers: no connection within {idle_s} s", command.AWAY)
+                command.fail(
+                    f"no node answers: no connection within {idle_s} s", command.EXIT_UNAVAILABLE
+                )
         return 0
 
     troubles: list[BaseException] = []
@@ -302,7 +304,7 @@ def work(
     except* QueueError as group:
         troubles += group.exceptions
     for trouble in troubles:
-        command.stop(str(_first(trouble)), 1)
+        command.fail(str(_first(trouble)), 1)
     sys.exit(code)
 
 
@@ -358,20 +360,20 @@ class _Worker:
 
 
 @main.command(short_help="What each queue holds.")
-@command.urls(main)
-@command.access(main)
+@command.url_option(main)
+@command.auth_options(main)
 @command.as_json
 def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """What each queue holds."""
-    found = command.answer(admin_client.list_all(url, "queues", token, command.trusted()))
+    found = command.run_or_exit(admin_client.list_all(url, "queues", token, command.tls_context()))
     terminal.print_table(
         ("queue", "ready", "in_flight", "delayed", "dead", "owner"), found, always_json=as_json
     )
 
 
 @main.command(short_help="Send dead letters back to their queue.")
-@command.urls(main)
-@command.access(main)
+@command.url_option(main)
+@command.auth_options(main)
 @command.as_json
 @click.argument("queue")
 def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) -> None:
@@ -382,8 +384,8 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
 
     def ask(method: str, name: str, rest: str = "") -> Any:
         path = f"/queues/{quote(name, safe='')}{rest}"
-        return command.answer(
-            admin_client.request(url, method, path, token=token, tls=command.trusted())
+        return command.run_or_exit(
+            admin_client.request(url, method, path, token=token, tls=command.tls_context())
         )
 
     begun = ask("POST", queue, "/redrive")
@@ -405,16 +407,16 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
 
 def _add_ring_change(name: str, help: str) -> None:
     @main.command(name, help=f"{help} Waits until its partitions have moved; prints the members.")
-    @command.urls(main)
-    @command.access(main)
+    @command.url_option(main)
+    @command.auth_options(main)
     @command.as_json
     @click.argument("addr")
     def change(url: tuple[str, ...], token: str | None, as_json: bool, addr: str) -> None:
-        ask = partial(admin_client.request, url, token=token, tls=command.trusted())
-        begun = command.answer(ask("POST", f"/admin/{name}", body={"addr": addr}))
+        ask = partial(admin_client.request, url, token=token, tls=command.tls_context())
+        begun = command.run_or_exit(ask("POST", f"/admin/{name}", body={"addr": addr}))
         with progress.bar("Moving partitions") as reach:
             while True:
-                ring = command.answer(ask("GET", "/ring"))
+                ring = command.run_or_exit(ask("GET", "/ring"))
                 if ring["change"] is not None:
                     reach(ring["change"]["moved"], ring["change"]["partitions"])
                 elif ring["version"] >= begun.get("version", 0):

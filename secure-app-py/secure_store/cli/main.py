@@ -49,7 +49,7 @@ def _variables(folder: Path) -> dict[str, str]:
     return {remote.CERT_VARIABLE: str(folder / DEFAULT_CERT), TOKEN_VARIABLE: DEMO_TOKEN}
 
 
-main = commands.program(
+main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="secure_store",
         plan=_plan,
@@ -69,7 +69,7 @@ main = commands.program(
 def _connection(function: F) -> F:
     """The options by which a node is reached and trusted, as `connection`."""
     options = (
-        commands.urls(main),
+        commands.url_option(main),
         click.option(
             "--cert",
             multiple=True,
@@ -106,11 +106,11 @@ def _ask(connection: dict[str, Any], work: Callable[[SecureClient], Awaitable[T]
     try:
         return remote.connected(argparse.Namespace(**connection), work)
     except (ConfigError, ValueError) as e:  # the second: an argument that is not UTF-8
-        commands.stop(str(e), 2)
+        commands.fail(str(e), 2)
     except Unavailable as e:
-        commands.stop(str(e), commands.AWAY)
+        commands.fail(str(e), commands.EXIT_UNAVAILABLE)
     except SecureError as e:
-        commands.stop(remote.explained(e), 1)
+        commands.fail(remote.explained(e), 1)
 
 
 def _text(value: msgspec.Raw) -> str:
@@ -147,8 +147,8 @@ def set_(
     if value is None and sys.stdin.isatty():
         text = click.prompt("Value", hide_input=True)
     else:
-        text = commands.given(value, "VALUE")
-    wanted = commands.value(text, as_json)
+        text = commands.argument_or_stdin(value, "VALUE")
+    wanted = commands.parse_value(text, as_json)
     if ttl_s is not None and not math.isfinite(ttl_s):
         raise click.UsageError("--ttl: expected a number of seconds")
     ttl_ms = None if ttl_s is None else round(ttl_s * 1000)
@@ -216,9 +216,9 @@ def run(
             signal.signal(ignored, signal.SIG_DFL)
         os.execvpe(words[0], words, environment)  # noqa: S606 - the same
     except FileNotFoundError:
-        commands.stop(f"{words[0]}: not found", subprocesses.EXIT_NOT_FOUND)
+        commands.fail(f"{words[0]}: not found", subprocesses.EXIT_NOT_FOUND)
     except (OSError, ValueError) as e:
-        commands.stop(f"{words[0]}: {e}", subprocesses.EXIT_CANNOT_RUN)
+        commands.fail(f"{words[0]}: {e}", subprocesses.EXIT_CANNOT_RUN)
 
 
 def _variable(key: str) -> str:
@@ -244,7 +244,7 @@ _OPERATORS = (
 
 
 def _add_operator(name: str, help: str) -> None:
-    @main.command(name, cls=commands.AsGiven, add_help_option=False, short_help=help)
+    @main.command(name, cls=commands.RawArgumentsCommand, add_help_option=False, short_help=help)
     @click.pass_context
     def operate(context: click.Context) -> None:
         process.program = context.find_root().command_path

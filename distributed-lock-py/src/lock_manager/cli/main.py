@@ -50,7 +50,7 @@ def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
     ]
 
 
-main = command.program(
+main = command.create_program(
     dev_cluster.ClusterSpec(
         package="lock_manager",
         plan=_plan,
@@ -78,8 +78,8 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
     cls=command.WrapperCommand,
     short_help="Run a command while holding a lock.",
 )
-@command.urls(main)
-@command.access(main)
+@command.url_option(main)
+@command.auth_options(main)
 @click.option(
     "--wait",
     "wait_s",
@@ -125,7 +125,7 @@ def run(
     async def hold(commands: subprocesses.CommandRunner) -> int:
         kind = "shared" if shared else "exclusive"
         me = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        client = LockClient(url, client_id=me, token=token, ssl=command.trusted())
+        client = LockClient(url, client_id=me, token=token, ssl=command.tls_context())
         async with client, AsyncExitStack() as stack:
             lock = partial(client.lock, name, lock_type=kind, ttl_ms=round(ttl_s * 1000))
             try:  # by default a try first: a wait would look for the nodes of a wrong URL all day
@@ -141,28 +141,28 @@ def run(
         code = subprocesses.run(hold)
     except LockHeld as e:
         holders = ", ".join(str(holder.get("client_id")) for holder in e.holders)
-        command.stop(f"{name} is held by {holders}", command.NOT_NOW)
+        command.fail(f"{name} is held by {holders}", command.EXIT_TEMPFAIL)
     except LockTimeout:
-        command.stop(f"{name} was not free within {wait_s or A_DAY_S:g} s", command.NOT_NOW)
+        command.fail(f"{name} was not free within {wait_s or A_DAY_S:g} s", command.EXIT_TEMPFAIL)
     except LeaseLost:
-        command.stop(f"{name} was lost before the command had ended", LOST)
+        command.fail(f"{name} was lost before the command had ended", LOST)
     except Unavailable as e:
-        command.stop(f"{name} cannot be had: {e}", command.AWAY)
+        command.fail(f"{name} cannot be had: {e}", command.EXIT_UNAVAILABLE)
     except Refused as e:
         why = "; ".join([str(e), *getattr(e, "__notes__", ())])
-        command.stop(f"{name!r} cannot be had: {why}", 1)
+        command.fail(f"{name!r} cannot be had: {why}", 1)
     except LockError as e:
-        command.stop(f"{name} cannot be had: {e}", 1)
+        command.fail(f"{name} cannot be had: {e}", 1)
     sys.exit(code)
 
 
 @main.command(short_help="Who holds which lock, and who waits.")
-@command.urls(main)
-@command.access(main)
+@command.url_option(main)
+@command.auth_options(main)
 @command.as_json
 def locks(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """Who holds which lock, and who waits."""
-    found = command.answer(admin_client.list_all(url, "locks", token, command.trusted()))
+    found = command.run_or_exit(admin_client.list_all(url, "locks", token, command.tls_context()))
     if not as_json:
         for lock in found:
             lock["holders"] = ", ".join(each["client_id"] for each in lock["holders"])
