@@ -8,8 +8,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from mesi_cache.core.cache.table import TABLE as LINES
-from mesi_cache.core.directory.table import TABLE as ENTRIES
+from mesi_cache.core.cache.table import TABLE as LINE_TABLE
+from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
 
 
 def _mermaid(table: dict[Any, Any]) -> str:
@@ -26,7 +26,7 @@ def _mermaid(table: dict[Any, Any]) -> str:
 
 def diagrams() -> dict[str, str]:
     """Return the line and entry diagrams by name. Self-transitions are omitted."""
-    return {"line": _mermaid(LINES), "entry": _mermaid(ENTRIES)}
+    return {"line": _mermaid(LINE_TABLE), "entry": _mermaid(ENTRY_TABLE)}
 
 
 if __name__ == "__main__":

@@ -49,18 +49,18 @@ async def home_of(cluster: Cluster, key: str) -> int:
     return "ABC".index(name[-1])
 
 
-_fresh = itertools.count()
+_key_numbers = itertools.count()
 
 
 async def key_at(cluster: Cluster, home: int) -> str:
     """Return an unused key whose home is node `home`."""
     while True:
-        key = f"key{next(_fresh)}"
+        key = f"key{next(_key_numbers)}"
         if await home_of(cluster, key) == home:
             return key
 
 
-async def test_the_seeds_walkthrough(tmp_path: Path) -> None:
+async def test_walkthrough(tmp_path: Path) -> None:
     async with Cluster(argv(), 3, root=tmp_path) as cluster:
         async with cluster.client(0) as a, cluster.client(1) as b:
             written = await ok(await a.post("/write", {"key": "nama-kota", "value": "Balikpapan"}))
@@ -89,8 +89,8 @@ async def test_the_seeds_walkthrough(tmp_path: Path) -> None:
                 "source": "memory",
                 "version": 1,
             }
-            again = await ok(await a.post("/write", {"key": "nama-kota", "value": "Samarinda"}))
-            assert (again.json["state"], again.json["version"]) == ("M", 2)
+            rewritten = await ok(await a.post("/write", {"key": "nama-kota", "value": "Samarinda"}))
+            assert (rewritten.json["state"], rewritten.json["version"]) == ("M", 2)
             await cluster.nodes[1].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
             metrics = (await ok(await b.get("/metrics"))).json
             assert metrics["misses"] == 1
@@ -99,7 +99,7 @@ async def test_the_seeds_walkthrough(tmp_path: Path) -> None:
         assert await cluster.terminate_all() == [0, 0, 0]
 
 
-async def test_nodes_may_be_started_one_after_another(tmp_path: Path) -> None:
+async def test_nodes_can_start_one_at_a_time(tmp_path: Path) -> None:
     cluster = Cluster(argv(), 3, root=tmp_path)
     cluster.prepare()
     try:
@@ -122,7 +122,7 @@ async def test_nodes_may_be_started_one_after_another(tmp_path: Path) -> None:
         cluster.close()
 
 
-async def test_kill_9_of_all_nodes_loses_no_acknowledged_change(cluster: Cluster) -> None:
+async def test_killing_all_nodes_loses_no_acknowledged_write(cluster: Cluster) -> None:
     async with cluster.client(0) as a, cluster.client(1) as b:
         for number in range(40):
             writer = (a, b)[number % 2]
@@ -140,11 +140,11 @@ async def test_kill_9_of_all_nodes_loses_no_acknowledged_change(cluster: Cluster
         gone = await c.get("/read?key=gone")
         assert isinstance(gone, Reply)
         assert gone.status == 404
-        again = await ok(await c.post("/write", {"key": "gone", "value": 2}))
-        assert again.json["version"] > 1  # Versions are not reused.
+        recreated = await ok(await c.post("/write", {"key": "gone", "value": 2}))
+        assert recreated.json["version"] > 1  # Versions are not reused.
 
 
-async def test_a_paused_sharer_delays_a_writer_by_one_lease_and_is_never_stale(
+async def test_paused_sharer_delays_write_by_one_lease(
     cluster: Cluster,
 ) -> None:
     key = await key_at(cluster, 0)
@@ -153,9 +153,9 @@ async def test_a_paused_sharer_delays_a_writer_by_one_lease_and_is_never_stale(
         assert (await ok(await c.get(f"/read?key={key}"))).json["state"] == "S"
         cluster.pause(2)
         try:
-            began = time.monotonic()
+            started = time.monotonic()
             await ok(await b.post("/write", {"key": key, "value": "new"}))
-            assert time.monotonic() - began < LEASE_MS / 1000 + 1.0
+            assert time.monotonic() - started < LEASE_MS / 1000 + 1.0
         finally:
             cluster.resume(2)
         # The paused node missed the invalidation, but its lease has expired.
@@ -164,7 +164,7 @@ async def test_a_paused_sharer_delays_a_writer_by_one_lease_and_is_never_stale(
         assert reply.status == 503 or reply.json["value"] == "new", reply
 
 
-class Watch:
+class LatencyMonitor:
     """Tracks the slowest request, and the latency of a trivial one as a measure of load."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -173,7 +173,7 @@ class Watch:
 
     async def call(self, node: int, path: str, body: object, name: str) -> Reply:
         """Send one request on a new connection, and record its latency."""
-        began = time.monotonic()
+        started = time.monotonic()
         async with self._cluster.client(node) as client:
             reply = await client.request(
                 "POST" if body is not None else "GET",
@@ -183,21 +183,21 @@ class Watch:
                 headers={"Idempotency-Key": name} if name else {},
             )
         assert isinstance(reply, Reply), reply
-        self.slowest_s = max(self.slowest_s, time.monotonic() - began)
+        self.slowest_s = max(self.slowest_s, time.monotonic() - started)
         return reply
 
-    async def machine(self, *nodes: int) -> None:
+    async def measure_lag(self, *nodes: int) -> None:
         """Poll `/healthz` on `nodes` until canceled."""
         while True:
             for node in nodes:
-                began = time.monotonic()
+                started = time.monotonic()
                 async with self._cluster.client(node) as client:
                     await client.get("/healthz", timeout_s=30)
-                self.lag_s = max(self.lag_s, time.monotonic() - began)
+                self.lag_s = max(self.lag_s, time.monotonic() - started)
             await asyncio.sleep(0.05)
 
 
-async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
+async def test_every_request_gets_result_or_503_within_five_seconds(
     cluster: Cluster,
 ) -> None:
     """Node 1 is killed, and messages from node 0 to node 2 are dropped."""
@@ -220,15 +220,15 @@ async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
             if not name:
                 calls += [(node, f"/read?key={key}", None, "") for key in (*dead, "other")]
                 calls += [(node, f"/directory?key={dead[5]}", None, "")]
-        watch = Watch(cluster)
-        machine = asyncio.create_task(watch.machine(0, 2))
+        monitor = LatencyMonitor(cluster)
+        lag_task = asyncio.create_task(monitor.measure_lag(0, 2))
         *replies, read, written = await asyncio.gather(
-            *(watch.call(*call) for call in calls),
-            watch.call(0, "/mread", {"keys": [cut_off, *dead]}, ""),
-            watch.call(0, "/mwrite", {"items": [{"key": dead[1], "value": 1}]}, ""),
+            *(monitor.call(*call) for call in calls),
+            monitor.call(0, "/mread", {"keys": [cut_off, *dead]}, ""),
+            monitor.call(0, "/mwrite", {"items": [{"key": dead[1], "value": 1}]}, ""),
         )
-        machine.cancel()
-        assert watch.slowest_s < 5.0 + watch.lag_s
+        lag_task.cancel()
+        assert monitor.slowest_s < 5.0 + monitor.lag_s
         for (node, path, body, _), reply in zip(calls, replies, strict=True):
             if "other" in path:  # Its home may be available.
                 assert reply.status in (404, 503), reply
@@ -239,7 +239,7 @@ async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
             # A failed read is definite. A write may still be applied when its home returns.
             assert reply.json["definite"] in ((True,) if body is None else (True, False)), reply
         batch = [*read.json["results"], *written.json["results"]]
-        assert [each.get("value", each.get("error")) for each in batch] == [
+        assert [result.get("value", result.get("error")) for result in batch] == [
             "new",
             *["Unavailable"] * 7,
         ]
@@ -247,25 +247,25 @@ async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
         await cluster.start_all()
 
         async def value_of(key: str) -> object:
-            again = await c.get(f"/read?key={key}", timeout_s=8.0)
-            return again.json["value"] if isinstance(again, Reply) and again.status == 200 else None
+            reply = await c.get(f"/read?key={key}", timeout_s=8.0)
+            return reply.json["value"] if isinstance(reply, Reply) and reply.status == 200 else None
 
         assert await until(lambda: value_of(cut_off), "the healed node serves reads") == "new"
         assert await until(lambda: value_of(dead[0]), "the killed home is back") == "old"
 
 
-async def test_the_least_recently_used_line_goes_and_is_read_again_from_memory(
+async def test_lru_line_is_evicted_and_reloaded(
     tmp_path: Path,
 ) -> None:
     # Use a long lease, so that no copy expires on a slow machine.
-    lasting = Cluster(argv("--lease_ms=60000"), 3, root=tmp_path, proxied=("http",))
-    async with lasting as cluster, cluster.client(1) as b:
+    long_lease = Cluster(argv("--lease_ms=60000"), 3, root=tmp_path, proxied=("http",))
+    async with long_lease as cluster, cluster.client(1) as b:
         await wait_connected(cluster)
         before = (await ok(await b.get("/metrics"))).json
 
         async def lines() -> list[str]:
-            shown = (await ok(await b.get("/lines"))).json["lines"]
-            return [line["key"] for line in shown]
+            listed = (await ok(await b.get("/lines"))).json["lines"]
+            return [line["key"] for line in listed]
 
         for number in range(10):
             await ok(await b.post("/write", {"key": f"slot{number}", "value": number}))
@@ -275,8 +275,8 @@ async def test_the_least_recently_used_line_goes_and_is_read_again_from_memory(
         for number in range(10, 13):
             await ok(await b.post("/write", {"key": f"slot{number}", "value": number}))
         assert await lines() == [f"slot{n}" for n in (4, 5, 6, 7, 8, 9, 0, 10, 11, 12)]
-        again = (await ok(await b.get("/read?key=slot2"))).json
-        assert (again["value"], again["hit"], again["source"]) == (2, False, "memory")
+        reloaded = (await ok(await b.get("/read?key=slot2"))).json
+        assert (reloaded["value"], reloaded["hit"], reloaded["source"]) == (2, False, "memory")
         assert (await lines())[-1] == "slot2"
         after = (await ok(await b.get("/metrics"))).json
         assert after["lines"] == after["capacity"] == 10
@@ -284,7 +284,7 @@ async def test_the_least_recently_used_line_goes_and_is_read_again_from_memory(
         assert after["writebacks"] - before["writebacks"] >= 3
 
 
-async def test_a_stranger_with_another_member_list_is_named_and_members_go_on(
+async def test_node_with_wrong_peers_is_rejected(
     tmp_path: Path,
 ) -> None:
     def two_lists(view: object) -> list[str]:
@@ -303,40 +303,40 @@ async def test_a_stranger_with_another_member_list_is_named_and_members_go_on(
         for index in range(2):
             await cluster.ready(index)
 
-        async def met() -> bool:
+        async def connected() -> bool:
             async with cluster.client(0) as client:
                 reply = await client.get("/status")
                 return isinstance(reply, Reply) and len(reply.json["peers_connected"]) == 1
 
-        await until(met, "the first two nodes are connected")
+        await until(connected, "the first two nodes are connected")
         async with cluster.client(0) as client:
             for number in itertools.count():
-                here = f"here{number}"
-                entry = await client.get(f"/directory?key={here}")
+                local_key = f"here{number}"
+                entry = await client.get(f"/directory?key={local_key}")
                 if isinstance(entry, Reply) and entry.json.get("home") == "nodeA":
                     break
         cluster.start(2)
 
-        async def refused() -> bool:
+        async def rejected() -> bool:
             async with cluster.client(2) as client:
                 reply = await client.get("/readyz")
                 return isinstance(reply, Reply) and reply.status == 503 and "--peers" in reply.text
 
-        await until(refused, "/readyz of the third node reports the mismatch")
+        await until(rejected, "/readyz of the third node reports the mismatch")
         await cluster.nodes[0].wait_log("was started with other --peers than this node")
         for index in range(2):
             async with cluster.client(index) as client:
                 assert (await ok(await client.get("/readyz"))).json["status"] == "ready"
-                await ok(await client.post("/write", {"key": here, "value": index}))
+                await ok(await client.post("/write", {"key": local_key, "value": index}))
         async with cluster.client(2) as client:
-            reply = await client.get(f"/read?key={here}")
+            reply = await client.get(f"/read?key={local_key}")
             assert isinstance(reply, Reply)
             assert reply.status == 503
     finally:
         cluster.close()
 
 
-async def test_values_of_many_parts_are_stored_and_refused_like_others(cluster: Cluster) -> None:
+async def test_offloaded_parsing_gives_same_results(cluster: Cluster) -> None:
     item = {"key": "parts", "value": [{"n": n << 60} for n in range(5_000)]}
     async with cluster.client(0) as a, cluster.client(1) as b:
         for path, body, status in (
@@ -347,5 +347,5 @@ async def test_values_of_many_parts_are_stored_and_refused_like_others(cluster: 
         ):
             assert (await a.post(path, body, timeout_s=60)).status == status
         assert (await ok(await b.get("/read?key=parts"))).json["value"] == item["value"]
-        beyond = b'{"key": "parts", "value": [%s%s]}' % (b"0," * 5_000, b"9" * 5_000)
-        assert (await a.request("POST", "/write", body=beyond)).status == 400
+        invalid = b'{"key": "parts", "value": [%s%s]}' % (b"0," * 5_000, b"9" * 5_000)
+        assert (await a.request("POST", "/write", body=invalid)).status == 400

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 expect = pytest.importorskip("playwright.async_api", reason="playwright is not installed").expect
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
-NASTY = "<img src=x onerror=document.title=1>"
-NOTE_ARROW = """cell => new MutationObserver(() => {
+HTML_INJECTION = "<img src=x onerror=document.title=1>"
+RECORD_ARROW = """cell => new MutationObserver(() => {
     for (const arrow of cell.querySelectorAll("svg")) cell.dataset.arrow = arrow.classList;
 }).observe(cell, {childList: true})"""
 
@@ -34,7 +34,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         yield nodes
 
 
-async def ask(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
+async def request_json(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
     async with cluster.client(node) as client:
         reply = await (client.get(path) if body is None else client.post(path, body))
     assert isinstance(reply, Reply)
@@ -43,7 +43,7 @@ async def ask(cluster: Cluster, node: int, path: str, body: object = None) -> An
 
 
 async def write(cluster: Cluster, node: int, key: str, value: object = 1) -> None:
-    await ask(cluster, node, "/write", {"key": key, "value": value})
+    await request_json(cluster, node, "/write", {"key": key, "value": value})
 
 
 def cells(page: Page, key: str) -> Locator:
@@ -52,16 +52,14 @@ def cells(page: Page, key: str) -> Locator:
     return row.get_by_role("cell")
 
 
-async def test_any_node_shows_every_copy_as_it_changes_and_who_took_it_away(
-    visitor: Visitor, cluster: Cluster
-) -> None:
+async def test_shows_state_changes_and_invalidations(visitor: Visitor, cluster: Cluster) -> None:
     await write(cluster, 1, "city")
     page = await visitor.open(cluster.url(0), dark=True)
     await expect(cells(page, "city")).to_have_text(["I", "M", "I"])
-    await ask(cluster, 2, "/read?key=city")
+    await request_json(cluster, 2, "/read?key=city")
     await expect(cells(page, "city")).to_have_text(["I", "S", "S"])
     # The arrow disappears quickly, so record it with a MutationObserver.
-    await cells(page, "city").nth(1).evaluate(NOTE_ARROW)
+    await cells(page, "city").nth(1).evaluate(RECORD_ARROW)
     await write(cluster, 2, "city")
     await expect(cells(page, "city").nth(1)).to_have_attribute("data-arrow", "arrow right")
     await expect(cells(page, "city")).to_have_text(["I", "I", "M"])
@@ -70,38 +68,34 @@ async def test_any_node_shows_every_copy_as_it_changes_and_who_took_it_away(
     await expect(cells(page, "new-city")).to_have_text(["I", "M", "I"])
 
 
-async def test_a_key_is_looked_up_with_the_keyboard(visitor: Visitor, cluster: Cluster) -> None:
+async def test_key_details_work_with_keyboard_on_phone(visitor: Visitor, cluster: Cluster) -> None:
     await write(cluster, 1, "owned", "a value")
     page = await visitor.open(cluster.url(2), phone=True)
-    home = (await ask(cluster, 0, "/directory?key=owned"))["home"]
+    home = (await request_json(cluster, 0, "/directory?key=owned"))["home"]
     await page.get_by_role("button", name="owned", exact=True).focus()
     await page.keyboard.press("Enter")
-    about = page.get_by_label("About owned")
-    await expect(about).to_have_text(f"Home{home}OwnernodeBSharersnoneVersion1")
+    details = page.get_by_label("About owned")
+    await expect(details).to_have_text(f"Home{home}OwnernodeBSharersnoneVersion1")
     await page.get_by_role("button", name="Read on this node").press("Enter")
-    await expect(about).to_have_text(f"Home{home}OwnernoneSharersnodeB, nodeCVersion1")
+    await expect(details).to_have_text(f"Home{home}OwnernoneSharersnodeB, nodeCVersion1")
     await expect(page.get_by_text('"a value"')).to_be_visible()
     assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
 
 
-async def test_hit_ratio_and_latency_are_drawn_for_each_node(
-    visitor: Visitor, cluster: Cluster
-) -> None:
+async def test_shows_hit_ratio_and_latency(visitor: Visitor, cluster: Cluster) -> None:
     page = await visitor.open(cluster.url(0))
-    drawn = page.get_by_role("img", name="Hit ratio at nodeB: now")
+    sparkline = page.get_by_role("img", name="Hit ratio at nodeB: now")
     for _ in range(3):
         await write(cluster, 1, "read")
-        await ask(cluster, 1, "/read?key=read")
-    await expect(drawn).to_be_visible()
+        await request_json(cluster, 1, "/read?key=read")
+    await expect(sparkline).to_be_visible()
     await expect(page.get_by_role("img", name="Write latency at nodeB: now")).to_be_visible()
 
 
-async def test_of_ten_thousand_keys_the_first_hundred_are_shown_and_any_is_found(
-    visitor: Visitor, cluster: Cluster
-) -> None:
+async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster: Cluster) -> None:
     for first in range(0, 10_000, 1000):
         items = [{"key": f"many/{n:05}", "value": n} for n in range(first, first + 1000)]
-        await ask(cluster, first // 1000 % 3, "/mwrite", {"items": items})
+        await request_json(cluster, first // 1000 % 3, "/mwrite", {"items": items})
     page = await visitor.open(cluster.url(1))
     await expect(page.get_by_text("Showing 100 of 10,")).to_be_visible()
     await expect(page.get_by_role("rowheader")).to_have_count(103)  # 100 keys and 3 nodes.
@@ -114,16 +108,16 @@ async def test_of_ten_thousand_keys_the_first_hundred_are_shown_and_any_is_found
     await expect(page.get_by_label("About absent key")).to_contain_text("no value")
 
 
-async def test_what_people_wrote_stays_text(visitor: Visitor, cluster: Cluster) -> None:
+async def test_keys_and_values_are_displayed_verbatim(visitor: Visitor, cluster: Cluster) -> None:
     page = await visitor.open(cluster.url(0))
     await page.get_by_role("button", name="Write a key").click()
-    await page.get_by_label("Key", exact=True).fill(NASTY)
-    await page.get_by_label("Value", exact=True).fill(NASTY)
+    await page.get_by_label("Key", exact=True).fill(HTML_INJECTION)
+    await page.get_by_label("Value", exact=True).fill(HTML_INJECTION)
     await page.get_by_role("button", name="Write", exact=True).click()
-    await page.get_by_role("searchbox").fill(NASTY)
-    await page.get_by_role("button", name=NASTY, exact=True).click()
+    await page.get_by_role("searchbox").fill(HTML_INJECTION)
+    await page.get_by_role("button", name=HTML_INJECTION, exact=True).click()
     await page.get_by_role("button", name="Read on this node").click()
-    await expect(page.locator("pre")).to_have_text(f'"{NASTY}"')
+    await expect(page.locator("pre")).to_have_text(f'"{HTML_INJECTION}"')
     assert await page.title() == "Coherent cache"
     await page.get_by_role("button", name="Write on this node").click()
     await page.get_by_label("Value", exact=True).fill("12345678901234567.89")
@@ -133,28 +127,28 @@ async def test_what_people_wrote_stays_text(visitor: Visitor, cluster: Cluster) 
     await expect(page.locator("pre")).to_have_text("12345678901234567.89")  # Not rounded.
 
 
-async def test_a_lost_connection_says_so_and_comes_back(visitor: Visitor, cluster: Cluster) -> None:
+async def test_reconnects_after_node_restart(visitor: Visitor, cluster: Cluster) -> None:
     visitor.expect_error("net::ERR_")
     page = await visitor.open(cluster.url(0))
     state = page.get_by_role("banner").get_by_role("status")
     await expect(state).to_have_text("Live")
     # Choose keys that can be written while nodeA is down.
-    homes = {f"a{n}": await ask(cluster, 1, f"/directory?key=a{n}") for n in range(20)}
-    meanwhile, before, *_ = (key for key, entry in homes.items() if entry["home"] != "nodeA")
-    await write(cluster, 0, before)
+    homes = {f"a{n}": await request_json(cluster, 1, f"/directory?key=a{n}") for n in range(20)}
+    written_offline, owned_key, *_ = (
+        key for key, entry in homes.items() if entry["home"] != "nodeA"
+    )
+    await write(cluster, 0, owned_key)
     cluster.kill(0)
     await expect(state).to_contain_text("Connection lost")
-    await write(cluster, 1, meanwhile)
+    await write(cluster, 1, written_offline)
     await cluster.start_all()
     await expect(state).to_have_text("Live")
-    await expect(cells(page, meanwhile)).to_have_text(["I", "M", "I"])
-    await ask(cluster, 0, f"/read?key={before}")  # nodeA had the only copy.
-    await expect(cells(page, before)).to_have_text(["E", "I", "I"])
+    await expect(cells(page, written_offline)).to_have_text(["I", "M", "I"])
+    await request_json(cluster, 0, f"/read?key={owned_key}")  # nodeA had the only copy.
+    await expect(cells(page, owned_key)).to_have_text(["E", "I", "I"])
 
 
-async def test_a_token_is_asked_for_and_gives_no_more_than_its_right(
-    visitor: Visitor, tmp_path: Path
-) -> None:
+async def test_token_is_required_and_limits_permissions(visitor: Visitor, tmp_path: Path) -> None:
     flags = argv(tokens_file(tmp_path, reader="read", writer="write"))
     async with Cluster(flags, 2, root=tmp_path) as nodes:
         page = await visitor.open(nodes.url(0))

@@ -34,30 +34,30 @@ from cache_support.processes import argv, wait_connected
 from testkit.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
-IN_FAULT, AFTER = 20, 120
+REQUESTS_DURING_FAULT, REQUESTS_AFTER_FAULT = 20, 120
 
 
-async def suffer(cluster: Cluster, load: Load, faults: Iterable[Fault]) -> None:
+async def inject(cluster: Cluster, load: Load, faults: Iterable[Fault]) -> None:
     """Apply all `faults` under load for longer than a lease, and then let the cluster recover."""
     async with AsyncExitStack() as stack:
         for fault in faults:
             await stack.enter_async_context(fault)
-        await load.wait_for_requests(IN_FAULT)
+        await load.wait_for_requests(REQUESTS_DURING_FAULT)
         await asyncio.sleep(FAULT_DURATION_S)
     await wait_connected(cluster)
-    await load.wait_for_requests(AFTER)
+    await load.wait_for_requests(REQUESTS_AFTER_FAULT)
 
 
-async def test_faults_under_load_leave_every_history_linearizable(tmp_path: Path) -> None:
+async def test_histories_are_linearizable_under_faults(tmp_path: Path) -> None:
     async with Cluster(argv(), 3, root=tmp_path, proxied=("http",)) as cluster:
         await wait_connected(cluster)
         async with running_load(cluster, 0) as load:
-            await load.wait_for_requests(AFTER)
-            await suffer(cluster, load, [cut_one_way(cluster, 2), paused(cluster, 1)])
-            await suffer(cluster, load, [killed(cluster, 0), silent_one_way(cluster, 1)])
+            await load.wait_for_requests(REQUESTS_AFTER_FAULT)
+            await inject(cluster, load, [cut_one_way(cluster, 2), paused(cluster, 1)])
+            await inject(cluster, load, [killed(cluster, 0), silent_one_way(cluster, 1)])
             await kill_and_restart_all(cluster)
-            await load.wait_for_requests(AFTER)
-            await suffer(cluster, load, [isolated(cluster, 2)])
+            await load.wait_for_requests(REQUESTS_AFTER_FAULT)
+            await inject(cluster, load, [isolated(cluster, 2)])
         kinds = Counter(f"{op.kind} {op.status}" for op in load.recorder.history)
         print(f"{len(load.recorder.history)} calls, {load.retry_count} retries", dict(kinds))
 
@@ -73,26 +73,26 @@ async def test_soak(tmp_path: Path) -> None:
         await wait_connected(cluster)
         calls = 0
         while not calls or time.monotonic() < until_s:
-            rng, seen, undecided = random.Random(seed), Counter[str](), list[str]()
+            rng, fault_counts, undecided = random.Random(seed), Counter[str](), list[str]()
             async with running_load(cluster, seed, on_undecided=undecided.append) as load:
                 for _ in range(5):
-                    drawn = rng.sample(FAULTS, rng.choice((1, 1, 2, 2, 3)))
-                    seen.update(fault.__name__ for fault in drawn)
+                    chosen = rng.sample(FAULTS, rng.choice((1, 1, 2, 2, 3)))
+                    fault_counts.update(fault.__name__ for fault in chosen)
                     # Resume paused nodes first, because the other faults wait for all nodes to be
                     # ready.
-                    drawn.sort(key=lambda fault: fault is paused)
-                    nodes = rng.sample(range(3), len(drawn))
-                    at = zip(drawn, nodes, strict=True)
-                    await suffer(cluster, load, [fault(cluster, node) for fault, node in at])
+                    chosen.sort(key=lambda fault: fault is paused)
+                    nodes = rng.sample(range(3), len(chosen))
+                    targets = zip(chosen, nodes, strict=True)
+                    await inject(cluster, load, [fault(cluster, node) for fault, node in targets])
                     if rng.random() < 0.2:
                         await kill_and_restart_all(cluster)
-                        seen["all_killed"] += 1
+                        fault_counts["all_killed"] += 1
             history = load.recorder.history
             calls += len(history)
             kinds = dict(Counter(str(operation.status) for operation in history))
             print(
                 f"seed {seed}: {len(history)} calls, {kinds}, {load.retry_count} retries, "
-                f"{dict(seen)}: {undecided or 'linearizable'}",
+                f"{dict(fault_counts)}: {undecided or 'linearizable'}",
                 flush=True,
             )
             seed += 1

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.cluster
 FIRST_FORMAT = Path(__file__).parents[1] / "fixtures" / "first_format.tar.xz"
 
 
-def founders(count: int) -> Any:
+def with_initial_members(count: int) -> Any:
     """Return a command builder in which nodes from index `count` on use `--join`."""
 
     def command(view: NodeView) -> list[str]:
@@ -45,24 +45,24 @@ async def members(cluster: Cluster, node: int) -> dict[str, Any]:
         return reply.json if isinstance(reply, Reply) and reply.status == 200 else {}
 
 
-async def settled(cluster: Cluster, node: int, count: int) -> None:
+async def wait_settled(cluster: Cluster, node: int, count: int) -> None:
     async def done() -> bool:
-        known = await members(cluster, node)
-        return bool(known) and known["change"] is None and len(known["members"]) == count
+        body = await members(cluster, node)
+        return bool(body) and body["change"] is None and len(body["members"]) == count
 
     await until(done, f"node {node} lists {count} members and no change", START_TIMEOUT_S)
 
 
-async def leave(cluster: Cluster, node: int, asked: int, **more: object) -> Reply:
-    async with cluster.client(asked) as client:
+async def leave(cluster: Cluster, node: int, via: int, **fields: object) -> Reply:
+    async with cluster.client(via) as client:
         addr = cluster.url(node).removeprefix("http://")
-        reply = await client.post("/admin/leave", {"addr": addr, **more})
+        reply = await client.post("/admin/leave", {"addr": addr, **fields})
         assert isinstance(reply, Reply), reply
         return reply
 
 
-async def test_members_join_and_leave_under_load_and_are_killed_meanwhile(tmp_path: Path) -> None:
-    cluster = Cluster(founders(3), 4, root=tmp_path)
+async def test_join_and_leave_under_load_with_kills(tmp_path: Path) -> None:
+    cluster = Cluster(with_initial_members(3), 4, root=tmp_path)
     cluster.prepare()
     try:
         for index in range(3):
@@ -79,60 +79,60 @@ async def test_members_join_and_leave_under_load_and_are_killed_meanwhile(tmp_pa
             await until(joining, "the join has started", START_TIMEOUT_S)
             cluster.kill(1)  # During the handover, or just after it.
             cluster.start(1)
-            await settled(cluster, 3, 4)
+            await wait_settled(cluster, 3, 4)
             await load.wait_for_requests(100)
             assert (await leave(cluster, 0, 2)).status == 202
             cluster.kill(0)
             cluster.start(0)
-            await settled(cluster, 2, 3)
+            await wait_settled(cluster, 2, 3)
             await load.wait_for_requests(100)
-        async with cluster.client(0) as left:
-            reply = await left.get("/readyz")
+        async with cluster.client(0) as departed:
+            reply = await departed.get("/readyz")
             assert isinstance(reply, Reply)
             assert "has left the cluster" in reply.text
     finally:
         cluster.close()
 
 
-async def _linked(cluster: Cluster, node: int, count: int) -> bool:
+async def _has_peers(cluster: Cluster, node: int, count: int) -> bool:
     async with cluster.client(node) as client:
         reply = await client.get("/status")
         return isinstance(reply, Reply) and len(reply.json["peers_connected"]) == count
 
 
-def moved(view: NodeView) -> list[str]:
+def moved_argv(view: NodeView) -> list[str]:
     """Build command lines in which nodes 3 to 5 are nodes 0 to 2 at new addresses."""
     base = view.index // 3 * 3
-    who = view.index - base
-    others = [f"http://{view.real(base + other)}" for other in range(3) if other != who]
+    node_index = view.index - base
+    others = [f"http://{view.real(base + other)}" for other in range(3) if other != node_index]
     return [
         sys.executable,
         str(MAIN),
         f"--addr={view.bind()}",
-        f"--id=node{'ABC'[who]}",
-        f"--data_dir={view.data_dir.parent / f'node{who}'}",
+        f"--id=node{'ABC'[node_index]}",
+        f"--data_dir={view.data_dir.parent / f'node{node_index}'}",
         f"--peers={','.join(others)}",
         f"--lease_ms={LEASE_MS}",
     ]
 
 
-async def test_data_of_the_first_release_is_served_at_other_addresses(tmp_path: Path) -> None:
+async def test_first_release_data_works_after_nodes_move(tmp_path: Path) -> None:
     """Move all nodes at once, and then one more node on its own."""
     with tarfile.open(FIRST_FORMAT) as archive:
         archive.extractall(tmp_path, filter="data")
-    for who in range(3):
-        shutil.move(tmp_path / f"node{'ABC'[who]}", tmp_path / f"node{who}")
-    told = json.loads((tmp_path / "told.json").read_text("utf-8"))["keys"]
-    cluster = Cluster(moved, 6, root=tmp_path)
+    for node_index in range(3):
+        shutil.move(tmp_path / f"node{'ABC'[node_index]}", tmp_path / f"node{node_index}")
+    expected = json.loads((tmp_path / "told.json").read_text("utf-8"))["keys"]
+    cluster = Cluster(moved_argv, 6, root=tmp_path)
     cluster.prepare()
 
     async def check(node: int) -> None:
         async with cluster.client(node) as client:
-            keys = list(told)
+            keys = list(expected)
             reply = await client.post("/mread", {"keys": keys})
             assert isinstance(reply, Reply)
             for key, result in zip(keys, reply.json["results"], strict=True):
-                version, value, _ = told[key]
+                version, value, _ = expected[key]
                 if value is None:
                     assert result["error"] == "Key not found", result
                 else:
@@ -143,13 +143,13 @@ async def test_data_of_the_first_release_is_served_at_other_addresses(tmp_path: 
             cluster.start(index)
         for index in (3, 4, 5):
             await cluster.ready(index)
-            await until(lambda i=index: _linked(cluster, i, 2), "the nodes are connected")  # type: ignore[misc]
+            await until(lambda i=index: _has_peers(cluster, i, 2), "the nodes are connected")  # type: ignore[misc]
         await asyncio.gather(*(check(node) for node in (3, 4, 5)))
         cluster.kill(5)
         cluster.start(2)
         await cluster.ready(2)
         for index in (2, 3, 4):
-            await until(lambda i=index: _linked(cluster, i, 2), "the nodes are reconnected")  # type: ignore[misc]
+            await until(lambda i=index: _has_peers(cluster, i, 2), "the nodes are reconnected")  # type: ignore[misc]
         await check(3)
         await check(2)
     finally:

@@ -16,14 +16,14 @@ from testkit.cluster import Cluster, NoReply, Reply
 pytestmark = pytest.mark.cluster
 
 
-async def answer(reply: Any, status: int = 200) -> Any:
-    got = await reply
-    assert isinstance(got, Reply), got
-    assert got.status == status, (got.status, got.text)
-    return got.json
+async def json_of(reply: Any, status: int = 200) -> Any:
+    response = await reply
+    assert isinstance(response, Reply), response
+    assert response.status == status, (response.status, response.text)
+    return response.json
 
 
-async def test_while_the_store_is_away_reads_are_503_and_what_is_written_waits(
+async def test_outage_fails_misses_and_keeps_writes(
     tmp_path: Path,
 ) -> None:
     async with (
@@ -34,32 +34,32 @@ async def test_while_the_store_is_away_reads_are_503_and_what_is_written_waits(
     ):
         await wait_connected(cluster)
         origin.values = {"old": b"1", "unread": b"1"}
-        await answer(a.get("/read?key=old"))
+        await json_of(a.get("/read?key=old"))
         origin.error_status = 500
-        assert (await answer(a.get("/read?key=old")))["hit"] is True  # Hits still work.
-        written = await answer(a.post("/write", {"key": "old", "value": 2}))
+        assert (await json_of(a.get("/read?key=old")))["hit"] is True  # Hits still work.
+        written = await json_of(a.post("/write", {"key": "old", "value": 2}))
         assert written["version"] == 2
-        async with cluster.client(1) as hasty:  # The 503 may take longer than this timeout.
-            unread = await hasty.get("/read?key=unread", timeout_s=1.0)
+        async with cluster.client(1) as impatient:  # The 503 may take longer than this timeout.
+            unread = await impatient.get("/read?key=unread", timeout_s=1.0)
             assert isinstance(unread, NoReply) or unread.status == 503, unread
         cluster.power_cut()
         for index in range(2):
             cluster.start(index)
 
-        async def said() -> bool:
+        async def reports_outage() -> bool:
             replies = [await client.get("/readyz") for client in (a, b)]
             return any(isinstance(r, Reply) and "returned 500" in r.text for r in replies)
 
-        await until(said, "a home reports the outage")
+        await until(reports_outage, "a home reports the outage")
 
-        async def newest() -> bool:
+        async def serves_newest() -> bool:
             reply = await b.get("/read?key=old", timeout_s=10)
             if isinstance(reply, NoReply):  # The node is still starting.
                 return False
             assert reply.status == 503 or reply.json["value"] == 2
             return reply.status == 200
 
-        await until(newest, "the write is recovered from the log")
+        await until(serves_newest, "the write is recovered from the log")
         unread = await b.get("/read?key=unread", timeout_s=10)
         assert isinstance(unread, Reply)
         assert (unread.status, unread.json["definite"]) == (503, True)
@@ -71,15 +71,15 @@ async def test_while_the_store_is_away_reads_are_503_and_what_is_written_waits(
             return origin.values == {"old": b"2", "unread": b"1"}
 
         await until(stored, "the write reaches the origin")
-        assert (await answer(b.get("/read?key=unread")))["value"] == 1
+        assert (await json_of(b.get("/read?key=unread")))["value"] == 1
 
 
-def test_redis_without_its_library_is_one_line_and_exit_code_2(tmp_path: Path) -> None:
+def test_missing_redis_package_exits_with_status_2(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "import importlib.util as u\nfind = u.find_spec\n"
         "u.find_spec = lambda name, *rest: None if name == 'redis' else find(name, *rest)\n"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [
             sys.executable,
             str(MAIN),
@@ -94,8 +94,9 @@ def test_redis_without_its_library_is_one_line_and_exit_code_2(tmp_path: Path) -
         timeout=60,
         check=False,
     )
-    assert done.returncode == 2
+    assert result.returncode == 2
     assert (
-        done.stderr.strip() == "main.py: error: --store: Redis requires redis-py: pip install redis"
+        result.stderr.strip()
+        == "main.py: error: --store: Redis requires redis-py: pip install redis"
     )
     assert not (tmp_path / "data").exists()

@@ -24,19 +24,19 @@ from cryptography.x509.oid import NameOID
 pytestmark = pytest.mark.cluster
 
 
-async def answer(reply: Any) -> Any:
-    got = await reply
-    assert isinstance(got, Reply), got
-    assert got.status == 200, got
-    return got.json
+async def json_of(reply: Any) -> Any:
+    response = await reply
+    assert isinstance(response, Reply), response
+    assert response.status == 200, response
+    return response.json
 
 
-def certificate(folder: Path, name: str) -> list[str]:
+def tls_flags(directory: Path, name: str) -> list[str]:
     """Create a self-signed certificate, and return the flags that use and trust it."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
-    made = (
+    cert = (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(subject)
@@ -50,8 +50,8 @@ def certificate(folder: Path, name: str) -> list[str]:
         )
         .sign(key, hashes.SHA256())
     )
-    cert_path, key_path = folder / f"{name}.crt", folder / f"{name}.key"
-    cert_path.write_bytes(made.public_bytes(serialization.Encoding.PEM))
+    cert_path, key_path = directory / f"{name}.crt", directory / f"{name}.key"
+    cert_path.write_bytes(cert.public_bytes(serialization.Encoding.PEM))
     key_path.write_bytes(
         key.private_bytes(
             serialization.Encoding.PEM,
@@ -62,12 +62,12 @@ def certificate(folder: Path, name: str) -> list[str]:
     return [f"--tls_cert={cert_path}", f"--tls_key={key_path}", f"--tls_ca={cert_path}"]
 
 
-async def test_over_tls_all_is_as_without_and_a_stranger_is_no_peer(tmp_path: Path) -> None:
-    ours, theirs = certificate(tmp_path, "ours"), certificate(tmp_path, "theirs")
+async def test_tls_cluster_works_and_rejects_untrusted_peer(tmp_path: Path) -> None:
+    trusted, untrusted = tls_flags(tmp_path, "ours"), tls_flags(tmp_path, "theirs")
 
     def argv(view: NodeView) -> list[str]:
         members = ",".join(f"https://{view.real(other)}" for other in view.others())
-        stranger = view.index == 2
+        is_untrusted = view.index == 2
         return [
             sys.executable,
             str(MAIN),
@@ -75,7 +75,7 @@ async def test_over_tls_all_is_as_without_and_a_stranger_is_no_peer(tmp_path: Pa
             f"--peers={members}",
             f"--id=node{view.index}",
             f"--data_dir={view.data_dir}",
-            *(theirs if stranger else ours),
+            *(untrusted if is_untrusted else trusted),
         ]
 
     secret = {"CLUSTER_SECRET": "test secret"}
@@ -86,26 +86,26 @@ async def test_over_tls_all_is_as_without_and_a_stranger_is_no_peer(tmp_path: Pa
     ):
 
         async def peers(client: HttpClient) -> list[str]:
-            return list((await answer(client.get("/status")))["peers_connected"])
+            return list((await json_of(client.get("/status")))["peers_connected"])
 
         for client, other in ((a, 1), (b, 0)):
 
-            async def met(client: HttpClient = client, other: int = other) -> bool:
+            async def connected(client: HttpClient = client, other: int = other) -> bool:
                 return cluster.url(other) in await peers(client)
 
-            await until(met, "the trusted nodes are connected")
+            await until(connected, "the trusted nodes are connected")
         home = Placement(cluster.urls).home
         names = (f"tls{number}" for number in range(3_000))
         keys = [name for name in names if home(name) != cluster.url(2)][:600]
         # Each frame spans many TLS records.
         items = [{"key": key, "value": key * 50} for key in keys]
-        written = await answer(a.post("/mwrite", {"items": items}))
+        written = await json_of(a.post("/mwrite", {"items": items}))
         assert [each["version"] for each in written["results"]] == [1] * 600
-        read = await answer(b.post("/mread", {"keys": keys}))
+        read = await json_of(b.post("/mread", {"keys": keys}))
         assert [each["value"] for each in read["results"]] == [key * 50 for key in keys]
         for number, key in enumerate(keys[:20]):
-            await answer((a, b)[number % 2].post("/write", {"key": key, "value": number}))
-            assert (await answer((b, a)[number % 2].get(f"/read?key={key}")))["value"] == number
+            await json_of((a, b)[number % 2].post("/write", {"key": key, "value": number}))
+            assert (await json_of((b, a)[number % 2].get(f"/read?key={key}")))["value"] == number
         assert await peers(a) == [cluster.url(1)]
         assert await peers(b) == [cluster.url(0)]
         plain = HttpClient.from_url(cluster.url(0).replace("https", "http"))

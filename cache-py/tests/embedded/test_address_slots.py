@@ -16,92 +16,90 @@ KEYS = [f"k{number}" for number in range(12)]  # Enough keys to cover every home
 
 
 @pytest.fixture(autouse=True)
-def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _use_tmp_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)  # The default data directories are relative paths.
 
 
-def worker(count: int = 2) -> CacheNode:
+def new_node(count: int = 2) -> CacheNode:
     """Create a node with a shared list of `count` addresses, as each worker would."""
     return CacheNode(addr=[f"127.0.0.1:{number + 1}" for number in range(count)])
 
 
-async def visit_all(by: Worker, number: int) -> None:
+async def increment_all(caller: Worker, expected: int) -> None:
     """Increment all keys concurrently, and assert that each reaches `expected`."""
-    visits = [by.call(by.cache.incr(key)) for key in KEYS]
-    assert await asyncio.gather(*visits) == [number] * len(KEYS)
+    increments = [caller.call(caller.cache.incr(key)) for key in KEYS]
+    assert await asyncio.gather(*increments) == [expected] * len(KEYS)
 
 
-def test_one_worker_serves_all_addresses_and_gives_one_to_who_comes(workers: Workers) -> None:
+def test_single_worker_stands_in_and_releases_slots(workers: Workers) -> None:
     async def main(loop: StreamLoop) -> None:
-        one = await workers.start(worker(3), "one")
-        await visit_all(one, 1)
+        one = await workers.start(new_node(3), "one")
+        await increment_all(one, 1)
         assert len(loop.net.listening) == 3
-        two = await workers.start(worker(3), "two")
-        await visit_all(two, 2)
-        await visit_all(one, 3)
+        two = await workers.start(new_node(3), "two")
+        await increment_all(two, 2)
+        await increment_all(one, 3)
         assert one.cache.url != two.cache.url
         await two.call(two.cache.stop())
-        await visit_all(one, 4)
+        await increment_all(one, 4)
         await one.call(one.cache.stop())
         assert not loop.net.listening
-        began_s = loop.time()
-        again = await workers.start(worker(3), "again")  # As with uvicorn --reload.
-        await visit_all(again, 5)
-        assert loop.time() < began_s + 1  # No old lease has to expire.
+        started_s = loop.time()
+        reloaded = await workers.start(new_node(3), "again")  # As with uvicorn --reload.
+        await increment_all(reloaded, 5)
+        assert loop.time() < started_s + 1  # No old lease has to expire.
 
     workers.run(main, seed=1)
 
 
-def test_new_workers_replace_old_ones_and_no_request_fails(workers: Workers) -> None:
+def test_reload_replaces_workers_without_failures(workers: Workers) -> None:
     """On SIGHUP, gunicorn starts the new workers before it stops the old ones."""
 
     async def main(loop: StreamLoop) -> None:
-        old = [await workers.start(worker(), f"old {number}") for number in (1, 2)]
-        await visit_all(old[0], 1)
+        old = [await workers.start(new_node(), f"old {number}") for number in (1, 2)]
+        await increment_all(old[0], 1)
         urls = {each.cache.url for each in old}
-        new = [await workers.start(worker(), f"new {number}") for number in (1, 2)]
+        new = [await workers.start(new_node(), f"new {number}") for number in (1, 2)]
         # Startup must not block, because uvicorn waits for it before stopping old workers.
         assert loop.time() < 5
-        leaving = [each.call(each.cache.stop()) for each in old]
-        await asyncio.gather(visit_all(new[0], 2), *leaving)
-        await visit_all(new[1], 3)
+        stopping = [each.call(each.cache.stop()) for each in old]
+        await asyncio.gather(increment_all(new[0], 2), *stopping)
+        await increment_all(new[1], 3)
         assert {each.cache.url for each in new} == urls
 
     workers.run(main, seed=2)
 
 
-def test_the_keys_of_a_killed_worker_are_served_by_the_others(workers: Workers) -> None:
+def test_killed_worker_is_covered_by_stand_in(workers: Workers) -> None:
     async def main(loop: StreamLoop) -> None:
-        one, two = [await workers.start(worker(), name) for name in ("one", "two")]
-        await visit_all(two, 1)
+        one, two = [await workers.start(new_node(), name) for name in ("one", "two")]
+        await increment_all(two, 1)
         workers.kill(two)
-        await visit_all(one, 2)
-        three = await workers.start(worker(), "three")
-        await visit_all(three, 3)
+        await increment_all(one, 2)
+        three = await workers.start(new_node(), "three")
+        await increment_all(three, 3)
 
     workers.run(main, seed=3)
 
 
-def test_a_worker_too_many_says_so_and_gets_the_next_free_address(workers: Workers) -> None:
+def test_extra_worker_waits_for_free_address(workers: Workers) -> None:
     async def main(loop: StreamLoop) -> None:
-        one, two = [await workers.start(worker(), name) for name in ("one", "two")]
-        three = await workers.start(worker(), "three")
+        one, two = [await workers.start(new_node(), name) for name in ("one", "two")]
+        three = await workers.start(new_node(), "three")
         with pytest.raises(CacheUnavailable, match="one address for each process"):
             await three.call(three.cache.get("k"))
         await two.call(two.cache.stop())
-        await visit_all(three, 1)
+        await increment_all(three, 1)
         await one.call(one.cache.stop())
-        four = await workers.start(worker(), "four")
-        five = await workers.start(worker(), "five")
+        four = await workers.start(new_node(), "four")
+        five = await workers.start(new_node(), "five")
         await five.call(five.cache.stop())  # Stop it while it is waiting for a slot.
-        await visit_all(four, 2)
+        await increment_all(four, 2)
 
     workers.run(main, seed=4)
 
 
-def test_a_home_that_was_closed_waits_for_copies_that_others_still_show(
-    workers: Workers, tmp_path: Path
-) -> None:
+def test_restarted_home_waits_for_outstanding_leases(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         home, other = [await workers.start(cache) for cache in nodes(2, tmp_path)]
         await until(lambda: bool(other.cache.status()["peers_connected"]), "they are connected")
@@ -120,13 +118,13 @@ def test_a_home_that_was_closed_waits_for_copies_that_others_still_show(
     workers.run(main, seed=6)
 
 
-def test_the_only_address_is_waited_for(workers: Workers, tmp_path: Path) -> None:
+def test_single_address_is_awaited(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         old = await workers.start(CacheNode(addr="127.0.0.1:1"), "old")
-        began_s = loop.time()
+        started_s = loop.time()
         with pytest.raises(ConfigError, match="already in use"):
             await workers.start(CacheNode(addr="127.0.0.1:1"), "other")
-        assert loop.time() - began_s >= SINGLE_SLOT_TIMEOUT_S
+        assert loop.time() - started_s >= SINGLE_SLOT_TIMEOUT_S
         starting = asyncio.ensure_future(workers.start(CacheNode(addr="127.0.0.1:1"), "new"))
         await asyncio.sleep(5)
         await old.call(old.cache.set("k", "kept"))
@@ -137,15 +135,15 @@ def test_the_only_address_is_waited_for(workers: Workers, tmp_path: Path) -> Non
     workers.run(main, seed=5)
 
 
-def test_the_list_of_addresses_may_grow_and_shrink(workers: Workers, tmp_path: Path) -> None:
+def test_address_list_can_grow_and_shrink(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         number = 0
         for count, processes in ((2, 1), (3, 3), (2, 2), (1, 1), (2, 1)):
-            running = [await workers.start(worker(count)) for _ in range(processes)]
+            running = [await workers.start(new_node(count)) for _ in range(processes)]
             for _ in range(2):
                 for each in running:
                     number += 1
-                    await visit_all(each, number)
+                    await increment_all(each, number)
                 await asyncio.sleep(8)  # Give removed members time to leave.
             members = running[0].cache._member.node.members()["members"]
             assert len(members) == count

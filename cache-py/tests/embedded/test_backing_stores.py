@@ -22,7 +22,7 @@ from mesi_cache.core.settings import Settings
 
 
 @pytest.fixture
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make calls time out after one second instead of four."""
     monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
 
@@ -33,14 +33,14 @@ async def origin() -> AsyncIterator[HttpOriginServer]:
         yield server
 
 
-async def again(*stopped: CacheNode) -> None:
-    for node in stopped:
+async def restart(*targets: CacheNode) -> None:
+    for node in targets:
         await node.stop()
-    for node in stopped:
+    for node in targets:
         await node.start()
 
 
-async def test_an_http_origin_is_read_through_and_written_back(
+async def test_http_origin_read_through_and_write_back(
     tmp_path: Path, origin: HttpOriginServer
 ) -> None:
     origin.values = {"city": b'{"name": "Balikpapan"}', "text": b"plain text", "a/b ?": b"[1]"}
@@ -58,39 +58,39 @@ async def test_an_http_origin_is_read_through_and_written_back(
         await a.delete("text")
         expected = {"city": b'"Samarinda"', "a/b ?": b"[2]"}
         await until(lambda: origin.values == expected, "it is written back")
-        await again(a, b)
+        await restart(a, b)
         read = await b.entry("city")
         assert read is not None
         assert (read.value, read.version) == ("Samarinda", 2)
 
 
-async def test_a_deadline_is_kept_beside_an_origin_that_knows_none(
+async def test_ttl_is_stored_locally_for_http_origin(
     tmp_path: Path, origin: HttpOriginServer
 ) -> None:
     async with nodes(1, tmp_path, store=origin.url, lease_ms=200) as (a,):
         await a.set("k", 1, ttl=600)
         await until(lambda: "k" in origin.values, "it is written back")
-        await again(a)
-        left = await a.ttl("k")
-        assert left is not None
-        assert 500 < left <= 600
+        await restart(a)
+        remaining = await a.ttl("k")
+        assert remaining is not None
+        assert 500 < remaining <= 600
 
 
-async def test_what_a_read_only_origin_refuses_is_kept_in_the_data_directory(
+async def test_writes_rejected_by_origin_are_kept_locally(
     tmp_path: Path, origin: HttpOriginServer
 ) -> None:
     origin.values, origin.read_only = {"k": b"1", "gone": b"1"}, True
     async with nodes(2, tmp_path, store=origin.url, lease_ms=200) as (a, b):
         await a.set("k", 2)
         await a.delete("gone")
-        await again(a, b)
+        await restart(a, b)
         assert await b.get("k") == 2
         assert await b.get("gone") is None
     assert origin.values == {"k": b"1", "gone": b"1"}
 
 
-async def test_a_value_that_the_origin_cannot_give_fails_alone(
-    tmp_path: Path, origin: HttpOriginServer, quick: None
+async def test_unreadable_value_fails_only_its_key(
+    tmp_path: Path, origin: HttpOriginServer, short_timeout: None
 ) -> None:
     origin.values = {"good": b"1", "long": b"1" * 5000, "binary": b"\xff\xfe"}
     async with nodes(1, tmp_path, store=origin.url, max_body_bytes=2000) as (a,):
@@ -103,8 +103,8 @@ async def test_a_value_that_the_origin_cannot_give_fails_alone(
         assert a.metrics()["store_failures"]
 
 
-async def test_write_through_has_stored_what_it_has_answered(
-    tmp_path: Path, origin: HttpOriginServer, quick: None
+async def test_write_through_stores_before_responding(
+    tmp_path: Path, origin: HttpOriginServer, short_timeout: None
 ) -> None:
     async with nodes(2, tmp_path, store=origin.url, write_policy="through") as (a, b):
         key = key_at([a, b], 0)
@@ -131,24 +131,24 @@ async def test_write_through_has_stored_what_it_has_answered(
         assert origin.values[key] == b"10"
 
 
-async def test_back_unsafe_keeps_all_of_it_after_an_orderly_stop(tmp_path: Path) -> None:
+async def test_back_unsafe_saves_everything_on_graceful_stop(tmp_path: Path) -> None:
     async with nodes(2, tmp_path, write_policy="back_unsafe", lease_ms=200) as (a, b):
         await a.set_many({f"k{number}": number for number in range(20)})
         assert sum(path.stat().st_size for path in tmp_path.rglob("log-*.bin")) == 0  # noqa: ASYNC240 - only a few files
-        await again(a, b)
+        await restart(a, b)
         assert await b.get_many([f"k{number}" for number in range(20)]) == {
             f"k{number}": number for number in range(20)
         }
 
 
-async def test_what_the_log_holds_is_not_lost_when_the_policy_becomes_unsafe(
+async def test_log_is_recovered_after_switch_to_back_unsafe(
     tmp_path: Path,
 ) -> None:
     async with nodes(1, tmp_path / "n", lease_ms=200) as (a,):
         config = a._member.config
         assert a._member.node is not None
-        monkey = a._member.node._memory._store
-        monkey.save = _never  # type: ignore[method-assign]  # keep it in the log
+        store_ = a._member.node._memory._store
+        store_.save = _fail_save  # type: ignore[method-assign]  # keep it in the log
         await a.set("k", "logged")
     unsafe = CacheNode(
         addr=str(config.addr),
@@ -160,14 +160,14 @@ async def test_what_the_log_holds_is_not_lost_when_the_policy_becomes_unsafe(
         assert await unsafe.get("k") == "logged"
 
 
-async def _never(_: object) -> None:
+async def _fail_save(_: object) -> None:
     from mesi_cache.storage.store import StoreUnavailableError
 
     raise StoreUnavailableError("simulated outage")
 
 
 @needs_redis
-async def test_a_redis_is_read_through_and_written_back(tmp_path: Path) -> None:
+async def test_redis_read_through_and_write_back(tmp_path: Path) -> None:
     async with redis_server(tmp_path) as port:
         await redis_command(port, "SET", "app:city", '{"name": "Balikpapan"}')
         store = f"redis://127.0.0.1:{port}/0?prefix=app:"
@@ -187,7 +187,7 @@ async def test_a_redis_is_read_through_and_written_back(tmp_path: Path) -> None:
 
             await until_async(stored, "it is written back")
             await a.delete("city")
-            await again(a, b)
+            await restart(a, b)
 
             async def removed() -> bool:
                 return await redis_command(port, "EXISTS", "app:city") == b":0\r\n"
@@ -199,8 +199,8 @@ async def test_a_redis_is_read_through_and_written_back(tmp_path: Path) -> None:
 
 
 @needs_redis
-async def test_a_redis_that_dies_makes_no_value_old_and_loses_nothing(
-    tmp_path: Path, quick: None
+async def test_redis_outage_causes_no_stale_read_or_lost_write(
+    tmp_path: Path, short_timeout: None
 ) -> None:
     async with redis_server(tmp_path) as port:
         store = f"redis://127.0.0.1:{port}"

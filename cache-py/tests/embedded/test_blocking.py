@@ -21,7 +21,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CacheNode
         yield node
 
 
-def test_methods_are_memoized_for_each_object(cache: CacheNode) -> None:
+def test_methods_are_memoized_per_instance(cache: CacheNode) -> None:
     @dataclass
     class Shop:
         name: str
@@ -39,7 +39,7 @@ def test_methods_are_memoized_for_each_object(cache: CacheNode) -> None:
     assert [Shop(name).page.invalidate(2) for name in "aab"] == [True, False, True]
 
 
-def test_functions_of_one_factory_keep_their_results_apart(cache: CacheNode) -> None:
+def test_closures_from_one_factory_have_separate_results(cache: CacheNode) -> None:
     def loader(table: str) -> object:
         @cache.memoize()
         def load(row: int) -> str:
@@ -50,8 +50,12 @@ def test_functions_of_one_factory_keep_their_results_apart(cache: CacheNode) -> 
     assert [loader("users"), loader("orders")] == ["users 1", "orders 1"]
 
 
-def test_an_error_comes_back_whole_from_a_process_pool(cache: CacheNode) -> None:
+def test_exception_survives_pickling(cache: CacheNode) -> None:
     with pytest.raises(VersionMismatch) as caught:
         cache.cas("k", 7, "value")
-    back = pickle.loads(pickle.dumps(caught.value))  # noqa: S301 - trusted data
-    assert (type(back), str(back), back.version) == (VersionMismatch, str(caught.value), 0)
+    restored = pickle.loads(pickle.dumps(caught.value))  # noqa: S301 - trusted data
+    assert (type(restored), str(restored), restored.version) == (
+        VersionMismatch,
+        str(caught.value),
+        0,
+    )

@@ -31,7 +31,7 @@ from mesi_cache import (
 from mesi_cache.core.settings import Settings
 
 
-async def test_what_is_set_on_one_node_is_got_on_the_other_and_never_old(tmp_path: Path) -> None:
+async def test_reads_see_writes_from_other_node(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (a, b):
         for home in (0, 1):
             key = key_at([a, b], home)
@@ -42,7 +42,7 @@ async def test_what_is_set_on_one_node_is_got_on_the_other_and_never_old(tmp_pat
                 assert await a.get(key) == [number, None]
 
 
-async def test_a_hit_needs_no_message_and_gives_a_copy_of_its_own(tmp_path: Path) -> None:
+async def test_hit_sends_no_message_and_returns_a_copy(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (a, b):
         key = key_at([a, b], 1)
         await a.set(key, {"list": [1]})
@@ -57,7 +57,7 @@ async def test_a_hit_needs_no_message_and_gives_a_copy_of_its_own(tmp_path: Path
         assert a.metrics()["coherence_messages"] == sent
 
 
-async def test_the_whole_api(tmp_path: Path) -> None:
+async def test_basic_operations(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (a, b):
         assert await a.get("absent") is None
         assert await a.get("absent", "instead") == "instead"
@@ -84,7 +84,7 @@ async def test_the_whole_api(tmp_path: Path) -> None:
         assert await b.get("none", "instead") is None
 
 
-async def test_a_change_with_a_name_counts_once_whichever_node_is_asked_again(
+async def test_idempotency_key_applies_write_once_across_nodes(
     tmp_path: Path,
 ) -> None:
     async with nodes(2, tmp_path) as (a, b):
@@ -106,13 +106,13 @@ async def test_a_change_with_a_name_counts_once_whichever_node_is_asked_again(
         ] == []  # Claims on idempotency keys occupy no slot.
 
 
-async def test_a_deadline_is_kept_on_every_node(tmp_path: Path) -> None:
+async def test_ttl_is_visible_on_every_node(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (a, b):
         await a.set("short", 1, ttl=0.3)
         await a.set("longer", 1, ttl=600)
-        left = await b.ttl("longer")
-        assert left is not None
-        assert 500 < left <= 600
+        remaining = await b.ttl("longer")
+        assert remaining is not None
+        assert 500 < remaining <= 600
         await a.set("long", 1)
         assert await b.ttl("long") is None
         with pytest.raises(KeyError):
@@ -125,22 +125,22 @@ async def test_a_deadline_is_kept_on_every_node(tmp_path: Path) -> None:
         await a.cas("longer", 3, 4, ttl=None)
         assert await b.ttl("longer") is None
 
-        async def gone() -> bool:
+        async def expired() -> bool:
             return await b.get("short") is None and await a.get("short") is None
 
-        await until_async(gone, "the value has expired on both nodes")
+        await until_async(expired, "the value has expired on both nodes")
         assert await b.ttl("new") is not None
 
 
 @pytest.mark.parametrize("key", ["", "x" * 257, "ö" * 129, "a\x00b"])
-async def test_what_is_no_key_is_refused(key: str, tmp_path: Path) -> None:
+async def test_invalid_key_is_rejected(key: str, tmp_path: Path) -> None:
     async with nodes(1, tmp_path) as (a,):
         for call in (a.get(key), a.set(key, 1), a.delete(key), a.get_many([key])):
             with pytest.raises(ValueError, match="key"):
                 await call
 
 
-async def test_what_is_no_value_is_refused(tmp_path: Path) -> None:
+async def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
     async with nodes(1, tmp_path, max_body_bytes=1000) as (a,):
         with pytest.raises(TypeError):
             await a.set("k", object())
@@ -158,7 +158,7 @@ async def test_what_is_no_value_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "error", "says"),
+    ("value", "error", "message"),
     [
         (math.inf, ValueError, "cannot represent inf"),
         ({"a": [1, math.nan]}, ValueError, r"value.a\[1\]: JSON cannot represent nan"),
@@ -170,30 +170,30 @@ async def test_what_is_no_value_is_refused(tmp_path: Path) -> None:
         ({"price": Decimal("0.10")}, TypeError, "Decimal would be read back as a float"),
     ],
 )
-async def test_what_json_would_change_is_refused(
-    value: Any, error: type[Exception], says: str, tmp_path: Path
+async def test_value_that_json_would_alter_is_rejected(
+    value: Any, error: type[Exception], message: str, tmp_path: Path
 ) -> None:
     async with nodes(1, tmp_path) as (a,):
         for call in (a.set("k", value), a.cas("k", 0, value), a.set_many({"k": value})):
-            with pytest.raises(error, match=says):
+            with pytest.raises(error, match=message):
                 await call
         assert await a.get("k") is None
 
 
-async def test_what_json_carries_comes_back_equal(tmp_path: Path) -> None:
+async def test_json_values_round_trip(tmp_path: Path) -> None:
     numbers = [2**70, -(2**63) - 1, 1e308, 5e-324, 0.1, True, 1, 1.0]
     values = [*numbers, "\x00é\u2028😀", [[]], {"": {}}]
     async with nodes(2, tmp_path) as (a, b):
         for value in values:
             await a.set("k", value)
-            got = await b.get("k")
-            assert (got, type(got)) == (value, type(value))
+            actual = await b.get("k")
+            assert (actual, type(actual)) == (value, type(value))
         await a.set("k", msgspec.Raw(b"[1.10, 1e999]"))
         assert [await b.get("k"), await b.get("k")] == [[1.1, math.inf]] * 2  # A miss, then a hit.
 
 
-async def test_it_takes_nothing_that_belongs_to_the_process(tmp_path: Path) -> None:
-    def belongings() -> tuple[Any, ...]:
+async def test_node_does_not_change_process_state(tmp_path: Path) -> None:
+    def process_state() -> tuple[Any, ...]:
         return (
             [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)],
             list(logging.getLogger().handlers),
@@ -204,26 +204,26 @@ async def test_it_takes_nothing_that_belongs_to_the_process(tmp_path: Path) -> N
             asyncio.get_event_loop_policy(),
         )
 
-    before = belongings()
+    before = process_state()
     async with nodes(1, tmp_path) as (a,):
         await a.set("k", 1)
-        assert belongings() == before
-    assert belongings() == before
+        assert process_state() == before
+    assert process_state() == before
 
 
-async def test_its_port_speaks_the_same_http_api(tmp_path: Path) -> None:
+async def test_node_serves_http_api(tmp_path: Path) -> None:
     async with nodes(1, tmp_path) as (a,):
         await a.set("k", "x")
 
         def read() -> Any:
-            with urllib.request.urlopen(a.url + "/read?key=k") as answer:  # noqa: S310 - http
-                return json.load(answer)
+            with urllib.request.urlopen(a.url + "/read?key=k") as response:  # noqa: S310 - http
+                return json.load(response)
 
-        shown = await asyncio.to_thread(read)
-        assert (shown["value"], shown["hit"], shown["state"]) == ("x", True, "M")
+        body = await asyncio.to_thread(read)
+        assert (body["value"], body["hit"], body["state"]) == ("x", True, "M")
 
 
-async def test_what_was_set_is_there_after_a_new_start(tmp_path: Path) -> None:
+async def test_values_survive_restart(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     node = CacheNode(addr=f"127.0.0.1:{port}", data_dir=tmp_path, lease_ms=200)
     async with node:
@@ -234,7 +234,7 @@ async def test_what_was_set_is_there_after_a_new_start(tmp_path: Path) -> None:
         assert await node.get("k") == "kept"
 
 
-async def test_a_home_that_is_away_is_said_and_nothing_old_is_shown(
+async def test_reads_fail_after_home_stops_and_lease_expires(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
@@ -242,20 +242,22 @@ async def test_a_home_that_is_away_is_said_and_nothing_old_is_shown(
         key = key_at([a, b], 1)
         await a.set(key, 1)
         await b.stop()
-        began = asyncio.get_running_loop().time()
+        started = asyncio.get_running_loop().time()
 
         async def reads() -> None:
-            while asyncio.get_running_loop().time() < began + 10:  # Raises once the lease expires.
+            while (
+                asyncio.get_running_loop().time() < started + 10
+            ):  # Raises once the lease expires.
                 assert await a.get(key) == 1
                 await asyncio.sleep(0.01)
 
         with pytest.raises(CacheUnavailable) as unavailable:
             await reads()
         assert unavailable.value.definite is True
-        assert asyncio.get_running_loop().time() - began < 10
+        assert asyncio.get_running_loop().time() - started < 10
 
 
-async def test_each_worker_takes_the_first_free_address(
+async def test_each_node_claims_first_free_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -269,7 +271,7 @@ async def test_each_worker_takes_the_first_free_address(
             await CacheNode(addr=addrs).start()
 
 
-def test_a_flag_that_may_be_repeated_takes_a_list() -> None:
+def test_repeatable_flag_accepts_list() -> None:
     peers = ["http://127.0.0.1:9001", "http://127.0.0.1:9002"]
     dial = [f"{peer}=http://127.0.0.1:{9100 + number}" for number, peer in enumerate(peers)]
     cache = CacheNode(addr="127.0.0.1:9000", peers=peers, dial=dial)
@@ -277,7 +279,7 @@ def test_a_flag_that_may_be_repeated_takes_a_list() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "says"),
+    ("flags", "message"),
     [
         ({"capacity": 0}, "--capacity"),
         ({"color": "red"}, "--color"),
@@ -287,6 +289,6 @@ def test_a_flag_that_may_be_repeated_takes_a_list() -> None:
         ({"peers": ["somewhere"]}, "--peers"),
     ],
 )
-def test_what_main_py_would_refuse_is_refused(flags: dict[str, Any], says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_flags_raise_config_error(flags: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         CacheNode(**{"addr": "127.0.0.1:9000", **flags})

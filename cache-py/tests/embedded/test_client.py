@@ -24,12 +24,12 @@ from mesi_cache import (
 from mesi_cache.cli import main
 from mesi_cache.client import Row
 
-AWAY = Row(definite=True, reason="refused")
-LOST = Row(definite=False, reason="cut off")
+REFUSED = Row(definite=True, reason="refused")
+DISCONNECTED = Row(definite=False, reason="cut off")
 DONE = Row(key="k", version=7)
 
 
-async def test_it_has_the_calls_and_errors_of_a_node(tmp_path: Path) -> None:
+async def test_client_has_same_api_as_node(tmp_path: Path) -> None:
     async with nodes(1, tmp_path) as (node,), CacheClient(node.url) as cache:
         assert (await cache.get("k", 5), await cache.entry("k")) == (5, None)
         assert await cache.set("k", None, ttl=3600) == 1
@@ -50,9 +50,7 @@ async def test_it_has_the_calls_and_errors_of_a_node(tmp_path: Path) -> None:
         assert [await cache.delete("k"), await cache.delete("k")] == [True, False]
 
 
-async def test_batches_may_be_larger_than_a_request_or_an_answer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_large_batches_are_split(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mesi_cache.client.http_client.MAX_BATCH", 4)
     monkeypatch.setattr("mesi_cache.client.http_client.BATCH_BYTES", 500)
     monkeypatch.setattr("mesi_cache.api.routes.MAX_READ_BYTES", 500)
@@ -62,7 +60,7 @@ async def test_batches_may_be_larger_than_a_request_or_an_answer(
         assert await cache.get_many([*values, "absent"]) == values
 
 
-async def test_a_token_gives_its_right_and_no_more(tmp_path: Path) -> None:
+async def test_read_token_cannot_write(tmp_path: Path) -> None:
     tokens = [{"name": "shop", "right": "read", "sha256": hashlib.sha256(b"hush").hexdigest()}]
     (tmp_path / "tokens").write_text(json.dumps(tokens), encoding="utf-8")
     async with (
@@ -75,83 +73,83 @@ async def test_a_token_gives_its_right_and_no_more(tmp_path: Path) -> None:
         assert type(caught.value) is CacheError
 
 
-async def test_the_command_keeps_the_text_of_numbers(tmp_path: Path) -> None:
+async def test_cli_preserves_number_formatting(tmp_path: Path) -> None:
     numbers = "[1.10,18446744073709551616,1E2,-0]"
     async with nodes(1, tmp_path) as (node,):
-        for words, code, printed in (
+        for args, code, printed in (
             (["get", "k"], 1, ""),
             (["set", "k", "--json", numbers], 0, '{"key":"k","version":1}\n'),
             (["get", "k"], 0, f"{numbers}\n"),
             (["set", "k", 'a "b"'], 0, ""),
             (["get", "k"], 0, 'a "b"\n'),
         ):
-            arguments = [*words, "--url", node.url]
-            done = await asyncio.to_thread(CliRunner().invoke, main.main, arguments)
-            assert (done.exit_code, done.stdout) == (code, printed)
+            argv = [*args, "--url", node.url]
+            result = await asyncio.to_thread(CliRunner().invoke, main.main, argv)
+            assert (result.exit_code, result.stdout) == (code, printed)
 
 
-class Scripted(CacheClient):
+class ScriptedClient(CacheClient):
     """A client for the nodes a and b that receives the given responses in order."""
 
-    def __init__(self, *answers: Row) -> None:
+    def __init__(self, *responses: Row) -> None:
         super().__init__("a,b")
-        self._answers = iter(answers)
-        self.asked = ""  # One letter per request, uppercase if it had an idempotency key.
+        self._responses = iter(responses)
+        self.contacted = ""  # One letter per request, uppercase if it had an idempotency key.
         self.names: list[str | None] = []
         self.body: Any = None
 
     async def _post(self, url: str, path: str, body: object, name: str | None = None) -> Row:
-        self.asked += url[-1].upper() if name else url[-1]
+        self.contacted += url[-1].upper() if name else url[-1]
         self.names.append(name)
         self.body = body
-        return next(self._answers)
+        return next(self._responses)
 
 
 @pytest.mark.parametrize(
-    ("answers", "once", "asked", "outcome"),
+    ("responses", "once", "contacted", "outcome"),
     [
-        ((AWAY, DONE), None, "ab", 7),
-        ((AWAY, AWAY), None, "ab", True),
-        ((LOST, DONE), None, "a", False),
-        ((LOST, DONE), "mine", "AB", 7),
-        ((LOST, AWAY), "mine", "AB", False),
+        ((REFUSED, DONE), None, "ab", 7),
+        ((REFUSED, REFUSED), None, "ab", True),
+        ((DISCONNECTED, DONE), None, "a", False),
+        ((DISCONNECTED, DONE), "mine", "AB", 7),
+        ((DISCONNECTED, REFUSED), "mine", "AB", False),
     ],
 )
-async def test_a_change_goes_on_only_where_it_cannot_happen_twice(
-    answers: tuple[Row, ...], once: str | None, asked: str, outcome: int | bool
+async def test_write_fails_over_only_when_safe(
+    responses: tuple[Row, ...], once: str | None, contacted: str, outcome: int | bool
 ) -> None:
-    cache = Scripted(*answers)
+    cache = ScriptedClient(*responses)
     try:
         assert await cache.set("k", 1, once=once) == outcome
     except CacheUnavailable as e:
         assert e.definite is outcome  # noqa: PT017 - either result is possible
-    assert cache.asked == asked
+    assert cache.contacted == contacted
     assert set(cache.names) == {once}
 
 
-async def test_the_next_change_begins_at_another_node_than_one_that_was_cut_off() -> None:
-    cache = Scripted(LOST, DONE)
+async def test_next_write_avoids_node_that_disconnected() -> None:
+    cache = ScriptedClient(DISCONNECTED, DONE)
     with pytest.raises(CacheUnavailable):
         await cache.set("k", 1)
-    assert (await cache.set("k", 1), cache.asked) == (7, "ab")
+    assert (await cache.set("k", 1), cache.contacted) == (7, "ab")
 
 
-async def test_its_connections_are_not_shared_with_another_loop(tmp_path: Path) -> None:
+async def test_client_rejects_use_from_another_loop(tmp_path: Path) -> None:
     async with nodes(1, tmp_path) as (node,), CacheClient(node.url) as cache:
         await cache.set("k", 1)
         with pytest.raises(RuntimeError, match="another process or event loop"):
             await asyncio.to_thread(asyncio.run, cache.get("k"))
 
 
-async def test_of_a_batch_only_what_has_not_happened_goes_to_the_next_node() -> None:
-    partly = Row(results=(Row(key="j", version=1), Row(key="k", definite=True)))
-    cache = Scripted(partly, Row(results=(DONE,)), LOST)
+async def test_batch_retries_only_definite_failures() -> None:
+    partial = Row(results=(Row(key="j", version=1), Row(key="k", definite=True)))
+    cache = ScriptedClient(partial, Row(results=(DONE,)), DISCONNECTED)
     assert await cache.set_many({"j": 1, "k": 2}) == {"j": 1, "k": 7}
     assert len(cache.body["items"]) == 1
     with pytest.raises(CacheUnavailable, match="cut off"):
         await cache.set_many({"k": 2})
-    assert cache.asked == "abb"
+    assert cache.contacted == "abb"
 
-    cache = Scripted(partly, Row(results=(DONE,)))
+    cache = ScriptedClient(partial, Row(results=(DONE,)))
     assert [row.version for row in (await cache.rows("jk")).values()] == [1, 7]
     assert cache.body == {"keys": ["k"]}

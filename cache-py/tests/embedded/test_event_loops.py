@@ -17,12 +17,12 @@ from mesi_cache import CacheNode, CacheUnavailable
 from testkit.sim.streams import StreamLoop
 
 
-async def in_another_thread(work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+async def in_another_thread(function: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
     """Run `function` on a new event loop in another thread."""
-    return await asyncio.to_thread(lambda: asyncio.run(work()))
+    return await asyncio.to_thread(lambda: asyncio.run(function()))
 
 
-async def test_calls_from_another_event_loop_are_done_on_the_nodes_own(
+async def test_calls_from_another_loop_are_forwarded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -37,7 +37,7 @@ async def test_calls_from_another_event_loop_are_done_on_the_nodes_own(
             calls += 1
             return i
 
-        async def elsewhere() -> None:
+        async def use_from_other_loop() -> None:
             for number in range(20):
                 assert await a.incr("n") == number + 1
                 assert await a.get("n") == number + 1
@@ -48,39 +48,39 @@ async def test_calls_from_another_event_loop_are_done_on_the_nodes_own(
             assert [await f(1), await f(2), await f(1)] == [1, 2, 1]
             assert await f.invalidate(2)
 
-        await in_another_thread(elsewhere)
+        await in_another_thread(use_from_other_loop)
         assert await b.get("n") == 20
         assert [await f(1), await f(2)] == [1, 2]
         assert calls == 3
 
 
-async def test_a_call_that_waits_for_a_blocked_loop_ends(
+async def test_call_to_blocked_loop_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mesi_cache.embedded.host_loop.CALL_TIMEOUT_S", 0.2)
     async with nodes(1, tmp_path) as (a,):
-        told: list[BaseException] = []
+        errors: list[BaseException] = []
 
-        async def elsewhere() -> None:
+        async def use_from_other_loop() -> None:
             with pytest.raises(CacheUnavailable, match="is blocked") as blocked:
                 await a.get("absent")
-            told.append(blocked.value)
+            errors.append(blocked.value)
 
-        thread = threading.Thread(target=lambda: asyncio.run(elsewhere()))
+        thread = threading.Thread(target=lambda: asyncio.run(use_from_other_loop()))
         thread.start()
         thread.join()  # Block the node's event loop.
-        assert told
+        assert errors
 
 
-def test_a_node_whose_loop_has_ended_says_so_and_can_be_stopped(tmp_path: Path) -> None:
+def test_node_can_be_stopped_after_its_loop_ended(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     cache = CacheNode(addr=f"127.0.0.1:{port}", data_dir=tmp_path, lease_ms=100)
 
-    async def begin() -> None:
+    async def first_loop() -> None:
         await cache.start()
         await cache.set("k", "kept")
 
-    async def go_on() -> None:
+    async def second_loop() -> None:
         with pytest.raises(RuntimeError, match="was started on has ended"):
             await cache.set("k", 2)
         with pytest.raises(RuntimeError, match="already"):
@@ -91,11 +91,11 @@ def test_a_node_whose_loop_has_ended_says_so_and_can_be_stopped(tmp_path: Path) 
         async with cache:
             assert await cache.get("k") == "kept"
 
-    asyncio.run(begin())
-    asyncio.run(go_on())
+    asyncio.run(first_loop())
+    asyncio.run(second_loop())
 
 
-async def test_a_node_that_was_never_started_or_is_closed_says_so(tmp_path: Path) -> None:
+async def test_calls_fail_before_start_and_after_stop(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     cache = CacheNode(addr=f"127.0.0.1:{port}", data_dir=tmp_path)
 
@@ -115,7 +115,7 @@ async def test_a_node_that_was_never_started_or_is_closed_says_so(tmp_path: Path
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires os.fork")
-def test_a_fork_of_a_running_node_says_so_and_holds_nothing(tmp_path: Path) -> None:
+def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> None:
     ports = free_ports(2)
     cache = CacheNode(addr=f"127.0.0.1:{ports[0]}", data_dir=tmp_path / "a", lease_ms=100)
 
@@ -135,41 +135,39 @@ def test_a_fork_of_a_running_node_says_so_and_holds_nothing(tmp_path: Path) -> N
         """Run `in_child` in a thread that does not have the parent's event loop."""
         failures: list[BaseException] = []
 
-        def work() -> None:
+        def function() -> None:
             try:
                 asyncio.run(in_child())
             except BaseException as e:  # noqa: BLE001 - reported through the exit status
                 failures.append(e)
 
-        thread = threading.Thread(target=work)
+        thread = threading.Thread(target=function)
         thread.start()
         thread.join()
         os.write(2, f"in the fork: {failures}\n".encode())
         return len(failures)
 
     async def parent() -> None:
-        r, w = os.pipe()
+        read_fd, write_fd = os.pipe()
         async with cache:
             await cache.set("k", 1)
             pid = os.fork()
             if not pid:  # The child outlives the parent's node.
-                os.close(w)
+                os.close(write_fd)
                 code = child()
-                os.read(r, 1)
+                os.read(read_fd, 1)
                 os._exit(code)
-            os.close(r)
+            os.close(read_fd)
             assert await cache.get("k") == 1
         async with cache:  # The child must not hold the port or the directory.
             assert await cache.get("k") == 1
-        os.close(w)
+        os.close(write_fd)
         assert (await asyncio.to_thread(os.waitpid, pid, 0))[1] == 0
 
     asyncio.run(parent())
 
 
-def test_a_fork_shows_nothing_though_its_copies_leases_still_run(
-    workers: Workers, tmp_path: Path
-) -> None:
+def test_forked_child_serves_no_hits(workers: Workers, tmp_path: Path) -> None:
     async def main(_: StreamLoop) -> None:
         one = await workers.start(CacheNode(addr="127.0.0.1:1", data_dir=tmp_path))
         await one.call(one.cache.set("k", "old"))

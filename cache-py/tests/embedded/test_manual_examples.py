@@ -18,21 +18,21 @@ from aiohttp import web
 
 from cache_support.embedded_nodes import free_ports, nodes, until
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "python.md"
+MANUAL = Path(__file__).resolve().parents[2] / "docs" / "python.md"
 
 
-def example(name: str, ports: list[int]) -> ModuleType:
+def load_example(name: str, ports: list[int]) -> ModuleType:
     """Execute an example as a module, with the ports 9000 and 9001 replaced by `ports`."""
-    text = PAGE.read_text(encoding="utf-8")
-    found = re.search(rf"<!-- example: {name} -->\n```python\n(.*?)```", text, re.DOTALL)
-    assert found is not None
-    source = found[1].replace(":9000", f":{ports[0]}").replace(":9001", f":{ports[1]}")
+    text = MANUAL.read_text(encoding="utf-8")
+    match_ = re.search(rf"<!-- example: {name} -->\n```python\n(.*?)```", text, re.DOTALL)
+    assert match_ is not None
+    source = match_[1].replace(":9000", f":{ports[0]}").replace(":9001", f":{ports[1]}")
     module = ModuleType(f"example_{name}")
     exec(compile(source, f"python.md {name}", "exec"), module.__dict__)  # noqa: S102 - trusted source
     return module
 
 
-async def linked(cache: Any) -> None:
+async def wait_connected(cache: Any) -> None:
     await until(lambda: len(cache.status()["peers_connected"]) == 1, "the nodes are connected")
 
 
@@ -50,33 +50,33 @@ async def serving(app: web.Application) -> AsyncIterator[str]:
         await runner.cleanup()
 
 
-async def test_the_aiohttp_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_aiohttp_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     ports = free_ports(2)
-    one, two = example("aiohttp", ports), example("aiohttp", ports[::-1])
+    one, two = load_example("aiohttp", ports), load_example("aiohttp", ports[::-1])
     two.names = one.names  # Share one database.
     async with serving(one.app) as first, serving(two.app) as second:
-        await linked(one.cache)
-        await linked(two.cache)
+        await wait_connected(one.cache)
+        await wait_connected(two.cache)
         async with aiohttp.ClientSession() as http:
 
             async def show(url: str) -> Any:
-                async with http.get(url + "/profile/7") as answer:
-                    return await answer.json()
+                async with http.get(url + "/profile/7") as response:
+                    return await response.json()
 
             for url in (first, second):
                 assert await show(url) == {"user": 7, "name": "Siti"}
-            async with http.post(second + "/rename/7", data="Budi") as answer:
-                assert await answer.json() == {"renamed": 7, "times": 1}
+            async with http.post(second + "/rename/7", data="Budi") as response:
+                assert await response.json() == {"renamed": 7, "times": 1}
             for url in (first, second):
                 assert await show(url) == {"user": 7, "name": "Budi"}
 
 
 @pytest.mark.skipif(find_spec("fastapi") is None, reason="fastapi is not installed")
-async def test_the_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     ports = free_ports(2)
-    workers = [example("fastapi", ports) for _ in range(2)]
+    workers = [load_example("fastapi", ports) for _ in range(2)]
 
     async def visit(app: Any) -> Any:
         sent: list[dict[str, Any]] = []
@@ -104,13 +104,15 @@ async def test_the_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPat
             f"http://127.0.0.1:{port}" for port in ports
         }
         for worker in workers:
-            await linked(worker.cache)
+            await wait_connected(worker.cache)
         for number in range(1, 5):
-            answered = await visit(workers[number % 2].app)
-            assert answered == {"visits": number, "last": {"number": number}}
+            body = await visit(workers[number % 2].app)
+            assert body == {"visits": number, "last": {"number": number}}
 
 
-async def test_the_client_example(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_client_example(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async with nodes(1, tmp_path) as (node,):  # The example's first address has no node.
-        await asyncio.to_thread(example, "client", [*free_ports(1), int(node.url.split(":")[2])])
+        await asyncio.to_thread(
+            load_example, "client", [*free_ports(1), int(node.url.split(":")[2])]
+        )
     assert capsys.readouterr().out == "Balikpapan\n"

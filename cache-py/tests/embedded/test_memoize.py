@@ -44,53 +44,53 @@ class Source:
     def __init__(self) -> None:
         self.calls = 0
         self.value: Any = "first"
-        self.go = asyncio.Event()
-        self.go.set()
-        self.begun = asyncio.Event()
+        self.proceed = asyncio.Event()
+        self.proceed.set()
+        self.started = asyncio.Event()
 
     async def load(self, name: str) -> Any:
         self.calls += 1
         value = self.value
-        self.begun.set()
-        await self.go.wait()
+        self.started.set()
+        await self.proceed.wait()
         if isinstance(value, Exception):
             raise value
         return value
 
 
-async def test_a_stampede_is_one_call_whatever_the_node(pair: list[CacheNode]) -> None:
+async def test_concurrent_calls_on_all_nodes_compute_once(pair: list[CacheNode]) -> None:
     source = Source()
-    on = [node.memoize(ttl=60, prefix="one")(source.load) for node in pair]
-    source.go.clear()
-    calls = [asyncio.ensure_future(on[n % 2]("x")) for n in range(100)]
-    await source.begun.wait()
-    source.go.set()
+    memoized = [node.memoize(ttl=60, prefix="one")(source.load) for node in pair]
+    source.proceed.clear()
+    calls = [asyncio.ensure_future(memoized[n % 2]("x")) for n in range(100)]
+    await source.started.wait()
+    source.proceed.set()
     assert await asyncio.gather(*calls) == ["first"] * 100
     assert source.calls == 1
-    assert [await load("x") for load in on] == ["first"] * 2
-    await on[0]("y")
+    assert [await load("x") for load in memoized] == ["first"] * 2
+    await memoized[0]("y")
     assert source.calls == 2
 
 
-async def test_a_result_computed_before_an_invalidation_is_not_kept(pair: list[CacheNode]) -> None:
-    for at in (0, 1):  # On the computing node, and then on the other one.
+async def test_result_computed_before_invalidation_is_not_cached(pair: list[CacheNode]) -> None:
+    for invalidator in (0, 1):  # On the computing node, and then on the other one.
         source = Source()
-        on = [node.memoize(prefix=f"old{at}")(source.load) for node in pair]
-        source.go.clear()
-        before = asyncio.ensure_future(on[0]("x"))
-        await source.begun.wait()
+        memoized = [node.memoize(prefix=f"old{invalidator}")(source.load) for node in pair]
+        source.proceed.clear()
+        before = asyncio.ensure_future(memoized[0]("x"))
+        await source.started.wait()
         source.value = "second"
-        assert await on[at].invalidate("x") is True
-        after = [asyncio.ensure_future(load("x")) for load in on]
+        assert await memoized[invalidator].invalidate("x") is True
+        after = [asyncio.ensure_future(load("x")) for load in memoized]
         await until(lambda s=source: s.calls == 2, "a new computation has started")
-        source.go.set()
+        source.proceed.set()
         assert await before == "first"  # This call started before the invalidation.
         assert await asyncio.gather(*after) == ["second"] * 2
-        assert [await load("x") for load in on] == ["second"] * 2
+        assert [await load("x") for load in memoized] == ["second"] * 2
         assert source.calls == 2
 
 
-async def test_none_is_kept_like_any_result(pair: list[CacheNode]) -> None:
+async def test_none_is_cached(pair: list[CacheNode]) -> None:
     source = Source()
     source.value = None
     load = pair[0].memoize()(source.load)
@@ -98,74 +98,74 @@ async def test_none_is_kept_like_any_result(pair: list[CacheNode]) -> None:
     assert source.calls == 1
 
 
-async def test_an_exception_goes_to_those_who_waited_and_is_not_kept(
+async def test_exception_reaches_waiters_and_is_not_cached(
     pair: list[CacheNode],
 ) -> None:
     source = Source()
     source.value = LookupError("no such thing")
     load = pair[0].memoize()(source.load)
-    source.go.clear()
+    source.proceed.clear()
     calls = [asyncio.ensure_future(load("x")) for _ in range(5)]
-    await source.begun.wait()
+    await source.started.wait()
     await asyncio.sleep(0)
-    source.go.set()
+    source.proceed.set()
     failed = await asyncio.gather(*calls, return_exceptions=True)
     assert all(isinstance(each, LookupError) for each in failed)
     source.value = "now there"
     assert await load("x") == "now there"
 
 
-async def test_a_caller_that_leaves_does_not_take_the_result_with_it(
+async def test_canceling_one_caller_does_not_affect_others(
     pair: list[CacheNode],
 ) -> None:
     source = Source()
     load = pair[0].memoize()(source.load)
-    source.go.clear()
+    source.proceed.clear()
     first = asyncio.ensure_future(load("x"))
-    await source.begun.wait()
+    await source.started.wait()
     second = asyncio.ensure_future(load("x"))
     await asyncio.sleep(0.05)
     first.cancel()
     await asyncio.wait((first,))
-    source.go.set()
+    source.proceed.set()
     assert await second == "first"
     assert source.calls == 1
 
 
-async def test_a_result_is_forgotten_when_its_time_is_over(pair: list[CacheNode]) -> None:
+async def test_result_expires_after_ttl(pair: list[CacheNode]) -> None:
     source = Source()
     load = pair[0].memoize(ttl=0.2)(source.load)
     assert await load("x") == "first"
     source.value = "second"
 
-    async def forgotten() -> bool:
+    async def recomputed() -> bool:
         return await load("x") == "second"
 
-    await until_async(forgotten, "the result is recomputed")
+    await until_async(recomputed, "the result is recomputed")
     assert source.calls == 2
 
 
-async def test_a_function_that_takes_longer_than_a_claim_keeps_it(
+async def test_claim_is_renewed_during_long_computation(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mesi_cache.memoize.decorator.CLAIM_TTL_S", 3.0)
     source = Source()
-    on = [node.memoize(prefix="long")(source.load) for node in pair]
-    source.go.clear()
-    calls = [asyncio.ensure_future(load("x")) for load in on]
-    await source.begun.wait()
+    memoized = [node.memoize(prefix="long")(source.load) for node in pair]
+    source.proceed.clear()
+    calls = [asyncio.ensure_future(load("x")) for load in memoized]
+    await source.started.wait()
 
     async def renewed() -> bool:
-        marker = await pair[1].entry(on[1].key("x"))
+        marker = await pair[1].entry(memoized[1].key("x"))
         return bool(marker and marker.version > 1 and marker.ttl and marker.ttl > 2.1)
 
     await until_async(renewed, "the claim has been renewed")
-    source.go.set()
+    source.proceed.set()
     assert await asyncio.gather(*calls) == ["first"] * 2
     assert source.calls == 1
 
 
-async def test_while_the_home_is_away_the_function_is_called_for_each(
+async def test_function_is_called_directly_while_home_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
@@ -179,7 +179,7 @@ async def test_while_the_home_is_away_the_function_is_called_for_each(
         assert source.calls == 2
 
 
-def test_equal_calls_have_one_key_and_different_ones_have_not() -> None:
+def test_equivalent_calls_share_a_key() -> None:
     cache = CacheNode(addr="127.0.0.1:9000")
 
     async def f(a: Any, b: Any = 2, *, c: Any = 3) -> None:
@@ -197,7 +197,7 @@ def test_equal_calls_have_one_key_and_different_ones_have_not() -> None:
         cache.memoize()(print)  # type: ignore[arg-type]  # not a coroutine function
 
 
-async def test_a_result_may_have_a_type(pair: list[CacheNode]) -> None:
+async def test_result_is_decoded_as_explicit_type(pair: list[CacheNode]) -> None:
     class City(msgspec.Struct):
         name: str
 
@@ -255,9 +255,7 @@ async def big() -> tuple[int, ...]:
 
 
 @pytest.mark.parametrize("function", [pairs, place, rows, big, cities])
-async def test_a_hit_is_equal_to_what_the_function_gave(
-    pair: list[CacheNode], function: Any
-) -> None:
+async def test_cached_result_equals_original(pair: list[CacheNode], function: Any) -> None:
     calls = 0
 
     @functools.wraps(function)
@@ -266,8 +264,8 @@ async def test_a_hit_is_equal_to_what_the_function_gave(
         calls += 1
         return await function()
 
-    on = [node.memoize()(counted) for node in pair]
-    for f in (on[0], on[0], on[1]):
+    memoized = [node.memoize()(counted) for node in pair]
+    for f in (memoized[0], memoized[0], memoized[1]):
         result, plain = await f(), await function()
         assert type(result) is type(plain)
         if function is cities:  # These compare by identity.
@@ -277,7 +275,7 @@ async def test_a_hit_is_equal_to_what_the_function_gave(
 
 
 @pytest.mark.skipif(find_spec("pydantic") is None, reason="pydantic is not installed")
-async def test_models_of_pydantic_are_arguments_and_results(pair: list[CacheNode]) -> None:
+async def test_pydantic_models_as_arguments_and_results(pair: list[CacheNode]) -> None:
     import pydantic
 
     class Search(pydantic.BaseModel):
@@ -302,7 +300,7 @@ async def test_models_of_pydantic_are_arguments_and_results(pair: list[CacheNode
     assert calls == 3  # One memoized call and two direct ones.
 
 
-async def test_a_result_of_a_class_that_nobody_names_is_what_json_has_for_every_caller(
+async def test_unannotated_objects_are_returned_as_dicts(
     pair: list[CacheNode],
 ) -> None:
     source = Source()
@@ -322,7 +320,7 @@ async def test_a_result_of_a_class_that_nobody_names_is_what_json_has_for_every_
         await as_dict("y")
 
 
-async def test_a_method_is_invalidated_for_its_object(pair: list[CacheNode]) -> None:
+async def test_method_is_invalidated_per_instance(pair: list[CacheNode]) -> None:
     @dataclasses.dataclass(frozen=True)
     class Api:
         shop: str
@@ -347,7 +345,7 @@ async def test_a_method_is_invalidated_for_its_object(pair: list[CacheNode]) -> 
     assert await Api.page.invalidate(other, 2) is True
 
 
-async def test_a_result_that_json_cannot_carry_is_said(pair: list[CacheNode]) -> None:
+async def test_unserializable_result_raises_type_error(pair: list[CacheNode]) -> None:
     source = Source()
     source.value = object()
     load = pair[0].memoize()(source.load)
@@ -358,7 +356,7 @@ async def test_a_result_that_json_cannot_carry_is_said(pair: list[CacheNode]) ->
     assert await load("x") == "fine"
 
 
-async def test_a_result_that_is_too_large_is_given_and_not_kept(
+async def test_oversized_result_is_returned_but_not_cached(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mesi_cache.memoize.decorator.MAX_RESULT_BYTES", 1000)
@@ -372,7 +370,7 @@ async def test_a_result_that_is_too_large_is_given_and_not_kept(
     assert source.calls == 3
 
 
-async def test_a_claim_whose_owner_died_is_taken_over_when_its_time_is_over(
+async def test_expired_claim_is_taken_over(
     pair: list[CacheNode],
 ) -> None:
     source = Source()
@@ -382,11 +380,11 @@ async def test_a_claim_whose_owner_died_is_taken_over_when_its_time_is_over(
     assert source.calls == 1
 
 
-async def test_who_asks_after_an_invalidation_never_gets_what_is_older(tmp_path: Path) -> None:
+async def test_no_stale_result_after_invalidation(tmp_path: Path) -> None:
     """Stress three nodes with a constantly changing source and computations of varying length."""
     rng = random.Random(11)
     async with nodes(3, tmp_path, capacity=2) as started:
-        newest, invalidated, calls, kept = dict.fromkeys("abc", 0), dict.fromkeys("abc", 0), 0, 0
+        newest, invalidated, calls, reads = dict.fromkeys("abc", 0), dict.fromkeys("abc", 0), 0, 0
 
         async def compute(name: str) -> int:
             nonlocal calls
@@ -395,7 +393,7 @@ async def test_who_asks_after_an_invalidation_never_gets_what_is_older(tmp_path:
             await asyncio.sleep(rng.choice((0, 0, 0.001, 0.01)))
             return value
 
-        on = [
+        memoized = [
             node.memoize(prefix="stress", ttl=rng.choice((None, 0.05)))(compute) for node in started
         ]
 
@@ -403,20 +401,20 @@ async def test_who_asks_after_an_invalidation_never_gets_what_is_older(tmp_path:
             for _ in range(120):
                 name = rng.choice("abc")
                 newest[name] += 1
-                mine = newest[name]
-                await rng.choice(on).invalidate(name)
-                invalidated[name] = max(invalidated[name], mine)
+                version = newest[name]
+                await rng.choice(memoized).invalidate(name)
+                invalidated[name] = max(invalidated[name], version)
                 await asyncio.sleep(rng.choice((0, 0.002, 0.02)))
 
         async def reader() -> None:
-            nonlocal kept
+            nonlocal reads
             while not writing.done():
                 name = rng.choice("abc")
                 before = invalidated[name]
-                assert await rng.choice(on)(name) >= before
-                kept += 1
+                assert await rng.choice(memoized)(name) >= before
+                reads += 1
                 await asyncio.sleep(rng.choice((0, 0.001)))
 
         writing = asyncio.ensure_future(asyncio.gather(writer(), writer()))
         await asyncio.gather(writing, *(reader() for _ in range(12)))
-        assert kept > calls > 0  # Some reads must have been hits.
+        assert reads > calls > 0  # Some reads must have been hits.

@@ -24,7 +24,7 @@ import pytest
 from mesi_cache import CacheNode
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
     BLUE = "blue"
 
@@ -37,7 +37,7 @@ class Level(enum.IntEnum):
     LOW = 1
 
 
-class Rights(enum.Flag):
+class Permissions(enum.Flag):
     READ = 1
     WRITE = 2
 
@@ -110,14 +110,14 @@ VALUES: list[Any] = [
     "1.5",
     1.5,
     Decimal("NaN"),
-    Colour.RED,
-    Colour.BLUE,
+    Color.RED,
+    Color.BLUE,
     Paint.RED,
     "red",
     "RED",
     Level.LOW,
-    Rights.READ,
-    Rights.READ | Rights.WRITE,
+    Permissions.READ,
+    Permissions.READ | Permissions.WRITE,
     [],
     (),
     set(),
@@ -158,7 +158,7 @@ VALUES: list[Any] = [
     int,
     "int",
     str,
-    Colour,
+    Color,
     Point,
 ]
 
@@ -172,7 +172,7 @@ ANNOTATIONS: list[Any] = [
     dt.datetime,
     UUID,
     Decimal,
-    Colour,
+    Color,
     Paint,
     Level,
     Point,
@@ -209,18 +209,18 @@ def cache() -> CacheNode:
     return CacheNode(addr="127.0.0.1:9000")  # Computing keys does not need a running node.
 
 
-def keys_of(function: Callable[..., Any], cache: CacheNode, **how: Any) -> Callable[..., str]:
-    return cache.memoize(**how)(function).key
+def key_function(
+    function: Callable[..., Any], cache: CacheNode, **options: Any
+) -> Callable[..., str]:
+    return cache.memoize(**options)(function).key
 
 
 @pytest.mark.parametrize("annotation", ANNOTATIONS, ids=str)
-def test_no_two_values_share_a_key_whatever_the_parameter_is_annotated_with(
-    annotation: Any, cache: CacheNode
-) -> None:
+def test_distinct_values_have_distinct_keys(annotation: Any, cache: CacheNode) -> None:
     async def f(value: Any) -> None: ...
 
     f.__annotations__["value"] = annotation
-    key = keys_of(f, cache, prefix="f")
+    key = key_function(f, cache, prefix="f")
     seen: dict[str, Any] = {}
     for value in VALUES:
         other = seen.setdefault(key(value), value)
@@ -228,21 +228,21 @@ def test_no_two_values_share_a_key_whatever_the_parameter_is_annotated_with(
         assert len(key(value).encode()) <= 256
 
 
-class DriversId(UUID): ...
+class DriverUuid(UUID): ...
 
 
 class OrmList(list): ...  # type: ignore[type-arg]
 
 
-class Moment(dt.datetime): ...
+class DatetimeSubclass(dt.datetime): ...
 
 
 @pytest.mark.parametrize(
     ("one", "other"),
     [
-        (DriversId(int=5), ID),
+        (DriverUuid(int=5), ID),
         (OrmList([1, "a"]), [1, "a"]),
-        (Moment(2026, 12, 18, 12, tzinfo=WIB), NOON.replace(tzinfo=WIB)),
+        (DatetimeSubclass(2026, 12, 18, 12, tzinfo=WIB), NOON.replace(tzinfo=WIB)),
         ({1, 9, 17}, {17, 9, 1}),
         ({"x", "y", "z"}, {"z", "y", "x"}),
         (frozenset({(1, "a"), (2, "b")}), frozenset({(2, "b"), (1, "a")})),
@@ -257,12 +257,14 @@ class Moment(dt.datetime): ...
     ],
 )
 @pytest.mark.parametrize("annotated", [False, True])
-def test_equal_values_have_one_key(one: Any, other: Any, annotated: bool, cache: CacheNode) -> None:
+def test_equal_values_have_same_key(
+    one: Any, other: Any, annotated: bool, cache: CacheNode
+) -> None:
     async def f(value: Any) -> None: ...
 
     if annotated:
         f.__annotations__["value"] = type(other)
-    key = keys_of(f, cache, prefix="f")
+    key = key_function(f, cache, prefix="f")
     assert one == other
     assert key(one) == key(other)
 
@@ -280,7 +282,7 @@ async def plain(a: Any, b: Any = 2, *, c: Any = 3) -> None: ...
 async def open_ended(*a: Any, **k: Any) -> None: ...
 async def person(id: UUID, on: dt.date | None = None) -> None: ...
 async def many(ids: list[UUID], pair: tuple[int, int], days: dict[int, dt.date]) -> None: ...
-async def typed(point: Point, query: Query, pair: Pair, colour: Colour, price: Decimal) -> None: ...
+async def typed(point: Point, query: Query, pair: Pair, color: Color, price: Decimal) -> None: ...
 
 
 class Shop:
@@ -305,7 +307,7 @@ class Shop:
         (many, ([ID], (1, 2), {1: NOON.date()}), {}, f'[["{ID}"],[1,2],{{"1":"2026-12-18"}}]'),
         (
             typed,
-            (Point(1), Query(1), Pair(1, 2), Colour.RED, Decimal(10)),
+            (Point(1), Query(1), Pair(1, 2), Color.RED, Decimal(10)),
             {},
             '[{"x":1,"y":2},{"x":1,"y":2},[1,2],"red","10"]',
         ),
@@ -313,10 +315,10 @@ class Shop:
         (Shop.make, (1,), {}, "[1]"),
     ],
 )
-def test_keys_are_those_under_which_programs_have_their_results(
+def test_key_format_is_stable(
     function: Any, args: Any, kwargs: Any, arguments: str, cache: CacheNode
 ) -> None:
-    assert keys_of(function, cache, prefix="f")(*args, **kwargs) == f"f:{arguments}"
+    assert key_function(function, cache, prefix="f")(*args, **kwargs) == f"f:{arguments}"
 
 
 PROGRAM = """
@@ -353,7 +355,7 @@ print(cache.memoize()(load).key({"b", "a", "c", ("x", 1), None, enum.Enum}))
 """
 
 
-def test_every_process_has_the_same_keys() -> None:
+def test_keys_are_identical_across_processes() -> None:
     """Keys must not depend on PYTHONHASHSEED."""
     service = str(Path(__file__).parents[2])
     running = [
@@ -386,24 +388,24 @@ def loader(table: Any) -> Callable[..., Any]:
     return load
 
 
-def renamed(function: Callable[..., Any]) -> Callable[..., Any]:
+def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(function)
-    async def around(*args: Any) -> Any:
+    async def wrapper(*args: Any) -> Any:
         return await function(*args)
 
-    return around
+    return wrapper
 
 
-def test_functions_that_differ_in_what_they_were_made_with_have_keys_of_their_own(
+def test_closures_with_different_values_have_different_keys(
     cache: CacheNode,
 ) -> None:
-    made_with: list[Any] = [
+    captured: list[Any] = [
         "users",
         "orders",
         1,
         True,
         ("a", 1),
-        Colour.RED,
+        Color.RED,
         Point,
         Query,
         plain,
@@ -413,34 +415,34 @@ def test_functions_that_differ_in_what_they_were_made_with_have_keys_of_their_ow
         lambda: 1,
         lambda: 2,
     ]
-    functions = [loader(each) for each in made_with]
-    functions += [renamed(loader(each)) for each in ("wrapped", "as well")]
-    keys = [keys_of(each, cache)(1) for each in functions]
+    functions = [loader(each) for each in captured]
+    functions += [wrapped(loader(each)) for each in ("wrapped", "as well")]
+    keys = [key_function(each, cache)(1) for each in functions]
     assert len(set(keys)) == len(keys)
-    assert keys_of(loader("users"), cache)(1) == keys[0]
+    assert key_function(loader("users"), cache)(1) == keys[0]
 
 
-def test_a_function_that_cannot_be_told_from_another_is_refused(cache: CacheNode) -> None:
+def test_indistinguishable_functions_are_rejected(cache: CacheNode) -> None:
     class Table:
         """An object that cannot be compared across processes."""
 
         async def load(self, i: int) -> None: ...
 
-    mine, other = Table(), Table()
+    table, other = Table(), Table()
     for first, second in (
-        (loader(mine), loader(other)),
-        (loader([mine]), loader([other])),
-        (mine.load, other.load),
-        (renamed(renamed(loader({"a": mine}))), renamed(renamed(loader({"b": mine})))),
+        (loader(table), loader(other)),
+        (loader([table]), loader([other])),
+        (table.load, other.load),
+        (wrapped(wrapped(loader({"a": table}))), wrapped(wrapped(loader({"b": table})))),
     ):
-        kept = cache.memoize()(first)
-        again = cache.memoize(ttl=1)(first)  # The same function is allowed.
-        assert kept.key(1) == again.key(1)
+        memoized = cache.memoize()(first)
+        duplicate = cache.memoize(ttl=1)(first)  # The same function is allowed.
+        assert memoized.key(1) == duplicate.key(1)
         with pytest.raises(TypeError, match="prefix="):
             cache.memoize()(second)
         assert cache.memoize(prefix="other")(second).key(1) == "other:[1]"
-        kept.app = kept  # A reference cycle, as between an app and its handlers.
-        del kept, again
+        memoized.app = memoized  # A reference cycle, as between an app and its handlers.
+        del memoized, duplicate
         cache.memoize()(second)  # The name is free again.
 
 
@@ -448,24 +450,24 @@ def test_a_function_that_cannot_be_told_from_another_is_refused(cache: CacheNode
     "make",
     [lambda name: [name], lambda name: {"t": name}, lambda name: SimpleNamespace(table=name)],
 )
-def test_a_function_with_other_data_does_not_inherit_the_results_of_one_that_is_gone(
+def test_name_is_not_reused_with_different_data(
     make: Callable[[str], Any],
 ) -> None:
     cache = CacheNode(addr="127.0.0.1:9000")
-    key = keys_of(loader(make("users")), cache)(1)
-    assert keys_of(loader(make("users")), cache)(1) == key
+    key = key_function(loader(make("users")), cache)(1)
+    assert key_function(loader(make("users")), cache)(1) == key
     with pytest.raises(TypeError, match="prefix="):
         cache.memoize()(loader(make("orders")))
 
 
-def test_a_variable_may_change_between_two_functions_that_share_it() -> None:
+def test_shared_mutable_variable_may_change() -> None:
     cache, calls = CacheNode(addr="127.0.0.1:9000"), [0]
-    key = keys_of(loader(calls), cache)(1)
+    key = key_function(loader(calls), cache)(1)
     calls.append(1)
-    assert keys_of(loader(calls), cache)(1) == key
+    assert key_function(loader(calls), cache)(1) == key
 
 
-def test_classes_of_one_factory_have_keys_of_their_own(cache: CacheNode) -> None:
+def test_classes_from_one_factory_have_different_keys(cache: CacheNode) -> None:
     def model(name: str) -> Any:
         class Model:
             table = name
@@ -479,7 +481,7 @@ def test_classes_of_one_factory_have_keys_of_their_own(cache: CacheNode) -> None
     assert model("users").key(1) == model("users").key(1) != model("orders").key(1)
 
 
-def test_two_functions_of_one_name_in_a_module_are_refused(cache: CacheNode) -> None:
+def test_two_functions_with_same_name_are_rejected(cache: CacheNode) -> None:
     """Handlers are often all named `_`."""
     module: dict[str, Any] = {"__name__": "shop", "cache": cache}
     handler = "@cache.memoize()\nasync def _(): return {}\n"
@@ -505,31 +507,31 @@ def test_two_functions_of_one_name_in_a_module_are_refused(cache: CacheNode) -> 
         [iter("")],
     ],
 )
-def test_what_cannot_be_told_apart_is_refused(value: Any, cache: CacheNode) -> None:
-    key = keys_of(plain, cache, prefix="f")
+def test_unsupported_arguments_are_rejected(value: Any, cache: CacheNode) -> None:
+    key = key_function(plain, cache, prefix="f")
     with pytest.raises(TypeError, match="key="):
         key(value)
-    endless: list[Any] = []
-    endless.append(endless)
+    cyclic: list[Any] = []
+    cyclic.append(cyclic)
     with pytest.raises(TypeError, match="key="):
-        key(endless)
+        key(cyclic)
 
 
-def test_a_text_that_key_makes_must_be_one(cache: CacheNode) -> None:
+def test_key_function_must_return_string(cache: CacheNode) -> None:
     async def f(i: int) -> None: ...
 
     with pytest.raises(TypeError, match="not a string"):
-        keys_of(f, cache, key=lambda i: i)(7)
+        key_function(f, cache, key=lambda i: i)(7)
     with pytest.raises(TypeError, match="prefix="):
-        keys_of(functools.partial(f, 1), cache)
+        key_function(functools.partial(f, 1), cache)
 
 
-def test_keyword_arguments_are_no_positional_dict(cache: CacheNode) -> None:
-    key = keys_of(open_ended, cache, prefix="f")
+def test_keyword_arguments_differ_from_positional_dict(cache: CacheNode) -> None:
+    key = key_function(open_ended, cache, prefix="f")
     assert len({key(1), key(1, {"a": 2}), key(1, a=2), key(1, {"a": 2}, a=2), key(1, {})}) == 5
 
 
-def test_a_method_is_asked_on_its_object(cache: CacheNode) -> None:
+def test_memoized_method_binds_like_a_method(cache: CacheNode) -> None:
     class Api:
         def __init__(self, shop: str) -> None:
             self.shop = shop

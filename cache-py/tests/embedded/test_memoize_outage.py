@@ -14,7 +14,7 @@ from mesi_cache.memoize.circuit_breaker import REQUEST_TIMEOUT_S
 from testkit.sim.streams import StreamLoop
 
 
-class Timed:
+class TimedFunction:
     """A memoized function that counts its calls."""
 
     def __init__(self, cache: CacheNode, prefix: str = "f") -> None:
@@ -25,16 +25,16 @@ class Timed:
         self.calls += 1
         return 2 * i
 
-    async def waits(self, numbers: range) -> float:
+    async def time_calls(self, numbers: range) -> float:
         """Call the function with each number in turn, and return the total time."""
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
+        started_s = loop.time()
         for i in numbers:
             assert await self.memoized(i) == 2 * i
-        return loop.time() - began_s
+        return loop.time() - started_s
 
 
-async def linked(workers: Workers, root: Path) -> tuple[Worker, Worker]:
+async def start_pair(workers: Workers, root: Path) -> tuple[Worker, Worker]:
     """Start two connected nodes."""
     one, two = [await workers.start(cache) for cache in nodes(2, root)]
     await until(lambda: bool(one.cache.status()["peers_connected"]), "they are connected")
@@ -42,43 +42,41 @@ async def linked(workers: Workers, root: Path) -> tuple[Worker, Worker]:
 
 
 @pytest.mark.parametrize("silent", [True, False])
-def test_an_outage_costs_one_short_wait_at_most(
+def test_outage_costs_at_most_one_short_wait(
     silent: bool, workers: Workers, tmp_path: Path
 ) -> None:
     async def main(loop: StreamLoop) -> None:
-        one, two = await linked(workers, tmp_path)
-        f, g = Timed(one.cache, "f"), Timed(one.cache, "g")
-        assert await one.call(f.waits(range(100))) < 1
-        assert await one.call(f.waits(range(100))) < 1
+        one, two = await start_pair(workers, tmp_path)
+        f, g = TimedFunction(one.cache, "f"), TimedFunction(one.cache, "g")
+        assert await one.call(f.time_calls(range(100))) < 1
+        assert await one.call(f.time_calls(range(100))) < 1
         assert f.calls == 100
         if silent:
             loop.net.silent.add(("127.0.0.1", 2))
-            waited_s = await one.call(f.waits(range(100, 200)))
+            waited_s = await one.call(f.time_calls(range(100, 200)))
             assert REQUEST_TIMEOUT_S <= waited_s < REQUEST_TIMEOUT_S + 0.5
         workers.kill(two)
         loop.net.unsilence(("127.0.0.1", 2))
         await asyncio.sleep(10)  # Let the leases expire.
-        assert await one.call(f.waits(range(200))) < 1  # Calls fail fast.
-        assert await one.call(g.waits(range(100))) < 1  # g shares the circuit breaker.
+        assert await one.call(f.time_calls(range(200))) < 1  # Calls fail fast.
+        assert await one.call(g.time_calls(range(100))) < 1  # g shares the circuit breaker.
         assert f.calls > 200
         calls = f.calls
         two = await workers.start(nodes(2, tmp_path)[1])
         await asyncio.sleep(5)
-        await one.call(f.waits(range(200)))
-        assert await one.call(f.waits(range(200))) < 1
+        await one.call(f.time_calls(range(200)))
+        assert await one.call(f.time_calls(range(200))) < 1
         assert f.calls < calls + 200
         calls = f.calls
-        await one.call(f.waits(range(200)))
+        await one.call(f.time_calls(range(200)))
         assert f.calls == calls  # All results are cached again.
 
     workers.run(main, seed=1)
 
 
-def test_a_result_that_is_ready_does_not_wait_for_the_cache(
-    workers: Workers, tmp_path: Path
-) -> None:
+def test_computed_result_is_not_delayed_by_outage(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
-        one, _ = await linked(workers, tmp_path)
+        one, _ = await start_pair(workers, tmp_path)
         home = ("127.0.0.1", 2)
 
         async def slow(i: int) -> int:
@@ -87,28 +85,28 @@ def test_a_result_that_is_ready_does_not_wait_for_the_cache(
 
         f = one.cache.memoize(prefix="slow")(slow)
 
-        async def waits(numbers: range) -> float:
-            began_s = loop.time()
+        async def time_calls(numbers: range) -> float:
+            started_s = loop.time()
             assert await asyncio.gather(*map(f, numbers)) == list(numbers)
-            return loop.time() - began_s
+            return loop.time() - started_s
 
         loop.call_later(2.5, loop.net.silent.add, home)
-        assert await one.call(waits(range(20))) < 3 + 2 * REQUEST_TIMEOUT_S
+        assert await one.call(time_calls(range(20))) < 3 + 2 * REQUEST_TIMEOUT_S
         loop.net.unsilence(home)
         await asyncio.sleep(5)
         # Start the outage while claims are in flight. They arrive late, and no computation is
         # running for them.
         loop.call_later(0.001, loop.net.silent.add, home)
         loop.call_later(1, loop.net.unsilence, home)
-        assert await one.call(waits(range(20, 200))) < 3 + 2 * REQUEST_TIMEOUT_S
-        assert await one.call(waits(range(200))) < 3 + REQUEST_TIMEOUT_S
-        assert await one.call(waits(range(200))) < REQUEST_TIMEOUT_S
+        assert await one.call(time_calls(range(20, 200))) < 3 + 2 * REQUEST_TIMEOUT_S
+        assert await one.call(time_calls(range(200))) < 3 + REQUEST_TIMEOUT_S
+        assert await one.call(time_calls(range(200))) < REQUEST_TIMEOUT_S
 
     workers.run(main, seed=2)
 
 
-def test_one_bad_key_costs_the_others_nothing(workers: Workers, tmp_path: Path) -> None:
-    class Failing(CacheNode):
+def test_failing_key_does_not_delay_other_keys(workers: Workers, tmp_path: Path) -> None:
+    class NodeWithFailingKey(CacheNode):
         """A node whose store fails for one key."""
 
         bad = "f:[7]"
@@ -120,27 +118,29 @@ def test_one_bad_key_costs_the_others_nothing(workers: Workers, tmp_path: Path) 
             return await super().read(key)
 
     async def main(loop: StreamLoop) -> None:
-        cache = Failing(addr="127.0.0.1:1", data_dir=tmp_path)
+        cache = NodeWithFailingKey(addr="127.0.0.1:1", data_dir=tmp_path)
         one = await workers.start(cache)
-        f = Timed(cache)
-        assert REQUEST_TIMEOUT_S <= await one.call(f.waits(range(10))) < REQUEST_TIMEOUT_S + 0.5
+        f = TimedFunction(cache)
+        assert (
+            REQUEST_TIMEOUT_S <= await one.call(f.time_calls(range(10))) < REQUEST_TIMEOUT_S + 0.5
+        )
         await asyncio.sleep(1)
         f.calls = 0
         for _ in range(3):
-            assert await one.call(f.waits(range(10))) < 0.5
+            assert await one.call(f.time_calls(range(10))) < 0.5
         # Three calls for the failing key, and two while the whole circuit was open.
         assert f.calls <= 2 + 3
         cache.bad = ""
         await asyncio.sleep(10)
-        await one.call(f.waits(range(10)))
+        await one.call(f.time_calls(range(10)))
         f.calls = 0
-        await one.call(f.waits(range(10)))
+        await one.call(f.time_calls(range(10)))
         assert f.calls == 0
 
     workers.run(main, seed=3)
 
 
-def test_a_caller_without_a_place_yet_is_served(
+def test_function_is_called_while_node_waits_for_slot(
     workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -148,14 +148,14 @@ def test_a_caller_without_a_place_yet_is_served(
 
     async def main(loop: StreamLoop) -> None:
         one, two, three = [await workers.start(CacheNode(addr=addrs)) for _ in range(3)]
-        f = Timed(three.cache)
-        assert await three.call(f.waits(range(50))) < REQUEST_TIMEOUT_S + 0.5
+        f = TimedFunction(three.cache)
+        assert await three.call(f.time_calls(range(50))) < REQUEST_TIMEOUT_S + 0.5
         await one.call(one.cache.stop())
         await until(lambda: three.cache._member.node is not None, "it has claimed a slot")
         await asyncio.sleep(5)
-        await three.call(f.waits(range(50)))
+        await three.call(f.time_calls(range(50)))
         f.calls = 0
-        assert await three.call(f.waits(range(50))) < 1
+        assert await three.call(f.time_calls(range(50))) < 1
         assert f.calls == 0
         assert two.cache._member.node is not None
 

@@ -44,59 +44,57 @@ class Source:
 
 
 @pytest.mark.sim
-def test_after_an_invalidation_nobody_gets_what_is_older(workers: Workers, tmp_path: Path) -> None:
+def test_no_stale_result_after_invalidation(workers: Workers, tmp_path: Path) -> None:
     """This must also hold while calls bypass the cache."""
-    seen: Counter[str] = Counter()
+    coverage: Counter[str] = Counter()
 
-    def play(seed: int) -> None:
+    def run_seed(seed: int) -> None:
         async def main(loop: StreamLoop) -> None:
             world = World(workers, loop, Random(seed), tmp_path / str(seed))
-            world.coverage = seen
+            world.coverage = coverage
             source, rng = Source(world), world.rng
             invalidated = dict.fromkeys(KEYS, 0)
 
-            async def ask(load: Any, key: str) -> None:
+            async def read_or_invalidate(load: Any, key: str) -> None:
                 if rng.random() < 0.1:
                     source.newest[key] += 1
                     value = source.newest[key]
                     await load.invalidate(key)
                     invalidated[key] = max(invalidated[key], value)
-                    seen["invalidated"] += 1
+                    coverage["invalidated"] += 1
                 else:
                     oldest = invalidated[key]
                     value = await load(key)
                     assert oldest <= value <= source.newest[key], f"SEED {seed}: {key}"
-                    seen["read"] += 1
+                    coverage["read"] += 1
 
             async def client(cache: CacheNode, _: str) -> None:
                 load = source.memoized(cache)
                 while True:
                     try:
                         async with asyncio.timeout(rng.choice((None, None, 0.001, 0.5))):
-                            await ask(load, rng.choice(KEYS))
+                            await read_or_invalidate(load, rng.choice(KEYS))
                     except (CacheUnavailable, TimeoutError, LookupError) as e:
-                        seen[type(e).__name__] += 1
+                        coverage[type(e).__name__] += 1
                     await asyncio.sleep(rng.choice((0, 0.001, 0.1, 0.3)))
 
             world.client = client
             await world.run()
-            seen["computed"] += source.reads
+            coverage["computed"] += source.reads
 
         workers.run(main, seed)
 
     for seed in seeds(4):
-        play(seed)
+        run_seed(seed)
         shutil.rmtree(tmp_path / str(seed))
-    assert seen["read"] > seen["computed"] > 0
-    for what in ("invalidated", "_kill", "_close", "TimeoutError", "LookupError"):
-        assert seen[what], f"no seed covered {what}"
+    assert coverage["read"] > coverage["computed"] > 0
+    for event in ("invalidated", "_kill", "_close", "TimeoutError", "LookupError"):
+        assert coverage[event], f"no seed covered {event}"
 
 
 @pytest.mark.sim
-def test_while_the_cache_is_well_results_change_in_one_order(
-    workers: Workers, tmp_path: Path
-) -> None:
-    def play(seed: int) -> History:
+def test_results_are_linearizable_without_faults(workers: Workers, tmp_path: Path) -> None:
+    def run_seed(seed: int) -> History:
         async def main(loop: StreamLoop) -> History:
             history = History(clock=lambda: round(loop.time() * 1e6))
             world = World(workers, loop, Random(seed), tmp_path / str(seed), faults=False)
@@ -126,13 +124,11 @@ def test_while_the_cache_is_well_results_change_in_one_order(
         return workers.run(main, seed)
 
     for seed in seeds(2):
-        verdict = check(play(seed), Register(default=0))
+        verdict = check(run_seed(seed), Register(default=0))
         assert verdict.valid, f"SEED {seed}: {verdict}"
 
 
-def test_the_function_is_called_only_when_its_claim_stands(
-    workers: Workers, tmp_path: Path
-) -> None:
+def test_function_runs_only_after_claim_is_stored(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         one, two = [await workers.start(cache) for cache in nodes(2, tmp_path)]
         await until(lambda: bool(one.cache.status()["peers_connected"]), "they are connected")
@@ -141,14 +137,14 @@ def test_the_function_is_called_only_when_its_claim_stands(
         async def load(i: int) -> str:
             return value
 
-        here, there = (each.cache.memoize(prefix="f")(load) for each in (one, two))
-        i = next(i for i in range(50) if one.cache.home(here.key(i)) == two.cache.url)
+        local, remote = (each.cache.memoize(prefix="f")(load) for each in (one, two))
+        i = next(i for i in range(50) if one.cache.home(local.key(i)) == two.cache.url)
         loop.net.delay_ms = (100, 100)
-        calling = one.process.spawn(here(i))
+        calling = one.process.spawn(local(i))
         await asyncio.sleep(0.25)  # The read has missed, and the claim is in flight.
         value = "new"
-        await two.call(there.invalidate(i))
+        await two.call(remote.invalidate(i))
         assert await calling == "new"
-        assert await two.call(there(i)) == "new"
+        assert await two.call(remote(i)) == "new"
 
     workers.run(main, seed=1)
