@@ -31,10 +31,10 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         yield started
 
 
-async def look(visitor: Visitor, cluster: Cluster, **how: Any) -> Page:
+async def open_dashboard(visitor: Visitor, cluster: Cluster, **options: Any) -> Page:
     from playwright.async_api import expect
 
-    page = await visitor.open(cluster.url(1, "/"), **how)
+    page = await visitor.open(cluster.url(1, "/"), **options)
     await expect(page.get_by_text("Live", exact=True)).to_be_visible()
     return page
 
@@ -43,11 +43,13 @@ async def consume(cluster: Cluster, queue: str) -> dict[str, Any]:
     async with cluster.client(0) as client:
         reply = await client.get(f"/consume?queue={queue}&wait_ms=10000")
     assert isinstance(reply, Reply), reply
-    found: dict[str, Any] = reply.json
-    return found
+    message: dict[str, Any] = reply.json
+    return message
 
 
-async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster: Cluster) -> None:
+async def test_queue_view_supports_redrive_send_and_purge(
+    visitor: Visitor, cluster: Cluster
+) -> None:
     from playwright.async_api import expect
 
     async with cluster.client(0) as client:
@@ -58,7 +60,7 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
         cluster, 0, "/nack", {"message_id": letter["id"], "receipt": letter["receipt"]}
     )
 
-    page = await look(visitor, cluster)
+    page = await open_dashboard(visitor, cluster)
     await page.get_by_role("link", name="mail", exact=True).press("Enter")
     await expect(page.get_by_role("heading", name="mail")).to_be_focused()
     await page.get_by_role("button", name="Dead letters 1").click()
@@ -93,17 +95,15 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
     await expect(page.get_by_role("alert")).to_have_text("No such queue")
 
 
-async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_well(
-    visitor: Visitor, cluster: Cluster
-) -> None:
+async def test_queue_list_sorts_and_searches_on_phone(visitor: Visitor, cluster: Cluster) -> None:
     from playwright.async_api import expect
 
     for number in range(120):
-        some = [{"body": "x" * 2000 + "the end"}] + [{"body": number}] * (100 * (number == 77))
+        messages = [{"body": "x" * 2000 + "the end"}] + [{"body": number}] * (100 * (number == 77))
         await post_with_retry(
-            cluster, 0, "/produce", {"queue": f"tenant/{number:03}", "messages": some}
+            cluster, 0, "/produce", {"queue": f"tenant/{number:03}", "messages": messages}
         )
-    page = await look(visitor, cluster, phone=True, dark=True)
+    page = await open_dashboard(visitor, cluster, phone=True, dark=True)
     rows = page.get_by_role("table", name="queues").locator("tbody tr")
     await expect(rows).to_have_count(100)
     await expect(rows.first).to_contain_text("tenant/077")
@@ -129,9 +129,7 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
     await expect(page.get_by_text("The first 100 of 101.")).to_have_text("The first 100 of 101.")
 
 
-async def test_queues_are_asked_for_only_when_something_has_happened_on_some_node(
-    visitor: Visitor, cluster: Cluster
-) -> None:
+async def test_queues_are_reloaded_only_after_changes(visitor: Visitor, cluster: Cluster) -> None:
     from playwright.async_api import expect
 
     async def is_led_elsewhere(queue: str) -> bool:
@@ -152,7 +150,7 @@ async def test_queues_are_asked_for_only_when_something_has_happened_on_some_nod
     await wait_until_idle(page, "/overview", poll_path="/nodes")
 
 
-async def test_a_token_ten_thousand_queues_and_a_lost_connection(
+async def test_dashboard_with_token_many_queues_and_reconnect(
     visitor: Visitor, tmp_path: Path
 ) -> None:
     from playwright.async_api import expect
@@ -169,18 +167,18 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
         ]
 
     async def fill(names: range, dedupe_id: str = "first") -> None:
-        async with alone.client(0, {"Authorization": "Bearer writer"}) as client:
+        async with single_node.client(0, {"Authorization": "Bearer writer"}) as client:
             for n in names:
                 message = {"queue": f"many/{n:04}", "body": n, "dedupe_id": dedupe_id}
                 reply = await client.post("/produce", message)
                 while not isinstance(reply, Reply) or reply.status == 503:  # The disk may be slow.
-                    assert alone.nodes[0].running
+                    assert single_node.nodes[0].running
                     reply = await client.post("/produce", message)
                 assert reply.status in (200, 201), reply
 
-    async with Cluster(argv, 1, root=tmp_path) as alone:
+    async with Cluster(argv, 1, root=tmp_path) as single_node:
         await asyncio.gather(*(fill(range(first, 10_000, 100)) for first in range(100)))
-        page = await visitor.open(alone.url(0, "/"))
+        page = await visitor.open(single_node.url(0, "/"))
         await visitor.enter_token(page, "reader")
         await expect(page.get_by_text("The first 100 of 10,000")).to_be_visible()
         await page.get_by_role("searchbox", name="Search queues").fill("many/9876")
@@ -196,24 +194,26 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
         visitor.expect_error("net::ERR_")
         visitor.expect_error("503")  # Returned while the node recovers.
         state = page.get_by_role("banner").get_by_role("status")
-        alone.kill(0)
+        single_node.kill(0)
         await expect(state).to_contain_text("Connection lost")
-        await alone.start_all()
+        await single_node.start_all()
         await fill(range(9876, 9877), "second")
         await expect(state).to_have_text("Live")  # The dashboard reuses its token.
         await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
         await visitor.close()  # Close the page before the node stops.
 
 
-async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Cluster) -> None:
+async def test_ring_view_shows_join_progress(visitor: Visitor, cluster: Cluster) -> None:
     from playwright.async_api import expect
 
-    page = await look(visitor, cluster)
+    page = await open_dashboard(visitor, cluster)
     nodes = page.get_by_role("table", name="nodes").locator("tbody tr")
     await expect(nodes).to_have_count(INITIAL_NODES)
-    drawn = page.locator("svg.ring")
-    await expect(drawn.locator("g")).to_have_count(len((await get_ring(cluster, 1))["partitions"]))
-    await expect(drawn.get_by_text("led by node3")).to_have_count(0)
+    ring_svg = page.locator("svg.ring")
+    await expect(ring_svg.locator("g")).to_have_count(
+        len((await get_ring(cluster, 1))["partitions"])
+    )
+    await expect(ring_svg.get_by_text("led by node3")).to_have_count(0)
     # Admit the node before starting it, so that the change lasts until the dashboard shows it.
     addr = cluster.url(INITIAL_NODES, "/").split("/")[2]
     async with cluster.client(0) as client:
@@ -221,7 +221,7 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
     assert isinstance(admitted, Reply), admitted
     assert admitted.status == 202, admitted
     await expect(page.get_by_text(f"{addr} is joining: ")).to_be_visible()
-    await expect(drawn.get_by_text("moved", exact=True)).to_be_visible()
+    await expect(ring_svg.get_by_text("moved", exact=True)).to_be_visible()
     await expect(nodes.filter(has_text=addr)).to_contain_text("Unreachable")
     await post_with_retry(
         cluster, 0, "/produce", {"queue": "meanwhile", "messages": [{"body": 1}] * 2}
@@ -231,4 +231,4 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
     await expect(page.get_by_text("Cannot list the queues")).to_have_count(0)
     cluster.start(INITIAL_NODES)
     await expect(nodes.filter(has_text="node3")).to_contain_text("Member")
-    await expect(drawn.get_by_text("led by node3")).not_to_have_count(0)
+    await expect(ring_svg.get_by_text("led by node3")).not_to_have_count(0)

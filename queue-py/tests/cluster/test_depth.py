@@ -15,21 +15,21 @@ from testkit.cluster import HttpClient, Reply
 pytestmark = pytest.mark.cluster
 
 
-async def ask(client: HttpClient, method: str, path: str, body: object = None) -> Reply:
+async def request(client: HttpClient, method: str, path: str, body: object = None) -> Reply:
     """Send a request, and retry it after 503, 429 or a connection error."""
-    give_up = time.monotonic() + 20
+    deadline = time.monotonic() + 20
     while True:
         reply = await (client.get(path) if method == "GET" else client.post(path, body))
         if isinstance(reply, Reply) and reply.status not in (503, 429):
             return reply
-        assert time.monotonic() < give_up, reply
+        assert time.monotonic() < deadline, reply
         await asyncio.sleep(0.05)
 
 
 async def fill(client: HttpClient, queue: str, count: int, size: int = 10) -> None:
     for start in range(0, count, 500):
         bodies = [{"body": f"{n}/" + "x" * size} for n in range(start, min(start + 500, count))]
-        reply = await ask(client, "POST", "/produce", {"queue": queue, "messages": bodies})
+        reply = await request(client, "POST", "/produce", {"queue": queue, "messages": bodies})
         assert reply.status == 201, reply
 
 
@@ -37,7 +37,7 @@ def number_of(message: dict[str, str]) -> int:
     return int(message["body"].partition("/")[0])
 
 
-async def test_messages_beyond_the_memory_keep_their_order_through_a_power_cut(
+async def test_backlog_larger_than_memory_keeps_order_after_power_cut(
     tmp_path: Path,
 ) -> None:
     """The nodes have 1 MB of memory for 5 MB of messages, and restart from a snapshot."""
@@ -45,22 +45,22 @@ async def test_messages_beyond_the_memory_keep_their_order_through_a_power_cut(
     async with queue_cluster(tmp_path, flags=flags) as cluster:
         async with cluster.client(0) as client:
             first = {"queue": "deep", "body": "0/", "headers": {"k": "v"}}
-            assert (await ask(client, "POST", "/produce", first)).status == 201
+            assert (await request(client, "POST", "/produce", first)).status == 201
             for start in range(1, 2501, 500):
                 messages = [
                     {"body": f"{n}/" + "x" * 2000, "headers": {"n": n}}
                     for n in range(start, start + 500)
                 ]
-                made = await ask(
+                produced = await request(
                     client, "POST", "/produce", {"queue": "deep", "messages": messages}
                 )
-                assert made.status == 201, made
+                assert produced.status == 201, produced
             # Ack one message deep in the queue and delay another, although neither was delivered.
-            ids = made.json["ids"]
-            assert (await ask(client, "POST", "/ack", {"message_id": ids[0]})).status == 200
-            late = {"message_id": ids[1], "delay_ms": 3_600_000}
-            assert (await ask(client, "POST", "/nack", late)).status == 200
-            status = (await ask(client, "GET", "/queues/deep")).json
+            ids = produced.json["ids"]
+            assert (await request(client, "POST", "/ack", {"message_id": ids[0]})).status == 200
+            delayed_nack = {"message_id": ids[1], "delay_ms": 3_600_000}
+            assert (await request(client, "POST", "/nack", delayed_nack)).status == 200
+            status = (await request(client, "GET", "/queues/deep")).json
             assert (status["ready"], status["delayed"]) == (2499, 1)
             assert status["oldest_age_ms"] is not None
         cluster.power_cut()
@@ -68,18 +68,18 @@ async def test_messages_beyond_the_memory_keep_their_order_through_a_power_cut(
         seen: list[int] = []
         async with cluster.client(1) as client:
             while len(seen) < 2500:
-                reply = await ask(client, "GET", "/consume?queue=deep&max=500&wait_ms=5000")
+                reply = await request(client, "GET", "/consume?queue=deep&max=500&wait_ms=5000")
                 assert reply.status == 200
-                got = reply.json["messages"]
-                assert all(m["headers"] == {"n": number_of(m)} for m in got if number_of(m))
-                seen += [number_of(m) for m in got]
-                ids = [m["id"] for m in got]
-                assert (await ask(client, "POST", "/ack", {"message_ids": ids})).status == 200
+                received = reply.json["messages"]
+                assert all(m["headers"] == {"n": number_of(m)} for m in received if number_of(m))
+                seen += [number_of(m) for m in received]
+                ids = [m["id"] for m in received]
+                assert (await request(client, "POST", "/ack", {"message_ids": ids})).status == 200
         # The nack's delay is not durable and ends with the power cut. The ack is durable.
         assert seen == [n for n in range(2501) if n != 2001]
 
 
-async def test_a_redrive_of_thousands_goes_on_under_the_next_owner_without_a_duplicate(
+async def test_large_redrive_continues_after_failover_without_duplicates(
     tmp_path: Path,
 ) -> None:
     count = 3000
@@ -90,13 +90,13 @@ async def test_a_redrive_of_thousands_goes_on_under_the_next_owner_without_a_dup
         assert reply.status == 200
         await fill(client, "sick", count)
         for _ in range(count // 1000):
-            await ask(client, "GET", "/consume?queue=sick&max=1000")
+            await request(client, "GET", "/consume?queue=sick&max=1000")
 
         async def all_dead() -> bool:
-            return (await ask(client, "GET", "/queues/sick")).json["dead"] == count  # type: ignore[no-any-return]
+            return (await request(client, "GET", "/queues/sick")).json["dead"] == count  # type: ignore[no-any-return]
 
         await until("all messages are dead letters", all_dead)
-        peek = (await ask(client, "GET", "/queues/sick.dead/peek?max=1")).json["messages"][0]
+        peek = (await request(client, "GET", "/queues/sick.dead/peek?max=1")).json["messages"][0]
         assert (peek["source"], peek["reason"]) == ("sick", "max_deliveries")
         settings = {"max_deliveries": 5, "visibility_ms": 600_000}
         await client.request("PUT", "/queues/sick", body=msgspec.json.encode(settings))
@@ -105,25 +105,25 @@ async def test_a_redrive_of_thousands_goes_on_under_the_next_owner_without_a_dup
             third = cluster.client((owner + 2) % 3)
             running = asyncio.create_task(third.post("/queues/sick/redrive", {}))
 
-            async def some_are_back() -> bool:
-                return (await ask(other, "GET", "/queues/sick")).json["ready"] > 0  # type: ignore[no-any-return]
+            async def redrive_has_started() -> bool:
+                return (await request(other, "GET", "/queues/sick")).json["ready"] > 0  # type: ignore[no-any-return]
 
-            await until("the redrive has started", some_are_back)
+            await until("the redrive has started", redrive_has_started)
             cluster.nodes[owner].kill()
             await running
             third.close()
-            await until("the redrive has finished", lambda: _is_back(other, count))
+            await until("the redrive has finished", lambda: _redrive_has_finished(other, count))
             seen: list[int] = []
             while len(seen) < count:
-                reply = await ask(other, "GET", "/consume?queue=sick&max=1000&wait_ms=5000")
+                reply = await request(other, "GET", "/consume?queue=sick&max=1000&wait_ms=5000")
                 assert reply.status == 200, f"{len(seen)} of {count}"
                 seen += [number_of(m) for m in reply.json["messages"]]
             assert sorted(seen) == list(range(count))
             # The redrive has ended, so a new one is accepted and finds nothing.
-            again = await ask(other, "POST", "/queues/sick/redrive", {})
+            again = await request(other, "POST", "/queues/sick/redrive", {})
             assert (again.status, again.json["messages"]) == (200, 0)
 
 
-async def _is_back(client: HttpClient, count: int) -> bool:
-    figures = (await ask(client, "GET", "/queues/sick")).json
-    return bool(figures["dead"] == 0 and figures["ready"] >= count)
+async def _redrive_has_finished(client: HttpClient, count: int) -> bool:
+    stats = (await request(client, "GET", "/queues/sick")).json
+    return bool(stats["dead"] == 0 and stats["ready"] >= count)

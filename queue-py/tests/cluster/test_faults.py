@@ -23,7 +23,7 @@ from testkit.history import History
 pytestmark = pytest.mark.cluster
 
 
-async def test_a_power_cut_of_all_nodes_loses_nothing_and_resurrects_nothing(
+async def test_power_cut_of_all_nodes_loses_and_resurrects_nothing(
     tmp_path: Path,
 ) -> None:
     history = History()
@@ -60,52 +60,52 @@ async def test_a_power_cut_of_all_nodes_loses_nothing_and_resurrects_nothing(
                             stored.append(json.loads(body)["id"])
             await client.close()
 
-        work = [asyncio.create_task(producer(n)) for n in range(4)]
-        work += [asyncio.create_task(consumer(n)) for n in range(2)]
-        work += [asyncio.create_task(pipeliner(n)) for n in range(2)]
+        clients = [asyncio.create_task(producer(n)) for n in range(4)]
+        clients += [asyncio.create_task(consumer(n)) for n in range(2)]
+        clients += [asyncio.create_task(pipeliner(n)) for n in range(2)]
         await until("300 operations have succeeded", lambda: at_least(history, 300))
         cluster.power_cut()
         stop.set()
-        await asyncio.gather(*work)
+        await asyncio.gather(*clients)
         await cluster.start_all()
-        kept = set().union(*[await leftovers(cluster, f"lines-{n}") for n in range(2)])
+        surviving = set().union(*[await leftovers(cluster, f"lines-{n}") for n in range(2)])
         assert stored
-        assert not set(stored) - kept
-        await end_leases(cluster, history, "cut")
+        assert not set(stored) - surviving
+        await check_no_loss(cluster, history, "cut")
 
 
-async def waits_for(cluster: Cluster, index: int, queue: str) -> str:
+async def long_poll(cluster: Cluster, index: int, queue: str) -> str:
     """Wait for one message and return its ID."""
     async with cluster.client(index) as client:
         reply = await client.get(f"/consume?queue={queue}&wait_ms=20000", timeout_s=25)
     assert isinstance(reply, Reply), reply
     assert reply.status == 200, reply
-    found: str = reply.json["id"]
-    return found
+    message_id: str = reply.json["id"]
+    return message_id
 
 
 async def at_least(history: History, count: int) -> bool:
     return sum(o.status == "ok" for o in history) >= count
 
 
-async def end_leases(cluster: Cluster, history: History, queue: str) -> None:
+async def check_no_loss(cluster: Cluster, history: History, queue: str) -> None:
     """Check the history against the messages that the queue still holds.
 
     Messages that were delivered but not acked count as stored, so that the check does not have to
     wait for their leases to expire.
     """
     async with cluster.client(0) as client:
-        shown = await client.get(f"/queues/{queue}")
-    assert isinstance(shown, Reply)
-    left = await leftovers(cluster, queue)
-    stored = sum(shown.json[key] for key in ("ready", "in_flight", "delayed"))
+        stats_reply = await client.get(f"/queues/{queue}")
+    assert isinstance(stats_reply, Reply)
+    ready = await leftovers(cluster, queue)
+    stored = sum(stats_reply.json[key] for key in ("ready", "in_flight", "delayed"))
     in_flight = delivered_not_acked(history, queue)
     verdict = total_queue.check(
-        history, leftovers=left | in_flight, causes={total_queue.OWNER, total_queue.LEASE}
+        history, leftovers=ready | in_flight, causes={total_queue.OWNER, total_queue.LEASE}
     )
     verdict.require()
     # Every stored message is either ready now or was leased earlier.
-    assert len(left) <= stored <= len(left | in_flight)
+    assert len(ready) <= stored <= len(ready | in_flight)
 
 
 def delivered_not_acked(history: History, queue: str) -> set[str]:
@@ -120,7 +120,7 @@ def delivered_not_acked(history: History, queue: str) -> set[str]:
     return delivered - acked
 
 
-async def test_killing_the_owner_under_load_loses_nothing_and_leaves_nobody_waiting(
+async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
     tmp_path: Path,
 ) -> None:
     history = History()
@@ -145,27 +145,29 @@ async def test_killing_the_owner_under_load_loses_nothing_and_leaves_nobody_wait
                     await recorder.ack("load", message)
             recorder.close()
 
-        work = [asyncio.create_task(producer(n)) for n in range(4)]
-        work.append(asyncio.create_task(consumer()))
+        clients = [asyncio.create_task(producer(n)) for n in range(4)]
+        clients.append(asyncio.create_task(consumer()))
         await until("the load is running", lambda: at_least(history, 200))
         # Also start a long poll through another node, for a delayed message in the same partition.
         # It must survive the owner's failure.
         quiet = next(
-            name for n in range(10_000) if partition_of(name := f"q{n}") == partition_of("load")
+            candidate
+            for n in range(10_000)
+            if partition_of(candidate := f"q{n}") == partition_of("load")
         )
         async with cluster.client(others[1]) as client:
-            late = {"queue": quiet, "body": "late", "delay_ms": 3_000}
-            put_off = await client.post("/produce", late)
-        assert isinstance(put_off, Reply)
-        assert put_off.status == 201
-        waiting = asyncio.create_task(waits_for(cluster, others[1], quiet))
+            delayed_message = {"queue": quiet, "body": "late", "delay_ms": 3_000}
+            delayed = await client.post("/produce", delayed_message)
+        assert isinstance(delayed, Reply)
+        assert delayed.status == 201
+        waiting = asyncio.create_task(long_poll(cluster, others[1], quiet))
 
-        async def stands_in_line() -> bool:
+        async def poll_is_waiting() -> bool:
             async with cluster.client(others[0]) as client:
-                figures = await client.get(f"/queues/{quiet}")
-            return isinstance(figures, Reply) and figures.json["waiting_consumers"] == 1
+                stats_reply = await client.get(f"/queues/{quiet}")
+            return isinstance(stats_reply, Reply) and stats_reply.json["waiting_consumers"] == 1
 
-        await until("the long poll has reached the owner", stands_in_line)
+        await until("the long poll has reached the owner", poll_is_waiting)
         cluster.kill(owner)
         killed = time.monotonic()
         probe = Recorder(cluster, history, "probe", others[0])
@@ -178,16 +180,16 @@ async def test_killing_the_owner_under_load_loses_nothing_and_leaves_nobody_wait
         outage_s = time.monotonic() - killed
         done = sum(o.status == "ok" for o in history)
         await until("the load has resumed", lambda: at_least(history, done + 100))
-        assert await waiting == put_off.json["id"]
+        assert await waiting == delayed.json["id"]
         stop.set()
-        await asyncio.gather(*work)
+        await asyncio.gather(*clients)
         probe.close()
         assert outage_s < 10, "the guarantee is 2 s on an idle machine"
         await cluster.start_all()
-        await end_leases(cluster, history, "load")
+        await check_no_loss(cluster, history, "load")
 
 
-async def test_an_owner_cut_off_from_both_replicas_refuses_and_the_others_take_over(
+async def test_isolated_owner_rejects_requests_and_is_replaced(
     tmp_path: Path,
 ) -> None:
     async with queue_cluster(tmp_path, proxied=True) as cluster:
@@ -198,28 +200,28 @@ async def test_an_owner_cut_off_from_both_replicas_refuses_and_the_others_take_o
             assert isinstance(first, Reply)
             assert first.status == 201
             cluster.partition({owner}, set(others), silent=True)
-            began = time.monotonic()
-            refused = await inside.post("/produce", {"queue": "split", "body": "lost side"})
-            assert isinstance(refused, Reply)
-            assert refused.status == 503
-            assert "definite" in refused.json
-            assert time.monotonic() - began < 5, "the guarantee is 2 s on an idle machine"
+            started = time.monotonic()
+            rejected = await inside.post("/produce", {"queue": "split", "body": "lost side"})
+            assert isinstance(rejected, Reply)
+            assert rejected.status == 503
+            assert "definite" in rejected.json
+            assert time.monotonic() - started < 5, "the guarantee is 2 s on an idle machine"
 
-            async def served() -> bool:
+            async def majority_serves() -> bool:
                 reply = await outside.post("/produce", {"queue": "split", "body": "after"})
                 return isinstance(reply, Reply) and reply.status == 201
 
-            await until("the majority has an owner", served)
+            await until("the majority has an owner", majority_serves)
             stale = await inside.get("/consume?queue=split")
             assert isinstance(stale, Reply)
             assert stale.status == 503
             cluster.heal()
 
-            async def whole() -> bool:
+            async def is_ready() -> bool:
                 reply = await inside.get("/readyz")
                 return isinstance(reply, Reply) and reply.status == 200
 
-            await until("the isolated node is ready again", whole)
+            await until("the isolated node is ready again", is_ready)
             seen = await inside.get("/queues/split/peek?max=100")
             assert isinstance(seen, Reply)
             bodies = [m["body"] for m in seen.json["messages"]]
@@ -227,89 +229,89 @@ async def test_an_owner_cut_off_from_both_replicas_refuses_and_the_others_take_o
             assert "after" in bodies
             # A produce with an unknown outcome may be stored, but a definitely rejected one must
             # not be.
-            if refused.json["definite"]:
+            if rejected.json["definite"]:
                 assert "lost side" not in bodies
 
 
-async def test_a_paused_owner_that_wakes_up_serves_nothing_old(tmp_path: Path) -> None:
+async def test_resumed_owner_does_not_deliver_acked_message(tmp_path: Path) -> None:
     async with queue_cluster(tmp_path) as cluster:
         owner = await owner_of(cluster, "pause")
         others = [n for n in range(3) if n != owner]
         async with cluster.client(others[0]) as client:
             reply = await client.post("/produce", {"queue": "pause", "body": "x"})
             assert isinstance(reply, Reply)
-            name = reply.json["id"]
+            message_id = reply.json["id"]
             cluster.pause(owner)
 
             async def acked() -> bool:
-                ack = await client.post("/ack", {"message_id": name})
+                ack = await client.post("/ack", {"message_id": message_id})
                 return isinstance(ack, Reply) and ack.status == 200
 
             await until("a new owner accepts the ack", acked)
             async with cluster.client(owner) as sleeper:
-                asked = asyncio.create_task(sleeper.get("/consume?queue=pause"))
+                request = asyncio.create_task(sleeper.get("/consume?queue=pause"))
                 await asyncio.sleep(0.1)
                 cluster.resume(owner)
-                answer = await asked
+                response = await request
                 # The acked message must stay gone, even on the node that missed the ack.
-                if isinstance(answer, Reply):
-                    assert answer.status in (204, 503)
+                if isinstance(response, Reply):
+                    assert response.status in (204, 503)
                 for _ in range(5):
                     again = await sleeper.get("/consume?queue=pause")
                     assert isinstance(again, Reply)
                     assert again.status in (204, 503)
 
 
-async def test_a_node_that_lost_its_disk_is_filled_again_before_it_counts(tmp_path: Path) -> None:
+async def test_wiped_node_recovers_data_from_peers(tmp_path: Path) -> None:
     async with queue_cluster(tmp_path) as cluster:
         async with cluster.client(0) as client:
-            kept = []
+            ids = []
             for n in range(30):
                 reply = await client.post("/produce", {"queue": f"disk{n % 7}", "body": n})
                 assert isinstance(reply, Reply)
                 assert reply.status == 201
-                kept.append(reply.json["id"])
-            for name in kept[:10]:
-                assert isinstance(await client.post("/ack", {"message_id": name}), Reply)
+                ids.append(reply.json["id"])
+            for message_id in ids[:10]:
+                assert isinstance(await client.post("/ack", {"message_id": message_id}), Reply)
         cluster.kill(2)
         shutil.rmtree(cluster.views[2].data_dir)
         await cluster.start_all()
 
-        async def filled() -> bool:
+        async def has_copies() -> bool:
             async with cluster.client(2) as client:
                 reply = await client.get("/status")
             assert isinstance(reply, Reply)
             return reply.json["storage"]["stored_records"] >= 20
 
-        await until("the wiped node has copies", filled)
+        await until("the wiped node has copies", has_copies)
         # Restart the other two nodes in turn. The recovered node must still have every message.
         for index in (0, 1):
             cluster.kill(index)
-            await end_of_absence(cluster, index)
-        found = set()
+            await start_and_wait(cluster, index)
+        remaining = set()
         for n in range(7):
-            found |= await leftovers(cluster, f"disk{n}", via=2)
-        assert found == set(kept[10:])
+            remaining |= await leftovers(cluster, f"disk{n}", via=2)
+        assert remaining == set(ids[10:])
 
 
-async def end_of_absence(cluster: Cluster, index: int) -> None:
+async def start_and_wait(cluster: Cluster, index: int) -> None:
     """Start a node again and wait until it is ready."""
     cluster.start(index)
     await cluster.ready(index)
 
 
-async def test_a_flipped_bit_is_reported_quarantined_and_healed_from_the_peers(
+async def test_flipped_bit_is_reported_quarantined_and_repaired(
     tmp_path: Path,
 ) -> None:
     async with queue_cluster(tmp_path, flags=("--segment_bytes=65536",)) as cluster:
-        kept = set()
+        ids = set()
         async with cluster.client(0) as client:
             for n in range(40):
                 body = {"queue": f"flip{n % 5}", "body": f"{n} " + "x" * 2_000}
                 reply = await client.post("/produce", body)
                 assert isinstance(reply, Reply)
                 assert reply.status == 201
-                kept.add(reply.json["id"])
+                ids.add(reply.json["id"])
         cluster.power_cut()
         log = cluster.views[1].data_dir / "log"
         first = min(log.glob("segment-*.log"))
@@ -317,29 +319,29 @@ async def test_a_flipped_bit_is_reported_quarantined_and_healed_from_the_peers(
         await cluster.start_all()
         assert "has damaged records" in cluster.nodes[1].output()
 
-        async def healed() -> bool:
+        async def is_quarantined() -> bool:
             return any((log / "quarantine").glob("segment-*.log"))
 
-        await until("the damaged segment is in quarantine", healed)
+        await until("the damaged segment is in quarantine", is_quarantined)
 
-        async def whole() -> bool:
+        async def has_all_records() -> bool:
             async with cluster.client(1) as client:
                 reply = await client.get("/status")
             assert isinstance(reply, Reply)
             return reply.json["storage"]["stored_records"] == 40
 
-        await until("the node has all records again", whole)
+        await until("the node has all records again", has_all_records)
         # Wipe a peer, so that the cluster depends on the repaired copy.
         cluster.kill(0)
         shutil.rmtree(cluster.views[0].data_dir)
-        await end_of_absence(cluster, 0)
-        found = set()
+        await start_and_wait(cluster, 0)
+        remaining = set()
         for n in range(5):
-            found |= await leftovers(cluster, f"flip{n}", via=1)
-        assert found == kept
+            remaining |= await leftovers(cluster, f"flip{n}", via=1)
+        assert remaining == ids
 
 
-async def test_a_stop_hands_over_without_loss_or_duplicate(tmp_path: Path) -> None:
+async def test_sigterm_hands_over_without_loss_or_duplicates(tmp_path: Path) -> None:
     async with queue_cluster(tmp_path) as cluster:
         owner = await owner_of(cluster, "handover")
         other = (owner + 1) % 3

@@ -33,7 +33,7 @@ FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 
 @pytest.mark.parametrize("commit", ["fe99f0f", "17510b4"])
-async def test_all_that_an_earlier_version_stored_is_found(tmp_path: Path, commit: str) -> None:
+async def test_data_from_earlier_version_is_complete(tmp_path: Path, commit: str) -> None:
     with tarfile.open(FIXTURES / f"format_{commit}.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     for n in range(3):
@@ -42,29 +42,31 @@ async def test_all_that_an_earlier_version_stored_is_found(tmp_path: Path, commi
     assert bool(clock.wall_ms) == (commit != "fe99f0f")
     stored = msgspec.json.decode((tmp_path / "stored.json").read_bytes())
     async with queue_cluster(tmp_path) as cluster, cluster.client(1) as client:
-        shown = await answer(client, "GET", "/queues")
-        assert {queue["queue"] for queue in shown["queues"]} == stored.keys()
+        listing = await request_json(client, "GET", "/queues")
+        assert {queue["queue"] for queue in listing["queues"]} == stored.keys()
         for queue, expected in stored.items():
-            figures = await answer(client, "GET", f"/queues/{queue}")
-            assert figures["settings"] == expected["settings"]
-            assert figures["delayed"] == expected["delayed"]
-            found = await taken(client, queue)
-            for old, now in zip(expected["messages"], found, strict=True):
-                assert now == {**now, **old}
-                assert now["attempt"] == 1
+            stats = await request_json(client, "GET", f"/queues/{queue}")
+            assert stats["settings"] == expected["settings"]
+            assert stats["delayed"] == expected["delayed"]
+            messages_found = await consume_all(client, queue)
+            for old, current in zip(expected["messages"], messages_found, strict=True):
+                assert current == {**current, **old}
+                assert current["attempt"] == 1
 
 
-async def taken(client: HttpClient, queue: str) -> list[dict[str, Any]]:
+async def consume_all(client: HttpClient, queue: str) -> list[dict[str, Any]]:
     """Return all ready messages in order. Ack them, so that their groups advance."""
-    found: list[dict[str, Any]] = []
-    while messages := (await answer(client, "GET", f"/consume?queue={queue}&max=1000"))["messages"]:
-        found += messages
+    consumed: list[dict[str, Any]] = []
+    while messages := (await request_json(client, "GET", f"/consume?queue={queue}&max=1000"))[
+        "messages"
+    ]:
+        consumed += messages
         ids = [message["id"] for message in messages]
-        await answer(client, "POST", "/ack", {"message_ids": ids})
-    return found
+        await request_json(client, "POST", "/ack", {"message_ids": ids})
+    return consumed
 
 
-async def answer(client: HttpClient, method: str, path: str, body: object = None) -> Any:
+async def request_json(client: HttpClient, method: str, path: str, body: object = None) -> Any:
     text = msgspec.json.encode(body) if body is not None else None
     reply = await client.request(method, path, body=text)
     assert isinstance(reply, Reply), reply

@@ -37,29 +37,29 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "-l", str(directory)], check=True)
 
 
-async def test_a_full_disk_refuses_messages_takes_acks_and_recovers(
+async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
     tmp_path: Path, small_disk: Path
 ) -> None:
     queue = queue_owned_by(0)
     big = "x" * 200_000
     async with queue_cluster(tmp_path) as cluster:
         async with cluster.client(0) as client:
-            await until("node 0 owns the queue", lambda: owned_by_first(client, queue))
+            await until("node 0 owns the queue", lambda: is_local_owner(client, queue))
             ids = []
-            refused = None
+            rejection = None
             for n in range(200):
                 reply = await client.post("/produce", {"queue": queue, "body": f"{n}{big}"})
                 assert isinstance(reply, Reply)
                 if reply.status == 507:
-                    refused = reply
+                    rejection = reply
                     break
                 # A busy machine may time out with 503 before the disk is full.
                 assert reply.status in (201, 503), reply
                 if reply.status == 201:
                     ids.append(reply.json["id"])
-            assert refused is not None, "16 MiB cannot hold 40 MB"
-            assert refused.json == {"error": "Disk full", "definite": True}
-            assert "retry-after" in refused.headers
+            assert rejection is not None, "16 MiB cannot hold 40 MB"
+            assert rejection.json == {"error": "Disk full", "definite": True}
+            assert "retry-after" in rejection.headers
             # Every confirmed message can still be consumed and acked, which frees space.
             seen: set[str] = set()
             while True:
@@ -91,7 +91,7 @@ async def test_a_full_disk_refuses_messages_takes_acks_and_recovers(
             assert {m["body"] for m in reply.json["messages"]} == {"after"}
 
 
-async def owned_by_first(client: object, queue: str) -> bool:
+async def is_local_owner(client: object, queue: str) -> bool:
     """Return whether the client's node serves the queue without forwarding."""
     reply = await client.get(f"/consume?queue={queue}&forward=false")  # type: ignore[attr-defined]
     return isinstance(reply, Reply) and reply.status == 204

@@ -12,7 +12,7 @@ from testkit.cluster import HttpClient, Reply
 
 pytestmark = pytest.mark.cluster
 
-SMALL = f"""
+SMALL_MEMORY_SCRIPT = f"""
 import sys
 sys.path.insert(0, {str(MAIN.parent)!r})
 from message_queue import server
@@ -20,7 +20,7 @@ from message_queue.node import memory_budget
 memory_budget.MIN_METADATA_BYTES = 1 << 20  # Filling the default 256 MiB would take too long.
 sys.exit(server.main(sys.argv[1:]))
 """
-AT_ONCE = 500
+BATCH_SIZE = 500
 
 
 async def post(client: HttpClient, path: str, body: object) -> Reply:
@@ -29,45 +29,47 @@ async def post(client: HttpClient, path: str, body: object) -> Reply:
     return reply
 
 
-async def test_a_full_memory_puts_new_messages_off_takes_acks_and_recovers(tmp_path: Path) -> None:
+async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: Path) -> None:
     """Fill the memory with state that cannot be evicted: delays, groups, TTLs and leases."""
     flags = ("--memory_bytes=500000",)
-    async with queue_cluster(tmp_path, flags=flags, main=("-c", SMALL)) as cluster:
+    async with queue_cluster(tmp_path, flags=flags, main=("-c", SMALL_MEMORY_SCRIPT)) as cluster:
         owner = await owner_of(cluster, "full")
         async with cluster.client(owner) as client, cluster.client((owner + 1) % 3) as other:
             kinds = ({"delay_ms": 3_600_000}, {"group_id": "g"}, {"ttl_ms": 3_600_000}, {})
             stored: list[str] = []
             leased: list[dict[str, str]] = []
-            refused = None
+            rejection = None
             for n in range(100):
-                batch = [{"body": n, **kinds[n % len(kinds)]} for _ in range(AT_ONCE)]
+                batch = [{"body": n, **kinds[n % len(kinds)]} for _ in range(BATCH_SIZE)]
                 reply = await post(client, "/produce", {"queue": "full", "messages": batch})
                 if reply.status == 429:
-                    refused = reply
+                    rejection = reply
                     break
                 assert reply.status == 201, reply
                 stored += reply.json["ids"]
-                taken = await client.get("/consume?queue=full&max=100")
-                assert isinstance(taken, Reply)
-                leased += taken.json["messages"] if taken.status == 200 else []
-            assert refused is not None, f"{len(stored)} active messages should not fit in 1.5 MB"
-            assert int(refused.headers["retry-after"]) > 0
-            assert refused.json["error"] == "Node's memory is full of messages"
+                consumed = await client.get("/consume?queue=full&max=100")
+                assert isinstance(consumed, Reply)
+                leased += consumed.json["messages"] if consumed.status == 200 else []
+            assert rejection is not None, f"{len(stored)} active messages should not fit in 1.5 MB"
+            assert int(rejection.headers["retry-after"]) > 0
+            assert rejection.json["error"] == "Node's memory is full of messages"
             status = (await client.get("/status")).json  # type: ignore[union-attr]
             # The node measures its memory ten times per second, so a few more batches can get in.
-            assert status["message_memory_bytes"] < 1_500_000 + 16 * AT_ONCE * ENTRY_BYTES
+            assert status["message_memory_bytes"] < 1_500_000 + 16 * BATCH_SIZE * ENTRY_BYTES
             again = await post(other, "/produce", {"queue": "full", "body": "through another node"})
             assert (again.status, "retry-after" in again.headers) == (429, True)
 
             # Ack, nack, extend, and ack with `next` all still work.
             one, two, three = leased[:3]
-            named = {"message_id": one["id"], "receipt": one["receipt"]}
-            assert (await post(client, "/ack", named)).status == 200
-            named = {"message_id": two["id"], "receipt": two["receipt"], "delay_ms": 60_000}
-            assert (await post(client, "/nack", named)).status == 200
-            named = {"message_id": three["id"], "receipt": three["receipt"]}
-            assert (await post(client, "/extend", {**named, "visibility_ms": 60_000})).status == 200
-            fetch = {**named, "next": {"queue": "full", "max": 1}}
+            delivery = {"message_id": one["id"], "receipt": one["receipt"]}
+            assert (await post(client, "/ack", delivery)).status == 200
+            delivery = {"message_id": two["id"], "receipt": two["receipt"], "delay_ms": 60_000}
+            assert (await post(client, "/nack", delivery)).status == 200
+            delivery = {"message_id": three["id"], "receipt": three["receipt"]}
+            assert (
+                await post(client, "/extend", {**delivery, "visibility_ms": 60_000})
+            ).status == 200
+            fetch = {**delivery, "next": {"queue": "full", "max": 1}}
             assert (await post(client, "/ack", fetch)).status == 200
 
             for start in range(0, len(stored), 1000):

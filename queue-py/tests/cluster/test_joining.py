@@ -29,7 +29,7 @@ pytestmark = pytest.mark.cluster
 QUEUES = tuple(f"jobs{n}" for n in range(10))
 
 
-class Load:
+class Workload:
     """Producers and consumers that use the nodes in `targets`.
 
     `planned` means that no node fails, so every ack must succeed.
@@ -41,37 +41,37 @@ class Load:
         self.history = History()
         self.targets = list(range(INITIAL_NODES))
         self._stop = asyncio.Event()
-        self._work: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
 
-    def __enter__(self) -> Load:
-        self._work = [asyncio.create_task(self._produce(n)) for n in range(3)]
-        self._work += [asyncio.create_task(self._consume(n)) for n in range(3)]
+    def __enter__(self) -> Workload:
+        self._tasks = [asyncio.create_task(self._produce(n)) for n in range(3)]
+        self._tasks += [asyncio.create_task(self._consume(n)) for n in range(3)]
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stop.set()
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         self._stop.set()
-        await asyncio.gather(*self._work)
+        await asyncio.gather(*self._tasks)
 
-    async def some(self) -> None:
+    async def run_for_a_while(self) -> None:
         """Wait until 40 more operations have started."""
-        wanted = len(self.history) + 40
+        target = len(self.history) + 40
 
         async def enough() -> bool:
-            return len(self.history) >= wanted
+            return len(self.history) >= target
 
         await until("the clients have made progress", enough)
 
-    def _turns(self, seed: int) -> Iterator[tuple[str, random.Random]]:
+    def _iterations(self, seed: int) -> Iterator[tuple[str, random.Random]]:
         rng = random.Random(seed)
         while not self._stop.is_set():
             yield rng.choice(QUEUES), rng
 
     async def _produce(self, number: int) -> None:
         recorder = Recorder(self.cluster, self.history, f"p{number}", 0)
-        for count, (queue, rng) in enumerate(self._turns(number)):
+        for count, (queue, rng) in enumerate(self._iterations(number)):
             recorder.target = rng.choice(self.targets)
             await recorder.produce(queue, f"{number}/{count}")
             await asyncio.sleep(rng.uniform(0, 0.03))
@@ -79,34 +79,34 @@ class Load:
 
     async def _consume(self, number: int) -> None:
         recorder = Recorder(self.cluster, self.history, f"c{number}", 0)
-        for queue, rng in self._turns(100 + number):
+        for queue, rng in self._iterations(100 + number):
             recorder.target = rng.choice(self.targets)
             messages = await recorder.consume(queue, 5, wait_ms=rng.choice((0, 50)))
             # Wait long enough for the owner to change between the delivery and the ack.
             await asyncio.sleep(rng.uniform(0, 0.2))
             for message in messages:
-                done = await recorder.ack(queue, message)
-                assert done or not self.planned, "the lease did not survive the move"
+                acked = await recorder.ack(queue, message)
+                assert acked or not self.planned, "the lease did not survive the move"
         recorder.close()
 
-    async def judge(self, ask_index: int) -> Verdict:
-        left: set[str] = set()
+    async def check(self, via: int) -> Verdict:
+        remaining: set[str] = set()
         for queue in QUEUES:
-            left |= await leftovers(self.cluster, queue, ask_index)
+            remaining |= await leftovers(self.cluster, queue, via)
         # In a planned change, a new owner does not justify a duplicate delivery.
         causes = {total_queue.LEASE} if self.planned else {total_queue.LEASE, total_queue.OWNER}
         return total_queue.check(
-            self.history, leftovers=left, exclusive=self.planned, causes=causes
+            self.history, leftovers=remaining, exclusive=self.planned, causes=causes
         )
 
 
-async def test_a_node_joins_and_another_leaves_without_a_loss_or_a_duplicate(
+async def test_join_and_leave_lose_and_duplicate_nothing(
     tmp_path: Path,
 ) -> None:
     async with bootstrapped(tmp_path) as cluster:
         before = await wait_for_preferred_owners(cluster, 0)
-        with Load(cluster) as load:
-            await load.some()
+        with Workload(cluster) as load:
+            await load.run_for_a_while()
             cluster.start(3)
             await wait_for_members(cluster, 0, 3, {0, 1, 2, 3})
             await cluster.ready(3)
@@ -114,7 +114,7 @@ async def test_a_node_joins_and_another_leaves_without_a_loss_or_a_duplicate(
             moved = sum(before[p] != after[p] for p in before)
             assert 0 < moved <= 32, f"{moved} of 64 owners changed, expected about 16"
             load.targets = [0, 1, 2, 3]
-            await load.some()
+            await load.run_for_a_while()
 
             again = await post_with_retry(
                 cluster, 2, "/admin/join", {"addr": cluster.views[3].bind()}
@@ -127,16 +127,18 @@ async def test_a_node_joins_and_another_leaves_without_a_loss_or_a_duplicate(
             assert accepted.status == 202, accepted
             assert accepted.json["status"] == "leaving"
             await wait_for_members(cluster, 1, 5, {1, 2, 3})
-            await load.some()
-            await left(cluster, 0)
+            await load.run_for_a_while()
+            await wait_until_departed(cluster, 0)
             assert await cluster.nodes[0].terminate() == 0
-            await load.some()
-            await load.end()
-        verdict = await load.judge(3)
+            await load.run_for_a_while()
+            await load.stop()
+        verdict = await load.check(3)
         print(verdict)
         verdict.require()
-        doubts = [o for o in load.history if o.status == "unknown"]
-        assert not doubts, f"a planned change caused unknown outcomes: {doubts[:3]}"
+        unknown_outcomes = [o for o in load.history if o.status == "unknown"]
+        assert not unknown_outcomes, (
+            f"a planned change caused unknown outcomes: {unknown_outcomes[:3]}"
+        )
         assert verdict.counts["duplicates"] == 0, verdict
         for index in (1, 2, 3):
             assert await cluster.nodes[index].terminate() == 0
@@ -145,44 +147,44 @@ async def test_a_node_joins_and_another_leaves_without_a_loss_or_a_duplicate(
     async with bootstrapped(tmp_path, starting=(1, 2, 3)) as moved:
         addresses = {view.bind() for view in moved.views[1:]}
 
-        async def found() -> bool:
+        async def addresses_are_current() -> bool:
             return {node["addr"] for node in (await get_ring(moved, 3))["nodes"]} == addresses
 
-        await until("the nodes know the new addresses", found)
+        await until("the nodes know the new addresses", addresses_are_current)
 
 
-async def left(cluster: Cluster, index: int) -> None:
+async def wait_until_departed(cluster: Cluster, index: int) -> None:
     """Wait until a node reports that it has left the cluster, and rejects requests."""
 
-    async def says_so() -> bool:
+    async def has_departed() -> bool:
         async with cluster.client(index) as client:
             readiness = await client.get("/readyz")
-            answer = await client.post("/produce", {"queue": "late", "body": 1})
+            reply = await client.post("/produce", {"queue": "late", "body": 1})
         return (
             isinstance(readiness, Reply)
-            and isinstance(answer, Reply)
+            and isinstance(reply, Reply)
             and "has left the cluster" in readiness.json.get("reason", "")
-            and answer.status == 503
-            and answer.json["definite"] is True
+            and reply.status == 503
+            and reply.json["definite"] is True
         )
 
-    await until("the node knows that it has left", says_so)
+    await until("the node knows that it has left", has_departed)
 
 
-async def test_a_change_survives_the_death_of_everybody_in_the_middle_of_it(
+async def test_ring_change_survives_crash_of_all_nodes(
     tmp_path: Path,
 ) -> None:
     async with bootstrapped(tmp_path) as cluster:
-        with Load(cluster, planned=False) as load:
-            await load.some()
+        with Workload(cluster, planned=False) as load:
+            await load.run_for_a_while()
             cluster.start(3)
 
-            async def begun() -> bool:
+            async def join_has_started() -> bool:
                 return (await get_ring(cluster, 0))["version"] >= 2
 
-            await until("the join was accepted", begun)
+            await until("the join was accepted", join_has_started)
             cluster.power_cut()
-            await load.end()
+            await load.stop()
         await cluster.start_all()
         await wait_for_members(cluster, 2, 3, {0, 1, 2, 3})
         cluster.kill(3)  # Restart with the same --join, now that it has a position.
@@ -194,17 +196,17 @@ async def test_a_change_survives_the_death_of_everybody_in_the_middle_of_it(
         cluster.kill(0)
         cluster.start(0)
         await wait_for_members(cluster, 2, 5, {1, 2, 3})
-        verdict = await load.judge(3)
+        verdict = await load.check(3)
         print(verdict)
         verdict.require()
 
 
-async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_replaced(
+async def test_cancel_join_invalid_changes_and_node_replacement(
     tmp_path: Path,
 ) -> None:
     async with bootstrapped(tmp_path) as cluster:
-        nobody = {"addr": cluster.views[3].bind()}
-        accepted = await post_with_retry(cluster, 1, "/admin/join", nobody)
+        absent_node = {"addr": cluster.views[3].bind()}
+        accepted = await post_with_retry(cluster, 1, "/admin/join", absent_node)
         assert accepted.status == 202
         # The node that accepted the change must already show it in /ring.
         seen = await get_ring(cluster, 1)
@@ -214,28 +216,30 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         other = await post_with_retry(cluster, 0, "/admin/join", {"addr": "127.0.0.1:9"})
         assert other.status == 409
         assert other.json["error"] == "Another ring change is in progress"
-        assert other.json["change"]["addr"] == nobody["addr"]
-        assert (await post_with_retry(cluster, 2, "/admin/join", nobody)).status == 202  # Retry.
-        assert (await post_with_retry(cluster, 2, "/admin/leave", nobody)).status == 202
+        assert other.json["change"]["addr"] == absent_node["addr"]
+        assert (
+            await post_with_retry(cluster, 2, "/admin/join", absent_node)
+        ).status == 202  # Retry.
+        assert (await post_with_retry(cluster, 2, "/admin/leave", absent_node)).status == 202
         await wait_for_members(cluster, 0, 4, {0, 1, 2})
 
-        assert (await post_with_retry(cluster, 0, "/admin/leave", nobody)).status == 404
-        wrong = await post_with_retry(cluster, 0, "/admin/join", {"addr": "nonsense"})
-        assert wrong.status == 400
-        assert wrong.json["field"] == "addr"
+        assert (await post_with_retry(cluster, 0, "/admin/leave", absent_node)).status == 404
+        invalid = await post_with_retry(cluster, 0, "/admin/join", {"addr": "nonsense"})
+        assert invalid.status == 400
+        assert invalid.json["field"] == "addr"
         assert (await post_with_retry(cluster, 0, "/admin/join", {})).status == 400
 
         # Stop the first node and replace it.
         address = cluster.views[0].bind()
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         stopping = asyncio.create_task(cluster.nodes[0].terminate())
 
         async def handed_over() -> bool:
-            found = await get_ring(cluster, 1)
-            return all(p["owner"] not in (None, address) for p in found["partitions"])
+            ring = await get_ring(cluster, 1)
+            return all(p["owner"] not in (None, address) for p in ring["partitions"])
 
         await until("all partitions have other owners", handed_over)
-        handed_over_s = time.monotonic() - began_s
+        handed_over_s = time.monotonic() - started_s
         assert await stopping == 0
         print(f"handed over after {handed_over_s * 1000:.0f} ms")
         assert handed_over_s < 5  # About one second on an idle machine.
@@ -250,4 +254,4 @@ async def test_a_join_is_called_off_mistakes_are_refused_and_a_stopped_node_is_r
         await cluster.ready(3)
         # When the replaced node restarts, it learns that it is no longer a member.
         cluster.start(0)
-        await left(cluster, 0)
+        await wait_until_departed(cluster, 0)

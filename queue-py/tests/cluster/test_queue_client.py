@@ -46,73 +46,73 @@ async def q(cluster: Cluster) -> AsyncIterator[QueueClient]:
         yield q
 
 
-async def figures(cluster: Cluster, queue: str) -> dict[str, Any]:
+async def queue_stats(cluster: Cluster, queue: str) -> dict[str, Any]:
     async with cluster.client(0) as client:
         reply = await client.get(f"/queues/{queue}")
     assert isinstance(reply, Reply)
     return reply.json
 
 
-async def first(q: QueueClient, queue: str, **options: Any) -> Message:
+async def first_message(q: QueueClient, queue: str, **options: Any) -> Message:
     async with aclosing(q.consume(queue, **options)) as messages:
         async for message in messages:
             return message
     raise AssertionError("the subscription ended")
 
 
-async def test_a_message_is_acked_at_the_end_of_its_body(cluster: Cluster, q: QueueClient) -> None:
+async def test_message_is_acked_when_block_completes(cluster: Cluster, q: QueueClient) -> None:
     message_id = await q.produce("simple", {"n": 1}, headers={"trace": "abc"}, priority=3)
-    message = await first(q, "simple")
+    message = await first_message(q, "simple")
     async with message:
         assert (message.id, message.body) == (message_id, {"n": 1})
         assert message.headers == {"trace": "abc"}
         assert (message.queue, message.attempt) == ("simple", 1)
-    assert (await figures(cluster, "simple"))["in_flight"] == 0
+    assert (await queue_stats(cluster, "simple"))["in_flight"] == 0
     assert await leftovers(cluster, "simple") == set()
 
 
-async def test_a_body_that_fails_gives_its_message_back(q: QueueClient) -> None:
+async def test_message_is_nacked_when_block_raises(q: QueueClient) -> None:
     await q.produce("fails", "x")
     with pytest.raises(ZeroDivisionError):
-        async with await first(q, "fails"):
+        async with await first_message(q, "fails"):
             raise ZeroDivisionError
-    async with await first(q, "fails") as again:
+    async with await first_message(q, "fails") as again:
         assert again.attempt == 2
 
 
-async def test_no_more_is_held_than_prefetched_and_the_rest_goes_back_unattempted(
+async def test_prefetch_limits_leases_and_unused_messages_are_released(
     cluster: Cluster, q: QueueClient
 ) -> None:
     await q.produce_many("prefetch", range(30))
     async with aclosing(q.consume("prefetch", prefetch=4)) as messages:
         async for message in messages:
-            assert (await figures(cluster, "prefetch"))["in_flight"] <= 4
+            assert (await queue_stats(cluster, "prefetch"))["in_flight"] <= 4
             await message.ack()
             if message.body == 9:
                 break
 
-    async def all_back() -> bool:
-        counts = await figures(cluster, "prefetch")
+    async def all_released() -> bool:
+        counts = await queue_stats(cluster, "prefetch")
         return (counts["ready"], counts["in_flight"]) == (20, 0)
 
-    await until("the prefetched messages are ready again", all_back)
-    async with await first(q, "prefetch", prefetch=1) as message:
+    await until("the prefetched messages are ready again", all_released)
+    async with await first_message(q, "prefetch", prefetch=1) as message:
         assert (message.body, message.attempt) == (10, 1)
 
 
-async def test_long_work_keeps_its_lease(cluster: Cluster, q: QueueClient) -> None:
+async def test_lease_is_extended_during_long_processing(cluster: Cluster, q: QueueClient) -> None:
     await q.produce("long", "x")
-    async with await first(q, "long", visibility_ms=600) as message:
+    async with await first_message(q, "long", visibility_ms=600) as message:
         for _ in range(6):
             await asyncio.sleep(0.3)
-            assert (await figures(cluster, "long"))["in_flight"] == 1
+            assert (await queue_stats(cluster, "long"))["in_flight"] == 1
         assert not message.lost
-    assert (await figures(cluster, "long"))["ready"] == 0
+    assert (await queue_stats(cluster, "long"))["ready"] == 0
 
 
-async def test_who_lost_the_lease_is_told(cluster: Cluster, q: QueueClient) -> None:
+async def test_lost_lease_raises_lease_lost(cluster: Cluster, q: QueueClient) -> None:
     await q.produce("lost", "x")
-    message = await first(q, "lost")
+    message = await first_message(q, "lost")
 
     async def work() -> None:
         async with message, cluster.client(1) as other:
@@ -126,10 +126,10 @@ async def test_who_lost_the_lease_is_told(cluster: Cluster, q: QueueClient) -> N
         await work()
     assert message.lost
     # The other consumer's lease is intact.
-    assert (await figures(cluster, "lost"))["in_flight"] == 1
+    assert (await queue_stats(cluster, "lost"))["in_flight"] == 1
 
 
-async def test_calls_side_by_side_share_frames(q: QueueClient) -> None:
+async def test_concurrent_requests_share_frames(q: QueueClient) -> None:
     await q.produce("frames", "first")
     before = q.frames
     ids = await asyncio.gather(*(q.produce("frames", n) for n in range(100)))
@@ -137,7 +137,7 @@ async def test_calls_side_by_side_share_frames(q: QueueClient) -> None:
     assert q.frames - before <= 10
 
 
-async def test_a_lone_call_waits_for_no_company(
+async def test_single_request_does_not_linger(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "LINGER_S", 600.0)
@@ -146,7 +146,7 @@ async def test_a_lone_call_waits_for_no_company(
             await q.produce("lone", n)
 
 
-async def test_who_was_answered_together_waits_for_no_company(
+async def test_requests_completed_together_do_not_linger(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first task to resume must not count the other completed requests as in flight."""
@@ -161,25 +161,25 @@ async def test_who_was_answered_together_waits_for_no_company(
         await asyncio.gather(*(worker(number) for number in range(8)))
 
 
-async def test_what_is_refused_says_why(q: QueueClient) -> None:
-    with pytest.raises(Refused) as refused:
+async def test_rejected_request_raises_with_status(q: QueueClient) -> None:
+    with pytest.raises(Refused) as exc_info:
         await q.produce("q" * 300, 1)
-    assert refused.value.status == 400
-    with pytest.raises(Refused) as refused:
+    assert exc_info.value.status == 400
+    with pytest.raises(Refused) as exc_info:
         await q.produce("big", "x" * (2 << 20))
-    assert refused.value.status == 413
+    assert exc_info.value.status == 413
     assert await q.produce("big", "small")
     with pytest.raises(Refused):
-        await first(q, "q" * 300)
+        await first_message(q, "q" * 300)
 
 
-async def test_without_any_node_nothing_was_done() -> None:
+async def test_unreachable_cluster_raises_unavailable() -> None:
     async with QueueClient("127.0.0.1:1", timeout_s=0.3) as q:
         with pytest.raises(Unavailable):
             await q.produce("nowhere", 1)
 
 
-WORKER = """
+WORKER_SCRIPT = """
 import asyncio, sys, time
 from message_queue import blocking
 from message_queue.client import QueueClient
@@ -207,27 +207,33 @@ loop.run_forever()
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM")
-async def test_a_process_that_ends_gives_its_messages_back_though_its_loop_does_not_run(
+async def test_process_exit_releases_messages_without_running_loop(
     cluster: Cluster, q: QueueClient
 ) -> None:
     terminated = -signal.SIGTERM
     for queue, code in (("terminated", terminated), ("blocking", terminated), ("stopped", 0)):
         await q.produce_many(queue, range(5))  # Fewer than `prefetch`, so spare credit remains.
         worker = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", WORKER, cluster.urls[0], queue, cwd=MAIN.parent, stdout=PIPE
+            sys.executable,
+            "-c",
+            WORKER_SCRIPT,
+            cluster.urls[0],
+            queue,
+            cwd=MAIN.parent,
+            stdout=PIPE,
         )
         assert worker.stdout is not None
         assert await worker.stdout.readline() == b"0\n"
         if code == terminated:
             worker.terminate()
         assert await worker.wait() == code
-        counts = await figures(cluster, queue)
+        counts = await queue_stats(cluster, queue)
         assert (counts["ready"], counts["in_flight"]) == (5, 0)
-        async with await first(q, queue, prefetch=1) as message:
+        async with await first_message(q, queue, prefetch=1) as message:
             assert message.attempt == 1
 
 
-async def test_a_thread_that_closes_its_client_in_the_middle_of_a_message_settles_it(
+async def test_blocking_close_inside_message_block_settles_message(
     cluster: Cluster, q: QueueClient
 ) -> None:
     def work() -> None:
@@ -238,21 +244,21 @@ async def test_a_thread_that_closes_its_client_in_the_middle_of_a_message_settle
 
     await q.produce("closed", 1)
     await asyncio.to_thread(work)
-    counts = await figures(cluster, "closed")
+    counts = await queue_stats(cluster, "closed")
     assert (counts["ready"], counts["in_flight"]) == (0, 0)
 
 
-async def test_the_command_sends_long_lines_and_names_what_it_cannot_send(cluster: Cluster) -> None:
-    async def send(*words: str, text: str = "") -> int:
-        words = ("send", "lines", f"--url={cluster.urls[0]}", *words)
-        return (await asyncio.to_thread(CliRunner().invoke, main.main, words, text)).exit_code
+async def test_send_command_handles_long_lines_and_invalid_arguments(cluster: Cluster) -> None:
+    async def send(*args: str, text: str = "") -> int:
+        args = ("send", "lines", f"--url={cluster.urls[0]}", *args)
+        return (await asyncio.to_thread(CliRunner().invoke, main.main, args, text)).exit_code
 
     assert await send("--lines", text=("x" * 20_000 + "\n") * 60) == 0
-    assert (await figures(cluster, "lines"))["ready"] == 60
+    assert (await queue_stats(cluster, "lines"))["ready"] == 60
     assert (await send("caf\udce9"), await send("x", "--ttl=nan")) == (2, 2)
 
 
-async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(
+async def test_client_stores_and_processes_everything_across_node_failures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection.random, "shuffle", lambda _: None)  # Connect to the first URL.
@@ -282,55 +288,55 @@ async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(
                 async for message in q.consume("jobs", prefetch=20, visibility_ms=1500):
                     group.create_task(work_on(message))
 
-        async def fifty_more(what: str) -> None:
+        async def wait_for_fifty_more(description: str) -> None:
             enough = len(produced) + 50
 
             async def grown() -> bool:
                 return len(produced) >= enough
 
-            await until(what, grown)
+            await until(description, grown)
 
-        work = [asyncio.create_task(producer()) for _ in range(6)]
-        eating = asyncio.create_task(consumer())
-        await fifty_more("producing has started")
+        producers = [asyncio.create_task(producer()) for _ in range(6)]
+        consuming = asyncio.create_task(consumer())
+        await wait_for_fifty_more("producing has started")
         for round_ in range(2):
             victim = 0 if round_ == 0 else await owner_of(cluster, "jobs", via=0)
             if round_ == 0:
                 cluster.kill(victim)  # The client is connected to this node.
             else:
                 assert await cluster.nodes[victim].terminate() == 0
-            await fifty_more("producing continues without the node")
+            await wait_for_fifty_more("producing continues without the node")
             cluster.start(victim)
             await cluster.ready(victim)
-            await fifty_more("producing continues after the restart")
+            await wait_for_fifty_more("producing continues after the restart")
         stop.set()
-        await asyncio.gather(*work)
+        await asyncio.gather(*producers)
 
         async def all_seen() -> bool:
             return seen.keys() >= produced.keys()
 
         await until("all messages are consumed", all_seen)
-        eating.cancel()
-        await asyncio.gather(eating, return_exceptions=True)
+        consuming.cancel()
+        await asyncio.gather(consuming, return_exceptions=True)
         stored = Counter({n: len(ids) for n, ids in seen.items()})
         assert stored.most_common(1)[0][1] == 1, "a retried produce was stored twice"
         assert all(seen[n] == {message_id} for n, message_id in produced.items())
         assert q.connections >= 2
 
 
-async def test_a_produce_that_may_not_be_repeated_is_of_unknown_outcome(tmp_path: Path) -> None:
+async def test_produce_without_dedupe_id_raises_outcome_unknown(tmp_path: Path) -> None:
     async with queue_cluster(tmp_path) as cluster, QueueClient(cluster.urls[:1]) as q:
         await q.produce("once", 0)
         for index in range(3):
             cluster.pause(index)
-        asked = asyncio.create_task(q.produce("once", 1, once=False))
-        await until("the produce is sent", lambda: sent(q))
+        producing = asyncio.create_task(q.produce("once", 1, once=False))
+        await until("the produce is sent", lambda: second_frame_sent(q))
         cluster.kill(0)
         with pytest.raises(OutcomeUnknown):
-            await asked
+            await producing
         for index in (1, 2):
             cluster.resume(index)
 
 
-async def sent(q: QueueClient) -> bool:
+async def second_frame_sent(q: QueueClient) -> bool:
     return q.frames >= 2

@@ -36,7 +36,7 @@ pytestmark = [
 
 MACHINES = 5
 QUEUES = ("alpha", "beta", "gamma", "delta")
-OVER_WITHIN_S = 180.0
+CHANGE_TIMEOUT_S = 180.0
 """How long a ring change may take once all faults are repaired."""
 
 
@@ -46,83 +46,85 @@ class Operator:
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.cluster = cluster
         self.rng = random.Random(seed)
-        self.doomed = self.rng.randrange(MACHINES)
+        self.wipe_target = self.rng.randrange(MACHINES)
         """The only machine whose disk is wiped, so that every confirmed record has another copy."""
         self.members = set(range(INITIAL_NODES))
         """The machines in the last ring seen, including any that is joining or leaving."""
         self.new: set[int] = set()
         """Machines that were started with an empty disk and have not appeared in the ring yet."""
-        self.met: dict[str, int] = {}
+        self.counts: dict[str, int] = {}
         self.addresses = [view.bind() for view in cluster.views]
-        self.known = {addr: machine for machine, addr in enumerate(self.addresses)}
-        self.mover: int | None = None
+        self.machine_by_addr = {addr: machine for machine, addr in enumerate(self.addresses)}
+        self.changing_machine: int | None = None
         """The machine that is joining or leaving."""
         self.version = 0
 
-    def hit(self, what: str) -> None:
-        self.met[what] = self.met.get(what, 0) + 1
+    def count(self, event: str) -> None:
+        self.counts[event] = self.counts.get(event, 0) + 1
 
-    async def ring(self) -> dict[str, Any] | None:
+    async def fetch_ring(self) -> dict[str, Any] | None:
         """Return the newest ring that a member reports, unless it is older than one seen before."""
-        found: dict[str, Any] | None = None
+        newest: dict[str, Any] | None = None
         for index in self.rng.sample(sorted(self.members), len(self.members)):
             async with self.cluster.client(index) as client:
                 reply = await client.get("/ring", timeout_s=1)
             if isinstance(reply, Reply) and reply.status == 200:
-                shown: dict[str, Any] = reply.json
-                if shown["version"] >= self.version and (
-                    found is None or shown["version"] > found["version"]
+                candidate: dict[str, Any] = reply.json
+                if candidate["version"] >= self.version and (
+                    newest is None or candidate["version"] > newest["version"]
                 ):
-                    found = shown
-        if found is not None:
-            self.version = found["version"]
-            self.members = {self.known[node["addr"]] for node in found["nodes"]}
-            change = found["change"]
-            self.mover = self.known[change["addr"]] if change is not None else None
+                    newest = candidate
+        if newest is not None:
+            self.version = newest["version"]
+            self.members = {self.machine_by_addr[node["addr"]] for node in newest["nodes"]}
+            change = newest["change"]
+            self.changing_machine = (
+                self.machine_by_addr[change["addr"]] if change is not None else None
+            )
             self.new -= self.members
-        return found
+        return newest
 
-    async def ask(self, verb: str, machine: int) -> int:
+    async def request_change(self, action: str, machine: int) -> int:
         """Send a join or leave to a random member. Return the status, or 0 without a response."""
         index = self.rng.choice(sorted(self.members))
         async with self.cluster.client(index) as client:
             reply = await client.post(
-                f"/admin/{verb}", {"addr": self.addresses[machine]}, timeout_s=3
+                f"/admin/{action}", {"addr": self.addresses[machine]}, timeout_s=3
             )
         return reply.status if isinstance(reply, Reply) else 0
 
-    async def turn(self) -> None:
+    async def run_round(self) -> None:
         """Start, cancel or continue a ring change, and usually inject a fault during it."""
         rng = self.rng
-        seen = await self.ring()
-        if seen is None:
-            return await self.strike()
-        change = seen["change"]
-        waiting = [machine for machine in range(MACHINES) if machine not in self.members]
+        ring = await self.fetch_ring()
+        if ring is None:
+            return await self.inject_fault()
+        change = ring["change"]
+        spare = [machine for machine in range(MACHINES) if machine not in self.members]
         if change is None:
-            for machine in waiting:
+            for machine in spare:
                 if machine not in self.new:
                     self.erase(machine)
-            if waiting and (len(self.members) <= INITIAL_NODES or rng.random() < 0.5):
-                machine = rng.choice(waiting)
+            if spare and (len(self.members) <= INITIAL_NODES or rng.random() < 0.5):
+                machine = rng.choice(spare)
                 if rng.random() < 0.5 or machine in self.new:
-                    await self.ask("join", machine)
+                    await self.request_change("join", machine)
                 if machine not in self.new:
                     self.new.add(machine)
                     configure_to_join(self.cluster, machine, sorted(self.members))
                     self.cluster.start(machine)
-                    self.hit("join")
+                    self.count("join")
             else:
-                status = await self.ask("leave", rng.choice(sorted(self.members)))
-                self.hit("leave" if status == 202 else "leave rejected")
+                status = await self.request_change("leave", rng.choice(sorted(self.members)))
+                self.count("leave" if status == 202 else "leave rejected")
         elif rng.random() < 0.15:
-            machine = self.known[change["addr"]]
+            machine = self.machine_by_addr[change["addr"]]
             other = "leave" if change["kind"] == "join" else "join"
-            if await self.ask(other, machine) == 202:
-                self.hit(f"{change['kind']} canceled")
+            if await self.request_change(other, machine) == 202:
+                self.count(f"{change['kind']} canceled")
         await asyncio.sleep(rng.choice((0.0, rng.uniform(0, 0.4), rng.uniform(0, 2))))
         if rng.random() < 0.75:
-            await self.strike()
+            await self.inject_fault()
         return None
 
     def erase(self, machine: int) -> None:
@@ -131,76 +133,76 @@ class Operator:
         directory = self.cluster.views[machine].data_dir
         if directory.exists():
             shutil.rmtree(directory)
-            self.hit("erased")
+            self.count("erased")
 
-    async def strike(self) -> None:
+    async def inject_fault(self) -> None:
         rng, cluster = self.rng, self.cluster
         running = [n for n in sorted(self.members) if cluster.nodes[n].running]
         if not running:
             return
         kind = rng.choice(("kill", "kill", "wipe", "stop", "pause", "cut", "isolate", "power"))
         victim = rng.choice(running)
-        if self.mover in running and rng.random() < 0.5:
-            victim = self.mover
-        self.hit(f"{kind} of changing node" if victim == self.mover else kind)
-        for_s = rng.uniform(0.1, 2.0)
+        if self.changing_machine in running and rng.random() < 0.5:
+            victim = self.changing_machine
+        self.count(f"{kind} of changing node" if victim == self.changing_machine else kind)
+        duration_s = rng.uniform(0.1, 2.0)
         match kind:
             case "kill":
                 cluster.kill(victim)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.start(victim)
             case "wipe":
-                if self.doomed in running:
-                    cluster.kill(self.doomed)
-                    shutil.rmtree(cluster.views[self.doomed].data_dir, ignore_errors=True)
-                    await asyncio.sleep(for_s / 2)
-                    cluster.start(self.doomed)
+                if self.wipe_target in running:
+                    cluster.kill(self.wipe_target)
+                    shutil.rmtree(cluster.views[self.wipe_target].data_dir, ignore_errors=True)
+                    await asyncio.sleep(duration_s / 2)
+                    cluster.start(self.wipe_target)
             case "stop":
                 await cluster.nodes[victim].terminate()
-                await asyncio.sleep(for_s / 4)
+                await asyncio.sleep(duration_s / 4)
                 cluster.start(victim)
             case "pause":
                 cluster.pause(victim)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.resume(victim)
             case "cut":
                 other = rng.choice([n for n in range(MACHINES) if n != victim])
                 ends = (victim, other) if rng.random() < 0.5 else (other, victim)
-                break_ = cluster.cut if rng.random() < 0.5 else cluster.blackhole
-                break_(*ends, one_way=rng.random() < 0.5)
-                await asyncio.sleep(for_s)
+                disrupt = cluster.cut if rng.random() < 0.5 else cluster.blackhole
+                disrupt(*ends, one_way=rng.random() < 0.5)
+                await asyncio.sleep(duration_s)
                 cluster.heal()
             case "isolate":
                 others = set(range(MACHINES)) - {victim}
                 cluster.partition({victim}, others, silent=rng.random() < 0.5)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.heal()
             case _:
                 for machine in running:
                     cluster.nodes[machine].kill_nowait()
                 for machine in running:
                     cluster.kill(machine)
-                await asyncio.sleep(for_s / 4)
+                await asyncio.sleep(duration_s / 4)
                 for machine in running:
                     cluster.start(machine)
 
-    async def mend(self) -> None:
+    async def repair_all(self) -> None:
         """Repair all faults, and wait until the current change is complete and all members serve."""
         self.cluster.heal()
-        give_up_s = time.monotonic() + OVER_WITHIN_S
+        deadline_s = time.monotonic() + CHANGE_TIMEOUT_S
         while True:
             for machine in self.members:
                 if not self.cluster.nodes[machine].running:
                     self.cluster.start(machine)
-            seen = await self.ring()
-            if seen is not None and seen["change"] is None:
+            ring = await self.fetch_ring()
+            if ring is not None and ring["change"] is None:
                 break
-            assert time.monotonic() < give_up_s, f"the change is stuck: {seen}"
+            assert time.monotonic() < deadline_s, f"the change is stuck: {ring}"
             await asyncio.sleep(0.1)
-        await asyncio.gather(*(self.cluster.ready(m, OVER_WITHIN_S) for m in self.members))
+        await asyncio.gather(*(self.cluster.ready(m, CHANGE_TIMEOUT_S) for m in self.members))
 
 
-async def test_a_ring_that_changes_all_the_time_loses_nothing_and_brings_nothing_back(
+async def test_ring_changes_under_faults_lose_and_resurrect_nothing(
     tmp_path: Path,
 ) -> None:
     history = History()
@@ -210,18 +212,18 @@ async def test_a_ring_that_changes_all_the_time_loses_nothing_and_brings_nothing
             await configure(cluster, queue)
         operator = Operator(cluster, SEED)
         indices = range(MACHINES)
-        work = [producer(cluster, history, n, stop, QUEUES, indices) for n in range(3)]
-        work += [consumer(cluster, history, n, stop, QUEUES, indices) for n in range(3)]
-        tasks = [asyncio.create_task(each) for each in work]
-        until_s = time.monotonic() + 60 * SOAK_MINUTES
-        turns = 0
+        clients = [producer(cluster, history, n, stop, QUEUES, indices) for n in range(3)]
+        clients += [consumer(cluster, history, n, stop, QUEUES, indices) for n in range(3)]
+        tasks = [asyncio.create_task(client_coroutine) for client_coroutine in clients]
+        deadline_s = time.monotonic() + 60 * SOAK_MINUTES
+        rounds = 0
         try:
-            while time.monotonic() < until_s:
-                await operator.turn()
-                turns += 1
-                if turns % 25 == 0:
-                    await operator.mend()
-            await operator.mend()
+            while time.monotonic() < deadline_s:
+                await operator.run_round()
+                rounds += 1
+                if rounds % 25 == 0:
+                    await operator.repair_all()
+            await operator.repair_all()
         except BaseException:
             history.save(tmp_path / "ring_chaos.jsonl")
             raise
@@ -229,5 +231,5 @@ async def test_a_ring_that_changes_all_the_time_loses_nothing_and_brings_nothing
             stop.set()
             await asyncio.gather(*tasks)
         stored = await drain(cluster, QUEUES, min(operator.members))
-        told = f"seed {SEED}, {turns} rounds, ring {operator.version}, {operator.met}"
-        check_history(history, stored, tmp_path / "ring_chaos.jsonl", told)
+        label = f"seed {SEED}, {rounds} rounds, ring {operator.version}, {operator.counts}"
+        check_history(history, stored, tmp_path / "ring_chaos.jsonl", label)

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs named pipes")
-async def test_a_node_that_reads_its_log_is_alive_and_says_why_it_cannot_serve(
+async def test_recovering_node_is_live_but_not_ready(
     tmp_path: Path,
 ) -> None:
     """The index snapshot is a FIFO without a writer, so recovery blocks indefinitely."""
@@ -28,9 +28,9 @@ async def test_a_node_that_reads_its_log_is_alive_and_says_why_it_cannot_serve(
     try:
         cluster.start(0)
         async with cluster.client(0) as client:
-            await until("the node is live", lambda: answers(client, "/healthz", 200, ""))
+            await until("the node is live", lambda: responds_with(client, "/healthz", 200, ""))
             await until(
-                "it is recovering", lambda: answers(client, "/readyz", 503, "reading its log")
+                "it is recovering", lambda: responds_with(client, "/readyz", 503, "reading its log")
             )
             reply = await client.post("/produce", {"queue": "q", "body": 1})
             assert isinstance(reply, Reply)
@@ -41,17 +41,17 @@ async def test_a_node_that_reads_its_log_is_alive_and_says_why_it_cannot_serve(
         cluster.start(0)
         async with cluster.client(0) as client:
             await until(
-                "it is recovering", lambda: answers(client, "/readyz", 503, "reading its log")
+                "it is recovering", lambda: responds_with(client, "/readyz", 503, "reading its log")
             )
             # Opening and closing the FIFO yields an empty snapshot, which is invalid and ignored.
             await asyncio.to_thread((log / "index.snapshot").write_bytes, b"")
-            await until("the node is ready", lambda: answers(client, "/readyz", 200, ""))
+            await until("the node is ready", lambda: responds_with(client, "/readyz", 200, ""))
         assert not (log / "index.snapshot").exists()
     finally:
         cluster.close()
 
 
-async def answers(client: HttpClient, path: str, status: int, reason: str) -> bool:
+async def responds_with(client: HttpClient, path: str, status: int, reason: str) -> bool:
     reply = await client.get(path)
     if not isinstance(reply, Reply) or reply.status != status:
         return False

@@ -24,7 +24,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         yield cluster
 
 
-async def figures(cluster: Cluster, queue: str) -> dict[str, Any]:
+async def queue_stats(cluster: Cluster, queue: str) -> dict[str, Any]:
     async with cluster.client(0) as client:
         reply = await client.get(f"/queues/{queue}")
     assert isinstance(reply, Reply)
@@ -33,17 +33,23 @@ async def figures(cluster: Cluster, queue: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("shift", [0, 1])
-async def test_items_are_answered_like_http_by_any_node(cluster: Cluster, shift: int) -> None:
+async def test_stream_operations_match_http_on_any_node(cluster: Cluster, shift: int) -> None:
     queue = f"items-{shift}"
     index = (await owner_of(cluster, queue) + shift) % 3
     async with StreamClient(cluster, index) as stream:
-        made = await stream.request(
+        produced = await stream.request(
             "produce", queue=queue, body={"n": [1, None]}, headers={"h": "é"}
         )
-        assert made["status"] == 201
-        assert made["body"] == {"id": made["body"]["id"], "queue": queue, "status": "created"}
-        several = await stream.request("produce", queue=queue, messages=[{"body": 1}, {"body": 2}])
-        assert (several["status"], len(several["body"]["ids"])) == (201, 2)
+        assert produced["status"] == 201
+        assert produced["body"] == {
+            "id": produced["body"]["id"],
+            "queue": queue,
+            "status": "created",
+        }
+        batch_response = await stream.request(
+            "produce", queue=queue, messages=[{"body": 1}, {"body": 2}]
+        )
+        assert (batch_response["status"], len(batch_response["body"]["ids"])) == (201, 2)
         first = await stream.request("produce", queue=queue, body=3, dedupe_id="once")
         again = await stream.request("produce", queue=queue, body=3, dedupe_id="once")
         assert (first["status"], again["status"], again["body"]["duplicate"]) == (201, 200, True)
@@ -53,16 +59,16 @@ async def test_items_are_answered_like_http_by_any_node(cluster: Cluster, shift:
         one, two, three = await stream.messages(3)
         assert (one["body"], one["headers"], one["attempt"]) == ({"n": [1, None]}, {"h": "é"}, 1)
         assert (two["body"], three["body"]) == (1, 2)
-        assert (await figures(cluster, queue))["in_flight"] == 3
+        assert (await queue_stats(cluster, queue))["in_flight"] == 3
 
-        done = await stream.request("ack", message_id=one["id"], receipt=one["receipt"])
-        assert (done["status"], done["body"]) == (200, {"status": "acknowledged"})
-        longer = await stream.request(
+        ack_response = await stream.request("ack", message_id=one["id"], receipt=one["receipt"])
+        assert (ack_response["status"], ack_response["body"]) == (200, {"status": "acknowledged"})
+        extended = await stream.request(
             "extend", message_id=two["id"], receipt=two["receipt"], visibility_ms=60_000
         )
-        assert longer["status"] == 200
-        back = await stream.request("nack", message_id=two["id"], receipt=two["receipt"])
-        assert back["status"] == 200
+        assert extended["status"] == 200
+        nacked = await stream.request("nack", message_id=two["id"], receipt=two["receipt"])
+        assert nacked["status"] == 200
         await stream.send({"op": "credit", "subscription": "s", "credit": 1})
         (two_again,) = await stream.messages(1)
         assert (two_again["id"], two_again["attempt"]) == (two["id"], 2)
@@ -76,11 +82,11 @@ async def test_items_are_answered_like_http_by_any_node(cluster: Cluster, shift:
             "acknowledged",
             "not found",
         ]
-    counts = await figures(cluster, queue)
+    counts = await queue_stats(cluster, queue)
     assert (counts["ready"], counts["in_flight"]) == (1, 0)
 
 
-async def test_many_items_are_under_way_at_once_and_keep_their_order(cluster: Cluster) -> None:
+async def test_pipelined_items_keep_their_order(cluster: Cluster) -> None:
     async with StreamClient(cluster, 0) as stream:
         for attempt in range(5):
             queue = f"many-{attempt}"
@@ -94,31 +100,31 @@ async def test_many_items_are_under_way_at_once_and_keep_their_order(cluster: Cl
             if statuses != {201}:
                 continue
             await stream.send({"op": "subscribe", "cid": queue, "queue": queue, "credit": 600})
-            got = await stream.messages(600)
-            assert [message["body"] for message in got] == list(range(600))
+            received = await stream.messages(600)
+            assert [message["body"] for message in received] == list(range(600))
             break
         else:
             pytest.fail("the owner changed during five attempts in a row")
         await stream.send(
             *(
                 {"op": "ack", "cid": f"a{n}", "message_id": m["id"], "receipt": m["receipt"]}
-                for n, m in enumerate(got)
+                for n, m in enumerate(received)
             )
         )
         assert {(await stream.response(f"a{n}"))["status"] for n in range(600)} == {200}
 
 
-async def test_a_whole_delivery_is_acked_in_a_word_on_any_connection(cluster: Cluster) -> None:
+async def test_delivery_receipt_acks_all_messages_on_any_connection(cluster: Cluster) -> None:
     index = await owner_of(cluster, "whole")
     async with StreamClient(cluster, index) as stream, StreamClient(cluster, index - 1) as other:
         for start in (0, 30):
             bodies = [{"body": n} for n in range(start, start + 30)]
-            made = await stream.request("produce", queue="whole", messages=bodies)
-            assert made["status"] == 201
+            produced = await stream.request("produce", queue="whole", messages=bodies)
+            assert produced["status"] == 201
         await stream.send({"op": "subscribe", "cid": "s", "queue": "whole", "credit": 40})
         held = await stream.messages(40)
-        (receipt, count), *more = stream.receipts
-        assert (receipt is not None, count, more) == (True, 40, [])
+        (receipt, count), *other_receipts = stream.receipts
+        assert (receipt is not None, count, other_receipts) == (True, 40, [])
         # Let another consumer take over one message, and ack another one separately.
         await stream.request("nack", message_id=held[7]["id"], receipt=held[7]["receipt"])
         await stream.request("ack", message_id=held[9]["id"], receipt=held[9]["receipt"])
@@ -135,87 +141,87 @@ async def test_a_whole_delivery_is_acked_in_a_word_on_any_connection(cluster: Cl
         }
         late = await other.request("ack", message_id=again["id"], receipt=again["receipt"])
         assert late["status"] == 200
-        counts = await figures(cluster, "whole")
+        counts = await queue_stats(cluster, "whole")
         assert (counts["ready"], counts["in_flight"]) == (20, 0)
         repeated = await stream.request("ack", delivery=receipt)
         assert (repeated["status"], repeated["body"]) == (200, {"status": "acknowledged"})
         assert receipt is not None
-        for wrong in ("", "x", receipt + "0", receipt.replace("-", "-0", 1), receipt[::-1]):
-            refused = await stream.request("ack", delivery=wrong)
-            assert (refused["status"], refused["body"]["error"]) == (404, "Delivery not found")
+        for invalid in ("", "x", receipt + "0", receipt.replace("-", "-0", 1), receipt[::-1]):
+            rejection = await stream.request("ack", delivery=invalid)
+            assert (rejection["status"], rejection["body"]["error"]) == (404, "Delivery not found")
         both = await stream.request("ack", delivery=receipt, message_id=again["id"])
         assert both["status"] == 400
 
 
-async def test_no_more_is_delivered_than_there_is_credit(cluster: Cluster) -> None:
+async def test_deliveries_are_limited_by_credit(cluster: Cluster) -> None:
     async with StreamClient(cluster, 1) as stream:
         await stream.request("produce", queue="credit", messages=[{"body": n} for n in range(20)])
         await stream.send({"op": "subscribe", "cid": 9, "queue": "credit", "credit": 0})
         await stream.send({"op": "credit", "subscription": 9, "credit": 4})
-        got = await stream.messages(4)
+        received = await stream.messages(4)
         # After a full round trip, nothing more has been delivered.
         assert (await stream.request("produce", queue="credit", body="last"))["status"] == 201
         assert not stream.delivered
-        assert (await figures(cluster, "credit"))["in_flight"] == 4
+        assert (await queue_stats(cluster, "credit"))["in_flight"] == 4
         await stream.send({"op": "credit", "subscription": 9, "credit": 2})
-        got += await stream.messages(2)
-        assert [message["body"] for message in got] == list(range(6))
-        over = await stream.request("credit", subscription=9, credit=1000)
-        assert over["status"] == 200
-        over = await stream.request("credit", subscription=9, credit=1000)
-        assert (over["status"], over["body"]["error"]) == (429, "Too much credit")
+        received += await stream.messages(2)
+        assert [message["body"] for message in received] == list(range(6))
+        response = await stream.request("credit", subscription=9, credit=1000)
+        assert response["status"] == 200
+        response = await stream.request("credit", subscription=9, credit=1000)
+        assert (response["status"], response["body"]["error"]) == (429, "Too much credit")
 
 
-async def test_credit_beside_an_ack_is_used_at_once_only_by_who_needs_it(cluster: Cluster) -> None:
+async def test_delivery_is_deferred_only_while_client_has_backlog(cluster: Cluster) -> None:
     index = await owner_of(cluster, "paced")
     async with StreamClient(cluster, index) as stream:
         await stream.request("produce", queue="paced", messages=[{"body": n} for n in range(20)])
         await stream.send({"op": "subscribe", "cid": "s", "queue": "paced", "credit": 4})
         held = await stream.messages(4)
         await stream.response("s")
-        more = {"op": "credit", "subscription": "s", "credit": 1}
+        credit = {"op": "credit", "subscription": "s", "credit": 1}
 
-        def acked(message: dict[str, Any]) -> dict[str, Any]:
+        def ack_item(message: dict[str, Any]) -> dict[str, Any]:
             receipt = message["receipt"]
             return {"op": "ack", "cid": "a", "message_id": message["id"], "receipt": receipt}
 
         # The client still holds three messages, so the next one comes with the ack's response.
-        await stream.send(acked(held.pop(0)), more)
+        await stream.send(ack_item(held.pop(0)), credit)
         assert (await stream.response("a"))["status"] == 200
         assert [message["body"] for message in stream.delivered] == [4]
         held += await stream.messages(1)
         # The client holds only one message, so deliveries do not wait for the acks.
-        await stream.send(more, more, *(acked(held.pop(0)) for _ in range(3)), more)
+        await stream.send(credit, credit, *(ack_item(held.pop(0)) for _ in range(3)), credit)
         held += await stream.messages(2)
         # The remaining credit is used without any further item from the client.
         held += await stream.messages(1)
         assert [message["body"] for message in held] == [4, 5, 6, 7]
         # Without an ack in flight, a delivery is not deferred.
         await stream.response("a")
-        await stream.send(more)
+        await stream.send(credit)
         assert [message["body"] for message in await stream.messages(1)] == [8]
 
 
-async def test_what_was_not_sent_when_the_connection_closed_is_ready_again(
+async def test_closing_connection_cancels_subscription(
     cluster: Cluster,
 ) -> None:
     async with StreamClient(cluster, 0) as stream:
         await stream.send({"op": "subscribe", "cid": 1, "queue": "gone", "credit": 5})
         await stream.response(1)
 
-        async def waiting() -> bool:
+        async def is_waiting() -> bool:
             async with cluster.client(0) as client:
                 reply = await client.get("/queues/gone")
             assert isinstance(reply, Reply)
             return reply.status == 200 and reply.json["waiting_consumers"] == 1
 
-        async def nobody_waits() -> bool:
-            return not await waiting()
+        async def is_not_waiting() -> bool:
+            return not await is_waiting()
 
         async with cluster.client(0) as client:
             await client.request("PUT", "/queues/gone", body=b"{}")
-        await until("the subscription is waiting", waiting)
-    await until("the subscription is gone", nobody_waits)
+        await until("the subscription is waiting", is_waiting)
+    await until("the subscription is gone", is_not_waiting)
     async with cluster.client(1) as client:
         await client.post("/produce", {"queue": "gone", "body": 1})
         reply = await client.get("/consume?queue=gone")
@@ -223,13 +229,13 @@ async def test_what_was_not_sent_when_the_connection_closed_is_ready_again(
         assert (reply.status, reply.json["attempt"]) == (200, 1)
 
 
-async def test_a_released_message_was_no_attempt(cluster: Cluster) -> None:
+async def test_release_does_not_count_as_attempt(cluster: Cluster) -> None:
     async with StreamClient(cluster, 2) as stream:
         await stream.request("produce", queue="back", body="x")
         await stream.send({"op": "subscribe", "cid": "s", "queue": "back", "credit": 1})
         (message,) = await stream.messages(1)
-        given = {"message_id": message["id"], "receipt": message["receipt"]}
-        assert (await stream.request("release", **given))["status"] == 200
+        delivery = {"message_id": message["id"], "receipt": message["receipt"]}
+        assert (await stream.request("release", **delivery))["status"] == 200
         await stream.send({"op": "credit", "subscription": "s", "credit": 1})
         (again,) = await stream.messages(1)
         assert again["attempt"] == 1
@@ -261,22 +267,20 @@ async def test_a_released_message_was_no_attempt(cluster: Cluster) -> None:
         ("[" + ",".join(['{"op":"credit","subscription":1,"credit":0}'] * 1001) + "]", "Too many"),
     ],
 )
-async def test_a_hostile_frame_is_answered_with_an_error(
-    cluster: Cluster, frame: str, error: str
-) -> None:
+async def test_invalid_frame_gets_error_response(cluster: Cluster, frame: str, error: str) -> None:
     async with StreamClient(cluster, 0) as stream:
         await stream.ws.send_str(frame)
         while not (stream.anonymous_errors or stream.responses):
             assert await stream.read_frame()
-        (answer, *_) = [*stream.anonymous_errors, *stream.responses.values()]
-        assert 400 <= answer["status"] < 500
-        assert answer["body"]["error"].startswith(error), answer
+        (response, *_) = [*stream.anonymous_errors, *stream.responses.values()]
+        assert 400 <= response["status"] < 500
+        assert response["body"]["error"].startswith(error), response
         stream.responses.clear()
         stream.anonymous_errors.clear()
         assert (await stream.request("produce", queue="after", body=1))["status"] == 201
 
 
-async def test_a_bad_item_does_not_spoil_the_others_of_its_frame(cluster: Cluster) -> None:
+async def test_invalid_item_does_not_affect_rest_of_frame(cluster: Cluster) -> None:
     async with StreamClient(cluster, 0) as stream:
         await stream.send(
             {"op": "produce", "cid": "a", "queue": "mixed", "body": 1},
@@ -297,13 +301,13 @@ async def test_binary_and_oversized_frames_close_with_a_code(cluster: Cluster) -
         assert stream.ws.close_code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
 
 
-async def test_a_foreign_origin_and_a_plain_get_are_refused(cluster: Cluster) -> None:
-    with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
+async def test_foreign_origin_and_plain_get_are_rejected(cluster: Cluster) -> None:
+    with pytest.raises(aiohttp.WSServerHandshakeError) as rejection:
         async with StreamClient(cluster, 0, Origin="http://evil.example"):
             pass
-    assert refused.value.status == 403
-    own = {"Origin": f"http://{cluster.views[0].bind()}"}
-    async with StreamClient(cluster, 0, **own) as stream:
+    assert rejection.value.status == 403
+    own_origin = {"Origin": f"http://{cluster.views[0].bind()}"}
+    async with StreamClient(cluster, 0, **own_origin) as stream:
         assert (await stream.request("produce", queue="own", body=1))["status"] == 201
     async with cluster.client(0) as client:
         reply = await client.get("/stream")
@@ -311,16 +315,16 @@ async def test_a_foreign_origin_and_a_plain_get_are_refused(cluster: Cluster) ->
     assert (reply.status, reply.json["error"]) == (426, "WebSocket upgrade required")
 
 
-async def test_who_does_not_read_is_not_read_from(cluster: Cluster) -> None:
+async def test_server_stops_reading_from_client_that_does_not_read(cluster: Cluster) -> None:
     """A client that only sends must not make the node buffer responses without limit."""
-    async with StreamClient(cluster, 0) as deaf:
+    async with StreamClient(cluster, 0) as stalled:
         item = '{"op":"ack","cid":"' + "c" * 60 + '","message_id":"never-issued"}'
         frame = "[" + ",".join([item] * 1000) + "]"
         with suppress(TimeoutError):
             async with asyncio.timeout(4):
                 for _ in range(5000):  # Blocks once all buffers are full.
-                    await deaf.ws.send_str(frame)
+                    await stalled.ws.send_str(frame)
                 pytest.fail("the node accepted 500 MB from a client that reads nothing")
         async with StreamClient(cluster, 0) as other:
             assert (await other.request("produce", queue="deaf", body=1))["status"] == 201
-        deaf.ws._response.close()  # Skip the close handshake, which would block.
+        stalled.ws._response.close()  # Skip the close handshake, which would block.

@@ -47,15 +47,15 @@ async def _waits_for_the_third(cluster: Cluster) -> bool:
 
 
 @pytest.mark.parametrize("shift", [0, 1, 2])
-async def test_the_seeds_walkthrough_works_through_any_nodes(cluster: Cluster, shift: int) -> None:
+async def test_walkthrough_works_through_any_node(cluster: Cluster, shift: int) -> None:
     nodes = [cluster.client((shift + n) % 3) for n in range(3)]
     queue = f"nama-antrean-{shift}"
     reply = await post(nodes[0], "/produce", {"queue": queue, "body": "isi pesan baru"})
     assert reply.status == 201
     assert reply.json == {"id": reply.json["id"], "queue": queue, "status": "created"}
-    got = await get(nodes[1], f"/consume?queue={queue}")
-    assert got.status == 200
-    message = got.json
+    received = await get(nodes[1], f"/consume?queue={queue}")
+    assert received.status == 200
+    message = received.json
     assert message["id"] == reply.json["id"]
     assert message["body"] == "isi pesan baru"
     assert message["attempt"] == 1
@@ -68,7 +68,7 @@ async def test_the_seeds_walkthrough_works_through_any_nodes(cluster: Cluster, s
         node.close()
 
 
-async def test_only_the_owner_answers_without_forwarding(cluster: Cluster) -> None:
+async def test_only_owner_serves_without_forwarding(cluster: Cluster) -> None:
     owner = await owner_of(cluster, "stay")
     for index in range(3):
         async with cluster.client(index) as client:
@@ -81,7 +81,7 @@ async def test_only_the_owner_answers_without_forwarding(cluster: Cluster) -> No
                 assert reply.json == expected
 
 
-async def test_bodies_come_back_byte_for_byte_and_headers_with_them(cluster: Cluster) -> None:
+async def test_body_and_headers_round_trip(cluster: Cluster) -> None:
     async with cluster.client(0) as client:
         body = {"nested": [1, 2.5, None, True, "æ\u2028\U0001f600"], "n": 12345678901234567}
         await produce(client, "bodies", body, headers={"kind": "test"})
@@ -90,25 +90,25 @@ async def test_bodies_come_back_byte_for_byte_and_headers_with_them(cluster: Clu
         assert message["headers"] == {"kind": "test"}
 
 
-async def test_numbers_in_headers_keep_their_digits_and_lists_are_refused(cluster: Cluster) -> None:
+async def test_header_numbers_keep_digits_and_lists_are_rejected(cluster: Cluster) -> None:
     headers = b'"headers":{"amount":12345678901234567.89,"id":18446744073709551615}'
     async with cluster.client(0) as client:
         await client.request("POST", "/produce", body=b'{"queue":"digits","body":1,%b}' % headers)
         assert headers in (await get(client, "/consume?queue=digits")).body
         messages = [{"body": 1}, {"body": 2, "headers": {"a": []}}]
-        refused = await post(client, "/produce", {"queue": "digits", "messages": messages})
-        assert (refused.status, refused.json["field"]) == (400, "messages[1].headers[...]")
+        rejection = await post(client, "/produce", {"queue": "digits", "messages": messages})
+        assert (rejection.status, rejection.json["field"]) == (400, "messages[1].headers[...]")
 
 
-async def test_a_batch_is_stored_in_order_and_settled_in_one_request(cluster: Cluster) -> None:
+async def test_batch_is_stored_in_order_and_acked_in_one_request(cluster: Cluster) -> None:
     async with cluster.client(0) as client:
         messages = [{"body": n} for n in range(50)]
         reply = await post(client, "/produce", {"queue": "batch", "messages": messages})
         assert reply.status == 201
         ids = reply.json["ids"]
-        got = (await get(client, "/consume?queue=batch&max=1000")).json["messages"]
-        assert [m["body"] for m in got] == list(range(50))
-        assert [m["id"] for m in got] == ids
+        received = (await get(client, "/consume?queue=batch&max=1000")).json["messages"]
+        assert [m["body"] for m in received] == list(range(50))
+        assert [m["id"] for m in received] == ids
         other = await produce(client, "other-partition", 1)
         reply = await post(client, "/ack", {"message_ids": [*ids, other, "made-up"]})
         results = reply.json["results"]
@@ -116,7 +116,7 @@ async def test_a_batch_is_stored_in_order_and_settled_in_one_request(cluster: Cl
         assert [r["status"] for r in results] == ["acknowledged"] * 51 + ["not found"]
 
 
-async def test_an_overtaken_receipt_settles_nothing(cluster: Cluster) -> None:
+async def test_superseded_receipt_is_rejected(cluster: Cluster) -> None:
     async with cluster.client(1) as client:
         await produce(client, "receipts", "x")
         first = (await get(client, "/consume?queue=receipts&visibility_ms=50")).json
@@ -124,23 +124,23 @@ async def test_an_overtaken_receipt_settles_nothing(cluster: Cluster) -> None:
         assert second["id"] == first["id"]
         assert second["attempt"] == 2
         old = {"message_id": first["id"], "receipt": first["receipt"]}
-        for path, more in (("/ack", {}), ("/nack", {}), ("/extend", {"visibility_ms": 1000})):
-            assert (await post(client, path, {**old, **more})).status == 409
+        for path, extra in (("/ack", {}), ("/nack", {}), ("/extend", {"visibility_ms": 1000})):
+            assert (await post(client, path, {**old, **extra})).status == 409
         new = {"message_id": second["id"], "receipt": second["receipt"]}
         assert (await post(client, "/ack", new)).status == 200
         assert (await post(client, "/ack", old)).status == 200
 
 
-async def test_an_id_that_was_never_issued_is_not_found(cluster: Cluster) -> None:
+async def test_unissued_id_returns_404(cluster: Cluster) -> None:
     async with cluster.client(1) as client:
-        name = await produce(client, "never", "x")
-        changed = name[:-1] + ("0" if name[-1] != "0" else "1")
-        for path, more in (("/ack", {}), ("/nack", {}), ("/extend", {"visibility_ms": 1000})):
-            reply = await post(client, path, {"message_id": changed, **more})
+        message_id = await produce(client, "never", "x")
+        changed = message_id[:-1] + ("0" if message_id[-1] != "0" else "1")
+        for path, extra in (("/ack", {}), ("/nack", {}), ("/extend", {"visibility_ms": 1000})):
+            reply = await post(client, path, {"message_id": changed, **extra})
             assert reply.status == 404, path
 
 
-async def test_a_long_poll_is_woken_by_produce_delay_and_lease_end(cluster: Cluster) -> None:
+async def test_long_poll_is_woken_by_produce_delay_and_nack(cluster: Cluster) -> None:
     async with cluster.client(0) as waiting, cluster.client(2) as client:
         await put(client, "/queues/poll", {"visibility_ms": 30_000})
         for fields in ({}, {"delay_ms": 300}):
@@ -159,63 +159,63 @@ async def test_a_long_poll_is_woken_by_produce_delay_and_lease_end(cluster: Clus
         assert (await get(waiting, "/consume?queue=poll&wait_ms=50")).status == 204
 
 
-async def test_a_consumer_that_hung_up_has_leased_nothing(cluster: Cluster) -> None:
+async def test_disconnected_consumer_leases_nothing(cluster: Cluster) -> None:
     owner = await owner_of(cluster, "hang-up")
     for index in (owner, (owner + 1) % 3):
         async with cluster.client(owner) as client:
             await put(client, "/queues/hang-up", {"visibility_ms": 30_000})
-            gone = cluster.client(index)
-            poll = asyncio.create_task(gone.get("/consume?queue=hang-up&wait_ms=15000"))
+            doomed_client = cluster.client(index)
+            poll = asyncio.create_task(doomed_client.get("/consume?queue=hang-up&wait_ms=15000"))
             await until("the poll is waiting", lambda: has_waiting_consumer(client, "hang-up"))
-            gone.close()
+            doomed_client.close()
             poll.cancel()
-            name = await produce(client, "hang-up", "x")
-            got = (await get(client, "/consume?queue=hang-up&wait_ms=10000")).json
-            assert got["id"] == name
+            message_id = await produce(client, "hang-up", "x")
+            received = (await get(client, "/consume?queue=hang-up&wait_ms=10000")).json
+            assert received["id"] == message_id
             # Even if the message was briefly leased to the closed connection, that is not an
             # attempt.
-            assert got["attempt"] == 1
-            await post(client, "/ack", {"message_id": name})
+            assert received["attempt"] == 1
+            await post(client, "/ack", {"message_id": message_id})
 
 
-async def test_pipelined_requests_are_answered_in_their_order_by_any_node(
+async def test_pipelined_requests_run_in_order_on_any_node(
     cluster: Cluster,
 ) -> None:
     for index in range(3):
         queue = f"pipelined-{index}"
-        sent = [post_request("/produce", {"queue": queue, "body": n}) for n in range(12)]
+        requests = [post_request("/produce", {"queue": queue, "body": n}) for n in range(12)]
         fetch = get_request(f"/consume?queue={queue}&max=1000")
         client = await Pipeline.open(cluster, index)
-        client.write([*sent, fetch, get_request("/status"), sent[0], fetch])
-        answers = [await client.read() for _ in range(16)]
-        assert [status for status, _ in answers] == [201] * 12 + [200, 200, 201, 200]
-        names = [json.loads(body)["id"] for _, body in answers[:12] + answers[14:15]]
+        client.write([*requests, fetch, get_request("/status"), requests[0], fetch])
+        responses = [await client.read() for _ in range(16)]
+        assert [status for status, _ in responses] == [201] * 12 + [200, 200, 201, 200]
+        ids = [json.loads(body)["id"] for _, body in responses[:12] + responses[14:15]]
         # Each consume sees all the messages that were produced before it.
-        taken = [[m["id"] for m in json.loads(answers[n][1])["messages"]] for n in (12, 15)]
-        assert taken == [names[:12], names[12:]]
-        settle = {"message_ids": names, "next": {"queue": queue}}
+        consumed = [[m["id"] for m in json.loads(responses[n][1])["messages"]] for n in (12, 15)]
+        assert consumed == [ids[:12], ids[12:]]
+        settle = {"message_ids": ids, "next": {"queue": queue}}
         client.write([post_request("/ack", settle), fetch])
         assert [(await client.read())[0] for _ in range(2)] == [204, 204]
         await client.close()
 
 
-async def test_who_hung_up_with_more_behind_a_poll_has_leased_nothing(cluster: Cluster) -> None:
+async def test_disconnect_with_pipelined_polls_leases_nothing(cluster: Cluster) -> None:
     owner = await owner_of(cluster, "hang-up-behind")
     poll = "/consume?queue=hang-up-behind&wait_ms=15000"
     async with cluster.client(owner) as client:
         await put(client, "/queues/hang-up-behind", {"visibility_ms": 30_000})
         for index in (owner, (owner + 1) % 3):
-            gone = await Pipeline.open(cluster, index)
-            gone.write([get_request(poll)] * 5)
+            doomed_client = await Pipeline.open(cluster, index)
+            doomed_client.write([get_request(poll)] * 5)
             await until("a poll is waiting", lambda: has_waiting_consumer(client, "hang-up-behind"))
-            await gone.close()
-            name = await produce(client, "hang-up-behind", "x")
-            got = (await get(client, "/consume?queue=hang-up-behind&wait_ms=10000")).json
-            assert (got["id"], got["attempt"]) == (name, 1)
-            await post(client, "/ack", {"message_id": name})
+            await doomed_client.close()
+            message_id = await produce(client, "hang-up-behind", "x")
+            received = (await get(client, "/consume?queue=hang-up-behind&wait_ms=10000")).json
+            assert (received["id"], received["attempt"]) == (message_id, 1)
+            await post(client, "/ack", {"message_id": message_id})
 
 
-async def test_dedupe_answers_with_the_first_id(cluster: Cluster) -> None:
+async def test_duplicate_produce_returns_original_id(cluster: Cluster) -> None:
     async with cluster.client(0) as one, cluster.client(1) as two:
         sent = [
             post(client, "/produce", {"queue": "once", "body": 1, "dedupe_id": "d"})
@@ -232,23 +232,23 @@ async def test_dedupe_answers_with_the_first_id(cluster: Cluster) -> None:
         assert (await get(one, "/consume?queue=once")).status == 204
 
 
-async def test_an_exhausted_message_goes_to_the_dead_letter_queue(cluster: Cluster) -> None:
+async def test_exhausted_message_moves_to_dead_letter_queue(cluster: Cluster) -> None:
     async with cluster.client(0) as client:
         settings = {"max_deliveries": 2, "visibility_ms": 50}
         assert (await put(client, "/queues/poison", settings)).status == 200
-        name = await produce(client, "poison", {"bad": True}, headers={"h": "v"})
+        message_id = await produce(client, "poison", {"bad": True}, headers={"h": "v"})
         for _ in range(2):
             assert (await get(client, "/consume?queue=poison&wait_ms=10000")).status == 200
         dead = (await get(client, "/consume?queue=poison.dead&wait_ms=15000")).json
-        assert dead["source_id"] == name
+        assert dead["source_id"] == message_id
         assert (dead["source"], dead["reason"]) == ("poison", "max_deliveries")
         assert (dead["body"], dead["headers"]) == ({"bad": True}, {"h": "v"})
-        shown = (await get(client, "/queues/poison")).json
-        assert shown["dead"] == 1
-        assert shown["settings"]["max_deliveries"] == 2
+        stats = (await get(client, "/queues/poison")).json
+        assert stats["dead"] == 1
+        assert stats["settings"]["max_deliveries"] == 2
 
 
-async def test_settings_are_checked(cluster: Cluster) -> None:
+async def test_settings_are_validated_and_enforced(cluster: Cluster) -> None:
     async with cluster.client(2) as client:
         first = await put(client, "/queues/loop-a", {"dead_letter": "loop-b"})
         assert first.status == 200
@@ -268,9 +268,9 @@ async def test_purge_peek_and_delete(cluster: Cluster) -> None:
     async with cluster.client(0) as client:
         for n in range(3):
             await produce(client, "browse", n)
-        seen = (await get(client, "/queues/browse/peek?max=2")).json["messages"]
-        assert [m["body"] for m in seen] == [0, 1]
-        assert all("receipt" not in m for m in seen)
+        peeked = (await get(client, "/queues/browse/peek?max=2")).json["messages"]
+        assert [m["body"] for m in peeked] == [0, 1]
+        assert all("receipt" not in m for m in peeked)
         purged = await client.request("DELETE", "/queues/browse/messages")
         assert (purged.status, purged.json["messages"]) == (200, 3)
         assert (await get(client, "/consume?queue=browse")).status == 204
@@ -284,13 +284,13 @@ async def test_groups_and_priorities_order_deliveries(cluster: Cluster) -> None:
         await produce(client, "ordered", "high", priority=9)
         for n in range(2):
             await produce(client, "ordered", f"g{n}", group_id="g")
-        got = (await get(client, "/consume?queue=ordered&max=10")).json["messages"]
-        assert [m["body"] for m in got] == ["high", "low", "g0"]
-        await post(client, "/ack", {"message_id": got[2]["id"]})
+        received = (await get(client, "/consume?queue=ordered&max=10")).json["messages"]
+        assert [m["body"] for m in received] == ["high", "low", "g0"]
+        await post(client, "/ack", {"message_id": received[2]["id"]})
         assert (await get(client, "/consume?queue=ordered")).json["body"] == "g1"
 
 
-async def test_a_redrive_sends_dead_letters_back_to_their_source(cluster: Cluster) -> None:
+async def test_redrive_returns_dead_letters_to_source(cluster: Cluster) -> None:
     async with cluster.client(1) as client:
         await put(client, "/queues/again", {"max_deliveries": 1, "visibility_ms": 50})
         for n in range(3):
@@ -304,9 +304,9 @@ async def test_a_redrive_sends_dead_letters_back_to_their_source(cluster: Cluste
         await put(client, "/queues/again", {"max_deliveries": 5, "visibility_ms": 30_000})
         reply = await post(client, "/queues/again/redrive", {})
         assert (reply.status, reply.json["messages"]) == (200, 3)
-        back = (await get(client, "/consume?queue=again&max=10&wait_ms=5000")).json["messages"]
-        assert [m["body"] for m in back] == [2, 1, 0]
-        assert all("source_id" not in m for m in back)
+        redriven = (await get(client, "/consume?queue=again&max=10&wait_ms=5000")).json["messages"]
+        assert [m["body"] for m in redriven] == [2, 1, 0]
+        assert all("source_id" not in m for m in redriven)
 
         async def none_dead() -> bool:
             return (await get(client, "/queues/again")).json["dead"] == 0
@@ -314,13 +314,17 @@ async def test_a_redrive_sends_dead_letters_back_to_their_source(cluster: Cluste
         await until("no dead letters are left", none_dead)
 
 
-async def test_an_ack_may_fetch_the_next_message(cluster: Cluster) -> None:
+async def test_ack_can_fetch_next_message(cluster: Cluster) -> None:
     async with cluster.client(0) as client:
         first = await produce(client, "next", 1)
         second = await produce(client, "next", 2)
-        got = (await get(client, "/consume?queue=next")).json
-        body = {"message_id": got["id"], "receipt": got["receipt"], "next": {"queue": "next"}}
+        received = (await get(client, "/consume?queue=next")).json
+        body = {
+            "message_id": received["id"],
+            "receipt": received["receipt"],
+            "next": {"queue": "next"},
+        }
         reply = await post(client, "/ack", body)
-        assert (got["id"], reply.json["id"]) == (first, second)
+        assert (received["id"], reply.json["id"]) == (first, second)
         body = {"message_id": second, "next": {"queue": "next", "max": 3}}
         assert (await post(client, "/ack", body)).status == 204

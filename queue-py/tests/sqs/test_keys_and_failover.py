@@ -17,7 +17,7 @@ from queue_support.sqs_clients import KEY, SECRET, sqs_client, sqs_cluster
 from testkit.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
-PATIENT = Config(retries={"total_max_attempts": 10})
+RETRYING_CONFIG = Config(retries={"total_max_attempts": 10})
 TOKENS = [
     {"name": "shop", "right": "write", "access_key": KEY, "secret_key": SECRET},
     {"name": "scaler", "right": "read", "access_key": "SCALER", "secret_key": "other"},
@@ -33,32 +33,32 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_key_does_what_its_right_allows_in_both_protocols(cluster: Cluster) -> None:
+def test_access_key_permissions_apply_in_both_protocols(cluster: Cluster) -> None:
     address = cluster.urls[0]
-    shop = sqs_client(address, config=PATIENT)
+    shop = sqs_client(address, config=RETRYING_CONFIG)
     url = shop.create_queue(QueueName="guarded")["QueueUrl"]
     shop.send_message(QueueUrl=url, MessageBody="a")
     scaler = sqs_client(address, aws_access_key_id="SCALER", aws_secret_access_key="other")
-    wrong = sqs_client(address, aws_access_key_id=KEY, aws_secret_access_key="other")
+    wrong_secret = sqs_client(address, aws_access_key_id=KEY, aws_secret_access_key="other")
     unknown = sqs_client(address, aws_access_key_id="NOBODY", aws_secret_access_key="other")
     for call, code in (
         (shop.purge_queue, "AccessDenied"),
         (scaler.receive_message, "AccessDenied"),
-        (wrong.receive_message, "SignatureDoesNotMatch"),
+        (wrong_secret.receive_message, "SignatureDoesNotMatch"),
         (unknown.receive_message, "InvalidClientTokenId"),
     ):
         with pytest.raises(ClientError, match=code):
             call(QueueUrl=url)
-    with pytest.raises(HTTPError, match="403") as refused:
+    with pytest.raises(HTTPError, match="403") as exc_info:
         urlopen(url, b"Action=PurgeQueue", timeout=20)  # noqa: S310
-    refused.value.close()
-    found = scaler.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
-    assert found["ApproximateNumberOfMessages"] == "1"
+    exc_info.value.close()
+    attributes = scaler.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
+    assert attributes["ApproximateNumberOfMessages"] == "1"
 
 
-def test_queues_order_and_deduplication_outlive_their_leader(cluster: Cluster) -> None:
+def test_fifo_order_deduplication_and_tags_survive_failover(cluster: Cluster) -> None:
     name = "kept.fifo"
-    sqs = sqs_client(cluster.urls[0], config=PATIENT)
+    sqs = sqs_client(cluster.urls[0], config=RETRYING_CONFIG)
     sqs.create_queue(QueueName=name, Attributes={"FifoQueue": "true"}, tags={"team": "a"})
 
     def send(body: str) -> int:
@@ -69,18 +69,18 @@ def test_queues_order_and_deduplication_outlive_their_leader(cluster: Cluster) -
 
     first, second = send("a"), send("b")
     ring = Request(cluster.url(0, f"/ring?queue={name}"), headers={"Authorization": "Bearer ops"})  # noqa: S310
-    with urlopen(ring, timeout=20) as answer:  # noqa: S310
-        (place,) = json.load(answer)["partitions"]
-    leader = cluster.urls.index(f"http://{place['owner'] or place['replicas'][0]}")
-    sqs = sqs_client(cluster.urls[leader - 1], config=PATIENT)
+    with urlopen(ring, timeout=20) as response:  # noqa: S310
+        (placement,) = json.load(response)["partitions"]
+    leader = cluster.urls.index(f"http://{placement['owner'] or placement['replicas'][0]}")
+    sqs = sqs_client(cluster.urls[leader - 1], config=RETRYING_CONFIG)
     cluster.kill(leader)
     assert len(sqs.list_queues(QueueNamePrefix=name).get("QueueUrls", [])) == 1
     assert first < second == send("b") < send("c")
     assert sqs.list_queue_tags(QueueUrl=name)["Tags"] == {"team": "a"}
     for body in "abc":
-        (got,) = sqs.receive_message(QueueUrl=name, WaitTimeSeconds=20)["Messages"]
-        assert got["Body"] == body
-        sqs.delete_message(QueueUrl=name, ReceiptHandle=got["ReceiptHandle"])
+        (message,) = sqs.receive_message(QueueUrl=name, WaitTimeSeconds=20)["Messages"]
+        assert message["Body"] == body
+        sqs.delete_message(QueueUrl=name, ReceiptHandle=message["ReceiptHandle"])
     assert "Messages" not in sqs.receive_message(QueueUrl=name)
     cluster.start(leader)
     asyncio.run(cluster.ready(leader))

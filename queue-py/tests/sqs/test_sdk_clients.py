@@ -20,7 +20,7 @@ from queue_support.sqs_clients import KEY, native_request, sqs_client, sqs_clust
 from testkit.cluster import Cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
-WORKER = """
+CELERY_WORKER = """
 from celery import Celery
 from celery.signals import worker_ready
 
@@ -61,7 +61,7 @@ def sqs(nodes: list[Any]) -> Any:
     return nodes[0]
 
 
-def test_a_message_passes_through_any_nodes(nodes: list[Any]) -> None:
+def test_message_round_trips_through_any_node(nodes: list[Any]) -> None:
     one, two, three = nodes
     url = one.create_queue(QueueName="jobs")["QueueUrl"]
     values = {
@@ -72,36 +72,36 @@ def test_a_message_passes_through_any_nodes(nodes: list[Any]) -> None:
     }
     for sender in nodes:
         sent = sender.send_message(QueueUrl=url, MessageBody="héllo\n", MessageAttributes=values)
-        (got,) = two.receive_message(
+        (received,) = two.receive_message(
             QueueUrl=url, MessageAttributeNames=["All"], MessageSystemAttributeNames=["All"]
         )["Messages"]
-        assert (got["Body"], got["MessageId"]) == ("héllo\n", sent["MessageId"])
-        assert got["MessageAttributes"] == values
-        assert got["MD5OfBody"] == sent["MD5OfMessageBody"]
-        assert got["MD5OfMessageAttributes"] == sent["MD5OfMessageAttributes"]
-        assert got["Attributes"]["ApproximateReceiveCount"] == "1"
-        three.delete_message(QueueUrl=url, ReceiptHandle=got["ReceiptHandle"])
+        assert (received["Body"], received["MessageId"]) == ("héllo\n", sent["MessageId"])
+        assert received["MessageAttributes"] == values
+        assert received["MD5OfBody"] == sent["MD5OfMessageBody"]
+        assert received["MD5OfMessageAttributes"] == sent["MD5OfMessageAttributes"]
+        assert received["Attributes"]["ApproximateReceiveCount"] == "1"
+        three.delete_message(QueueUrl=url, ReceiptHandle=received["ReceiptHandle"])
     assert "Messages" not in one.receive_message(QueueUrl=url)
 
 
-def test_what_curl_sends_boto3_receives_and_the_other_way_round(cluster: Cluster, sqs: Any) -> None:
+def test_native_and_sqs_clients_interoperate(cluster: Cluster, sqs: Any) -> None:
     url = cluster.urls[1]
     headers = {"trace": "abc", "n": 1}
     native_request(f"{url}/produce", {"queue": "both", "body": {"a": [1]}, "headers": headers})
-    (got,) = sqs.receive_message(QueueUrl="both", MessageAttributeNames=["All"])["Messages"]
-    assert got["Body"] == '{"a": [1]}'
-    assert got["MessageAttributes"] == {
+    (received,) = sqs.receive_message(QueueUrl="both", MessageAttributeNames=["All"])["Messages"]
+    assert received["Body"] == '{"a": [1]}'
+    assert received["MessageAttributes"] == {
         "trace": {"DataType": "String", "StringValue": "abc"},
         "n": {"DataType": "Number", "StringValue": "1"},
     }
     sqs.send_message(
-        QueueUrl="both", MessageBody="plain", MessageAttributes=got["MessageAttributes"]
+        QueueUrl="both", MessageBody="plain", MessageAttributes=received["MessageAttributes"]
     )
     message = native_request(f"{url}/consume?queue=both")
     assert (message["body"], message["headers"]) == ("plain", headers)
 
 
-def test_entries_of_a_batch_fail_by_themselves(sqs: Any) -> None:
+def test_batch_entries_fail_independently(sqs: Any) -> None:
     url = sqs.create_queue(QueueName="batches")["QueueUrl"]
     sent = sqs.send_message_batch(
         QueueUrl=url,
@@ -113,20 +113,20 @@ def test_entries_of_a_batch_fail_by_themselves(sqs: Any) -> None:
     )
     assert [entry["Id"] for entry in sent["Successful"]] == ["good", "also"]
     assert [(e["Id"], e["Code"]) for e in sent["Failed"]] == [("late", "InvalidParameterValue")]
-    got = sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=10)["Messages"]
-    assert [message["Body"] for message in got] == ["a", "c"]
-    handles = [message["ReceiptHandle"] for message in got] + ["made up"]
+    received = sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=10)["Messages"]
+    assert [message["Body"] for message in received] == ["a", "c"]
+    handles = [message["ReceiptHandle"] for message in received] + ["made up"]
     entries = [{"Id": str(n), "ReceiptHandle": handle} for n, handle in enumerate(handles)]
     changed = sqs.change_message_visibility_batch(
         QueueUrl=url, Entries=[{**entry, "VisibilityTimeout": 60} for entry in entries]
     )
     deleted = sqs.delete_message_batch(QueueUrl=url, Entries=entries)
-    for done in (changed, deleted):
-        assert [entry["Id"] for entry in done["Successful"]] == ["0", "1"]
-        assert [(e["Id"], e["Code"]) for e in done["Failed"]] == [("2", "ReceiptHandleIsInvalid")]
+    for result in (changed, deleted):
+        assert [entry["Id"] for entry in result["Successful"]] == ["0", "1"]
+        assert [(e["Id"], e["Code"]) for e in result["Failed"]] == [("2", "ReceiptHandleIsInvalid")]
 
 
-def test_a_receipt_handle_counts_at_its_own_queue_only(sqs: Any) -> None:
+def test_receipt_handle_is_valid_only_for_its_queue(sqs: Any) -> None:
     own, other = (sqs.create_queue(QueueName=name)["QueueUrl"] for name in ("own", "other"))
     sqs.send_message(QueueUrl=own, MessageBody="a")
     handle = sqs.receive_message(QueueUrl=own)["Messages"][0]["ReceiptHandle"]
@@ -134,13 +134,15 @@ def test_a_receipt_handle_counts_at_its_own_queue_only(sqs: Any) -> None:
         sqs.delete_message(QueueUrl=other, ReceiptHandle=handle)
     with pytest.raises(sqs.exceptions.ReceiptHandleIsInvalid):
         sqs.change_message_visibility(QueueUrl=other, ReceiptHandle=handle, VisibilityTimeout=0)
-    done = sqs.delete_message_batch(QueueUrl=other, Entries=[{"Id": "0", "ReceiptHandle": handle}])
-    assert [entry["Code"] for entry in done["Failed"]] == ["ReceiptHandleIsInvalid"]
+    result = sqs.delete_message_batch(
+        QueueUrl=other, Entries=[{"Id": "0", "ReceiptHandle": handle}]
+    )
+    assert [entry["Code"] for entry in result["Failed"]] == ["ReceiptHandleIsInvalid"]
     sqs.change_message_visibility(QueueUrl=own, ReceiptHandle=handle, VisibilityTimeout=0)
     assert sqs.receive_message(QueueUrl=own, WaitTimeSeconds=20)["Messages"][0]["Body"] == "a"
 
 
-def test_queues_are_found_described_changed_and_deleted(nodes: list[Any]) -> None:
+def test_list_describe_configure_and_delete_queues(nodes: list[Any]) -> None:
     one, two, three = nodes
     urls = [
         one.create_queue(QueueName=f"list-{n}", Attributes={"DelaySeconds": "5"}, tags={"n": "1"})[
@@ -156,8 +158,8 @@ def test_queues_are_found_described_changed_and_deleted(nodes: list[Any]) -> Non
     three.tag_queue(QueueUrl=urls[0], Tags={"team": "a"})
     three.untag_queue(QueueUrl=urls[0], TagKeys=["n"])
     names = ["VisibilityTimeout", "DelaySeconds", "QueueArn"]
-    found = one.get_queue_attributes(QueueUrl=urls[0], AttributeNames=names)["Attributes"]
-    assert found == {
+    attributes = one.get_queue_attributes(QueueUrl=urls[0], AttributeNames=names)["Attributes"]
+    assert attributes == {
         "VisibilityTimeout": "45",
         "DelaySeconds": "5",
         "QueueArn": "arn:aws:sqs:eu-west-1:000000000000:list-0",
@@ -172,9 +174,9 @@ def test_queues_are_found_described_changed_and_deleted(nodes: list[Any]) -> Non
         one.send_message(QueueUrl=urls[0], MessageBody="undeliverable")
 
 
-def test_what_sqs_refuses_raises_what_programs_catch(sqs: Any) -> None:
+def test_invalid_requests_raise_sqs_error_codes(sqs: Any) -> None:
     url = sqs.create_queue(QueueName="strict")["QueueUrl"]
-    wrong: list[tuple[str, str, dict[str, Any]]] = [
+    cases: list[tuple[str, str, dict[str, Any]]] = [
         ("send_message", "InvalidMessageContents", {"MessageBody": "\x00"}),
         ("send_message", "InvalidParameterValue", {"MessageBody": "x", "DelaySeconds": 901}),
         ("receive_message", "InvalidParameterValue", {"MaxNumberOfMessages": 11}),
@@ -182,13 +184,13 @@ def test_what_sqs_refuses_raises_what_programs_catch(sqs: Any) -> None:
         ("get_queue_attributes", "InvalidAttributeName", {"AttributeNames": ["Colour"]}),
         ("set_queue_attributes", "InvalidAttributeValue", {"Attributes": {"DelaySeconds": "x"}}),
     ]
-    for call, code, arguments in wrong:
-        with pytest.raises(ClientError) as refused:
-            getattr(sqs, call)(QueueUrl=url, **arguments)
-        assert refused.value.response["Error"]["Code"] == code
+    for method, code, arguments in cases:
+        with pytest.raises(ClientError) as exc_info:
+            getattr(sqs, method)(QueueUrl=url, **arguments)
+        assert exc_info.value.response["Error"]["Code"] == code
 
 
-def test_a_fifo_queue_keeps_its_groups_in_order_and_repeats_nothing(nodes: list[Any]) -> None:
+def test_fifo_queue_orders_groups_and_deduplicates(nodes: list[Any]) -> None:
     one, two, three = nodes
     attributes = {"FifoQueue": "true", "ContentBasedDeduplication": str(True)}
     url = one.create_queue(QueueName="order.fifo", Attributes=attributes)["QueueUrl"]
@@ -205,16 +207,18 @@ def test_a_fifo_queue_keeps_its_groups_in_order_and_repeats_nothing(nodes: list[
     first, second, _, last = (s["SequenceNumber"] for s in sent)
     assert first < second < last
     seen = []
-    while got := two.receive_message(
+    while received := two.receive_message(
         QueueUrl=url, MaxNumberOfMessages=10, MessageSystemAttributeNames=["MessageGroupId"]
     ).get("Messages"):
-        seen += [(m["Attributes"]["MessageGroupId"], m["Body"]) for m in got]
-        entries = [{"Id": str(n), "ReceiptHandle": m["ReceiptHandle"]} for n, m in enumerate(got)]
+        seen += [(m["Attributes"]["MessageGroupId"], m["Body"]) for m in received]
+        entries = [
+            {"Id": str(n), "ReceiptHandle": m["ReceiptHandle"]} for n, m in enumerate(received)
+        ]
         three.delete_message_batch(QueueUrl=url, Entries=entries)
     assert seen == [("a", "1"), ("b", "3"), ("a", "2")]
 
 
-def test_dead_letters_keep_their_id_and_go_back(nodes: list[Any]) -> None:
+def test_dead_letters_keep_their_id_and_can_be_moved_back(nodes: list[Any]) -> None:
     one, two, three = nodes
     dead = one.create_queue(QueueName="dead")["QueueUrl"]
     policy = {"deadLetterTargetArn": arn("dead"), "maxReceiveCount": 1}
@@ -235,20 +239,20 @@ def test_dead_letters_keep_their_id_and_go_back(nodes: list[Any]) -> None:
     handle = letter["ReceiptHandle"]
     three.change_message_visibility(QueueUrl=dead, ReceiptHandle=handle, VisibilityTimeout=0)
     two.start_message_move_task(SourceArn=arn("dead"))
-    (back,) = one.receive_message(QueueUrl=source, WaitTimeSeconds=20)["Messages"]
-    assert back["Body"] == "hopeless"
+    (redriven,) = one.receive_message(QueueUrl=source, WaitTimeSeconds=20)["Messages"]
+    assert redriven["Body"] == "hopeless"
 
 
 def arn(queue: str) -> str:
     return f"arn:aws:sqs:eu-west-1:000000000000:{queue}"
 
 
-def bodies(sqs: Any, queue: str, **more: object) -> list[str]:
-    got = sqs.receive_message(QueueUrl=queue, MaxNumberOfMessages=10, **more)
-    return [message["Body"] for message in got.get("Messages", [])]
+def receive_bodies(sqs: Any, queue: str, **options: object) -> list[str]:
+    received = sqs.receive_message(QueueUrl=queue, MaxNumberOfMessages=10, **options)
+    return [message["Body"] for message in received.get("Messages", [])]
 
 
-def test_a_move_task_moves_what_was_there_at_its_start(nodes: list[Any]) -> None:
+def test_move_task_moves_only_messages_present_at_start(nodes: list[Any]) -> None:
     one, two, _ = nodes
     for name in ("parked", "elsewhere"):
         one.create_queue(QueueName=name)
@@ -268,34 +272,37 @@ def test_a_move_task_moves_what_was_there_at_its_start(nodes: list[Any]) -> None
 
     asyncio.run(until(lambda: task()["Status"] != "RUNNING"))
     assert (task()["Status"], task()["ApproximateNumberOfMessagesMoved"]) == ("COMPLETED", 2)
-    assert (bodies(two, "elsewhere"), bodies(two, "parked")) == (["a", "b"], ["later"])
+    assert (receive_bodies(two, "elsewhere"), receive_bodies(two, "parked")) == (
+        ["a", "b"],
+        ["later"],
+    )
 
 
-def test_a_queue_without_a_visibility_timeout_hides_nothing(nodes: list[Any]) -> None:
+def test_zero_visibility_timeout_keeps_message_visible(nodes: list[Any]) -> None:
     nodes[0].create_queue(QueueName="seen", Attributes={"VisibilityTimeout": "0"})
     nodes[0].send_message(QueueUrl="seen", MessageBody="a")
-    assert [bodies(node, "seen") for node in nodes * 3] == [["a"]] * 9
+    assert [receive_bodies(node, "seen") for node in nodes * 3] == [["a"]] * 9
 
 
-def test_only_the_latest_receipt_handle_deletes(sqs: Any) -> None:
+def test_only_latest_receipt_handle_deletes(sqs: Any) -> None:
     url = sqs.create_queue(QueueName="receipts")["QueueUrl"]
     sqs.send_message(QueueUrl=url, MessageBody="a")
     (old,) = sqs.receive_message(QueueUrl=url, VisibilityTimeout=0)["Messages"]
     (new,) = sqs.receive_message(QueueUrl=url, VisibilityTimeout=600)["Messages"]
-    for message, left in ((old, "1"), (new, "0"), (new, "0")):
+    for message, remaining in ((old, "1"), (new, "0"), (new, "0")):
         sqs.delete_message(QueueUrl=url, ReceiptHandle=message["ReceiptHandle"])
-        found = sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
-        assert found["ApproximateNumberOfMessagesNotVisible"] == left
+        attributes = sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
+        assert attributes["ApproximateNumberOfMessagesNotVisible"] == remaining
 
 
-def test_lists_that_sqs_requires_are_there_when_empty(sqs: Any) -> None:
+def test_required_lists_are_present_when_empty(sqs: Any) -> None:
     url = sqs.create_queue(QueueName="empty")["QueueUrl"]
     sent = sqs.send_message_batch(QueueUrl=url, Entries=[{"Id": "a", "MessageBody": "\x00"}])
     assert sent["Successful"] == []
     assert sqs.list_dead_letter_source_queues(QueueUrl=url)["queueUrls"] == []
 
 
-def test_a_full_queue_throttles_its_senders(cluster: Cluster) -> None:
+def test_full_queue_throttles_senders(cluster: Cluster) -> None:
     sqs = sqs_client(cluster.urls[0], config=Config(retries={"total_max_attempts": 1}))
     native_request(f"{cluster.urls[0]}/queues/full", {"max_length": 1}, "PUT")
     sqs.send_message(QueueUrl="full", MessageBody="a")
@@ -303,27 +310,29 @@ def test_a_full_queue_throttles_its_senders(cluster: Cluster) -> None:
         sqs.send_message(QueueUrl="full", MessageBody="b")
 
 
-def test_creating_a_queue_that_curl_has_filled_ends_no_message(cluster: Cluster, sqs: Any) -> None:
+def test_create_queue_adds_no_retention_to_existing_native_queue(
+    cluster: Cluster, sqs: Any
+) -> None:
     native_request(f"{cluster.urls[0]}/produce", {"queue": "older", "body": 1})
     sqs.create_queue(QueueName="older", Attributes={"VisibilityTimeout": "5"})
     settings = native_request(f"{cluster.urls[0]}/queues/older")["settings"]
     assert (settings["visibility_ms"], settings["retention_ms"]) == (5000, None)
 
 
-def test_the_query_protocol_answers_xml_whatever_curl_has_sent(cluster: Cluster) -> None:
+def test_query_protocol_returns_valid_xml_for_any_native_message(cluster: Cluster) -> None:
     url = cluster.urls[2]
     headers = {"a": "no base64!", "AWS.DataType.a": "Binary"}
     native_request(f"{url}/produce", {"queue": "xml", "body": "<&\r\x00", "headers": headers})
     form = b"Action=ReceiveMessage&MessageAttributeName.1=All"
-    with urlopen(f"{url}/000000000000/xml", form, timeout=20) as answer:  # noqa: S310
-        found = ElementTree.parse(answer)  # noqa: S314
-    assert found.findtext(".//{*}Body") == "<&\r\ufffd"
-    assert found.findtext(".//{*}StringValue") == "no base64!"
+    with urlopen(f"{url}/000000000000/xml", form, timeout=20) as response:  # noqa: S310
+        document = ElementTree.parse(response)  # noqa: S314
+    assert document.findtext(".//{*}Body") == "<&\r\ufffd"
+    assert document.findtext(".//{*}StringValue") == "no base64!"
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Celery does not support Windows")
-def test_celery_works_with_the_queue_as_its_broker(cluster: Cluster, tmp_path: Path) -> None:
-    program = WORKER.format(key=KEY, address=cluster.views[0].bind())
+def test_celery_uses_queue_as_broker(cluster: Cluster, tmp_path: Path) -> None:
+    program = CELERY_WORKER.format(key=KEY, address=cluster.views[0].bind())
     (tmp_path / "worker.py").write_text(program, "utf-8")
     done = tmp_path / "done"
     with (tmp_path / "log").open("w") as log:

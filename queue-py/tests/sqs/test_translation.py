@@ -51,18 +51,16 @@ LONG = "Number.java.lang.Long"
         ),
     ],
 )
-def test_attributes_have_the_digest_that_sdks_verify(
-    values: dict[str, AttributeValue], md5: str
-) -> None:
+def test_attribute_digest_matches_sqs(values: dict[str, AttributeValue], md5: str) -> None:
     assert digest(values) == md5
 
 
-def test_what_identifies_a_message_of_a_fifo_queue() -> None:
+def test_fifo_deduplication_id_depends_on_scope() -> None:
     def dedupe_id(queue_wide: bool, **fields: Any) -> str | None:
         scope = "queue" if queue_wide else "messageGroup"
-        kept = {"ContentBasedDeduplication": "true", "DeduplicationScope": scope}
-        traits = queue_options("q.fifo", Settings(sqs=kept))
-        return prepare_message(SendMessage(MessageBody="a", **fields), traits).message.dedupe_id
+        sqs_settings = {"ContentBasedDeduplication": "true", "DeduplicationScope": scope}
+        options = queue_options("q.fifo", Settings(sqs=sqs_settings))
+        return prepare_message(SendMessage(MessageBody="a", **fields), options).message.dedupe_id
 
     by_content = dedupe_id(True, MessageGroupId="g")
     assert dedupe_id(True, MessageGroupId="h") == by_content
@@ -86,36 +84,38 @@ def test_what_identifies_a_message_of_a_fifo_queue() -> None:
         AttributeValue("String", ""),
     ],
 )
-def test_a_value_that_sqs_does_not_have_is_refused(value: AttributeValue) -> None:
+def test_invalid_attribute_value_is_rejected(value: AttributeValue) -> None:
     with pytest.raises(SqsError):
         prepare_message(
             SendMessage(MessageBody="a", MessageAttributes={"n": value}), QueueOptions()
         )
 
 
-def test_a_number_among_the_headers_keeps_its_digits() -> None:
+def test_numeric_header_keeps_its_digits() -> None:
     [stored] = decode_deliveries(
         b'{"messages":[{"id":"i","body":1,"headers":{"n":12345678901234567.89},"attempt":1,'
         b'"queue":"q","receipt":"1.1","enqueued_at":"2026-01-01T00:00:00Z"}]}'
     ).messages
-    found = to_sqs_message(
+    message_attributes = to_sqs_message(
         stored, "", QueueOptions(), AttributeSelection((), ["All"]), ""
     ).MessageAttributes
-    assert found == {"n": {"StringValue": "12345678901234567.89", "DataType": "Number"}}
+    assert message_attributes == {
+        "n": {"StringValue": "12345678901234567.89", "DataType": "Number"}
+    }
 
 
-def test_a_binary_attribute_counts_by_its_own_bytes() -> None:
-    sent = SendMessage(
+def test_binary_attribute_size_is_measured_decoded() -> None:
+    params = SendMessage(
         MessageBody="é", MessageAttributes={"n": AttributeValue("Binary", None, "AAAAAA==")}
     )
     size = 2 + len("nBinary") + 4
-    prepare_message(sent, QueueOptions(max_bytes=size))
+    prepare_message(params, QueueOptions(max_bytes=size))
     with pytest.raises(SqsError, match="shorter"):
-        prepare_message(sent, QueueOptions(max_bytes=size - 1))
+        prepare_message(params, QueueOptions(max_bytes=size - 1))
 
 
 @pytest.mark.parametrize("name", ["DelaySeconds", "Policy"])
-def test_no_attribute_of_a_queue_is_endless(name: str) -> None:
+def test_queue_attribute_length_is_limited(name: str) -> None:
     with pytest.raises(SqsError, match=name):
         attributes.validate("q", {name: "1" * 30_000})
 
@@ -131,40 +131,40 @@ def signed(secret: str, body: bytes, path: str = "/", *, with_action: bool = Tru
     return Request("POST", path, {}, body, "", headers, "", lambda *_: None)
 
 
-def test_only_who_has_the_secret_and_the_right_gets_in() -> None:
-    holder = Token("shop", "write", access_key="AKID", secret_key="s/+")
-    tokens = Tokens("queue", {}, {"AKID": holder})
+def test_request_needs_valid_signature_and_permission() -> None:
+    access_key = Token("shop", "write", access_key="AKID", secret_key="s/+")
+    tokens = Tokens("queue", {}, {"AKID": access_key})
     for path in ("/", "/000000000000/a%20b.fifo"):
         signatures.authorize(tokens, signed("s/+", b"{}", path), "write")
-    changed = signed("s/+", b"{}")
-    changed.body = b"{ }"
-    nobody = signed("s/+", b"{}")
-    nobody.headers = {}
-    late = signed("s/+", b"{}")
-    late.headers = CIMultiDict({**late.headers, "X-Amz-Date": "20200101T000000Z"})
-    for call, right, code in (
+    tampered = signed("s/+", b"{}")
+    tampered.body = b"{ }"
+    unsigned = signed("s/+", b"{}")
+    unsigned.headers = {}
+    expired = signed("s/+", b"{}")
+    expired.headers = CIMultiDict({**expired.headers, "X-Amz-Date": "20200101T000000Z"})
+    for http_request, permission, code in (
         (signed("other", b"{}"), "write", "SignatureDoesNotMatch"),
-        (changed, "write", "SignatureDoesNotMatch"),
-        (late, "write", "SignatureDoesNotMatch"),
+        (tampered, "write", "SignatureDoesNotMatch"),
+        (expired, "write", "SignatureDoesNotMatch"),
         (signed("s/+", b"{}", with_action=False), "write", "IncompleteSignature"),
-        (nobody, "read", "MissingAuthenticationToken"),
+        (unsigned, "read", "MissingAuthenticationToken"),
         (signed("s/+", b"{}"), "admin", "AccessDenied"),
     ):
-        with pytest.raises(SqsError) as refused:
-            signatures.authorize(tokens, call, right)  # type: ignore[arg-type]
-        assert refused.value.code == code
+        with pytest.raises(SqsError) as exc_info:
+            signatures.authorize(tokens, http_request, permission)  # type: ignore[arg-type]
+        assert exc_info.value.code == code
 
 
-def test_a_good_signature_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_valid_signature_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     tokens = Tokens("queue", {}, {"AKID": Token("shop", "read", "", "AKID", "s")})
-    call = signed("s", b"{}")
-    signatures.authorize(tokens, call, "read")
+    http_request = signed("s", b"{}")
+    signatures.authorize(tokens, http_request, "read")
     monkeypatch.setattr(signatures, "time", lambda: time() + 16 * 60)
     with pytest.raises(SqsError, match="expired"):
-        signatures.authorize(tokens, call, "read")
+        signatures.authorize(tokens, http_request, "read")
 
 
-def test_a_form_says_what_json_says() -> None:
+def test_form_is_converted_to_json_parameters() -> None:
     form = query_protocol.read_form(
         b"Action=SendMessage&Attribute.2.Name=b&Attribute.2.Value=2&Attribute.1.Name=a"
         b"&Attribute.1.Value=1&TagKey.1=x&TagKey.2=y%26&AttributeNames="
