@@ -19,16 +19,16 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-for folder in (HERE.parent, HERE.parents[1]):
-    if str(folder) not in sys.path:
-        sys.path.insert(0, str(folder))
+for directory in (HERE.parent, HERE.parents[1]):
+    if str(directory) not in sys.path:
+        sys.path.insert(0, str(directory))
 
 from queue_support.scenarios.steps import STEPS, ScenarioError, Steps  # noqa: E402 - Needs the path above.
 
 
-def play(scenario: dict[str, Any], cluster_of: Callable[[Any], Steps] = Steps) -> str | None:
+def play(scenario: dict[str, Any], cluster_factory: Callable[[Any], Steps] = Steps) -> str | None:
     """Run a scenario. Return None if it passed, or `at step N: reason`, counting from 1."""
-    cluster = cluster_of(scenario.get("config", {}))
+    cluster = cluster_factory(scenario.get("config", {}))
     for number, step in enumerate(scenario["steps"], 1):
         name, *arguments = step
         if name not in STEPS:
@@ -59,7 +59,7 @@ def show(argv: Sequence[str]) -> int:
 
 def main(argv: Sequence[str]) -> int:
     """Run the command line and return the exit code."""
-    if any(word.startswith("-") for word in argv):
+    if any(argument.startswith("-") for argument in argv):
         return show(argv)
     passed = failed = 0
     for path in files(argv or [str(Path(__file__).parent)]):

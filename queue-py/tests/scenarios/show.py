@@ -8,7 +8,7 @@ from typing import Any
 
 from message_queue.core.messages import Frame, leader_of
 from message_queue.core.replication import Effects
-from queue_support.scenarios.cluster import P
+from queue_support.scenarios.cluster import PARTITION
 from queue_support.scenarios.steps import Steps
 from testkit.sim.loading import load
 from testkit.visualize import Box, Identity, Message, Recording, Row
@@ -44,12 +44,12 @@ EVENTS = {
 }
 
 
-def name(position: int) -> str:
+def node_name(position: int) -> str:
     return f"node{chr(ord('A') + position)}" if 0 <= position < 26 else f"node{position}"
 
 
-def shown(a: int, b: int, frame: Frame) -> Message:
-    return view.message(name(a), name(b), frame)
+def describe_frame(a: int, b: int, frame: Frame) -> Message:
+    return view.message(node_name(a), node_name(b), frame)
 
 
 class RecordedSteps(Steps):
@@ -57,7 +57,7 @@ class RecordedSteps(Steps):
 
     def __init__(self, config: dict[str, Any], recording: Recording) -> None:
         self.recording = recording
-        self.told: dict[str, str] = {}
+        self.reported: dict[str, str] = {}
         self.batch_of: dict[str, str] = {}  # A batch's outcome is stored under its first message.
         super().__init__(config)
         self.frame("the nodes start")
@@ -65,8 +65,8 @@ class RecordedSteps(Steps):
     def step(self, verb: str, *arguments: Any) -> None:
         super().step(verb, *arguments)
         if verb in EVENTS:
-            nodes = [name(each) for each in arguments if isinstance(each, int)]
-            texts = ", ".join(repr(each) for each in arguments if isinstance(each, str))
+            nodes = [node_name(item) for item in arguments if isinstance(item, int)]
+            texts = ", ".join(repr(item) for item in arguments if isinstance(item, str))
             self.frame(EVENTS[verb].format(*nodes, texts=texts))
 
     def say(self, caption: str) -> None:
@@ -78,31 +78,31 @@ class RecordedSteps(Steps):
 
     def tick(self, i: int) -> None:
         super().tick(i)
-        self.frame(f"time passes at {name(i)}", minor=True)
+        self.frame(f"time passes at {node_name(i)}", minor=True)
 
-    def run(self, i: int, fx: Effects) -> None:
-        for to, message in fx.send:
+    def run(self, i: int, effects: Effects) -> None:
+        for to, message in effects.send:
             if (i, to) in self.cuts or self.nodes[to].core is None:
-                self.recording.lost(object(), shown(i, to, Frame(i, 0, (message,))))
-        super().run(i, fx)
+                self.recording.lost(object(), describe_frame(i, to, Frame(i, 0, (message,))))
+        super().run(i, effects)
 
     def _arrive(self, a: int, b: int, frame: Frame) -> None:
-        self.recording.arrived(Identity(frame), shown(a, b, frame))
+        self.recording.arrived(Identity(frame), describe_frame(a, b, frame))
         try:
             super()._arrive(a, b, frame)
         finally:
-            self.frame(str(shown(a, b, frame)), minor=True)
+            self.frame(str(describe_frame(a, b, frame)), minor=True)
 
     def frame(self, event: str, *, minor: bool = False) -> None:
-        for what, outcome in self.outcome.items():
-            if self.told.get(what) != outcome:
-                self.recording.note(f"the response to {what!r}: {outcome}")
-        self.told = dict(self.outcome)
+        for operation, outcome in self.outcome.items():
+            if self.reported.get(operation) != outcome:
+                self.recording.note(f"the response to {operation!r}: {outcome}")
+        self.reported = dict(self.outcome)
         self.recording.in_flight(
             {
-                Identity(each): shown(a, b, each)
+                Identity(item): describe_frame(a, b, item)
                 for (a, b), link in self.links.items()
-                for each in link
+                for item in link
             }
         )
         self.recording.frame(event, self.rows(), self.clock(), minor=minor)
@@ -117,10 +117,12 @@ class RecordedSteps(Steps):
         rows: dict[str, Row] = {}
         for i, node in enumerate(self.nodes):
             state = self._state(i)
-            row = rows[name(i)] = {
-                "state": "down" if node.core is None else (view.role(node.core, P, self.now_ms),),
+            row = rows[node_name(i)] = {
+                "state": "down"
+                if node.core is None
+                else (view.role(node.core, PARTITION, self.now_ms),),
                 "epoch": str(state.current_epoch),
-                "owner": name(leader_of(state.sealed)) if state.sealed else "-",
+                "owner": node_name(leader_of(state.sealed)) if state.sealed else "-",
                 "messages": tuple(
                     Box(
                         text,
@@ -131,9 +133,9 @@ class RecordedSteps(Steps):
                 ),
             }
             if self.ring:
-                row["replicas"] = " ".join(map(name, sorted(state.replicas)))
+                row["replicas"] = " ".join(map(node_name, sorted(state.replicas)))
             if cut := [b for a, b in sorted(self.cuts) if a == i]:
-                row["cannot reach"] = " ".join(map(name, cut))
+                row["cannot reach"] = " ".join(map(node_name, cut))
         return rows
 
 

@@ -6,25 +6,25 @@ from pathlib import Path
 
 import pytest
 
-from queue_support.sim.client_world import World, play
+from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim
 HOUR_S = 3600
 
 
 @pytest.mark.parametrize("founders", [1, 3])
-@pytest.mark.parametrize("power", [False, True])
-def test_lifetimes_delays_and_retention_go_on_while_everything_is_stopped(
-    tmp_path: Path, founders: int, power: bool
+@pytest.mark.parametrize("power_failure", [False, True])
+def test_time_passes_while_cluster_is_stopped(
+    tmp_path: Path, founders: int, power_failure: bool
 ) -> None:
-    async def what(world: World) -> None:
+    async def scenario(world: World) -> None:
         async def produce(body: str, **fields: int | str) -> dict[str, object]:
             message = {"queue": "q", "body": body, **fields}
-            found: dict[str, object] = await world.ask("POST", "/produce", message)
-            return found
+            response: dict[str, object] = await world.request("POST", "/produce", message)
+            return response
 
-        await world.ask("PUT", "/queues/kept", {"retention_ms": 3 * HOUR_S * 1000})
-        await world.ask("POST", "/produce", {"queue": "kept", "body": 1})
+        await world.request("PUT", "/queues/kept", {"retention_ms": 3 * HOUR_S * 1000})
+        await world.request("POST", "/produce", {"queue": "kept", "body": 1})
         await produce("ended", ttl_ms=2 * HOUR_S * 1000)
         await produce("alive", ttl_ms=9 * HOUR_S * 1000)
         await produce("due", delay_ms=2 * HOUR_S * 1000)
@@ -32,19 +32,19 @@ def test_lifetimes_delays_and_retention_go_on_while_everything_is_stopped(
         first = await produce("once", dedupe_id="id")
         await world.sleep(1.5)
         for machine in world.machines:
-            if power:
+            if power_failure:
                 machine.kill(power=True)
             else:
                 await world.stop(machine)
         await world.sleep(4 * HOUR_S)
         for machine in world.machines:
             machine.start()
-        again = await produce("once", dedupe_id="id")
-        assert again == {**first, "duplicate": True}, (
+        retry = await produce("once", dedupe_id="id")
+        assert retry == {**first, "duplicate": True}, (
             "the client could not retry during the downtime"
         )
-        assert [m["body"] for m in await world.all_ready("q")] == ["alive", "due", "once"]
-        assert (await world.ask("GET", "/queues/q"))["delayed"] == 1
-        assert await world.all_ready("kept") == []
+        assert [m["body"] for m in await world.consume_all("q")] == ["alive", "due", "once"]
+        assert (await world.request("GET", "/queues/q"))["delayed"] == 1
+        assert await world.consume_all("kept") == []
 
-    play(3, tmp_path, what, founders=founders)
+    simulate(3, tmp_path, scenario, founders=founders)

@@ -11,108 +11,118 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from message_queue.node.partition_leader import PartitionLeader
-from queue_support.sim.client_world import World, play
+from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim
-PARENT = "00-" + "a1" * 16 + "-" + "b2" * 8 + "-01"
-ODD = 'a "b"\n\\é'
+TRACEPARENT = "00-" + "a1" * 16 + "-" + "b2" * 8 + "-01"
+SPECIAL_NAME = 'a "b"\n\\é'
 
 
-def test_the_deepest_queues_have_depth_and_age_among_the_metrics(
+def test_deepest_queues_have_depth_and_age_metrics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.node.service.MAX_QUEUES_IN_METRICS", 2)
 
-    async def what(world: World) -> str:
-        for queue, count in (("small", 1), ("jobs", 5), (ODD, 3)):
+    async def scenario(world: World) -> str:
+        for queue, count in (("small", 1), ("jobs", 5), (SPECIAL_NAME, 3)):
             await world.produce(queue, count)
-        await world.ask("POST", "/produce", {"queue": "jobs", "body": 1, "delay_ms": 60_000})
-        await world.ask("GET", "/consume?queue=jobs&max=2")
+        await world.request("POST", "/produce", {"queue": "jobs", "body": 1, "delay_ms": 60_000})
+        await world.request("GET", "/consume?queue=jobs&max=2")
         await world.sleep(3)
         url = f"http://{world.machines[0].addr}/metrics?format=prometheus"
-        async with aiohttp.request("GET", url) as answer:
-            return await answer.text()
+        async with aiohttp.request("GET", url) as response:
+            return await response.text()
 
-    families = text_string_to_metric_families(play(1, tmp_path, what))
-    found = {f.name: {tuple(s.labels.values()): s.value for s in f.samples} for f in families}
-    assert found["queue_depth"] == {
+    families = text_string_to_metric_families(simulate(1, tmp_path, scenario))
+    samples = {f.name: {tuple(s.labels.values()): s.value for s in f.samples} for f in families}
+    assert samples["queue_depth"] == {
         ("jobs", "ready"): 3,
         ("jobs", "in_flight"): 2,
         ("jobs", "delayed"): 1,
-        (ODD, "ready"): 3,
-        (ODD, "in_flight"): 0,
-        (ODD, "delayed"): 0,
+        (SPECIAL_NAME, "ready"): 3,
+        (SPECIAL_NAME, "in_flight"): 0,
+        (SPECIAL_NAME, "delayed"): 0,
     }
-    assert found["queue_oldest_age_seconds"] == pytest.approx({("jobs",): 3, (ODD,): 3}, abs=0.9)
-    assert found["queue_queues_led"] == {(): 3}
+    assert samples["queue_oldest_age_seconds"] == pytest.approx(
+        {("jobs",): 3, (SPECIAL_NAME,): 3}, abs=0.9
+    )
+    assert samples["queue_queues_led"] == {(): 3}
 
 
-def test_queues_are_listed_in_pages_and_a_few_in_each_turn_of_the_loop(
+def test_queue_listing_is_paged_and_yields_to_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.node.step_scheduler.CHUNK_SIZE", 2)
-    names = [ODD, *"bcdefghijk", "k.dead"]
-    looked_at: Counter[object] = Counter()
-    figures = PartitionLeader.queue_stats
+    names = [SPECIAL_NAME, *"bcdefghijk", "k.dead"]
+    calls_per_iteration: Counter[object] = Counter()
+    queue_stats = PartitionLeader.queue_stats
 
-    async def what(world: World) -> None:
+    async def scenario(world: World) -> None:
         def counted(leader: PartitionLeader, queue: str) -> dict[str, object]:
-            looked_at[leader.node, world.loop.iterations] += 1
-            return figures(leader, queue)
+            calls_per_iteration[leader.node, world.loop.iterations] += 1
+            return queue_stats(leader, queue)
 
         for name in names:
             await world.produce(name, 1)
         await world.sleep(4)  # Wait for leadership to settle.
         monkeypatch.setattr(PartitionLeader, "queue_stats", counted)
-        whole = await world.ask("GET", "/queues")
-        assert [q["queue"] for q in whole.pop("queues")] == names
-        assert whole == {"complete": True}
-        pages = [await world.ask("GET", "/queues?most=1")]
+        listing = await world.request("GET", "/queues")
+        assert [q["queue"] for q in listing.pop("queues")] == names
+        assert listing == {"complete": True}
+        pages = [await world.request("GET", "/queues?most=1")]
         while "next" in pages[-1]:
-            pages.append(await world.ask("GET", f"/queues?most=5&after={quote(pages[-1]['next'])}"))
+            pages.append(
+                await world.request("GET", f"/queues?most=5&after={quote(pages[-1]['next'])}")
+            )
         listed = [[q["queue"] for q in page["queues"]] for page in pages]
         assert listed == [names[:1], names[1:6], names[6:11], names[11:]]
         assert pages[2]["queues"][-1]["dead"] == 1, "its dead letters are on the next page"
 
-    play(1, tmp_path, what, founders=3)
-    assert max(looked_at.values()) == 2
+    simulate(1, tmp_path, scenario, founders=3)
+    assert max(calls_per_iteration.values()) == 2
 
 
-def test_the_trace_context_of_a_produce_reaches_the_consumer(tmp_path: Path) -> None:
-    parent, both = {"traceparent": PARENT}, {"traceparent": PARENT, "tracestate": "a=1,b=2"}
+def test_trace_context_reaches_the_consumer(tmp_path: Path) -> None:
+    parent, both = (
+        {"traceparent": TRACEPARENT},
+        {"traceparent": TRACEPARENT, "tracestate": "a=1,b=2"},
+    )
     cases: list[tuple[dict[str, str], dict[str, str]]] = [
         (both, both),
-        ({"Traceparent": PARENT, "X-Unusual": "so that aiohttp reads it"}, parent),
+        ({"Traceparent": TRACEPARENT, "X-Unusual": "so that aiohttp reads it"}, parent),
         (parent | {"tracestate": "a=" + "1" * 600}, parent),
-        ({"traceparent": PARENT.replace("a1", "00")}, {}),
+        ({"traceparent": TRACEPARENT.replace("a1", "00")}, {}),
         ({"traceparent": '"}', "tracestate": "a=1"}, {}),
     ]
-    own = [{}, {"kind": 1}, {"traceparent": "its own"}]
+    message_headers = [{}, {"kind": 1}, {"traceparent": "its own"}]
 
-    async def what(world: World) -> None:
-        await world.ask("PUT", "/queues/q", {})
+    async def scenario(world: World) -> None:
+        await world.request("PUT", "/queues/q", {})
         url = f"http://{world.machines[0].addr}/produce"
-        body = {"queue": "q", "messages": [{"body": 1, "headers": its} for its in own]}
-        for sent, passed in cases:
-            async with aiohttp.request("POST", url, json=body, headers=sent) as answer:
-                assert answer.status == 201
-            seen = [message["headers"] for message in await world.all_ready("q")]
-            assert seen == [passed, passed | {"kind": 1}, own[2]]
+        body = {
+            "queue": "q",
+            "messages": [{"body": 1, "headers": headers} for headers in message_headers],
+        }
+        for sent, expected in cases:
+            async with aiohttp.request("POST", url, json=body, headers=sent) as response:
+                assert response.status == 201
+            seen = [message["headers"] for message in await world.consume_all("q")]
+            assert seen == [expected, expected | {"kind": 1}, message_headers[2]]
 
-    play(1, tmp_path, what)
+    simulate(1, tmp_path, scenario)
 
 
-def test_a_node_without_a_quorum_names_those_that_are_missing(tmp_path: Path) -> None:
-    async def what(world: World) -> None:
+def test_no_quorum_error_names_unreachable_nodes(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
         await world.produce("jobs", 1)
-        left, *gone = world.machines
-        for machine in gone:
+        survivor, *stopped = world.machines
+        for machine in stopped:
             await world.stop(machine)
         await world.sleep(4)
         for path, field in (("/consume?queue=jobs", "detail"), ("/readyz", "reason")):
-            async with aiohttp.request("GET", f"http://{left.addr}{path}") as answer:
-                assert answer.status == 503
-                told = (await answer.json())[field]
-            assert told.endswith(f"link to {gone[0].addr}, {gone[1].addr}")
+            async with aiohttp.request("GET", f"http://{survivor.addr}{path}") as response:
+                assert response.status == 503
+                text = (await response.json())[field]
+            assert text.endswith(f"link to {stopped[0].addr}, {stopped[1].addr}")
 
-    play(1, tmp_path, what, founders=3)
+    simulate(1, tmp_path, scenario, founders=3)

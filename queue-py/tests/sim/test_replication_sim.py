@@ -17,13 +17,13 @@ from testkit.sim import run, run_many, seeds
 pytestmark = pytest.mark.sim
 
 
-def test_a_calm_cluster_elects_one_owner_each_and_loses_nothing() -> None:
+def test_calm_cluster_loses_nothing() -> None:
     coverage = run_many(CALM, seeds(2))
     coverage.require("acked", 50)
     assert coverage["in_doubt"] == coverage["clean_in_doubt"] == 0
 
 
-def test_crashes_pauses_and_cuts_lose_nothing_and_bring_nothing_back() -> None:
+def test_faults_lose_no_message_and_undo_no_ack() -> None:
     coverage = run_many(FAULTS, seeds(24))
     for name, times in {
         "owner_elected": 150,
@@ -43,14 +43,14 @@ def test_crashes_pauses_and_cuts_lose_nothing_and_bring_nothing_back() -> None:
         coverage.require(name, times * len(seeds(24)) // 120)
 
 
-def test_a_lost_disk_counts_again_only_after_copying() -> None:
+def test_wiped_node_counts_only_after_copying() -> None:
     coverage = run_many(WIPES, seeds(16))
     coverage.require("fault_wipe", len(seeds(16)) // 4)
     coverage.require("disk_lost", 1)
     coverage.require("fault_stop", 1)
 
 
-def test_five_replicas_survive_two_that_are_away() -> None:
+def test_five_replicas_survive_two_failures() -> None:
     run_many(FIVE, seeds(6)).require("owner_elected", 6)
 
 
@@ -60,12 +60,12 @@ def test_damaged_records_are_withdrawn_and_fetched_again() -> None:
     coverage.require("copied", 4)
 
 
-def test_a_seed_replays_to_the_same_end() -> None:
+def test_same_seed_gives_same_run() -> None:
     first = run(FAULTS, 3, fingerprint=True)
     assert run(FAULTS, 3, fingerprint=True).fingerprint == first.fingerprint
 
 
-def test_the_delivery_machine_on_top_delivers_everything_and_nothing_twice_acked() -> None:
+def test_delivery_machine_under_faults() -> None:
     coverage = run_many(DELIVERY, seeds(12))
     for name, times in {
         "acked": 200,
@@ -78,13 +78,13 @@ def test_the_delivery_machine_on_top_delivers_everything_and_nothing_twice_acked
         coverage.require(name, times * len(seeds(12)) // 12)
 
 
-def test_nodes_come_and_go_while_it_serves() -> None:
+def test_nodes_join_and_leave_while_serving() -> None:
     coverage = run_many(CALM_MOVES, seeds(2))
     for name, times in {"join_finished": 2, "leave_finished": 1, "dismissed": 3}.items():
         coverage.require(name, times * len(seeds(2)))
 
 
-def test_a_changing_ring_loses_nothing_whoever_fails_in_the_middle() -> None:
+def test_ring_changes_under_faults_lose_nothing() -> None:
     coverage = run_many(MOVES, seeds(6))
     for name, times in {
         "join_finished": 200,
@@ -102,16 +102,21 @@ def test_a_changing_ring_loses_nothing_whoever_fails_in_the_middle() -> None:
         coverage.require(name, times * len(seeds(6)) // 140)
 
 
-def test_a_changing_ring_survives_a_lost_disk() -> None:
+def test_ring_changes_survive_a_lost_disk() -> None:
     coverage = run_many(MOVES_WIPES, seeds(4))
     coverage.require("fault_wipe", len(seeds(4)) // 3)
     coverage.require("join_finished", len(seeds(4)))
 
 
-def test_a_fault_in_the_middle_of_any_phase_of_a_change_loses_nothing() -> None:
+def test_fault_in_any_phase_of_ring_change_loses_nothing() -> None:
     coverage = run_many(PHASED, seeds(8))
     for name in ("join_finished", "leave_finished", "leaver_erased", "machine_reused"):
         coverage.require(name, len(seeds(8)) // 3)
     if len(seeds(8)) >= 100:
-        missed = [(kind, at) for kind in KINDS for at in PHASES if not coverage[f"{kind}_in_{at}"]]
+        missed = [
+            (kind, phase)
+            for kind in KINDS
+            for phase in PHASES
+            if not coverage[f"{kind}_in_{phase}"]
+        ]
         assert len(missed) < 8, f"no fault of these kinds in these phases: {missed}"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import message_queue
-from queue_support.sim.client_world import World, play
+from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim
 PACKAGE = Path(message_queue.__file__).parent
@@ -23,41 +23,43 @@ Calls = list[tuple[str, str]]
 @pytest.fixture(scope="module")
 def calls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Calls]]:
     """Trace the calls on all three nodes while each request is sent through random nodes."""
-    found: dict[str, list[Calls]] = {}
-    own = {str(path): path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py")}
+    traces: dict[str, list[Calls]] = {}
+    package_files = {
+        str(path): path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py")
+    }
 
-    async def what(world: World) -> None:
+    async def scenario(world: World) -> None:
         async def traced(title: str, method: str, path: str, body: object = None) -> Any:
-            def note(frame: FrameType, event: str, _: object) -> None:
-                if event == "call" and (file := own.get(frame.f_code.co_filename)):
-                    found[title][-1].append((file, frame.f_code.co_qualname))
+            def record_call(frame: FrameType, event: str, _: object) -> None:
+                if event == "call" and (file := package_files.get(frame.f_code.co_filename)):
+                    traces[title][-1].append((file, frame.f_code.co_qualname))
 
-            found.setdefault(title, []).append([])
-            before = sys.getprofile()
-            sys.setprofile(note)
+            traces.setdefault(title, []).append([])
+            previous_profiler = sys.getprofile()
+            sys.setprofile(record_call)
             try:
-                return await world.ask(method, path, body)
+                return await world.request(method, path, body)
             finally:
-                sys.setprofile(before)
+                sys.setprofile(previous_profiler)
 
-        await world.ask("PUT", "/queues/q", {})
+        await world.request("PUT", "/queues/q", {})
         await world.sleep(4)  # Wait for leadership to settle.
         for _ in range(12):
             await traced("A produce", "POST", "/produce", {"queue": "q", "body": 1})
             message = await traced("A consume", "GET", "/consume?queue=q")
             await traced("An ack", "POST", "/ack", {"message_id": message["id"]})
 
-    play(1, tmp_path_factory.mktemp("paths"), what, founders=3)
-    return found
+    simulate(1, tmp_path_factory.mktemp("paths"), scenario, founders=3)
+    return traces
 
 
 @pytest.mark.parametrize("title", ["A produce", "A consume", "An ack"])
-def test_the_functions_of_a_list_are_called_in_its_order(
+def test_documented_functions_are_called_in_order(
     calls: dict[str, list[Calls]], title: str
 ) -> None:
     section = DESIGN.partition(f"### {title}\n")[2].partition("\n#")[0]
-    shown = re.findall(r"^\d+\. `(\S+)` `(\S+)` ", section, re.MULTILINE)
-    assert len(shown) == len(section.strip().splitlines()) > 0
+    documented = re.findall(r"^\d+\. `(\S+)` `(\S+)` ", section, re.MULTILINE)
+    assert len(documented) == len(section.strip().splitlines()) > 0
     for request in calls[title]:
-        rest = iter(request)
-        assert [step for step in shown if step not in rest] == []
+        remaining = iter(request)
+        assert [step for step in documented if step not in remaining] == []

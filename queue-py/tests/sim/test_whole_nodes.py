@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from queue_support.sim.full_node_workload import play
+from queue_support.sim.full_node_workload import simulate
 from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.sim.coverage import Coverage
 
@@ -22,14 +22,14 @@ pytestmark = [
 ]
 
 SEEDS = int(os.environ.get("WHOLE_SEEDS", "1"))
-FIRST = int(os.environ.get("SIM_SEED_FROM", "7"))
+FIRST_SEED = int(os.environ.get("SIM_SEED_FROM", "7"))
 SECONDS = float(os.environ.get("WHOLE_SECONDS", "4"))
 
 
-def test_whole_nodes_lose_and_double_nothing_and_keep_the_order_of_streams(tmp_path: Path) -> None:
+def test_nodes_lose_nothing_and_keep_stream_order(tmp_path: Path) -> None:
     total = Coverage()
-    for seed in range(FIRST, FIRST + SEEDS):
-        total.update(play(seed, tmp_path / str(seed), SECONDS, moves=seed % 2 == 0))
+    for seed in range(FIRST_SEED, FIRST_SEED + SEEDS):
+        total.update(simulate(seed, tmp_path / str(seed), SECONDS, moves=seed % 2 == 0))
     for name in ("produce_ok", "ack_ok", "ordered_sessions", "delivered_together"):
         total.require(name, 10 * SEEDS)
     for name in ("two_batches_under_way", "waiting_batches", "retries_waiting", "letters"):

@@ -49,21 +49,25 @@ def knows(node: Any) -> Row:
     }
 
 
-def _detail(sent: PeerMessage) -> str:
+def _detail(peer_message: PeerMessage) -> str:
     detail = format_fields(
-        sent, "summary", "entries", "copies", "leases", "nonce", "beat", "status"
+        peer_message, "summary", "entries", "copies", "leases", "nonce", "beat", "status"
     )
-    if isinstance(sent, Append):
-        detail += "".join(f", {type(each).__name__} {each.seq}" for each in sent.entries[:4])
-    if getattr(sent, "granted", None) is False:
+    if isinstance(peer_message, Append):
+        detail += "".join(
+            f", {type(item).__name__} {item.seq}" for item in peer_message.entries[:4]
+        )
+    if getattr(peer_message, "granted", None) is False:
         detail += " refused"
     return detail
 
 
-def message(source: str, target: str, sent: Frame) -> Message:
+def message(source: str, target: str, frame: Frame) -> Message:
     """Describe a frame. A frame that holds only heartbeats is marked as routine."""
-    news = [each for each in sent.messages if not isinstance(each, Heartbeat | HeartbeatReply)]
-    told = news or sent.messages
-    kinds = "+".join(dict.fromkeys(type(each).__name__ for each in told))
-    detail = "; ".join(map(_detail, news))
-    return Message(source, target, kinds, detail, routine=not news)
+    significant = [
+        item for item in frame.messages if not isinstance(item, Heartbeat | HeartbeatReply)
+    ]
+    shown = significant or frame.messages
+    kinds = "+".join(dict.fromkeys(type(item).__name__ for item in shown))
+    detail = "; ".join(map(_detail, significant))
+    return Message(source, target, kinds, detail, routine=not significant)

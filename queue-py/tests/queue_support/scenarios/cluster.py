@@ -37,9 +37,9 @@ from message_queue.core.replication import (
     Replicator,
 )
 
-P = 0
+PARTITION = 0
 COPIES = 3
-QUIET_ROUNDS = 200
+MAX_SETTLE_ROUNDS = 200
 STEP_MS = 25
 
 
@@ -47,14 +47,14 @@ class ScenarioError(Exception):
     """A step could not be carried out, or an expectation was not met."""
 
 
-class Node:
+class ScenarioNode:
     """One node's log, how much of it is synced, and its core while it is running."""
 
     def __init__(self) -> None:
         self.log: list[LogRecord | None] = []  # None marks an unreadable record.
         self.synced = 0
-        self.holding = False
-        self.life = 0
+        self.sync_held = False
+        self.incarnation = 0
         self.core: Replicator | None = None
         self.ring: Membership | None = None
         self.bodies: dict[tuple[int, int], bytes] = {}
@@ -70,63 +70,65 @@ class Cluster:
         self.ring = bool(config.get("ring", self.founders < self.n))
         self.copies = int(config.get("copies", COPIES))
         self.rings: dict[int, Membership] = {}
-        self.founding_ms = int(config.get("founding_ms", NEVER_MS if self.ring else 3_000))
+        self.majority_bootstrap_ms = int(
+            config.get("founding_ms", NEVER_MS if self.ring else 3_000)
+        )
         self.now_ms = 1_000
-        self.nodes = [Node() for _ in range(self.n)]
+        self.nodes = [ScenarioNode() for _ in range(self.n)]
         self.links: dict[tuple[int, int], deque[Frame]] = {
             (a, b): deque() for a in range(self.n) for b in range(self.n) if a != b
         }
         self.cuts: set[tuple[int, int]] = set()
-        self.ledger = CommitHistory()
+        self.commits = CommitHistory()
         self.lsns: dict[str, tuple[int, int]] = {}
         self.pending: dict[str, tuple[int, int, int]] = {}  # Operation -> (node, epoch, seq)
         self.outcome: dict[str, str] = {}
-        self.marks: dict[int, int] = {}
+        self.committed_seqs: dict[int, int] = {}
         for i in range(self.founders):
             self.restart(i)
 
-    def run(self, i: int, fx: Effects) -> None:
+    def run(self, i: int, effects: Effects) -> None:
         """Carry out the effects of one step of node `i`."""
         node = self.nodes[i]
         assert node.core is not None
-        for record in fx.persist:
+        for record in effects.persist:
             node.log.append(record)
-            self._keep(node, record)
+            self._store_bodies(node, record)
             if (
                 isinstance(record, AppendRecord)
-                and record.partition == P
+                and record.partition == PARTITION
                 and leader_of(record.epoch) == i
             ):
-                self.ledger.proposed(P, record.epoch, record.entries)
-        if fx.batch:
-            node.batches.append((fx.batch, len(node.log)))
+                self.commits.proposed(PARTITION, record.epoch, record.entries)
+        if effects.batch:
+            node.batches.append((effects.batch, len(node.log)))
         frames: dict[int, list[PeerMessage]] = {}
-        for to, message in fx.send:
+        for to, message in effects.send:
             frames.setdefault(to, []).append(message)
         for to, messages in frames.items():
             if (i, to) not in self.cuts and self.nodes[to].core is not None:
-                frame = Frame(i, node.life, tuple(messages))
+                frame = Frame(i, node.incarnation, tuple(messages))
                 encoded = msgspec.msgpack.encode(frame)
                 self.links[i, to].append(frame_decoder.decode(encoded))
-        for done in fx.committed:
-            if done.partition == P:
-                self._committed(i, done.epoch, done.upto)
-        for lost in fx.lost:
-            if lost.partition != P:
+        for commit in effects.committed:
+            if commit.partition == PARTITION:
+                self._on_committed(i, commit.epoch, commit.upto)
+        for lost in effects.lost:
+            if lost.partition != PARTITION:
                 continue
-            for what, (owner, epoch, _) in list(self.pending.items()):
-                if owner == i and epoch == lost.epoch:
-                    self.outcome[what] = "unknown"
-                    del self.pending[what]
-        if fx.ring is not None:
-            self._adopted(i, fx.ring)
-        for gained in fx.acquired:
-            if gained.partition != P:
+            for operation, (leader_node, epoch, _) in list(self.pending.items()):
+                if leader_node == i and epoch == lost.epoch:
+                    self.outcome[operation] = "unknown"
+                    del self.pending[operation]
+        if effects.ring is not None:
+            self._on_ring_adopted(i, effects.ring)
+        for acquired in effects.acquired:
+            if acquired.partition != PARTITION:
                 continue
-            self.marks[gained.epoch] = 0
-            if node.core.may_serve(P, self.now_ms):
-                self.ledger.check_new_leader(P, node.core.state(P))
-        for read in fx.reads:
+            self.committed_seqs[acquired.epoch] = 0
+            if node.core.may_serve(PARTITION, self.now_ms):
+                self.commits.check_new_leader(PARTITION, node.core.state(PARTITION))
+        for read in effects.reads:
             found = [
                 Copy(e, s, b"", node.bodies[e, s])
                 for e, first, last in read.wanted
@@ -134,56 +136,56 @@ class Cluster:
                 if (e, s) in node.bodies
             ]
             self.run(i, node.core.bodies_read(read, tuple(found), (), self.now_ms))
-        if node.batches and not node.holding:
+        if node.batches and not node.sync_held:
             self.sync(i)
 
-    def _adopted(self, i: int, ring: Membership) -> None:
+    def _on_ring_adopted(self, i: int, ring: Membership) -> None:
         """Record that node `i` adopted a ring, and start a joining node that it admits."""
         known = self.rings.setdefault(ring.version, ring)
         if known != ring:
             raise ScenarioError(f"two rings of version {ring.version}")
         self.nodes[i].ring = ring
         new = ring.joining
-        if new is not None and new < self.n and not self.nodes[new].life:
+        if new is not None and new < self.n and not self.nodes[new].incarnation:
             self.nodes[new].ring = ring
             self.restart(new)
 
-    def _keep(self, node: Node, record: LogRecord) -> None:
+    def _store_bodies(self, node: ScenarioNode, record: LogRecord) -> None:
         match record:
-            case AppendRecord(partition, epoch, entries) if partition == P:
+            case AppendRecord(partition, epoch, entries) if partition == PARTITION:
                 for entry in expand_runs(entries):
                     if isinstance(entry, Put):
                         node.bodies[epoch, entry.seq] = entry.body
-            case CopyRecord(partition, _, copies) if partition == P:
+            case CopyRecord(partition, _, copies) if partition == PARTITION:
                 for copy in copies:
                     node.bodies[copy.epoch, copy.seq] = copy.body
             case _:
                 pass
 
-    def _committed(self, i: int, epoch: int, upto: int) -> None:
-        first = self.marks[epoch] + 1
-        self.marks[epoch] = upto
+    def _on_committed(self, i: int, epoch: int, upto: int) -> None:
+        first = self.committed_seqs[epoch] + 1
+        self.committed_seqs[epoch] = upto
         durable = {k: [replay(n.log[: n.synced])] for k, n in enumerate(self.nodes)}
         core = self.nodes[i].core
-        leader = core.replicas[P].leadership if core is not None else None
+        leader = core.replicas[PARTITION].leadership if core is not None else None
         groups = leader.quorum.groups if self.ring and leader is not None else (range(self.n),)
-        self.ledger.committed(P, epoch, first, upto, durable, groups)
-        for what, (owner, of, seq) in list(self.pending.items()):
-            if owner == i and of == epoch and seq <= upto:
-                self.outcome[what] = "ok"
-                del self.pending[what]
+        self.commits.committed(PARTITION, epoch, first, upto, durable, groups)
+        for operation, (leader_node, pending_epoch, seq) in list(self.pending.items()):
+            if leader_node == i and pending_epoch == epoch and seq <= upto:
+                self.outcome[operation] = "ok"
+                del self.pending[operation]
 
     def check(self) -> None:
         """Check the invariants. This runs after every step."""
         for i, node in enumerate(self.nodes):
             if node.core is not None:
                 check_node(node.core)
-                state = node.core.state(P)
+                state = node.core.state(PARTITION)
                 check_state(state)
-                bare = [lsn for lsn in state.held.lsns() if lsn not in node.bodies]
-                assert not bare, f"node {i} holds {bare} without their bodies"
-                if node.core.may_serve(P, self.now_ms):
-                    self.ledger.check_held(P, node.core.state(P))
+                missing = [lsn for lsn in state.held.lsns() if lsn not in node.bodies]
+                assert not missing, f"node {i} holds {missing} without their bodies"
+                if node.core.may_serve(PARTITION, self.now_ms):
+                    self.commits.check_held(PARTITION, node.core.state(PARTITION))
                 assert node.synced <= len(node.log), f"node {i}: synced beyond its log"
         check_leaders((n.core, self.now_ms) for n in self.nodes if n.core is not None)
 
@@ -198,18 +200,18 @@ class Cluster:
     def restart(self, i: int) -> None:
         """Start node `i` from its log and connect it to the running nodes."""
         node = self.nodes[i]
-        node.life += 1
+        node.incarnation += 1
         damaged = None in node.log
         node.bodies.clear()
         for record in node.log:
             if record is not None:
-                self._keep(node, record)
+                self._store_bodies(node, record)
         if damaged:
             state = replay(node.log)
             lost = tuple((e, s, s) for e, s in state.bodies().lsns() if (e, s) not in node.bodies)
-            node.log.append(WithdrawRecord(P, lost))
+            node.log.append(WithdrawRecord(PARTITION, lost))
             node.synced = len(node.log)
-        states = {P: replay(node.log)}
+        states = {PARTITION: replay(node.log)}
         if self.ring:
             states[RING_PARTITION] = replay(node.log, RING_PARTITION)
         clock_ms = max((r.cluster_ms for r in node.log if isinstance(r, ClockRecord)), default=0)
@@ -217,14 +219,14 @@ class Cluster:
             ReplicationConfig(
                 node=i,
                 nodes=self.n,
-                incarnation=node.life,
+                incarnation=node.incarnation,
                 preference=() if self.ring else (tuple(range(self.n)),),
-                membership=(node.ring or self._founding()) if self.ring else None,
+                membership=(node.ring or self._initial_ring()) if self.ring else None,
                 place=self._place,
                 fresh=not node.log,
                 seed=1000 + i,
                 wall_ms=10**12,
-                majority_bootstrap_ms=self.founding_ms,
+                majority_bootstrap_ms=self.majority_bootstrap_ms,
             ),
             states,
             clock_ms,
@@ -238,16 +240,16 @@ class Cluster:
                 if known[0]:
                     self.run(i, node.core.peer_connected(j, self.now_ms))
 
-    def _founding(self) -> Membership:
+    def _initial_ring(self) -> Membership:
         return initial_ring(tuple(str(i) for i in range(self.founders)), 1, self.copies)
 
     def _place(self, ring: Membership) -> dict[int, tuple[int, ...]]:
         """Place the partition on the last members, so that a joining node replaces the first."""
         members = tuple(position for position, _ in ring.members)
-        return {P: members[-self.copies :], RING_PARTITION: members}
+        return {PARTITION: members[-self.copies :], RING_PARTITION: members}
 
 
-def replay(log: Iterable[LogRecord | None], partition: int = P) -> PartitionState:
+def replay(log: Iterable[LogRecord | None], partition: int = PARTITION) -> PartitionState:
     """Rebuild a partition's state from a log, skipping unreadable records."""
     state = PartitionState(partition)
     for record in log:

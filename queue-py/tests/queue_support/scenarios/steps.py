@@ -16,7 +16,14 @@ from message_queue.core.replication import (
     PartitionState,
     PutDraft,
 )
-from queue_support.scenarios.cluster import QUIET_ROUNDS, STEP_MS, Cluster, P, ScenarioError, replay
+from queue_support.scenarios.cluster import (
+    MAX_SETTLE_ROUNDS,
+    PARTITION,
+    STEP_MS,
+    Cluster,
+    ScenarioError,
+    replay,
+)
 
 
 class Steps(Cluster):
@@ -31,11 +38,11 @@ class Steps(Cluster):
 
     def hold_sync(self, i: int) -> None:
         """Make node `i` sync only on a `sync` step."""
-        self.nodes[i].holding = True
+        self.nodes[i].sync_held = True
 
     def release_sync(self, i: int) -> None:
         """Sync node `i` and resume automatic syncing."""
-        self.nodes[i].holding = False
+        self.nodes[i].sync_held = False
         self.sync(i)
 
     def deliver(self, a: int, b: int) -> None:
@@ -89,12 +96,12 @@ class Steps(Cluster):
 
     def settle(self) -> None:
         """Deliver frames until none is in flight."""
-        for _ in range(QUIET_ROUNDS):
+        for _ in range(MAX_SETTLE_ROUNDS):
             if not any(self.links.values()):
                 return
             for a, b in self.links:
                 self.deliver(a, b)
-        raise ScenarioError(f"frames are still in flight after {QUIET_ROUNDS} rounds")
+        raise ScenarioError(f"frames are still in flight after {MAX_SETTLE_ROUNDS} rounds")
 
     def cut(self, a: int, b: int) -> None:
         """Break the link from `a` to `b`, and discard its frames."""
@@ -122,35 +129,35 @@ class Steps(Cluster):
         node.core = None
         del node.log[node.synced :]
         node.batches.clear()
-        node.holding = False
+        node.sync_held = False
         for a, b in self.links:
             if i in (a, b):
                 self.links[a, b].clear()
-        for what, (owner, _, _) in list(self.pending.items()):
-            if owner == i:
-                self.outcome[what] = "unknown"
-                del self.pending[what]
+        for operation, (leader, _, _) in list(self.pending.items()):
+            if leader == i:
+                self.outcome[operation] = "unknown"
+                del self.pending[operation]
         for j, other in enumerate(self.nodes):
             if other.core is not None and (i, j) not in self.cuts:
                 self.run(j, other.core.peer_disconnected(i, self.now_ms))
 
-    def join(self, at: int, i: int) -> None:
+    def join(self, via: int, i: int) -> None:
         """Request that node `via` add node `i` to the ring."""
-        self._change(at, Join(str(i)), f"join {i}")
+        self._change(via, Join(str(i)), f"join {i}")
 
-    def leave(self, at: int, i: int) -> None:
+    def leave(self, via: int, i: int) -> None:
         """Request that node `via` remove node `i` from the ring."""
-        self._change(at, Leave(str(i)), f"leave {i}")
+        self._change(via, Leave(str(i)), f"leave {i}")
 
-    def _change(self, at: int, asked: Join | Leave, what: str) -> None:
-        core = self.nodes[at].core
-        self.outcome[what] = "refused"
+    def _change(self, via: int, request: Join | Leave, operation: str) -> None:
+        core = self.nodes[via].core
+        self.outcome[operation] = "refused"
         if core is None:
             return
-        answer = core.change_ring(asked, self.now_ms)
-        if isinstance(answer, ChangeAccepted):
-            self.outcome[what] = "accepted"
-            self.run(at, answer.effects)
+        result = core.change_ring(request, self.now_ms)
+        if isinstance(result, ChangeAccepted):
+            self.outcome[operation] = "accepted"
+            self.run(via, result.effects)
 
     def wipe(self, i: int) -> None:
         """Crash node `i` and erase its log."""
@@ -166,9 +173,9 @@ class Steps(Cluster):
     def corrupt(self, i: int, kind: str) -> None:
         """Make the first record of type `kind` in the log of node `i` unreadable."""
         log = self.nodes[i].log
-        for at, record in enumerate(log):
+        for index, record in enumerate(log):
             if type(record).__name__ == kind:
-                log[at] = None
+                log[index] = None
                 return
         raise ScenarioError(f"node {i} has no {kind}")
 
@@ -188,18 +195,18 @@ class Steps(Cluster):
 
     def _epoch(self, i: int) -> int:
         core = self.nodes[i].core
-        return 0 if core is None else core.epoch(P)
+        return 0 if core is None else core.epoch(PARTITION)
 
-    def _propose(self, i: int, drafts: tuple[Any, ...], what: str) -> int | None:
+    def _propose(self, i: int, drafts: tuple[Any, ...], operation: str) -> int | None:
         core = self.nodes[i].core
-        self.outcome[what] = "refused"
+        self.outcome[operation] = "refused"
         if core is None:
             return None
-        accepted = core.propose(P, drafts, self.now_ms)
+        accepted = core.propose(PARTITION, drafts, self.now_ms)
         if not isinstance(accepted, Accepted):
             return None
-        del self.outcome[what]
-        self.pending[what] = (i, accepted.epoch, accepted.first + len(drafts) - 1)
+        del self.outcome[operation]
+        self.pending[operation] = (i, accepted.epoch, accepted.first + len(drafts) - 1)
         self.run(i, accepted.effects)
         return accepted.first
 
@@ -214,43 +221,45 @@ class Steps(Cluster):
         core = self.nodes[i].core
         epoch, seq = self.lsns[name]
         if core is not None:
-            self.run(i, core.damaged(P, ((epoch, seq, seq),), self.now_ms))
+            self.run(i, core.damaged(PARTITION, ((epoch, seq, seq),), self.now_ms))
 
     # -- expectations ----------------------------------------------------------------------------
 
-    def expect(self, wanted: dict[str, Any]) -> None:
+    def expect(self, expected: dict[str, Any]) -> None:
         """Raise `ScenarioError` unless the cluster matches every expectation."""
         serving = [
             i
             for i, node in enumerate(self.nodes)
-            if node.core is not None and node.core.may_serve(P, self.now_ms)
+            if node.core is not None and node.core.may_serve(PARTITION, self.now_ms)
         ]
-        for key, value in wanted.items():
+        for key, value in expected.items():
             if key == "owner":
-                found: Any = serving[0] if serving else None
+                actual: Any = serving[0] if serving else None
             elif key == "outcome":
-                found = {
-                    what: "pending" if what in self.pending else self.outcome.get(what)
-                    for what in value
+                actual = {
+                    operation: "pending"
+                    if operation in self.pending
+                    else self.outcome.get(operation)
+                    for operation in value
                 }
             elif key == "held":
-                found = {name: self._held(int(name)) for name in value}
+                actual = {name: self._held(int(name)) for name in value}
                 value = {name: sorted(names) for name, names in value.items()}
             elif key == "status":
-                found = {name: self._state(int(name)).status.name.lower() for name in value}
+                actual = {name: self._state(int(name)).status.name.lower() for name in value}
             elif key == "replicas":
-                found = {name: sorted(self._state(int(name)).replicas) for name in value}
+                actual = {name: sorted(self._state(int(name)).replicas) for name in value}
             elif key == "ring":
-                found = {name: self._ring(int(name)) for name in value}
+                actual = {name: self._ring(int(name)) for name in value}
             elif key == "in_flight":
-                found = {
+                actual = {
                     pair: len(self.links[int(pair.split(">")[0]), int(pair.split(">")[1])])
                     for pair in value
                 }
             else:
                 raise ScenarioError(f"unknown expectation {key!r}")
-            if found != value:
-                raise ScenarioError(f"{key} is {found}, expected {value}")
+            if actual != value:
+                raise ScenarioError(f"{key} is {actual}, expected {value}")
 
     def _ring(self, i: int) -> int:
         core = self.nodes[i].core
@@ -258,7 +267,7 @@ class Steps(Cluster):
 
     def _state(self, i: int) -> PartitionState:
         core = self.nodes[i].core
-        return replay(self.nodes[i].log) if core is None else core.state(P)
+        return replay(self.nodes[i].log) if core is None else core.state(PARTITION)
 
     def _held(self, i: int) -> list[str]:
         names = {lsn: name for name, lsn in self.lsns.items()}

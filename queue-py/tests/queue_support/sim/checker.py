@@ -18,7 +18,7 @@ from testkit.sim import (
     World,
 )
 
-DRIFT = 0.002
+MAX_DRIFT = 0.002
 CLOCK_SLACK_MS = 25
 """The allowance for drift and for jumps in cluster time that are too small to be reported."""
 
@@ -33,7 +33,7 @@ class QueueHarness(Harness[SimNode]):
     With None, deliveries carry no receipts, so redeliveries are only counted.
     """
     window_bytes = 2_000
-    founding_ms = NEVER_MS
+    majority_bootstrap_ms = NEVER_MS
 
     @property
     def all_partitions(self) -> tuple[int, ...]:
@@ -50,7 +50,7 @@ class QueueHarness(Harness[SimNode]):
             name: {p: PartitionState(p) for p in self.all_partitions} for name in world.names
         }
         self.commits = CommitHistory()
-        self.rotten: dict[tuple[str, int], list[PartitionState]] = {}
+        self.states_before_corruption: dict[tuple[str, int], list[PartitionState]] = {}
         self.delivered: set[tuple[int, int, int]] = set()
         self.stopped = False
         self.stopped_at = (0.0, 0)
@@ -71,17 +71,17 @@ class QueueHarness(Harness[SimNode]):
             incarnation=node.incarnation,
             preference=self.preference,
             fresh=node.fresh,
-            majority_bootstrap_ms=self.founding_ms,
+            majority_bootstrap_ms=self.majority_bootstrap_ms,
             seed=node.host.rng.getrandbits(63),
             wall_ms=node.host.wall_ms(),
             window_bytes=self.window_bytes,
             pauses=True,
         )
 
-    def adopted(self, node: SimNode, ring: Membership) -> None:
+    def on_ring_adopted(self, node: SimNode, ring: Membership) -> None:
         """Observe that a node has adopted a committed ring."""
 
-    def deciders(self, core: Replicator, partition: int) -> tuple[tuple[int, ...], ...]:
+    def quorum_groups(self, core: Replicator, partition: int) -> tuple[tuple[int, ...], ...]:
         """Return the replica sets that each need a majority."""
         return (self.preference[partition],)
 
@@ -91,14 +91,14 @@ class QueueHarness(Harness[SimNode]):
         return {
             node: [
                 self.shadows[names[node]][partition],
-                *self.rotten.get((names[node], partition), []),
+                *self.states_before_corruption.get((names[node], partition), []),
             ]
             for node in self.preference[partition]
         }
 
     def begin(self) -> None:
-        for c in range(3):
-            self.world.spawn(self.client(f"c{c}"))
+        for number in range(3):
+            self.world.spawn(self.client(f"c{number}"))
 
     def check(self, name: str) -> None:
         node = self.world.nodes.get(name)
@@ -119,83 +119,93 @@ class QueueHarness(Harness[SimNode]):
                 if other.core is not None
             )
 
-    async def ask(self, action: Any, deadline_ms: float) -> Any:
+    async def request(self, action: Any, deadline_ms: float) -> Any:
         """Send a request, following redirects to the leader until a response or the deadline.
 
         The result is ("moved", leader) if no node accepted the request.
         """
         world = self.world
         target = world.rng.choice(world.names)
-        answer: Any = ("moved", None)
+        response: Any = ("moved", None)
         while world.clock.now_ms < deadline_ms:
             reply = world.promise(timeout_ms=max(deadline_ms - world.clock.now_ms, 1))
             world.submit(target, lambda node, reply=reply: action(node, reply))
-            answer = await reply
-            if not (isinstance(answer, tuple) and answer[0] == "moved"):
-                return answer
-            owner = answer[1]
-            known = self.name_of(owner) if owner is not None else None
-            target = known if known is not None else world.rng.choice(world.names)
-            await world.sleep_ms(5 if owner is not None else 25)
-        return answer
+            response = await reply
+            if not (isinstance(response, tuple) and response[0] == "moved"):
+                return response
+            leader = response[1]
+            leader_name = self.name_of(leader) if leader is not None else None
+            target = leader_name if leader_name is not None else world.rng.choice(world.names)
+            await world.sleep_ms(5 if leader is not None else 25)
+        return response
 
-    async def client(self, me: str) -> None:
+    async def client(self, client_name: str) -> None:
         world, rng = self.world, self.world.rng
         count = 0
         while not self.stopped:
             partition = rng.randrange(self.partitions)
             deadline_ms = world.clock.now_ms + 1_500
             if rng.random() < 0.45:
-                bodies = tuple(f"{me}/{count + i}" for i in range(rng.choice((1, 1, 3))))
+                bodies = tuple(f"{client_name}/{count + i}" for i in range(rng.choice((1, 1, 3))))
                 count += len(bodies)
-                await self.produce(me, partition, bodies, deadline_ms)
+                await self.produce(client_name, partition, bodies, deadline_ms)
             else:
-                for message in await self.consume(me, partition, deadline_ms):
+                for message in await self.consume(client_name, partition, deadline_ms):
                     if rng.random() < 0.85:  # Otherwise the consumer dies without acking.
-                        await self.settle(me, partition, message["id"], deadline_ms + 1_500)
+                        await self.settle(
+                            client_name, partition, message["id"], deadline_ms + 1_500
+                        )
             await world.sleep_ms(rng.uniform(0, 30))
 
     async def produce(
-        self, me: str, partition: int, bodies: tuple[str, ...], deadline_ms: float
+        self, client_name: str, partition: int, bodies: tuple[str, ...], deadline_ms: float
     ) -> None:
         history, batch = self.world.history, {"batch": True}
-        operation = history.invoke(me, "produce", key=f"q{partition}", argument=list(bodies))
-        answer = await self.ask(
+        operation = history.invoke(
+            client_name, "produce", key=f"q{partition}", argument=list(bodies)
+        )
+        response = await self.request(
             lambda node, reply: node.produce(partition, bodies, reply), deadline_ms
         )
-        if isinstance(answer, list):
-            history.ok(operation, answer, batch)
-        elif isinstance(answer, tuple):
+        if isinstance(response, list):
+            history.ok(operation, response, batch)
+        elif isinstance(response, tuple):
             history.fail(operation, info=batch)
         else:
             self.world.coverage.hit("produce_unknown")
             history.unknown(operation, batch)
 
-    async def consume(self, me: str, partition: int, deadline_ms: float) -> list[dict[str, Any]]:
+    async def consume(
+        self, client_name: str, partition: int, deadline_ms: float
+    ) -> list[dict[str, Any]]:
         history = self.world.history
         operation = history.invoke(
-            me, "consume", key=f"q{partition}", argument={"visibility_ms": VISIBILITY_MS}
+            client_name, "consume", key=f"q{partition}", argument={"visibility_ms": VISIBILITY_MS}
         )
-        answer = await self.ask(lambda node, reply: node.consume(partition, 2, reply), deadline_ms)
-        if isinstance(answer, list):
-            history.ok(operation, answer)
-            return answer
-        if answer is TIMED_OUT:
+        response = await self.request(
+            lambda node, reply: node.consume(partition, 2, reply), deadline_ms
+        )
+        if isinstance(response, list):
+            history.ok(operation, response)
+            return response
+        if response is TIMED_OUT:
             history.unknown(operation)
         else:
             history.fail(operation)
         return []
 
-    async def settle(self, me: str, partition: int, message_id: str, deadline_ms: float) -> None:
+    async def settle(
+        self, client_name: str, partition: int, message_id: str, deadline_ms: float
+    ) -> None:
         world, history = self.world, self.world.history
         _, epoch, seq = (int(part) for part in message_id.split("-"))
-        operation = history.invoke(me, "ack", key=f"q{partition}", argument=message_id)
-        answer = await self.ask(
+        operation = history.invoke(client_name, "ack", key=f"q{partition}", argument=message_id)
+        response = await self.request(
             lambda node, reply: node.ack(partition, (epoch, seq), reply), deadline_ms
         )
-        if answer == "acknowledged":
-            history.ok(operation, answer)
-        elif isinstance(answer, tuple):
+        if response == "acknowledged":
+            history.ok(operation, response)
+        elif isinstance(response, tuple):
             history.fail(operation)
         else:
             world.coverage.hit("ack_unknown")
@@ -207,7 +217,7 @@ class QueueHarness(Harness[SimNode]):
         for partition, nodes in enumerate(self.preference):
             cores = [self.world.nodes[self.world.names[node]].core for node in nodes]
             assert all(core is not None for core in cores)
-            owners = [
+            leaders = [
                 node
                 for node, core in zip(nodes, cores, strict=True)
                 if core is not None
@@ -215,17 +225,17 @@ class QueueHarness(Harness[SimNode]):
                     partition, self.world.nodes[self.world.names[node]].host.now_ms()
                 )
             ]
-            assert len(owners) == 1, f"partition {partition}: leaders {owners} after healing"
-            state = cores[nodes.index(owners[0])].state(partition)
+            assert len(leaders) == 1, f"partition {partition}: leaders {leaders} after healing"
+            state = cores[nodes.index(leaders[0])].state(partition)
             for node, core in zip(nodes, cores, strict=True):
                 other = core.state(partition)
                 assert other.held == state.held, f"partition {partition}: node {node} differs"
                 assert other.sealed == state.sealed
             self.commits.check_new_leader(partition, state)
             leftovers.extend(self.leftovers(partition, state))
-        self.judge(leftovers)
+        self.check_history(leftovers)
 
-    def judge(self, leftovers: list[str]) -> None:
+    def check_history(self, leftovers: list[str]) -> None:
         """Check cluster time and the client history, given the IDs of the messages still stored."""
         self.check_time()
         verdict = total_queue.check(
@@ -241,23 +251,25 @@ class QueueHarness(Harness[SimNode]):
             "produced", sum(op.kind == "produce" and op.status == "ok" for op in self.world.history)
         )
 
-    def belongs(self, node: SimNode) -> bool:
+    def is_member(self, node: SimNode) -> bool:
         """Return whether a node is a member whose clock the others follow."""
         return True
 
     def times(self) -> tuple[float, int]:
         """Return the simulated time and the highest cluster time."""
-        nodes = [node for node in self.world.nodes.values() if node.core and self.belongs(node)]
-        known = [node.core.cluster_ms(node.host.now_ms()) for node in nodes if node.core]
-        return self.world.clock.now_ms, max(known, default=0)
+        nodes = [node for node in self.world.nodes.values() if node.core and self.is_member(node)]
+        leader_name = [node.core.cluster_ms(node.host.now_ms()) for node in nodes if node.core]
+        return self.world.clock.now_ms, max(leader_name, default=0)
 
     def check_time(self) -> None:
         """Check that cluster time ran at the right speed after the clients stopped."""
-        (began_ms, before_ms), (ended_ms, after_ms) = self.stopped_at, self.times()
+        (started_ms, before_ms), (ended_ms, after_ms) = self.stopped_at, self.times()
         if before_ms:
-            went_ms = ended_ms - began_ms
-            off_ms = after_ms - before_ms - went_ms
-            assert abs(off_ms) <= went_ms * DRIFT + 2, f"off by {off_ms} ms after {went_ms} ms"
+            elapsed_ms = ended_ms - started_ms
+            error_ms = after_ms - before_ms - elapsed_ms
+            assert abs(error_ms) <= elapsed_ms * MAX_DRIFT + 2, (
+                f"off by {error_ms} ms after {elapsed_ms} ms"
+            )
 
     def leftovers(self, partition: int, state: PartitionState) -> list[str]:
         """Return the IDs of the messages that are still stored."""
@@ -268,7 +280,7 @@ class QueueHarness(Harness[SimNode]):
         self.stopped_at = self.times()
 
 
-class Stopping(QueueHarness):
+class StoppingHarness(QueueHarness):
     """A harness whose clients stop before the end, so that nothing is in flight at the checks."""
 
     stop_after_ms = 4_500.0

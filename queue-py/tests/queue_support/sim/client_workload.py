@@ -23,39 +23,39 @@ from testkit.sim.coverage import Coverage
 
 QUEUES: Final = ("alpha", "beta")
 VISIBILITY_MS: Final = 1500
-FOR_EVER_MS: Final = 10**9
+FOREVER_MS: Final = 10**9
 SLACK_MS: Final = 50
 
 
-class Failure(Exception):
+class HandlerError(Exception):
     """A simulated failure in a message handler."""
 
 
-class Slot:
+class Worker:
     """A worker that runs one program after another."""
 
-    def __init__(self, players: Players, number: int) -> None:
-        self.all = players
+    def __init__(self, workload: ClientWorkload, number: int) -> None:
+        self.workload = workload
         self.name = f"w{number}"
-        self.rng = Random(players.rng.random())
-        self.program = players.world.program(self.name)
-        self.begun: list[Operation] = []
+        self.rng = Random(workload.rng.random())
+        self.program = workload.world.program(self.name)
+        self.deliveries: list[Operation] = []
         """The deliveries to the current program."""
-        self.untouched: dict[str, str] = {}
+        self.unstarted: dict[str, str] = {}
         """The queue of each delivered message that no handler has started, by message ID."""
 
     async def run(self) -> None:
         """Start programs and end them at random until the workload stops."""
-        world, lives = self.all.world, 0
-        while not self.all.stopped:
-            lives += 1
-            self.program = world.program(f"{self.name}.{lives}")
-            self.begun, self.untouched = [], {}
-            task = self.program.run(self._live())
+        world, restarts = self.workload.world, 0
+        while not self.workload.stopped:
+            restarts += 1
+            self.program = world.program(f"{self.name}.{restarts}")
+            self.deliveries, self.unstarted = [], {}
+            task = self.program.run(self._run_program())
             until_s = world.loop.time() + self.rng.uniform(0.5, 6)
             while not task.done() and self.program.main.alive:
                 await world.sleep(0.05)
-                if world.loop.time() > until_s or self.all.stopped:
+                if world.loop.time() > until_s or self.workload.stopped:
                     self._end(task)
                     until_s += 20
             if task.done() and not task.cancelled():
@@ -63,115 +63,117 @@ class Slot:
             await world.sleep(self.rng.uniform(0, 0.3))
 
     def _end(self, task: asyncio.Task[None]) -> None:
-        how = self.rng.choice(("cancel", "cancel", "hang", "die"))
-        if self.all.stopped or how == "cancel":
+        action = self.rng.choice(("cancel", "cancel", "hang", "die"))
+        if self.workload.stopped or action == "cancel":
             self.program.main.call(task.cancel)
-        elif how == "hang":
-            self.excused()
+        elif action == "hang":
+            self.excuse_redeliveries()
             self.program.hang(self.rng.uniform(0.5, 4))
         else:
-            self.excused()
+            self.excuse_redeliveries()
             self.program.main.call(lambda: asyncio.ensure_future(self.program.die()))
-        self.all.coverage.hit(f"program: {how}")
+        self.workload.coverage.hit(f"program: {action}")
 
-    def excused(self) -> None:
+    def excuse_redeliveries(self) -> None:
         """Record that this process loses its leases, so that redeliveries are expected."""
-        for operation in self.begun:
+        for operation in self.deliveries:
             operation.argument = {"visibility_ms": VISIBILITY_MS}
-        self.all.violent = True
+        self.workload.had_crash = True
 
     # The program
 
-    async def _live(self) -> None:
-        with suppress(asyncio.CancelledError, Failure):
+    async def _run_program(self) -> None:
+        with suppress(asyncio.CancelledError, HandlerError):
             others = ("10.0.0.9:1",) if self.rng.random() < 0.2 else ()
-            async with self.all.world.client(*others) as q:
+            async with self.workload.world.client(*others) as client:
                 if self.rng.random() < 0.5:
-                    await self._produce(q, self.rng.randint(1, 30))
+                    await self._produce(client, self.rng.randint(1, 30))
                 try:
-                    await self._consume(q)
+                    await self._consume(client)
                 finally:
-                    for message_id, queue in self.untouched.items():
-                        self.all.history.invoke(self.name, "nack", queue, message_id)
+                    for message_id, queue in self.unstarted.items():
+                        self.workload.history.invoke(self.name, "nack", queue, message_id)
 
-    async def _produce(self, q: QueueClient, count: int) -> None:
-        history = self.all.history
+    async def _produce(self, client: QueueClient, count: int) -> None:
+        history = self.workload.history
         for _ in range(count):
-            queue, body = self.rng.choice(QUEUES), self.all.next_body()
+            queue, body = self.rng.choice(QUEUES), self.workload.next_body()
             operation = history.invoke(self.name, "produce", queue, body)
             with suppress(QueueError):
-                history.ok(operation, await q.produce(queue, body))
+                history.ok(operation, await client.produce(queue, body))
 
-    async def _consume(self, q: QueueClient) -> None:
+    async def _consume(self, client: QueueClient) -> None:
         queue, prefetch = self.rng.choice(QUEUES), self.rng.choice((1, 3, 20))
-        began_us = int(self.all.world.loop.time() * 1e6)
+        started_us = int(self.workload.world.loop.time() * 1e6)
         async with asyncio.TaskGroup() as group:
-            side_by_side = self.rng.random() < 0.5
-            async for message in q.consume(queue, prefetch=prefetch, visibility_ms=VISIBILITY_MS):
-                self._saw(message, began_us)
-                if side_by_side:
+            concurrent = self.rng.random() < 0.5
+            async for message in client.consume(
+                queue, prefetch=prefetch, visibility_ms=VISIBILITY_MS
+            ):
+                self._record_delivery(message, started_us)
+                if concurrent:
                     group.create_task(self._work(message))
                 else:
                     await self._work(message)
                 if self.rng.random() < 0.03:
-                    self.all.coverage.hit("left the loop")
+                    self.workload.coverage.hit("left the loop")
                     break
 
-    def _saw(self, message: Message, began_us: int) -> None:
-        lasts = {"visibility_ms": FOR_EVER_MS if self.all.calm else VISIBILITY_MS}
-        operation = self.all.history.invoke(self.name, "consume", message.queue, lasts)
-        operation.invoked_us = began_us
-        shown = {"id": message.id, "body": message.body, "receipt": message.receipt}
-        self.all.history.ok(operation, [shown])
-        self.begun.append(operation)
-        self.untouched[message.id] = message.queue
+    def _record_delivery(self, message: Message, started_us: int) -> None:
+        lease = {"visibility_ms": FOREVER_MS if self.workload.calm else VISIBILITY_MS}
+        operation = self.workload.history.invoke(self.name, "consume", message.queue, lease)
+        operation.invoked_us = started_us
+        delivery = {"id": message.id, "body": message.body, "receipt": message.receipt}
+        self.workload.history.ok(operation, [delivery])
+        self.deliveries.append(operation)
+        self.unstarted[message.id] = message.queue
 
     async def _work(self, message: Message) -> None:
         kind = self.rng.choice(("quick", "quick", "quick", "long", "block", "fail", "late", "nack"))
-        history = self.all.history
+        history = self.workload.history
         ack = history.invoke(self.name, "ack", message.queue, message.id)
-        del self.untouched[message.id]
+        del self.unstarted[message.id]
         try:
             async with asyncio.timeout(0.2 if kind == "late" else None), message:
                 try:
-                    await self._do(kind, message)
+                    await self._handle(kind, message)
                 except BaseException:
                     history.invoke(self.name, "nack", message.queue, message.id)
                     raise
         except LeaseLost:
-            self.all.coverage.hit("lease lost")
+            self.workload.coverage.hit("lease lost")
             history.fail(ack)
         except QueueError:
-            self.all.coverage.hit("ack in doubt")
-        except (Failure, TimeoutError):
+            self.workload.coverage.hit("ack in doubt")
+        except (HandlerError, TimeoutError):
             history.fail(ack)
         else:
-            self.all.coverage.hit(f"done: {kind}")
+            self.workload.coverage.hit(f"done: {kind}")
             (history.fail if kind == "nack" else history.ok)(ack)
 
-    async def _do(self, kind: str, message: Message) -> None:
+    async def _handle(self, kind: str, message: Message) -> None:
         match kind:
             case "long" | "late":
                 await asyncio.sleep(self.rng.uniform(0.3, 3))
             case "block":
                 await self.program.block(self.rng.uniform(0.1, 4))
             case "fail":
-                raise Failure
+                raise HandlerError
             case "nack":
-                self.all.history.invoke(self.name, "nack", message.queue, message.id)
+                self.workload.history.invoke(self.name, "nack", message.queue, message.id)
                 await message.nack(self.rng.choice((0, 100)))
             case _:
                 await asyncio.sleep(self.rng.uniform(0, 0.02))
 
 
-class Players:
+class ClientWorkload:
     """One run of the workload."""
 
     def __init__(self, world: World, *, calm: bool) -> None:
         self.world = world
         self.rng = world.rng
         self.calm = calm
-        self.violent = False
+        self.had_crash = False
         """Whether any program hung or died."""
         self.coverage: Coverage = world.coverage
         self.history = History(clock=lambda: int(world.loop.time() * 1e6))
@@ -182,7 +184,7 @@ class Players:
         self._bodies += 1
         return self._bodies
 
-    async def trouble(self) -> None:
+    async def inject_faults(self) -> None:
         """Break connections at random, and also nodes unless the run is calm."""
         world, rng, net = self.world, self.rng, self.world.net
         while not self.stopped:
@@ -192,62 +194,66 @@ class Players:
             machine = rng.choice(world.machines)
             host, _, port = machine.addr.partition(":")
             # In a calm run, outages are too short for a lease to expire.
-            address, for_s = (host, int(port)), rng.uniform(0.05, 0.2 if self.calm else 1.5)
+            address, duration_s = (host, int(port)), rng.uniform(0.05, 0.2 if self.calm else 1.5)
             self.coverage.hit(f"fault: {kind}")
             match kind:
                 case "reset":
                     net.reset(lambda _: rng.random() < 0.5)
                 case "pieces":
                     net.break_chance = 0.02
-                    await world.sleep(for_s)
+                    await world.sleep(duration_s)
                     net.break_chance = 0
                 case "refuse":
                     net.refusing.add(address)
-                    net.reset(lambda each, its=address: each.address == its)  # type: ignore[misc]
-                    await world.sleep(for_s)
+                    net.reset(lambda connection, target=address: connection.address == target)  # type: ignore[misc]
+                    await world.sleep(duration_s)
                     net.refusing.clear()
                 case "silent":
                     net.silent.add(address)
-                    await world.sleep(for_s)
+                    await world.sleep(duration_s)
                     net.unsilence(address)
                 case "kill":
                     machine.kill()
-                    await world.sleep(for_s)
+                    await world.sleep(duration_s)
                     machine.start()
                 case "stop":
                     await world.stop(machine)
                     machine.start()
                 case "pause" if machine.process is not None:
                     machine.process.pause()
-                    await world.sleep(for_s)
+                    await world.sleep(duration_s)
                     machine.process.resume()
                 case _:
                     pass
 
-    async def play(self, seconds: float) -> Coverage:
+    async def run(self, seconds: float) -> Coverage:
         """Run the workload for `seconds`, check the history, and return the coverage."""
         world = self.world
         for queue in QUEUES:
-            await world.ask("PUT", f"/queues/{queue}", {"max_deliveries": None})
+            await world.request("PUT", f"/queues/{queue}", {"max_deliveries": None})
         loop = asyncio.get_running_loop()
-        tasks = [loop.create_task(Slot(self, number).run()) for number in range(4)]
-        tasks.append(loop.create_task(self.trouble()))
+        tasks = [loop.create_task(Worker(self, number).run()) for number in range(4)]
+        tasks.append(loop.create_task(self.inject_faults()))
         await world.sleep(seconds)
         self.stopped = True
         await asyncio.gather(*tasks)
-        if self.calm and not self.violent:
+        if self.calm and not self.had_crash:
             for queue in QUEUES:
                 _, in_flight, _ = await world.counts(queue)
                 assert in_flight == 0, f"{in_flight} messages of {queue} are leased to no consumer"
             self.coverage.hit("nothing left behind")
-        await self._judge()
+        await self._check_history()
         return self.coverage
 
-    async def _judge(self) -> None:
+    async def _check_history(self) -> None:
         await self.world.sleep(2 * VISIBILITY_MS / 1000)
-        left = [message["id"] for queue in QUEUES for message in await self.world.all_ready(queue)]
+        leftovers = [
+            message["id"] for queue in QUEUES for message in await self.world.consume_all(queue)
+        ]
         causes = total_queue.CAUSES - ({total_queue.OWNER} if self.calm else set())
-        verdict = total_queue.check(self.history, leftovers=left, causes=causes, slack_ms=SLACK_MS)
+        verdict = total_queue.check(
+            self.history, leftovers=leftovers, causes=causes, slack_ms=SLACK_MS
+        )
         verdict.require()
         for kind in ("produce", "consume", "ack"):
             done = sum(op.kind == kind and op.status == "ok" for op in self.history)

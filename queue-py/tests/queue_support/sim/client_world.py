@@ -27,7 +27,7 @@ from message_queue.client import leases as client_leases
 from message_queue.client.leases import LeaseKeeper
 from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http.server import HttpServer, ProtocolFactory
-from queue_support.sim.full_node import Machine, WholeCluster, played
+from queue_support.sim.full_node import Machine, SimCluster, simulated_environment
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
@@ -75,7 +75,7 @@ class Program:
         await asyncio.sleep(0)
 
 
-class World(WholeCluster):
+class World(SimCluster):
     """A cluster that serves HTTP, and the programs that use it."""
 
     def __init__(self, loop: StreamLoop, rng: Random, root: Path, founders: int) -> None:
@@ -92,15 +92,15 @@ class World(WholeCluster):
             NodeService(node), node.metrics, node.config.max_body_bytes, node.scheduler
         )
         self._streams[machine.index] = streams
-        front = HttpServer(NAME)
-        front.serve(build_api(NodeService(node), node.config, node.metrics, node.events, streams))
+        server = HttpServer(NAME)
+        server.serve(build_api(NodeService(node), node.config, node.metrics, node.events, streams))
         host, _, port = machine.addr.partition(":")
 
         async def accept(_: object, factory: ProtocolFactory, tls: object) -> Callable[[], None]:
             return (await self._loop.create_server(factory, host, int(port))).close
 
         with socket.socket() as unused:  # The real network is not used.
-            await front.listen(unused, None, accept)
+            await server.listen(unused, None, accept)
 
     async def stop(self, machine: Machine) -> None:
         """Shut a node down gracefully, as on SIGTERM."""
@@ -118,13 +118,13 @@ class World(WholeCluster):
         """Create a client for all nodes, preceded by any extra addresses in `others`."""
         return QueueClient([*others, *(machine.addr for machine in self.machines)], **options)
 
-    def thread(self, leases: LeaseKeeper) -> None:
+    def start_lease_thread(self, leases: LeaseKeeper) -> None:
         """Replace `LeaseKeeper.start`, running the lease thread as a simulated process."""
         [program] = [program for program in self.programs if program.main is current_process()]
         program.threads.append(self._loop.process(f"{program.main.name}'s leases"))
         program.threads[-1].spawn(leases.run())
 
-    async def ask(self, method: str, path: str, body: object = None) -> Any:
+    async def request(self, method: str, path: str, body: object = None) -> Any:
         """Send an HTTP request to random nodes until it succeeds, and return the JSON body."""
         while True:
             machine = self.rng.choice(self.machines)
@@ -132,9 +132,9 @@ class World(WholeCluster):
             try:
                 async with aiohttp.ClientSession(timeout=timeout) as session:
                     url = f"http://{machine.addr}{path}"
-                    async with session.request(method, url, json=body) as answer:
-                        if answer.status < 300:
-                            return await answer.json() if answer.status != 204 else None
+                    async with session.request(method, url, json=body) as response:
+                        if response.status < 300:
+                            return await response.json() if response.status != 204 else None
             except (aiohttp.ClientError, OSError):
                 pass
             await self.sleep(0.05)
@@ -142,38 +142,40 @@ class World(WholeCluster):
     async def produce(self, queue: str, count: int) -> None:
         """Produce the numbers 0 to `count` - 1 as one batch."""
         messages = [{"body": n} for n in range(count)]
-        await self.ask("POST", "/produce", {"queue": queue, "messages": messages})
+        await self.request("POST", "/produce", {"queue": queue, "messages": messages})
 
     async def counts(self, queue: str) -> tuple[int, int, int]:
         """Return a queue's (ready, in flight, dead) counts."""
-        shown = await self.ask("GET", f"/queues/{queue}")
-        return shown["ready"], shown["in_flight"], shown["dead"]
+        stats = await self.request("GET", f"/queues/{queue}")
+        return stats["ready"], stats["in_flight"], stats["dead"]
 
-    async def all_ready(self, queue: str) -> list[dict[str, Any]]:
+    async def consume_all(self, queue: str) -> list[dict[str, Any]]:
         """Consume and return all ready messages of a queue."""
-        found: list[dict[str, Any]] = []
-        while some := await self.ask("GET", f"/consume?queue={queue}&max=1000"):
-            found += some["messages"]
-        return found
+        messages: list[dict[str, Any]] = []
+        while page := await self.request("GET", f"/consume?queue={queue}&max=1000"):
+            messages += page["messages"]
+        return messages
 
     async def attempts(self, queue: str) -> dict[int, int]:
         """Consume all ready messages and return their attempt numbers by body."""
-        return {m["body"]: m["attempt"] for m in await self.all_ready(queue)}
+        return {m["body"]: m["attempt"] for m in await self.consume_all(queue)}
 
 
-def play(seed: int, root: Path, what: Callable[[World], Awaitable[T]], *, founders: int = 1) -> T:
+def simulate(
+    seed: int, root: Path, scenario: Callable[[World], Awaitable[T]], *, founders: int = 1
+) -> T:
     """Start a cluster and run `scenario` against it. Exceptions are annotated with the seed."""
     rng = Random(seed)
 
     async def main(loop: StreamLoop) -> T:
         world = World(loop, rng, root, founders)
-        with played(loop, world.disks, rng), pytest.MonkeyPatch.context() as patch:
-            patch.setattr(LeaseKeeper, "start", lambda leases: world.thread(leases))
+        with simulated_environment(loop, world.disks, rng), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(LeaseKeeper, "start", lambda leases: world.start_lease_thread(leases))
             for module in (delivery, client_leases):
                 patch.setattr(module, "monotonic_ms", lambda: int(loop.time() * 1000))
             for machine in world.machines:
                 machine.start()
-            return await what(world)
+            return await scenario(world)
 
     try:
         return run_streaming(main, rng)

@@ -64,10 +64,10 @@ class SimNode:
         self.syncing = False
         self.incarnation = 0
         self.fresh = False
-        self.lives: dict[int, int] = {}
+        self.peer_incarnations: dict[int, int] = {}
         self.ready: dict[int, dict[tuple[int, int], float]] = {}
         self.waiting: dict[int, list[tuple[int, int, Any, Any]]] = {}
-        self.marks: dict[tuple[int, int], int] = {}
+        self.committed_seqs: dict[tuple[int, int], int] = {}
 
     # Startup
 
@@ -86,10 +86,10 @@ class SimNode:
         states: dict[int, PartitionState] = {}
         clock_ms = 0
         damaged = 0
-        for at, record in enumerate(log):
+        for index, record in enumerate(log):
             if isinstance(record, Damaged):
-                if at == len(log) - 1:
-                    disk.truncate(at, "log")  # A torn write was never acknowledged.
+                if index == len(log) - 1:
+                    disk.truncate(index, "log")  # A torn write was never acknowledged.
                     self.host.cover("torn_tails")
                 else:
                     damaged += 1
@@ -107,7 +107,7 @@ class SimNode:
                 del self.bodies[key]
         harness = self.harness
         harness.shadows[self.host.name] = {
-            p: twin(states.get(p) or PartitionState(p)) for p in harness.all_partitions
+            p: copy_state(states.get(p) or PartitionState(p)) for p in harness.all_partitions
         }
         self.core = Replicator(harness.config(self), states, clock_ms, self.host.now_ms())
         self.host.set_timer("tick", TICK_MS)
@@ -130,63 +130,63 @@ class SimNode:
 
     # Effects
 
-    def run(self, fx: Effects) -> None:
+    def run(self, effects: Effects) -> None:
         """Carry out the effects of one step, and report them to the checker."""
         assert self.core is not None
         disk = self.host.disk
-        if fx.jumped_ms:
+        if effects.jumped_ms:
             self.host.cover("cluster_time_jumped")
-            self.jumped(fx.jumped_ms)
-        if fx.persist:
-            for record in fx.persist:
+            self.on_time_jump(effects.jumped_ms)
+        if effects.persist:
+            for record in effects.persist:
                 disk.append(record, "log")
                 self.keep_bodies(record)
                 if isinstance(record, AppendRecord) and leader_of(record.epoch) == self.position:
                     self.harness.commits.proposed(record.partition, record.epoch, record.entries)
             disk.flush()
-            self.batches.append((fx.batch, list(fx.persist)))
+            self.batches.append((effects.batch, list(effects.persist)))
             self.sync()
         frames: dict[int, list[Any]] = {}
-        for to, message in fx.send:
+        for to, message in effects.send:
             frames.setdefault(to, []).append(message)
         for to, messages in frames.items():
             name = self.harness.name_of(to)
             if name is not None:
                 self.host.send(name, Frame(self.position, self.incarnation, tuple(messages)))
-        for note in fx.events:
-            self.host.cover(note.name)
-            self.host.log(note.name, note.partition, note.epoch, note.detail)
-        for done in fx.committed:
-            first = self.marks[done.partition, done.epoch] + 1
-            self.marks[done.partition, done.epoch] = done.upto
+        for event in effects.events:
+            self.host.cover(event.name)
+            self.host.log(event.name, event.partition, event.epoch, event.detail)
+        for commit in effects.committed:
+            first = self.committed_seqs[commit.partition, commit.epoch] + 1
+            self.committed_seqs[commit.partition, commit.epoch] = commit.upto
             self.harness.commits.committed(
-                done.partition,
-                done.epoch,
+                commit.partition,
+                commit.epoch,
                 first,
-                done.upto,
-                self.harness.durable(done.partition),
-                self.harness.deciders(self.core, done.partition),
+                commit.upto,
+                self.harness.durable(commit.partition),
+                self.harness.quorum_groups(self.core, commit.partition),
             )
-            self.committed(done, first)
-        for lost in fx.lost:
-            self.lost(lost)
-        for gained in fx.acquired:
-            assert all(lost.epoch != gained.epoch for lost in fx.lost), "acquired and lost"
-            state = self.core.state(gained.partition)
-            if self.core.may_serve(gained.partition, self.host.now_ms()):
+            self.on_committed(commit, first)
+        for lost in effects.lost:
+            self.on_lost(lost)
+        for acquired in effects.acquired:
+            assert all(lost.epoch != acquired.epoch for lost in effects.lost), "acquired and lost"
+            state = self.core.state(acquired.partition)
+            if self.core.may_serve(acquired.partition, self.host.now_ms()):
                 # Skip a node that was paused during its election and has since been deposed.
-                self.harness.commits.check_new_leader(gained.partition, state)
-            self.marks[gained.partition, gained.epoch] = 0
+                self.harness.commits.check_new_leader(acquired.partition, state)
+            self.committed_seqs[acquired.partition, acquired.epoch] = 0
             for lsn in state.held.lsns():
-                assert (gained.partition, *lsn) in self.bodies, "held without a body"
-            self.gained(gained)
-        for partition, spans in fx.forget:
+                assert (acquired.partition, *lsn) in self.bodies, "held without a body"
+            self.on_acquired(acquired)
+        for partition, spans in effects.forget:
             self.forget(partition, spans)
-        for partition in fx.pausing:
+        for partition in effects.pausing:
             self.run(self.core.paused(partition, None, self.host.now_ms()))
-        if fx.ring is not None:
-            self.harness.adopted(self, fx.ring)
-        for read in fx.reads:
+        if effects.ring is not None:
+            self.harness.on_ring_adopted(self, effects.ring)
+        for read in effects.reads:
             found, size = [], 0
             for epoch, first, last in read.wanted:
                 for seq in range(first, last + 1):
@@ -197,31 +197,31 @@ class SimNode:
             self.host.cover("copies_read", len(found))
             self.run(self.core.bodies_read(read, tuple(found), (), self.host.now_ms()))
 
-    def jumped(self, by_ms: int) -> None:
+    def on_time_jump(self, by_ms: int) -> None:
         """Handle a jump in cluster time."""
 
     # A minimal delivery machine, which delivers messages in stored order
 
-    def gained(self, gained: LeadershipAcquired) -> None:
+    def on_acquired(self, acquired: LeadershipAcquired) -> None:
         assert self.core is not None
-        held = self.core.state(gained.partition).held
-        self.ready[gained.partition] = dict.fromkeys(held.lsns(), 0.0)
+        held = self.core.state(acquired.partition).held
+        self.ready[acquired.partition] = dict.fromkeys(held.lsns(), 0.0)
 
-    def committed(self, done: Committed, first: int) -> None:
+    def on_committed(self, commit: Committed, first: int) -> None:
         assert self.core is not None
-        ready = self.ready[done.partition]
-        for seq in range(first, done.upto + 1):
-            if self.core.state(done.partition).held.has(done.epoch, seq):
-                ready.setdefault((done.epoch, seq), 0.0)
-        left = []
-        for epoch, upto, answer, reply in self.waiting.pop(done.partition, []):
-            if epoch == done.epoch and upto <= done.upto:
-                reply.resolve(answer)
+        ready = self.ready[commit.partition]
+        for seq in range(first, commit.upto + 1):
+            if self.core.state(commit.partition).held.has(commit.epoch, seq):
+                ready.setdefault((commit.epoch, seq), 0.0)
+        pending = []
+        for epoch, upto, response, reply in self.waiting.pop(commit.partition, []):
+            if epoch == commit.epoch and upto <= commit.upto:
+                reply.resolve(response)
             else:
-                left.append((epoch, upto, answer, reply))
-        self.waiting[done.partition] = left
+                pending.append((epoch, upto, response, reply))
+        self.waiting[commit.partition] = pending
 
-    def lost(self, lost: LeadershipLost) -> None:
+    def on_lost(self, lost: LeadershipLost) -> None:
         self.ready.pop(lost.partition, None)
         for _, _, _, reply in self.waiting.pop(lost.partition, []):
             self.host.cover("clean_in_doubt" if lost.clean else "in_doubt")
@@ -261,9 +261,9 @@ class SimNode:
         while self.batches and self.batches[0][0] <= token:
             for record in self.batches.pop(0)[1]:
                 if not isinstance(record, ClockRecord):
-                    before = shadows[record.partition].current_epoch
+                    previous_epoch = shadows[record.partition].current_epoch
                     shadows[record.partition].apply(record)
-                    assert shadows[record.partition].current_epoch >= before, (
+                    assert shadows[record.partition].current_epoch >= previous_epoch, (
                         "the stored epoch decreased"
                     )
         self.run(self.core.durable(token, self.host.now_ms()))
@@ -272,9 +272,9 @@ class SimNode:
     def on_message(self, source: str, frame: Frame) -> None:
         if self.core is not None:
             assert self.harness.name_of(frame.sender, gone=True) == source
-            if frame.incarnation > self.lives.get(frame.sender, 0):
+            if frame.incarnation > self.peer_incarnations.get(frame.sender, 0):
                 # A frame from a new incarnation shows that the peer is up, so reconnect to it.
-                self.lives[frame.sender] = frame.incarnation
+                self.peer_incarnations[frame.sender] = frame.incarnation
                 self.run(self.core.peer_connected(frame.sender, self.host.now_ms()))
             self.run(
                 self.core.receive_all(
@@ -299,17 +299,17 @@ class SimNode:
 
     # -- clients -----------------------------------------------------------------------------------
 
-    def propose(self, partition: int, drafts: tuple[Any, ...], answer: Any, reply: Any) -> None:
+    def propose(self, partition: int, drafts: tuple[Any, ...], response: Any, reply: Any) -> None:
         """Propose drafts. Reply with `response(epoch, first)` on commit, or ("moved", leader)."""
         if self.core is None:
             reply.resolve(("moved", None))
             return
         outcome = self.core.propose(partition, drafts, self.host.now_ms())
         match outcome:
-            case NotLeader(owner):
-                reply.resolve(("moved", owner))
-            case Accepted(epoch, first, fx):
-                record = fx.persist[0]
+            case NotLeader(leader):
+                reply.resolve(("moved", leader))
+            case Accepted(epoch, first, effects):
+                record = effects.persist[0]
                 assert isinstance(record, AppendRecord)
                 for entry in record.entries:
                     if isinstance(entry, Ack):
@@ -320,9 +320,9 @@ class SimNode:
                     first + sum(len(d.bodies) if isinstance(d, RunDraft) else 1 for d in drafts) - 1
                 )
                 self.waiting.setdefault(partition, []).append(
-                    (epoch, last, answer(epoch, first), reply)
+                    (epoch, last, response(epoch, first), reply)
                 )
-                self.run(fx)
+                self.run(effects)
 
     def produce(self, partition: int, bodies: tuple[str, ...], reply: Any) -> None:
         def ids(epoch: int, first: int) -> list[str]:
@@ -331,15 +331,15 @@ class SimNode:
         drafts = (RunDraft(b"", tuple(body.encode() for body in bodies)),)
         self.propose(partition, drafts, ids, reply)
 
-    def consume(self, partition: int, most: int, reply: Any) -> None:
+    def consume(self, partition: int, limit: int, reply: Any) -> None:
         now_ms = self.host.now_ms()
         if self.core is None or not self.core.may_serve(partition, now_ms):
-            owner = None if self.core is None else self.core.leader(partition)
-            reply.resolve(("moved", None if owner == self.position else owner))
+            leader = None if self.core is None else self.core.leader(partition)
+            reply.resolve(("moved", None if leader == self.position else leader))
             return
         messages = []
         for lsn, due_ms in self.ready[partition].items():
-            if due_ms <= now_ms and len(messages) < most:
+            if due_ms <= now_ms and len(messages) < limit:
                 if (partition, *lsn) in self.harness.delivered:
                     self.host.cover("redelivered")
                 self.harness.delivered.add((partition, *lsn))
@@ -357,7 +357,7 @@ class SimNode:
         )
 
 
-def twin(state: PartitionState) -> PartitionState:
+def copy_state(state: PartitionState) -> PartitionState:
     """Return an independent copy of a state."""
     other = PartitionState(state.partition)
     other.apply(state.checkpoint())

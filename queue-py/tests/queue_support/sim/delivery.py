@@ -36,13 +36,13 @@ from message_queue.core.replication import (
     LeadershipLost,
     PartitionState,
 )
-from queue_support.sim.checker import Stopping
+from queue_support.sim.checker import StoppingHarness
 from queue_support.sim.core_node import SimNode, wire
 from testkit.checkers import total_queue
 from testkit.sim import PERFECT, ROUGH, TIMED_OUT, Faults, Host, LinkSettings, Scenario
 
 VISIBILITY_MS = 500
-ANSWER_WITHIN_MS = 1_600
+RESPONSE_TIMEOUT_MS = 1_600
 
 
 class DeliveryNode(SimNode):
@@ -50,19 +50,19 @@ class DeliveryNode(SimNode):
 
     def __init__(self, host: Host, harness: DeliveryHarness) -> None:
         super().__init__(host, harness)
-        self.owners: dict[int, PartitionMachine] = {}
+        self.machines: dict[int, PartitionMachine] = {}
         self.replies: dict[tuple[int, int, int], Any] = {}
         self.polls: dict[tuple[int, int, int], Any] = {}
         self.tokens = 0
 
     # Leadership
 
-    def gained(self, gained: LeadershipAcquired) -> None:
+    def on_acquired(self, acquired: LeadershipAcquired) -> None:
         assert self.core is not None
-        partition = gained.partition
+        partition = acquired.partition
         state = self.core.state(partition)
         machine = PartitionMachine(
-            partition, gained.epoch, lambda lsn: state.records.context.has(*unpack_lsn(lsn))
+            partition, acquired.epoch, lambda lsn: state.records.context.has(*unpack_lsn(lsn))
         )
         held = [(pack_lsn(*lsn), *self.stored(partition, lsn)) for lsn in sorted(state.held.lsns())]
         settings = {
@@ -70,24 +70,24 @@ class DeliveryNode(SimNode):
             for key, setting in state.records.settings.items()
             if key.startswith(SETTINGS_PREFIX)
         }
-        if gained.leases:
+        if acquired.leases:
             self.host.cover("leases_passed_on")
-        assert not machine.restore(held, settings, gained.leases, self.cluster_ms())
-        self.owners[partition] = machine
-        self.after(partition)
+        assert not machine.restore(held, settings, acquired.leases, self.cluster_ms())
+        self.machines[partition] = machine
+        self.process_results(partition)
 
     def stored(self, partition: int, lsn: tuple[int, int]) -> tuple[bytes, int]:
         meta, body = self.bodies[partition, lsn[0], lsn[1]]
         return meta, len(body)
 
-    def committed(self, done: Committed, first: int) -> None:
-        machine = self.owners.get(done.partition)
-        if machine is not None and machine.epoch == done.epoch:
-            machine.committed(done.upto, self.cluster_ms())
-            self.after(done.partition)
+    def on_committed(self, commit: Committed, first: int) -> None:
+        machine = self.machines.get(commit.partition)
+        if machine is not None and machine.epoch == commit.epoch:
+            machine.committed(commit.upto, self.cluster_ms())
+            self.process_results(commit.partition)
 
-    def lost(self, lost: LeadershipLost) -> None:
-        machine = self.owners.pop(lost.partition)
+    def on_lost(self, lost: LeadershipLost) -> None:
+        machine = self.machines.pop(lost.partition)
         if machine.in_flight:
             self.host.cover("clean_in_doubt" if lost.clean else "in_doubt")
         machine.on_leadership_lost(lost.clean)
@@ -97,8 +97,8 @@ class DeliveryNode(SimNode):
                 del self.polls[key]
                 reply.resolve(("moved", None))
 
-    def jumped(self, by_ms: int) -> None:
-        for machine in self.owners.values():
+    def on_time_jump(self, by_ms: int) -> None:
+        for machine in self.machines.values():
             machine.postpone(by_ms)
 
     def cluster_ms(self) -> int:
@@ -109,15 +109,15 @@ class DeliveryNode(SimNode):
 
     def finish(self, machine: PartitionMachine) -> None:
         finished, machine.finished = machine.finished, []
-        for token, answer in finished:
+        for token, response in finished:
             reply = self.replies.pop((machine.partition, machine.epoch, token), None)
             if reply is not None:
-                reply.resolve(("moved", None) if answer is None else answer)
+                reply.resolve(("moved", None) if response is None else response)
 
-    def after(self, partition: int) -> None:
+    def process_results(self, partition: int) -> None:
         """Send responses and grants, check the invariants, and propose the next batch."""
         assert self.core is not None
-        machine = self.owners[partition]
+        machine = self.machines[partition]
         machine.collect()
         self.finish(machine)
         grants, machine.grants = machine.grants, []
@@ -130,7 +130,7 @@ class DeliveryNode(SimNode):
                 machine.queues.release_all(receipts_of(grant.entries), self.cluster_ms())
             else:
                 self.host.cover("granted_to_a_waiter")
-                reply.resolve(self.rendered(partition, grant.entries))
+                reply.resolve(self.render(partition, grant.entries))
         assert not machine.dead_letters, "the queues have no delivery limit"
         check(machine.queues)
         if machine.batched and not machine.in_flight:
@@ -138,12 +138,12 @@ class DeliveryNode(SimNode):
 
     def flush(self, partition: int) -> None:
         assert self.core is not None
-        machine = self.owners[partition]
+        machine = self.machines[partition]
         drafts, batched = machine.take_batch(1 << 20)
         now_ms = self.cluster_ms()
         if not drafts:
             machine.proposed(batched, 0, now_ms)
-            self.after(partition)
+            self.process_results(partition)
             return
         outcome = self.core.propose(partition, drafts, self.host.now_ms())
         if not isinstance(outcome, Accepted):
@@ -155,8 +155,8 @@ class DeliveryNode(SimNode):
         machine.proposed(batched, outcome.first, now_ms)
         self.run(outcome.effects)
 
-    def rendered(self, partition: int, taken: list[Leased]) -> list[dict[str, Any]]:
-        entries = flatten_entries(taken)
+    def render(self, partition: int, leased: list[Leased]) -> list[dict[str, Any]]:
+        entries = flatten_entries(leased)
         for entry in entries:
             if entry.attempt > 1:
                 self.host.cover("redelivered")
@@ -176,14 +176,14 @@ class DeliveryNode(SimNode):
         for key, (reply, until_ms) in list(self.polls.items()):
             if now_ms >= until_ms:
                 del self.polls[key]
-                machine = self.owners.get(key[0])
+                machine = self.machines.get(key[0])
                 if machine is not None and machine.epoch == key[1]:
                     machine.queues.cancel(key[2])
                 reply.resolve([])
-        for partition, machine in list(self.owners.items()):
+        for partition, machine in list(self.machines.items()):
             if machine.is_due(self.cluster_ms()) and self.core.may_serve(partition, now_ms):
                 machine.tick(self.cluster_ms())
-                self.after(partition)
+                self.process_results(partition)
             leases = machine.leases()
             if leases is not None:
                 self.run(self.core.share_leases(partition, leases))
@@ -192,7 +192,7 @@ class DeliveryNode(SimNode):
 
     def perform(self, partition: int, op: Operation, reply: Any) -> None:
         now_ms = self.host.now_ms()
-        machine = self.owners.get(partition)
+        machine = self.machines.get(partition)
         if self.core is None or machine is None or not self.core.may_serve(partition, now_ms):
             other = None if self.core is None else self.core.leader(partition)
             reply.resolve(("moved", None if other == self.position else other))
@@ -200,35 +200,35 @@ class DeliveryNode(SimNode):
         self.tokens += 1
         token = self.tokens
         key = (partition, machine.epoch, token)
-        answer: Any = None
+        response: Any = None
         match op:
             case Produce():
-                answer = machine.produce(token, op, self.cluster_ms(), self.host.wall_ms())
+                response = machine.produce(token, op, self.cluster_ms(), self.host.wall_ms())
             case Settle() | SettleRuns():
-                answer = machine.settle(token, op)
+                response = machine.settle(token, op)
             case Configure():
-                answer = machine.configure(token, op)
+                response = machine.configure(token, op)
             case Nack():
-                answer = machine.nack(op, self.cluster_ms())
-            case Consume(queue, most, _, wait_ms, visibility_ms):
-                taken = machine.queues.take(queue, most, visibility_ms, self.cluster_ms())
-                if taken or not wait_ms:
-                    answer = self.rendered(partition, taken)
+                response = machine.nack(op, self.cluster_ms())
+            case Consume(queue, limit, _, wait_ms, visibility_ms):
+                leased = machine.queues.take(queue, limit, visibility_ms, self.cluster_ms())
+                if leased or not wait_ms:
+                    response = self.render(partition, leased)
                 else:
                     self.polls[key] = (reply, now_ms + wait_ms)
-                    machine.queues.wait(token, queue, most, visibility_ms)
-                    self.after(partition)
+                    machine.queues.wait(token, queue, limit, visibility_ms)
+                    self.process_results(partition)
                     return
             case _:
                 raise AssertionError(op)
-        if answer is not None:
-            reply.resolve(answer)
+        if response is not None:
+            reply.resolve(response)
         else:
             self.replies[key] = reply
-        self.after(partition)
+        self.process_results(partition)
 
 
-class DeliveryHarness(Stopping):
+class DeliveryHarness(StoppingHarness):
     """A harness whose clients use all features of the delivery machine."""
 
     causes = total_queue.CAUSES
@@ -245,22 +245,24 @@ class DeliveryHarness(Stopping):
         """Disable dead letters. This also checks that settings survive failovers."""
         changes = msgspec.json.encode({"max_deliveries": None, "visibility_ms": VISIBILITY_MS})
         op = Configure(f"q{partition}", changes)
-        while not isinstance(await self.do(partition, op, 2_000), Response):
+        while not isinstance(await self.execute(partition, op, 2_000), Response):
             await self.world.sleep_ms(50)
 
-    async def do(self, partition: int, op: Operation, within_ms: float) -> Any:
-        return await self.ask(
+    async def execute(self, partition: int, op: Operation, timeout_ms: float) -> Any:
+        return await self.request(
             lambda node, reply: node.perform(partition, op, reply),
-            self.world.clock.now_ms + within_ms,
+            self.world.clock.now_ms + timeout_ms,
         )
 
     async def produce(
-        self, me: str, partition: int, bodies: tuple[str, ...], deadline_ms: float
+        self, client_name: str, partition: int, bodies: tuple[str, ...], deadline_ms: float
     ) -> None:
         world, rng = self.world, self.world.rng
         dedupe = rng.random() < 0.5
         group = rng.choice((None, None, "g"))
-        operation = world.history.invoke(me, "produce", key=f"q{partition}", argument=list(bodies))
+        operation = world.history.invoke(
+            client_name, "produce", key=f"q{partition}", argument=list(bodies)
+        )
         op = Produce(
             f"q{partition}",
             tuple(
@@ -275,71 +277,81 @@ class DeliveryHarness(Stopping):
             ),
             True,
         )
-        answer = await self.do(partition, op, ANSWER_WITHIN_MS)
+        response = await self.execute(partition, op, RESPONSE_TIMEOUT_MS)
         for _ in range(4):
-            if not dedupe or isinstance(answer, Response):
+            if not dedupe or isinstance(response, Response):
                 break
             # The outcome is unknown. A retry with the same ID must not store a second copy.
             world.coverage.hit("deduped_retry")
-            again = await self.do(partition, op, ANSWER_WITHIN_MS)
-            answer = again if isinstance(again, Response) else TIMED_OUT
+            retry = await self.execute(partition, op, RESPONSE_TIMEOUT_MS)
+            response = retry if isinstance(retry, Response) else TIMED_OUT
         batch = {"batch": True}
-        if isinstance(answer, Response) and answer.status in (200, 201):
-            if answer.status == 200:
+        if isinstance(response, Response) and response.status in (200, 201):
+            if response.status == 200:
                 world.coverage.hit("deduped")
-            world.history.ok(operation, json.loads(answer.body)["ids"], batch)
-        elif isinstance(answer, tuple):
+            world.history.ok(operation, json.loads(response.body)["ids"], batch)
+        elif isinstance(response, tuple):
             world.history.fail(operation, info=batch)
         else:
             world.coverage.hit("produce_unknown")
             world.history.unknown(operation, batch)
 
-    async def consume(self, me: str, partition: int, deadline_ms: float) -> list[dict[str, Any]]:
+    async def consume(
+        self, client_name: str, partition: int, deadline_ms: float
+    ) -> list[dict[str, Any]]:
         world = self.world
         operation = world.history.invoke(
-            me, "consume", key=f"q{partition}", argument={"visibility_ms": VISIBILITY_MS}
+            client_name, "consume", key=f"q{partition}", argument={"visibility_ms": VISIBILITY_MS}
         )
         wait_ms = world.rng.choice((0, 0, 300))
         op = Consume(f"q{partition}", 2, True, wait_ms, VISIBILITY_MS)
-        answer = await self.do(partition, op, ANSWER_WITHIN_MS)
-        if not isinstance(answer, list):
-            if isinstance(answer, tuple):
+        response = await self.execute(partition, op, RESPONSE_TIMEOUT_MS)
+        if not isinstance(response, list):
+            if isinstance(response, tuple):
                 world.history.fail(operation)
             else:
                 world.history.unknown(operation)
             return []
-        world.history.ok(operation, answer)
-        kept = []
-        for message in answer:
+        world.history.ok(operation, response)
+        to_ack = []
+        for message in response:
             name = parse_id(message["id"])
             assert name is not None
             if world.rng.random() < 0.1:
                 world.coverage.hit("nacked")
-                nack = world.history.invoke(me, "nack", key=f"q{partition}", argument=message["id"])
-                back = Nack(partition, name.lsn, message["receipt"], 50)
-                reply = await self.do(partition, back, ANSWER_WITHIN_MS)
+                nack = world.history.invoke(
+                    client_name, "nack", key=f"q{partition}", argument=message["id"]
+                )
+                nack_op = Nack(partition, name.lsn, message["receipt"], 50)
+                reply = await self.execute(partition, nack_op, RESPONSE_TIMEOUT_MS)
                 if isinstance(reply, Response) and reply.status == 200:
                     world.history.ok(nack)
                 else:
                     world.history.unknown(nack)
             else:
-                kept.append(message)
-        return kept
+                to_ack.append(message)
+        return to_ack
 
-    async def settle(self, me: str, partition: int, message_id: str, deadline_ms: float) -> None:
+    async def settle(
+        self, client_name: str, partition: int, message_id: str, deadline_ms: float
+    ) -> None:
         world = self.world
         name = parse_id(message_id)
         assert name is not None
-        operation = world.history.invoke(me, "ack", key=f"q{partition}", argument=message_id)
-        answer = await self.do(partition, Settle(partition, (name.lsn,), (None,)), ANSWER_WITHIN_MS)
-        if isinstance(answer, Response) and answer.status == 200:
-            (status,) = ack_statuses_decoder.decode(answer.body).statuses
+        operation = world.history.invoke(
+            client_name, "ack", key=f"q{partition}", argument=message_id
+        )
+        response = await self.execute(
+            partition, Settle(partition, (name.lsn,), (None,)), RESPONSE_TIMEOUT_MS
+        )
+        if isinstance(response, Response) and response.status == 200:
+            (status,) = ack_statuses_decoder.decode(response.body).statuses
             if status == 200:
                 world.history.ok(operation)
             else:
                 assert status == 409, f"{message_id} was issued but is unknown"
                 world.history.fail(operation)
-        elif isinstance(answer, tuple):
+        elif isinstance(response, tuple):
             world.history.fail(operation)
         else:
             world.coverage.hit("ack_unknown")
@@ -349,7 +361,7 @@ class DeliveryHarness(Stopping):
         node = next(
             node
             for node in self.world.nodes.values()
-            if isinstance(node, DeliveryNode) and partition in node.owners
+            if isinstance(node, DeliveryNode) and partition in node.machines
         )
         return [
             message_id(partition, pack_lsn(*lsn))

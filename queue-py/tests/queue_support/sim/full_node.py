@@ -50,17 +50,17 @@ from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
 
 FOUNDERS: Final = 3
 WALL_MS: Final = 1_700_000_000_000
-DIAL_S: Final = (0.01, 0.2)
-CHECKED_EVERY: Final = 40
+CONNECT_DELAY_S: Final = (0.01, 0.2)
+CHECK_INTERVAL: Final = 40
 """The number of event loop iterations between checks of the invariants."""
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 
 
-class Links:
+class SimTransport:
     """A simulated `PeerTransport` for one incarnation of a node."""
 
-    def __init__(self, cluster: WholeCluster, machine: Machine, peers: Iterable[int]) -> None:
+    def __init__(self, cluster: SimCluster, machine: Machine, peers: Iterable[int]) -> None:
         self._cluster = cluster
         self._machine = machine
         self.peers = set(peers)
@@ -79,18 +79,18 @@ class Links:
     def send(self, position: int, message: AnyMessage) -> bool:
         if position not in self.up:
             return False
-        self._cluster.post(self._machine, position, [message])
+        self._cluster.send_frame(self._machine, position, [message])
         return True
 
     def add(self, position: int, _: str) -> None:
         if position not in self.peers and position != self._machine.position:
             self.peers.add(position)
-            self._cluster.dial_soon(self._machine, position)
+            self._cluster.connect_soon(self._machine, position)
 
     def remove(self, position: int) -> None:
         if position in self.peers:
             self.peers.discard(position)
-            self._cluster.part(self._machine, position)
+            self._cluster.disconnect(self._machine, position)
 
     @contextmanager
     def batching(self) -> Iterator[None]:
@@ -114,13 +114,13 @@ class Links:
             if position in self.up:
                 frames.setdefault(position, []).append(message)
         for position, frame in frames.items():
-            self._cluster.post(self._machine, position, frame)
+            self._cluster.send_frame(self._machine, position, frame)
 
 
 class Machine:
     """A simulated computer, whose disk outlives its processes."""
 
-    def __init__(self, cluster: WholeCluster, index: int, directory: Path, *, joins: bool) -> None:
+    def __init__(self, cluster: SimCluster, index: int, directory: Path, *, joins: bool) -> None:
         self.cluster = cluster
         self.index = index
         self.addr = f"127.0.0.1:{1 + index}"
@@ -129,7 +129,7 @@ class Machine:
         self.process: Process | None = None
         self.node: QueueNode | None = None
         self.position = -1
-        self.links: Links
+        self.links: SimTransport
         self._data_dir: DataDir[Identity] | None = None
 
     def start(self) -> None:
@@ -153,23 +153,25 @@ class Machine:
             "--memory_bytes=1000000",
         ]
         config = configuration.parse(argv, {})
-        place = initial_assignment(config)
-        while place is None:
+        assignment = initial_assignment(config)
+        while assignment is None:
             await asyncio.sleep(0.05)
-            place = await self.cluster.admission(self)
-        config = replace(config, position=place.position)
-        self._data_dir = open_data_dir(config.data_dir, identity(config, place))
-        save_ring(config.data_dir, place.ring)
-        node = await QueueNode.open(config, place, Metrics(), EventHub(), self._data_dir)
-        self.position = place.position
-        self.links = Links(self.cluster, self, node.membership.urls())
+            assignment = await self.cluster.request_admission(self)
+        config = replace(config, position=assignment.position)
+        self._data_dir = open_data_dir(config.data_dir, identity(config, assignment))
+        save_ring(config.data_dir, assignment.ring)
+        node = await QueueNode.open(config, assignment, Metrics(), EventHub(), self._data_dir)
+        self.position = assignment.position
+        self.links = SimTransport(self.cluster, self, node.membership.urls())
         node.attach(self.links)  # type: ignore[arg-type]  # It has the methods that a node uses.
         node.start()
         self.node = node
         node.halted.add_done_callback(
-            lambda why: self.cluster.halted(process, why.result() if not why.cancelled() else "")
+            lambda reason: self.cluster.halted(
+                process, reason.result() if not reason.cancelled() else ""
+            )
         )
-        self.cluster.dial_all(self)
+        self.cluster.connect_all(self)
         await self.cluster.serve(self)
 
     def hello(self) -> Hello:
@@ -189,7 +191,7 @@ class Machine:
         if self._data_dir is not None:
             self._data_dir.close()
             self._data_dir = None
-        self.cluster.hang_up(self)
+        self.cluster.on_machine_stopped(self)
         if power:
             self.cluster.disks.power_failed(self.directory, self.cluster.rng)
 
@@ -219,18 +221,18 @@ class Disks:
         self._synced: dict[int, int] = {}
 
     def sync(self, descriptor: int) -> None:
-        found = os.fstat(descriptor)
-        self._synced[found.st_ino] = found.st_size
+        stat = os.fstat(descriptor)
+        self._synced[stat.st_ino] = stat.st_size
 
     def power_failed(self, directory: Path, rng: Random) -> None:
         for path in sorted((directory / "log").glob("segment-*.log")):
-            found = path.stat()
-            safe = min(self._synced.get(found.st_ino, 0), found.st_size)
-            if safe < found.st_size:
-                os.truncate(path, rng.randint(safe, found.st_size))
+            stat = path.stat()
+            synced_size = min(self._synced.get(stat.st_ino, 0), stat.st_size)
+            if synced_size < stat.st_size:
+                os.truncate(path, rng.randint(synced_size, stat.st_size))
 
 
-class WholeCluster:
+class SimCluster:
     """Simulated machines, the links between them, and the faults that affect both."""
 
     def __init__(
@@ -248,9 +250,9 @@ class WholeCluster:
         self._connections = 0
         self._arrived_s: dict[tuple[int, int], float] = {}
         self._cut: set[tuple[int, int]] = set()
-        self._held: dict[tuple[int, int], list[tuple[int, int, int, bytes]]] = {}
+        self._stalled: dict[tuple[int, int], list[tuple[int, int, int, bytes]]] = {}
         """Frames on stalled links, by machine pair. They are delivered when the link heals."""
-        loop.after_iteration = self.each_turn
+        loop.after_iteration = self.check_invariants
 
     async def serve(self, machine: Machine) -> None:
         """Start serving clients. The base class does nothing, as tests call the node directly."""
@@ -260,98 +262,98 @@ class WholeCluster:
         self.loop.call_later(seconds, done.set_result, None)
         await done
 
-    def at(self, position: int) -> Machine | None:
+    def machine_at(self, position: int) -> Machine | None:
         """Return the running machine at a position, or None."""
         for machine in self.machines:
             if machine.node is not None and machine.position == position:
                 return machine
         return None
 
-    async def admission(self, joiner: Machine) -> RingAssignment | None:
+    async def request_admission(self, joiner: Machine) -> RingAssignment | None:
         """Simulate `POST /peer/join` to a random machine."""
         member = self.rng.choice(self.machines)
         process = member.process
         if member.node is None or process is None or (joiner.index, member.index) in self._cut:
             return None
-        answered: asyncio.Future[RingAssignment | None] = self.loop.create_future()
+        future: asyncio.Future[RingAssignment | None] = self.loop.create_future()
         membership = member.node.membership
 
-        async def ask() -> None:
-            found = await membership.admit(JoinRequest(f"n{joiner.index}", joiner.addr))
-            if not answered.done():
-                answered.set_result(found if isinstance(found, RingAssignment) else None)
+        async def admit() -> None:
+            result = await membership.admit(JoinRequest(f"n{joiner.index}", joiner.addr))
+            if not future.done():
+                future.set_result(result if isinstance(result, RingAssignment) else None)
 
-        process.spawn(ask())
-        timer = self.loop.call_later(3, lambda: answered.done() or answered.set_result(None))
-        place = await answered
+        process.spawn(admit())
+        timer = self.loop.call_later(3, lambda: future.done() or future.set_result(None))
+        assignment = await future
         timer.cancel()
-        return place
+        return assignment
 
     # Links
 
-    def dial_all(self, machine: Machine) -> None:
+    def connect_all(self, machine: Machine) -> None:
         """Connect a machine that has just started with all of its peers."""
         for position in machine.links.peers:
-            self.dial_soon(machine, position)
+            self.connect_soon(machine, position)
         for other in self.machines:
             if other is not machine and other.node is not None:
-                self.dial_soon(other, machine.position)
+                self.connect_soon(other, machine.position)
 
-    def dial_soon(self, dialler: Machine, position: int) -> None:
+    def connect_soon(self, source: Machine, position: int) -> None:
         self.loop.call_later(
-            self.rng.uniform(*DIAL_S), self._dial, dialler, dialler.process, position
+            self.rng.uniform(*CONNECT_DELAY_S), self._connect, source, source.process, position
         )
 
-    def _dial(self, dialler: Machine, process: Process | None, position: int) -> None:
-        if dialler.node is None or dialler.process is not process:
+    def _connect(self, source: Machine, process: Process | None, position: int) -> None:
+        if source.node is None or source.process is not process:
             return
-        answerer = self.at(position)
-        if position not in dialler.links.peers or position in dialler.links.up or answerer is None:
+        target = self.machine_at(position)
+        if position not in source.links.peers or position in source.links.up or target is None:
             return
-        assert answerer.node is not None
-        assert answerer.process is not None
-        key = dialler.index, answerer.index
-        membership = answerer.node.membership
-        known = dialler.position in answerer.links.peers or membership.may_be_new(dialler.position)
-        if membership.has_left(dialler.position):
-            dialler.run(dialler.node.membership.on_rejected_as_departed, position)
-        if key in self._cut or key in self._held or answerer.process.paused or not known:
-            self.dial_soon(dialler, position)
+        assert target.node is not None
+        assert target.process is not None
+        key = source.index, target.index
+        membership = target.node.membership
+        known = source.position in target.links.peers or membership.may_be_new(source.position)
+        if membership.has_left(source.position):
+            source.run(source.node.membership.on_rejected_as_departed, position)
+        if key in self._cut or key in self._stalled or target.process.paused or not known:
+            self.connect_soon(source, position)
             return
         self._connections += 1
-        dialler.links.up[position] = self._connections
-        dialler.run(dialler.node.on_up, answerer.hello())
+        source.links.up[position] = self._connections
+        source.run(source.node.on_up, target.hello())
 
-    def _break(self, dialler: Machine, position: int) -> None:
+    def _break(self, source: Machine, position: int) -> None:
         """Break the link from `source` to a position, losing its frames, and reconnect later."""
-        if dialler.node is not None and dialler.links.up.pop(position, None) is not None:
-            dialler.run(dialler.node.on_down, position)
-            self.dial_soon(dialler, position)
+        if source.node is not None and source.links.up.pop(position, None) is not None:
+            source.run(source.node.on_down, position)
+            self.connect_soon(source, position)
 
-    def part(self, machine: Machine, position: int) -> None:
+    def disconnect(self, machine: Machine, position: int) -> None:
         """Close the links in both directions between a machine and a removed peer."""
         self._break(machine, position)
-        other = self.at(position)
+        other = self.machine_at(position)
         if other is not None:
             self.loop.call_later(0.001, self._break, other, machine.position)
 
-    def hang_up(self, gone: Machine) -> None:
+    def on_machine_stopped(self, stopped: Machine) -> None:
         """Break the links to a machine that has stopped."""
         for other in self.machines:
-            if other is not gone:
+            if other is not stopped:
                 self.loop.call_later(
-                    self.rng.uniform(0.0001, 0.002), self._break, other, gone.position
+                    self.rng.uniform(0.0001, 0.002), self._break, other, stopped.position
                 )
 
-    def post(self, source: Machine, position: int, frame: list[AnyMessage]) -> None:
-        target = self.at(position)
+    def send_frame(self, source: Machine, position: int, frame: list[AnyMessage]) -> None:
+        target = self.machine_at(position)
         if target is None:
             return
         key = source.index, target.index
         assert source.node is not None
         sent = source.links.up[position], position, source.node.incarnation, _encoder.encode(frame)
-        if key in self._held:
-            self._held[key].append(sent)
+        if key in self._stalled:
+            self._stalled[key].append(sent)
             return
         slow = self.rng.random() < 0.02
         after_s = self.rng.uniform(0.0001, 0.05 if slow else 0.002)
@@ -362,16 +364,16 @@ class WholeCluster:
 
     def _arrive(self, key: tuple[int, int], sender: int, sent: tuple[int, int, int, bytes]) -> None:
         source, target = (self.machines[n] for n in key)
-        connection, position, life, data = sent
-        if key in self._held:
-            self._held[key].append(sent)
+        connection, position, incarnation, data = sent
+        if key in self._stalled:
+            self._stalled[key].append(sent)
             return
         # Frames from a killed process still arrive. Those on a broken link are lost.
         if source.node is not None and source.links.up.get(position) != connection:
             self.coverage.hit("frames_lost")
             return
         if target.node is not None and target.position == position:
-            target.run(target.node.on_batch, sender, life, _decoder.decode(data))
+            target.run(target.node.on_batch, sender, incarnation, _decoder.decode(data))
 
     # -- faults ----------------------------------------------------------------------------------
 
@@ -384,14 +386,14 @@ class WholeCluster:
         self._cut.add((a.index, b.index))
         self._break(a, b.position)
 
-    def swallow(self, a: Machine, b: Machine) -> None:
+    def stall(self, a: Machine, b: Machine) -> None:
         """Stall the link from `a` to `b` without notifying either side."""
-        self._held.setdefault((a.index, b.index), [])
+        self._stalled.setdefault((a.index, b.index), [])
 
     def heal(self) -> None:
         """Restore all links and deliver the stalled frames."""
         self._cut.clear()
-        held, self._held = self._held, {}
+        held, self._stalled = self._stalled, {}
         for key, frames in held.items():
             sender = self.machines[key[0]].position
             for sent in frames:
@@ -402,23 +404,23 @@ class WholeCluster:
         for machine in self.machines:
             machine.kill(power=True)
 
-    def halted(self, process: Process, why: str) -> None:
+    def halted(self, process: Process, reason: str) -> None:
         if process.alive:
-            raise AssertionError(f"{process.name} halted: {why}")
+            raise AssertionError(f"{process.name} halted: {reason}")
 
     # Invariants
 
-    def each_turn(self) -> None:
-        if self.loop.iterations % CHECKED_EVERY:
+    def check_invariants(self) -> None:
+        if self.loop.iterations % CHECK_INTERVAL:
             return
         up = [(m.node, m.process) for m in self.machines if m.node is not None and m.process]
-        if self.loop.iterations % (5 * CHECKED_EVERY) == 0:
+        if self.loop.iterations % (5 * CHECK_INTERVAL) == 0:
             check_leaders((node.replicator, process.now_ms()) for node, process in up)
             for node, _ in up:
                 check_node(node.replicator)
                 for leader in node.leaders.values():
                     check_delivery(leader.machine.queues)
-        self._one_leader_each(up)
+        self._check_single_leader(up)
         for node, _ in up:
             if node.router.retries:
                 self.coverage.hit("retries_waiting")
@@ -428,7 +430,7 @@ class WholeCluster:
                 if leader.machine.queues.waiting_batches.bytes:
                     self.coverage.hit("waiting_batches")
 
-    def _one_leader_each(self, up: list[tuple[QueueNode, Process]]) -> None:
+    def _check_single_leader(self, up: list[tuple[QueueNode, Process]]) -> None:
         """Assert that no two nodes can deliver the same partition's messages."""
         serving: set[int] = set()
         for node, process in up:
@@ -441,7 +443,7 @@ class WholeCluster:
                     serving.add(partition)
 
 
-class _Thread(Executor):
+class _SimExecutor(Executor):
     """An executor that runs a call immediately and reports its result after a random delay."""
 
     def __init__(self, *_: object, **__: object) -> None:
@@ -452,19 +454,19 @@ class _Thread(Executor):
         assert process is not None
         done: Future[Any] = Future()
         result = function(*args, **kwargs)
-        process.later(_hesitation_s(), done.set_result, result)
+        process.later(_thread_delay_s(), done.set_result, result)
         return done
 
 
-_chance = Random(0)
+_rng = Random(0)
 
 
-def _hesitation_s() -> float:
-    return _chance.uniform(0.0002, 0.01)
+def _thread_delay_s() -> float:
+    return _rng.uniform(0.0002, 0.01)
 
 
 @contextmanager
-def played(loop: VirtualLoop, disks: Disks, rng: Random) -> Iterator[None]:
+def simulated_environment(loop: VirtualLoop, disks: Disks, rng: Random) -> Iterator[None]:
     """Patch the nodes' clocks, syncs and threads to use the simulation."""
 
     def clock_ms() -> int:
@@ -481,13 +483,13 @@ def played(loop: VirtualLoop, disks: Disks, rng: Random) -> Iterator[None]:
         return elapsed_s
 
     elapsed_s = 0.0
-    _chance.seed(rng.random())
+    _rng.seed(rng.random())
     with pytest.MonkeyPatch.context() as patch:
         for module in (node_module, ring_changes, store_module):
             patch.setattr(module, "monotonic_ms", clock_ms)
         for module in (node_module, store_module):
             patch.setattr(module, "wall_ms", wall_ms)
         patch.setattr(segments, "sync_data", disks.sync)
-        patch.setattr(log_module, "ThreadPoolExecutor", _Thread)
+        patch.setattr(log_module, "ThreadPoolExecutor", _SimExecutor)
         patch.setattr(log_module, "perf_counter", stopwatch_s)
         yield

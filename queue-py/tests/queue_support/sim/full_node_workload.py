@@ -37,22 +37,22 @@ from message_queue.core.operations import (
 from message_queue.core.placement.membership import is_changing
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.node.service import NodeService
-from queue_support.sim.full_node import FOUNDERS, Machine, WholeCluster, played
+from queue_support.sim.full_node import FOUNDERS, Machine, SimCluster, simulated_environment
 from testkit.checkers import total_queue
 from testkit.history import History
-from testkit.history import Operation as Recorded
+from testkit.history import Operation as HistoryOperation
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import VirtualLoop, run_virtually
 
 QUEUES: Final = ("alpha", "beta")
-SICK, DEAD = "sick", "sick.dead"
+POISON_QUEUE, DEAD_QUEUE = "sick", "sick.dead"
 VISIBILITY_MS: Final = 700
 SLACK_MS: Final = 50
-PATIENCE_S: Final = 3.0
+REQUEST_TIMEOUT_S: Final = 3.0
 """A node responds within two seconds unless it is dead or paused."""
 
 
-class Whole:
+class FullNodeWorkload:
     """One run of the workload."""
 
     def __init__(
@@ -62,115 +62,117 @@ class Whole:
         self.rng = rng
         self.calm = calm
         self.moves = moves
-        self.cluster = WholeCluster(loop, rng, root, spare=1 if moves else 0)
-        self.doomed = rng.choice(self.cluster.machines)
+        self.cluster = SimCluster(loop, rng, root, spare=1 if moves else 0)
+        self.wipeable = rng.choice(self.cluster.machines)
         """The only machine whose disk may be lost, so that every commit keeps another copy."""
         self.coverage = self.cluster.coverage
         self.history = History(clock=lambda: int(loop.time() * 1e6))
         self.stopped = False
-        self.sick: dict[str, str] = {}
+        self.poison_outcomes: dict[str, str] = {}
         """The outcome of each poison message's produce, by body: "ok", "fail" or "unknown"."""
 
     # Requests
 
-    async def _told(self, answered: asyncio.Future[Any], patience_s: float) -> Any:
-        timer = self.loop.call_later(patience_s, _resolve, answered, None)
+    async def _wait(self, future: asyncio.Future[Any], timeout_s: float) -> Any:
+        timer = self.loop.call_later(timeout_s, _resolve, future, None)
         try:
-            return await answered
+            return await future
         finally:
             timer.cancel()
 
     async def call(
-        self, work: Callable[[Machine], Coroutine[Any, Any, Any]], patience_s: float = PATIENCE_S
+        self,
+        work: Callable[[Machine], Coroutine[Any, Any, Any]],
+        timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> Any:
         """Run `work` on a random machine. On a timeout, cancel it and return None."""
         machine = self.rng.choice(self.cluster.machines)
-        process, answered = machine.process, self.loop.create_future()
+        process, future = machine.process, self.loop.create_future()
         if process is None or machine.node is None:
             await self.cluster.sleep(0.05)
             return Response(503, b'{"definite":true}')
 
-        async def asked() -> None:
-            _resolve(answered, await work(machine))
+        async def run_work() -> None:
+            _resolve(future, await work(machine))
 
-        task = process.spawn(asked())
-        answer = await self._told(answered, patience_s)
-        if answer is None:
+        task = process.spawn(run_work())
+        response = await self._wait(future, timeout_s)
+        if response is None:
             process.call(task.cancel)
-        return answer
+        return response
 
-    async def ask(self, op: Operation) -> Response | None:
-        async def asked(machine: Machine) -> Response:
+    async def request(self, op: Operation) -> Response | None:
+        async def execute(machine: Machine) -> Response:
             assert machine.node is not None
             return await machine.node.router.execute(op)
 
-        answer: Response | None = await self.call(asked)
-        return answer
+        response: Response | None = await self.call(execute)
+        return response
 
-    async def certain(self, op: Operation) -> Response:
+    async def request_with_retries(self, op: Operation) -> Response:
         """Retry an operation until it gets a response other than 503."""
         for _ in range(200):
-            answer = await self.ask(op)
-            if answer is not None and answer.status != 503:
-                return answer
+            response = await self.request(op)
+            if response is not None and response.status != 503:
+                return response
             await self.cluster.sleep(0.1)
         raise AssertionError(f"no response to {op}")
 
     # -- producers -------------------------------------------------------------------------------
 
-    async def stream(self, me: str) -> None:
+    async def stream(self, client_name: str) -> None:
         """Pipeline produces through one machine at a time, as a streaming client does."""
         rng, count = self.rng, 0
         while not self.stopped:
             machine = rng.choice(self.cluster.machines)
             queue = rng.choice(QUEUES)
-            session: list[tuple[Recorded, asyncio.Future[Response | None]]] = []
+            session: list[tuple[HistoryOperation, asyncio.Future[Response | None]]] = []
             process, node = machine.process, machine.node
             for _ in range(rng.randint(5, 30)):
                 if self.stopped or node is None or process is None or not process.alive:
                     break
-                many = rng.choice((1, 1, 1, 2, 30))
-                bodies = [f"{me}/{count + n}" for n in range(many)]
-                count += many
-                operation = self.history.invoke(me, "produce", queue, bodies)
-                answered: asyncio.Future[Response | None] = self.loop.create_future()
+                size = rng.choice((1, 1, 1, 2, 30))
+                bodies = [f"{client_name}/{count + n}" for n in range(size)]
+                count += size
+                operation = self.history.invoke(client_name, "produce", queue, bodies)
+                future: asyncio.Future[Response | None] = self.loop.create_future()
                 group = rng.choice((None, None, None, "g"))
                 messages = tuple(NewMessage(_json(body), group_id=group) for body in bodies)
                 op = Produce(queue, messages, batch=True)
-                self.loop.call_later(PATIENCE_S, _resolve, answered, None)
-                process.call(node.router.begin, op, lambda a, to=answered: _resolve(to, a))
-                session.append((operation, answered))
+                self.loop.call_later(REQUEST_TIMEOUT_S, _resolve, future, None)
+                process.call(node.router.begin, op, lambda a, to=future: _resolve(to, a))
+                session.append((operation, future))
                 await self.cluster.sleep(rng.choice((0.0, 0.0, 0.002, 0.03)))
             await self._end_session(session)
             await self.cluster.sleep(rng.uniform(0, 0.1))
 
     async def _end_session(
-        self, session: Sequence[tuple[Recorded, asyncio.Future[Response | None]]]
+        self, session: Sequence[tuple[HistoryOperation, asyncio.Future[Response | None]]]
     ) -> None:
         stored: list[tuple[int, str]] = []
-        certain = True
-        for operation, answered in session:
-            answer = await answered
-            self._record(operation, answer, "ids")
-            certain &= operation.status != "unknown"
+        all_known = True
+        for operation, future in session:
+            response = await future
+            self._record(operation, response, "ids")
+            all_known &= operation.status != "unknown"
             if operation.status == "ok":
                 for name in operation.result:
                     parsed = parse_id(name)
                     assert parsed is not None
                     stored.append((parsed.lsn, name))
-        if certain:
+        if all_known:
             # The order must hold despite rejections and changes of leader.
             assert stored == sorted(stored), f"order lost: {stored}"
             self.coverage.hit("ordered_sessions")
             if len({lsn >> 40 for lsn, _ in stored}) > 1:
                 self.coverage.hit("sessions_across_owners")
 
-    def _record(self, operation: Recorded, answer: Response | None, field: str) -> None:
+    def _record(self, operation: HistoryOperation, response: Response | None, field: str) -> None:
         info = {"batch": True}
-        if answer is not None and answer.status in (200, 201):
-            found = msgspec.json.decode(answer.body)[field] if field else None
+        if response is not None and response.status in (200, 201):
+            found = msgspec.json.decode(response.body)[field] if field else None
             self.history.ok(operation, found, info)
-        elif answer is None or b'"definite":false' in answer.body:
+        elif response is None or b'"definite":false' in response.body:
             self.coverage.hit(f"{operation.kind}_unknown")
             self.history.unknown(operation, info)
         else:
@@ -179,49 +181,53 @@ class Whole:
 
     # -- consumers -------------------------------------------------------------------------------
 
-    async def consumer(self, me: str) -> None:
+    async def consumer(self, client_name: str) -> None:
         rng = self.rng
         while not self.stopped:
             queue = rng.choice(QUEUES)
-            most = rng.choice((1, 5, 20, 40))
-            op = Consume(queue, most, True, rng.choice((0, 300)), VISIBILITY_MS)
-            got = await self.consume(me, op)
-            if got is None:
+            limit = rng.choice((1, 5, 20, 40))
+            op = Consume(queue, limit, True, rng.choice((0, 300)), VISIBILITY_MS)
+            delivery = await self.consume(client_name, op)
+            if delivery is None:
                 continue
-            messages, receipt = got
+            messages, receipt = delivery
             if len(messages) > 1 and receipt:
                 self.coverage.hit("delivered_together")
-            kept = messages[: rng.choice((len(messages), len(messages), len(messages) // 2))]
+            to_ack = messages[: rng.choice((len(messages), len(messages), len(messages) // 2))]
             if messages and rng.random() < 0.1:
-                await self.nack(me, queue, messages[-1])
-                kept = [m for m in kept if m is not messages[-1]]
-            if kept and rng.random() < 0.03:  # The work outlasts the lease.
+                await self.nack(client_name, queue, messages[-1])
+                to_ack = [m for m in to_ack if m is not messages[-1]]
+            if to_ack and rng.random() < 0.03:  # The work outlasts the lease.
                 await self.cluster.sleep(1.5 * VISIBILITY_MS / 1000)
-            if kept and rng.random() < 0.9:
-                await self.ack(me, queue, kept, receipt)
+            if to_ack and rng.random() < 0.9:
+                await self.ack(client_name, queue, to_ack, receipt)
             await self.cluster.sleep(rng.uniform(0, 0.03))
 
-    async def consume(self, me: str, op: Consume) -> tuple[list[dict[str, Any]], str] | None:
+    async def consume(
+        self, client_name: str, op: Consume
+    ) -> tuple[list[dict[str, Any]], str] | None:
         operation = self.history.invoke(
-            me, "consume", op.queue, {"visibility_ms": op.visibility_ms}
+            client_name, "consume", op.queue, {"visibility_ms": op.visibility_ms}
         )
 
-        async def consumed(machine: Machine) -> Response:
+        async def consume_on(machine: Machine) -> Response:
             assert machine.node is not None
             now = NodeService(machine.node).consume_now(op)
             return (now or await machine.node.router.consume(op)).response
 
-        answer = await self.call(consumed, PATIENCE_S + op.wait_ms / 1000)
-        if answer is None or answer.status not in (200, 204):
-            self._record(operation, answer, "")
+        response = await self.call(consume_on, REQUEST_TIMEOUT_S + op.wait_ms / 1000)
+        if response is None or response.status not in (200, 204):
+            self._record(operation, response, "")
             return None
-        messages = json.loads(answer.body)["messages"] if answer.status == 200 else []
+        messages = json.loads(response.body)["messages"] if response.status == 200 else []
         self.history.ok(operation, messages)
-        return messages, answer.receipt
+        return messages, response.receipt
 
-    async def ack(self, me: str, queue: str, messages: list[dict[str, Any]], receipt: str) -> None:
+    async def ack(
+        self, client_name: str, queue: str, messages: list[dict[str, Any]], receipt: str
+    ) -> None:
         """Ack messages either individually or as a whole delivery."""
-        operation = self.history.invoke(me, "ack", queue, [m["id"] for m in messages])
+        operation = self.history.invoke(client_name, "ack", queue, [m["id"] for m in messages])
         lsns = [name.lsn for m in messages if (name := parse_id(m["id"])) is not None]
         partition = partition_of(queue)
         op: DirectOperation
@@ -230,33 +236,33 @@ class Whole:
             op = SettleRuns(partition, _runs(lsns, receipts))
         else:
             op = Settle(partition, tuple(lsns), tuple(receipts))
-        answer = await self.direct(op)
-        if answer is None or answer.status != 200:
-            self._record(operation, answer, "")
+        response = await self.direct(op)
+        if response is None or response.status != 200:
+            self._record(operation, response, "")
             return
-        gone = [200] * len(lsns)
+        statuses = [200] * len(lsns)
         if isinstance(op, SettleRuns):
-            told = settled_runs_decoder.decode(answer.body)
+            result = settled_runs_decoder.decode(response.body)
             self.coverage.hit("acked_as_a_run")
-            assert not told.unknown, "an issued message is unknown"
-            gone = [409 if lsn in told.overtaken else 200 for lsn in lsns]
+            assert not result.unknown, "an issued message is unknown"
+            statuses = [409 if lsn in result.overtaken else 200 for lsn in lsns]
         else:
-            gone = list(ack_statuses_decoder.decode(answer.body).statuses)
-        assert set(gone) <= {200, 409}, f"an issued message is unknown: {gone}"
-        if 409 not in gone:
+            statuses = list(ack_statuses_decoder.decode(response.body).statuses)
+        assert set(statuses) <= {200, 409}, f"an issued message is unknown: {statuses}"
+        if 409 not in statuses:
             self.history.ok(operation)
             return
         # Record only the messages that were actually acked.
         self.coverage.hit("overtaken")
-        operation.argument = [m["id"] for m, s in zip(messages, gone, strict=True) if s == 200]
+        operation.argument = [m["id"] for m, s in zip(messages, statuses, strict=True) if s == 200]
         self.history.ok(operation)
 
-    async def nack(self, me: str, queue: str, message: dict[str, Any]) -> None:
-        operation = self.history.invoke(me, "nack", queue, message["id"])
+    async def nack(self, client_name: str, queue: str, message: dict[str, Any]) -> None:
+        operation = self.history.invoke(client_name, "nack", queue, message["id"])
         name = parse_id(message["id"])
         assert name is not None
-        answer = await self.direct(Nack(partition_of(queue), name.lsn, message["receipt"], 20))
-        if answer is not None and answer.status == 200:
+        response = await self.direct(Nack(partition_of(queue), name.lsn, message["receipt"], 20))
+        if response is not None and response.status == 200:
             self.coverage.hit("nacked")
             self.history.ok(operation)
         else:
@@ -265,41 +271,43 @@ class Whole:
     async def direct(self, op: DirectOperation) -> Response | None:
         """Send an operation through the router's callback interface, as a stream does."""
 
-        async def begun(machine: Machine) -> Response:
+        async def begin_on(machine: Machine) -> Response:
             assert machine.node is not None
-            answered: asyncio.Future[Response] = self.loop.create_future()
-            machine.node.router.begin(op, lambda answer: _resolve(answered, answer))
-            return await answered
+            future: asyncio.Future[Response] = self.loop.create_future()
+            machine.node.router.begin(op, lambda response: _resolve(future, response))
+            return await future
 
-        answer: Response | None = await self.call(begun)
-        return answer
+        response: Response | None = await self.call(begin_on)
+        return response
 
     # -- dead letters ----------------------------------------------------------------------------
 
-    async def patient(self) -> None:
+    async def poison_producer(self) -> None:
         """Produce messages that all become dead letters, and redrive them repeatedly."""
         rng, count = self.rng, 0
         while not self.stopped:
             bodies = [f"s/{count + n}" for n in range(rng.choice((1, 20)))]
             count += len(bodies)
-            op = Produce(SICK, tuple(NewMessage(_json(body)) for body in bodies), batch=True)
-            answer = await self.ask(op)
+            op = Produce(
+                POISON_QUEUE, tuple(NewMessage(_json(body)) for body in bodies), batch=True
+            )
+            response = await self.request(op)
             status = "unknown"
-            if answer is not None and answer.status == 201:
+            if response is not None and response.status == 201:
                 status = "ok"
-            elif answer is not None and b'"definite":false' not in answer.body:
+            elif response is not None and b'"definite":false' not in response.body:
                 status = "fail"
-            self.sick.update(dict.fromkeys(bodies, status))
-            await self.ask(Consume(SICK, 20, True, 0, 0))
+            self.poison_outcomes.update(dict.fromkeys(bodies, status))
+            await self.request(Consume(POISON_QUEUE, 20, True, 0, 0))
             if rng.random() < 0.3:
-                redriven = await self.ask(Redrive(DEAD))
+                redriven = await self.request(Redrive(DEAD_QUEUE))
                 if redriven is not None and redriven.status == 200:
                     self.coverage.hit("redriven", json.loads(redriven.body)["messages"])
             await self.cluster.sleep(rng.uniform(0, 0.3))
 
     # -- faults ----------------------------------------------------------------------------------
 
-    async def trouble(self) -> None:
+    async def inject_faults(self) -> None:
         cluster, rng = self.cluster, self.rng
         while not self.stopped:
             await cluster.sleep(rng.uniform(0.05, 1.2))
@@ -323,42 +331,42 @@ class Whole:
             if down and kind in ("kill", "stop", "pause", "wipe"):
                 continue
             self.coverage.hit(f"fault_{kind}")
-            for_s = rng.uniform(0.02, 1.8)
+            duration_s = rng.uniform(0.02, 1.8)
             match kind:
                 case "kill":
                     victim.kill(power=rng.random() < 0.5)
-                    self.loop.call_later(for_s, victim.start)
+                    self.loop.call_later(duration_s, victim.start)
                 case "power":
                     cluster.power_cut()
                     for machine in cluster.machines:
                         self.loop.call_later(rng.uniform(0, 0.5), machine.start)
                 case "stop":
                     await victim.stop()
-                    self.loop.call_later(for_s / 2, victim.start)
+                    self.loop.call_later(duration_s / 2, victim.start)
                 case "pause" if victim.process is not None:
                     victim.process.pause()
-                    self.loop.call_later(for_s, victim.process.resume)
+                    self.loop.call_later(duration_s, victim.process.resume)
                 case "wipe":
-                    self.doomed.erase()
-                    self.loop.call_later(for_s / 2, self.doomed.start)
+                    self.wipeable.erase()
+                    self.loop.call_later(duration_s / 2, self.wipeable.start)
                 case "reset":
                     cluster.reset(victim, other)
                 case "cut" | "swallow":
-                    action = cluster.cut if kind == "cut" else cluster.swallow
+                    action = cluster.cut if kind == "cut" else cluster.stall
                     action(victim, other)
                     if rng.random() < 0.5:
                         action(other, victim)
-                    self.loop.call_later(for_s, cluster.heal)
+                    self.loop.call_later(duration_s, cluster.heal)
                 case "isolate":
                     for machine in cluster.machines:
                         if machine is not victim:
                             cluster.cut(victim, machine)
                             cluster.cut(machine, victim)
-                    self.loop.call_later(for_s, cluster.heal)
+                    self.loop.call_later(duration_s, cluster.heal)
                 case _:
                     pass
 
-    async def mend(self) -> None:
+    async def recover(self) -> None:
         """Heal all faults and wait until the ring is stable and every partition has one leader."""
         self.cluster.heal()
         await self.cluster.sleep(2.5)
@@ -402,8 +410,8 @@ class Whole:
                 op = ChangeRing(True, machine.addr)
             else:
                 op = ChangeRing(False, rng.choice(sorted(members)))
-            answer = await self.ask(op)
-            if answer is not None and answer.status == 202:
+            response = await self.request(op)
+            if response is not None and response.status == 202:
                 self.coverage.hit("join" if op.join else "leave")
 
     def retire(self) -> None:
@@ -416,36 +424,36 @@ class Whole:
 
     # Running and checking
 
-    async def play(self, seconds: float) -> Coverage:
+    async def run(self, seconds: float) -> Coverage:
         for machine in self.cluster.machines[:FOUNDERS]:
             machine.start()
         for queue in QUEUES:
             await self.configure(queue, max_deliveries=None)
-        await self.configure(SICK, max_deliveries=1)
+        await self.configure(POISON_QUEUE, max_deliveries=1)
         work = [self.stream(f"p{n}") for n in range(3)]
         work += [self.consumer(f"c{n}") for n in range(3)]
-        work.append(self.patient())
+        work.append(self.poison_producer())
         if not self.calm:
-            work.append(self.trouble())
+            work.append(self.inject_faults())
         if self.moves:
             work.append(self.operator())
         tasks = [self.loop.create_task(each) for each in work]
         await self.cluster.sleep(seconds)
         self.stopped = True
         await asyncio.gather(*tasks)
-        await self.mend()
-        await self.judge()
+        await self.recover()
+        await self.check_history()
         self.coverage.hit("runs")
         return self.coverage
 
     async def configure(self, queue: str, **settings: object) -> None:
         changes = msgspec.json.encode({"visibility_ms": VISIBILITY_MS, **settings})
-        assert (await self.certain(Configure(queue, changes))).status == 200
+        assert (await self.request_with_retries(Configure(queue, changes))).status == 200
 
-    async def judge(self) -> None:
-        left = {m["id"] for queue in QUEUES for m in await self.drained(queue)}
+    async def check_history(self) -> None:
+        leftovers = {m["id"] for queue in QUEUES for m in await self.drain(queue)}
         verdict = total_queue.check(
-            self.history, leftovers=left, causes=total_queue.CAUSES, slack_ms=SLACK_MS
+            self.history, leftovers=leftovers, causes=total_queue.CAUSES, slack_ms=SLACK_MS
         )
         verdict.require()
         for kind in ("produce", "ack"):
@@ -455,68 +463,72 @@ class Whole:
             self.coverage.hit(f"again: {cause}", verdict.counts[cause])
         # Each poison message must be in exactly one of the two queues.
         await self.cluster.sleep(8)
-        await self.configure(SICK, max_deliveries=None)
-        there = Counter([m["body"] for queue in (SICK, DEAD) for m in await self.drained(queue)])
-        for body, status in self.sick.items():
-            found = there.pop(body, 0)
-            wanted = {"ok": (1,), "fail": (0,), "unknown": (0, 1)}[status]
-            assert found in wanted, f"{body}: produce was {status}, but {found} copies exist"
-        assert not there, f"never produced: {there}"
-        self.coverage.hit("letters", len(self.sick))
+        await self.configure(POISON_QUEUE, max_deliveries=None)
+        body_counts = Counter(
+            [m["body"] for queue in (POISON_QUEUE, DEAD_QUEUE) for m in await self.drain(queue)]
+        )
+        for body, status in self.poison_outcomes.items():
+            count = body_counts.pop(body, 0)
+            allowed = {"ok": (1,), "fail": (0,), "unknown": (0, 1)}[status]
+            assert count in allowed, f"{body}: produce was {status}, but {count} copies exist"
+        assert not body_counts, f"never produced: {body_counts}"
+        self.coverage.hit("letters", len(self.poison_outcomes))
 
-    async def drained(self, queue: str) -> list[dict[str, Any]]:
+    async def drain(self, queue: str) -> list[dict[str, Any]]:
         """Wait for leases to expire, then consume and ack all messages of a queue."""
         await self.cluster.sleep(1.5)
-        found: list[dict[str, Any]] = []
+        drained: list[dict[str, Any]] = []
         while True:
-            answer = await self.certain(Consume(queue, 1000, True, 0, 60_000))
-            assert answer.status in (200, 204), answer
-            if answer.status == 204:
-                return found
-            messages = json.loads(answer.body)["messages"]
-            found += messages
+            response = await self.request_with_retries(Consume(queue, 1000, True, 0, 60_000))
+            assert response.status in (200, 204), response
+            if response.status == 204:
+                return drained
+            messages = json.loads(response.body)["messages"]
+            drained += messages
             lsns = tuple(name.lsn for m in messages if (name := parse_id(m["id"])) is not None)
-            gone = await self.certain(Settle(partition_of(queue), lsns, (None,) * len(lsns)))
-            assert set(ack_statuses_decoder.decode(gone.body).statuses) == {200}
+            ack_response = await self.request_with_retries(
+                Settle(partition_of(queue), lsns, (None,) * len(lsns))
+            )
+            assert set(ack_statuses_decoder.decode(ack_response.body).statuses) == {200}
 
 
 def _json(body: str) -> bytes:
     return msgspec.json.encode(body)
 
 
-def _resolve(answered: asyncio.Future[Any], answer: Any) -> None:
-    if not answered.done():
-        answered.set_result(answer)
+def _resolve(future: asyncio.Future[Any], response: Any) -> None:
+    if not future.done():
+        future.set_result(response)
 
 
 def _runs(lsns: Sequence[int], receipts: Sequence[str]) -> tuple[Run, ...]:
     """Group consecutive LSNs with the same receipt into runs."""
-    found: list[Run] = []
+    runs: list[Run] = []
     for lsn, receipt in zip(lsns, receipts, strict=True):
-        last = found[-1] if found else None
+        last = runs[-1] if runs else None
         if last is not None and last.first + last.count == lsn and last.receipt == receipt:
-            found[-1] = Run(last.first, last.count + 1, receipt)
+            runs[-1] = Run(last.first, last.count + 1, receipt)
         else:
-            found.append(Run(lsn, 1, receipt))
-    return tuple(found)
+            runs.append(Run(lsn, 1, receipt))
+    return tuple(runs)
 
 
-def play(
+def simulate(
     seed: int, root: Path, seconds: float = 12.0, *, calm: bool = False, moves: bool = False
 ) -> Coverage:
     """Run the workload with one seed. Exceptions are annotated with the seed."""
     rng = Random(seed)
-    found: list[Coverage] = []
+    results: list[Coverage] = []
 
     async def main(loop: VirtualLoop) -> None:
-        whole = Whole(loop, rng, root, calm=calm, moves=moves)
-        with played(loop, whole.cluster.disks, rng):
-            found.append(await whole.play(seconds))
+        workload = FullNodeWorkload(loop, rng, root, calm=calm, moves=moves)
+        with simulated_environment(loop, workload.cluster.disks, rng):
+            results.append(await workload.run(seconds))
 
     try:
         run_virtually(main, rng)
     except Exception as error:
-        told = f"seed {seed}: {type(error).__name__}: {error}"
-        error.add_note(told)
+        note = f"seed {seed}: {type(error).__name__}: {error}"
+        error.add_note(note)
         raise
-    return found[0]
+    return results[0]

@@ -17,7 +17,7 @@ from typing import Final
 from message_queue.core.messages import Membership
 from message_queue.core.placement.membership import is_changing, nodes
 from queue_support.sim.core_node import SimNode, wire
-from queue_support.sim.ring_changes import FOUNDERS, Moving
+from queue_support.sim.ring_changes import FOUNDERS, RingChangeHarness
 from testkit.sim import PERFECT, ROUGH, Faults, LinkSettings, Scenario, World
 
 PHASES: Final[Mapping[str, float]] = MappingProxyType(
@@ -40,43 +40,43 @@ PHASES: Final[Mapping[str, float]] = MappingProxyType(
 """The probability that each core event triggers a fault."""
 KINDS: Final = ("crash", "power", "pause", "isolate", "one_way", "wipe")
 WEIGHTS: Final = (5, 1, 3, 3, 2, 2)
-CALM_MS: Final = 120.0
+MIN_FAULT_GAP_MS: Final = 120.0
 """The minimum time between faults, which lets some ring changes finish."""
 
 
-class Phases(Moving):
+class PhaseFaultHarness(RingChangeHarness):
     """A harness that injects faults in reaction to core events."""
 
     def __init__(self, world: World[SimNode]) -> None:
         super().__init__(world)
-        self.doomed = world.rng.choice(world.names)
+        self.wipeable = world.rng.choice(world.names)
         """The only machine whose disk may be lost, so that every commit keeps another copy."""
         self.calm_until_ms = 0.0
 
     def copies(self, seed: int) -> int:
         return 3
 
-    def noted(self, name: str, what: str) -> None:
+    def on_core_event(self, name: str, event: str) -> None:
         world, rng = self.world, self.world.rng
         ring = self.latest
-        if ring is None or what not in PHASES or not self._striking:
+        if ring is None or event not in PHASES or not self._may_inject:
             return
-        if not is_changing(ring) and what not in ("ring_change_finished", "departed", "dismissed"):
+        if not is_changing(ring) and event not in ("ring_change_finished", "departed", "dismissed"):
             return
-        if rng.random() < PHASES[what]:
-            self.calm_until_ms = world.clock.now_ms + CALM_MS
+        if rng.random() < PHASES[event]:
+            self.calm_until_ms = world.clock.now_ms + MIN_FAULT_GAP_MS
             victim = name if rng.random() < 0.5 else rng.choice(world.names)
             delay_ms = rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 60)))
             kind = rng.choices(KINDS, WEIGHTS)[0]
-            world.coverage.hit(f"{kind}_in_{what}")
-            world.clock.call_later(delay_ms, self.strike, kind, victim)
+            world.coverage.hit(f"{kind}_in_{event}")
+            world.clock.call_later(delay_ms, self.inject_fault, kind, victim)
 
     @property
-    def _striking(self) -> bool:
+    def _may_inject(self) -> bool:
         now_ms = self.world.clock.now_ms
         return not self.stopped and now_ms < PHASED.duration_ms and now_ms >= self.calm_until_ms
 
-    def strike(self, kind: str, victim: str) -> None:
+    def inject_fault(self, kind: str, victim: str) -> None:
         world, rng = self.world, self.world.rng
         later = world.clock.call_later
         match kind:
@@ -98,26 +98,26 @@ class Phases(Moving):
                 world.network.cut(victim, other, one_way=True)
                 later(rng.uniform(20, 1_200), world.network.heal_all)
             case _:
-                world.wipe(self.doomed)
-                later(rng.uniform(20, 600), world.start, self.doomed)
+                world.wipe(self.wipeable)
+                later(rng.uniform(20, 600), world.start, self.wipeable)
 
-    def adopted(self, node: SimNode, ring: Membership) -> None:
-        before = self.latest or self.founding
-        super().adopted(node, ring)
-        if ring is self.latest and before.leaving is not None and not is_changing(ring):
-            self.erase(before.leaving[1].addr)
+    def on_ring_adopted(self, node: SimNode, ring: Membership) -> None:
+        previous = self.latest or self.initial_ring
+        super().on_ring_adopted(node, ring)
+        if ring is self.latest and previous.leaving is not None and not is_changing(ring):
+            self.erase(previous.leaving[1].addr)
 
     def erase(self, name: str) -> None:
         """Usually erase a machine whose leave has just finished."""
         world = self.world
-        if name in {member.addr for member in nodes(self.latest or self.founding).values()}:
+        if name in {member.addr for member in nodes(self.latest or self.initial_ring).values()}:
             return
         if world.rng.random() < 0.7:
             world.coverage.hit("leaver_erased")
             self.joiners.add(name)
-            world.clock.call_later(0, self.strike_off, name)
+            world.clock.call_later(0, self.wipe_and_restart, name)
 
-    def strike_off(self, name: str) -> None:
+    def wipe_and_restart(self, name: str) -> None:
         self.world.crash(name)
         self.world.wipe(name)
         self.world.clock.call_later(self.world.rng.uniform(50, 500), self.world.start, name)
@@ -126,7 +126,7 @@ class Phases(Moving):
 PHASED = Scenario(
     "phases",
     nodes=tuple(f"n{i + 1}" for i in range(FOUNDERS + 2)),
-    harness=Phases,
+    harness=PhaseFaultHarness,
     duration_ms=5_000,
     settle_ms=9_000,
     faults=Faults(drift_ppm=2_000),

@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from queue_support.sim.checker import Stopping
+from queue_support.sim.checker import StoppingHarness
 from queue_support.sim.core_node import wire
 from testkit.sim import (
     PERFECT,
@@ -19,7 +19,7 @@ from testkit.sim import (
 CALM = Scenario(
     "calm",
     nodes=("n1", "n2", "n3"),
-    harness=Stopping,
+    harness=StoppingHarness,
     duration_ms=3_000,
     settle_ms=4_000,
     wire=wire,
@@ -28,7 +28,7 @@ CALM = Scenario(
 FAULTS = Scenario(
     "faults",
     nodes=("n1", "n2", "n3"),
-    harness=Stopping,
+    harness=StoppingHarness,
     duration_ms=4_000,
     settle_ms=5_000,
     faults=Faults(
@@ -51,7 +51,7 @@ FAULTS = Scenario(
 WIPES = Scenario(
     "wipes",
     nodes=("n1", "n2", "n3"),
-    harness=Stopping,
+    harness=StoppingHarness,
     duration_ms=4_000,
     settle_ms=5_000,
     faults=Faults(
@@ -62,19 +62,21 @@ WIPES = Scenario(
 )
 
 
-class Rotting(Stopping):
+class CorruptionHarness(StoppingHarness):
     """A harness that corrupts records in one node's log while the node is down."""
 
     def begin(self) -> None:
         super().begin()
         victim = self.world.rng.choice(self.world.names)
         for at_ms in (1_200.0, 2_600.0):
-            self.world.clock.call_later(at_ms + self.world.rng.uniform(0, 600), self.rot, victim)
+            self.world.clock.call_later(
+                at_ms + self.world.rng.uniform(0, 600), self.corrupt_log, victim
+            )
 
-    def rot(self, victim: str) -> None:
+    def corrupt_log(self, victim: str) -> None:
         self.world.crash(victim)
         for partition, shadow in self.shadows[victim].items():
-            self.rotten.setdefault((victim, partition), []).append(shadow)
+            self.states_before_corruption.setdefault((victim, partition), []).append(shadow)
         disk = self.world.disks[victim]
         for _ in range(self.world.rng.randint(1, 4)):
             records = len(disk.log("log"))
@@ -86,7 +88,7 @@ class Rotting(Stopping):
 DAMAGE = Scenario(
     "damage",
     nodes=("n1", "n2", "n3"),
-    harness=Rotting,
+    harness=CorruptionHarness,
     duration_ms=4_000,
     settle_ms=5_000,
     faults=Faults(crash=2, pause=1, isolate=1, one_way=1, power_cut=1, stop=1),
@@ -97,7 +99,7 @@ DAMAGE = Scenario(
 FIVE = Scenario(
     "five",
     nodes=("n1", "n2", "n3", "n4", "n5"),
-    harness=Stopping,
+    harness=StoppingHarness,
     duration_ms=4_000,
     settle_ms=5_000,
     faults=Faults(crash=4, pause=2, partition=3, one_way=2, wipe=1, power_cut=1, drift_ppm=2_000),

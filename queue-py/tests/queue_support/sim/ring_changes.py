@@ -26,18 +26,18 @@ from message_queue.core.replication import (
     ReplicationConfig,
     Replicator,
 )
-from queue_support.sim.checker import QueueHarness, Stopping
+from queue_support.sim.checker import QueueHarness, StoppingHarness
 from queue_support.sim.core_node import SimNode, wire
 from testkit.sim import PERFECT, ROUGH, Disk, Faults, Host, LinkSettings, Scenario, World
 
 FOUNDERS = 3
-NOBODY = -1
+NO_POSITION = -1
 
 
-class MovingNode(SimNode):
+class JoiningNode(SimNode):
     """A simulated node that may have to be admitted to the ring before it starts."""
 
-    harness: Moving
+    harness: RingChangeHarness
 
     def __init__(self, host: Host, harness: QueueHarness) -> None:
         super().__init__(host, harness)
@@ -45,16 +45,16 @@ class MovingNode(SimNode):
 
     def start(self, disk: Disk) -> None:
         index = self.harness.world.names.index(self.host.name)
-        founder = index if self.host.name not in self.harness.joiners else NOBODY
+        founder = index if self.host.name not in self.harness.joiners else NO_POSITION
         self.position = disk.get("position", founder)
         self.ring = disk.get("ring")
         super().start(disk)
 
     def boot(self) -> None:
-        if self.position == NOBODY:
+        if self.position == NO_POSITION:
             self.host.set_timer("ask", 50)
             return
-        self.harness.seated(self.host.name, self.position)
+        self.harness.record_position(self.host.name, self.position)
         super().boot()
 
     def on_timer(self, name: str) -> None:
@@ -65,7 +65,7 @@ class MovingNode(SimNode):
 
     def admitted(self, position: int, ring: Membership) -> None:
         """Store the assigned position and ring, and start the core once they are durable."""
-        if self.core is not None or self.position != NOBODY:
+        if self.core is not None or self.position != NO_POSITION:
             return
         self.position, self.ring = position, ring
         self.host.disk.put("position", position)
@@ -73,32 +73,32 @@ class MovingNode(SimNode):
         self.host.disk.flush()
         self.host.disk.sync("boot")
 
-    def change(self, asked: Join | Leave, reply: Any) -> None:
+    def change(self, request: Join | Leave, reply: Any) -> None:
         if self.core is None:
             reply.resolve(("moved", None))
             return
-        answer = self.core.change_ring(asked, self.host.now_ms())
-        match answer:
-            case NotLeader(owner):
-                reply.resolve(("moved", owner))
+        result = self.core.change_ring(request, self.host.now_ms())
+        match result:
+            case NotLeader(leader):
+                reply.resolve(("moved", leader))
             case ChangeRejected():
-                reply.resolve(answer)
+                reply.resolve(result)
             case ChangeAccepted(version, effects):
                 reply.resolve(version)
                 self.run(effects)
 
-    def run(self, fx: Effects) -> None:
-        super().run(fx)
-        for gained in fx.acquired:
+    def run(self, effects: Effects) -> None:
+        super().run(effects)
+        for acquired in effects.acquired:
             if self.harness.latest is not None and is_changing(self.harness.latest):
                 self.host.cover("elected_during_a_change")
-                if gained.partition == RING_PARTITION:
+                if acquired.partition == RING_PARTITION:
                     self.host.cover("coordinator_elected_during_a_change")
-        for note in fx.events:
-            self.harness.noted(self.host.name, note.name)
+        for event in effects.events:
+            self.harness.on_core_event(self.host.name, event.name)
 
 
-class Moving(Stopping):
+class RingChangeHarness(StoppingHarness):
     """A harness that changes the ring and tracks which rings were committed."""
 
     partitions = 3
@@ -109,12 +109,12 @@ class Moving(Stopping):
         return (*range(self.partitions), RING_PARTITION)
 
     def __init__(self, world: World[SimNode]) -> None:
-        self.positions_given: dict[int, str] = dict(enumerate(world.names[:FOUNDERS]))
+        self.assigned_positions: dict[int, str] = dict(enumerate(world.names[:FOUNDERS]))
         super().__init__(world)
         self.rings: dict[int, Membership] = {}
         self.joiners = set(world.names[FOUNDERS:])
         """The machines that start with --join."""
-        self.founding = Membership(
+        self.initial_ring = Membership(
             1,
             FOUNDERS,
             1 + world.seed % 7,
@@ -128,7 +128,7 @@ class Moving(Stopping):
         return 1 if seed % 11 == 0 else 3
 
     def build(self, host: Host) -> SimNode:
-        return MovingNode(host, self)
+        return JoiningNode(host, self)
 
     def begin(self) -> None:
         super().begin()
@@ -136,8 +136,8 @@ class Moving(Stopping):
 
     # Names and positions
 
-    def seated(self, name: str, position: int) -> None:
-        assert self.positions_given.setdefault(position, name) == name, (
+    def record_position(self, name: str, position: int) -> None:
+        assert self.assigned_positions.setdefault(position, name) == name, (
             f"position {position} was assigned twice"
         )
 
@@ -145,26 +145,26 @@ class Moving(Stopping):
         node = self.world.nodes.get(name)
         if node is not None:
             return node.position
-        positions = [p for p, n in self.positions_given.items() if n == name]
-        return positions[-1] if positions else NOBODY
+        positions = [p for p, n in self.assigned_positions.items() if n == name]
+        return positions[-1] if positions else NO_POSITION
 
     def name_of(self, position: int, *, gone: bool = False) -> str | None:
-        name = self.positions_given.get(position)
+        name = self.assigned_positions.get(position)
         if gone or name is None:
             return name
         node = self.world.nodes.get(name)
         return name if node is not None and node.position == position else None
 
-    def belongs(self, node: SimNode) -> bool:
-        return node.position in nodes(self.latest or self.founding)
+    def is_member(self, node: SimNode) -> bool:
+        return node.position in nodes(self.latest or self.initial_ring)
 
     def config(self, node: SimNode) -> ReplicationConfig:
-        assert isinstance(node, MovingNode)
+        assert isinstance(node, JoiningNode)
         return ReplicationConfig(
             node=node.position,
             nodes=FOUNDERS,
             incarnation=node.incarnation,
-            membership=node.ring or self.founding,
+            membership=node.ring or self.initial_ring,
             place=self.place,
             fresh=node.fresh,
             seed=node.host.rng.getrandbits(63),
@@ -175,34 +175,36 @@ class Moving(Stopping):
 
     def place(self, ring: Membership) -> dict[int, tuple[int, ...]]:
         """Place only the simulated partitions and the ring's own partition."""
-        found = placement(ring)
-        return {p: found[p] for p in self.all_partitions}
+        replicas = placement(ring)
+        return {p: replicas[p] for p in self.all_partitions}
 
-    def deciders(self, core: Replicator, partition: int) -> tuple[tuple[int, ...], ...]:
+    def quorum_groups(self, core: Replicator, partition: int) -> tuple[tuple[int, ...], ...]:
         leadership = core.replicas[partition].leadership
         return () if leadership is None else leadership.quorum.groups
 
     def durable(self, partition: int) -> dict[int, list[Any]]:
-        return {p: [self.shadows[name][partition]] for p, name in self.positions_given.items()}
+        return {p: [self.shadows[name][partition]] for p, name in self.assigned_positions.items()}
 
-    def adopted(self, node: SimNode, ring: Membership) -> None:
+    def on_ring_adopted(self, node: SimNode, ring: Membership) -> None:
         assert self.rings.setdefault(ring.version, ring) == ring, "two rings of one version"
         node.host.disk.put("ring", ring)
         node.host.disk.flush()
         if self.latest is None or ring.version > self.latest.version:
-            before, self.latest = self.latest or self.founding, ring
+            previous, self.latest = self.latest or self.initial_ring, ring
             if is_changing(ring):
                 kind = "join" if ring.joining is not None else "leave"
-                if is_changing(before):
+                if is_changing(previous):
                     kind = f"{kind}_turned_round"
                 node.host.cover(f"{kind}_started")
             else:
-                node.host.cover("join_finished" if before.joining is not None else "leave_finished")
+                node.host.cover(
+                    "join_finished" if previous.joining is not None else "leave_finished"
+                )
 
-    def noted(self, name: str, what: str) -> None:
+    def on_core_event(self, name: str, event_name: str) -> None:
         """React to a core event. Sometimes kill a leader that is about to move a partition."""
         rng = self.world.rng
-        if what == "moving" and not self.stopped and rng.random() < 0.1:
+        if event_name == "moving" and not self.stopped and rng.random() < 0.1:
             self.world.coverage.hit("owner_killed_in_a_move")
             self.world.clock.call_later(rng.uniform(0, 30), self.kill, name)
 
@@ -216,29 +218,29 @@ class Moving(Stopping):
         world, rng = self.world, self.world.rng
         while not self.stopped:
             await world.sleep_ms(rng.uniform(50, 500))
-            ring = self.latest or self.founding
+            ring = self.latest or self.initial_ring
             members = [m.addr for _, m in ring.members]
             waiting = [n for n in world.names if n not in {m.addr for m in nodes(ring).values()}]
-            asked: Join | Leave
+            request: Join | Leave
             if is_changing(ring) and rng.random() < 0.8:
                 continue
             if waiting and (len(members) <= FOUNDERS or rng.random() < 0.5):
-                asked = Join(rng.choice(waiting))
-                if not await self.renew(asked.addr):
+                request = Join(rng.choice(waiting))
+                if not await self.prepare_to_join(request.addr):
                     continue
             else:
-                asked = Leave(rng.choice(members))
-            await self.ask(
-                lambda node, reply, asked=asked: node.change(asked, reply),
+                request = Leave(rng.choice(members))
+            await self.request(
+                lambda node, reply, request=request: node.change(request, reply),
                 world.clock.now_ms + 500,
             )
 
-    async def renew(self, name: str) -> bool:
+    async def prepare_to_join(self, name: str) -> bool:
         """Wipe a departed machine so that it can rejoin. Return False if it must wait."""
         world = self.world
         position = self.position_of(name)
-        ring = self.latest or self.founding
-        if position == NOBODY or not has_departed(ring, position):
+        ring = self.latest or self.initial_ring
+        if position == NO_POSITION or not has_departed(ring, position):
             return True
         if is_changing(ring):
             return False
@@ -250,7 +252,7 @@ class Moving(Stopping):
         world.start(name)
         return True
 
-    async def admission(self, node: MovingNode) -> None:
+    async def admission(self, node: JoiningNode) -> None:
         """Ask all nodes whether the joining node has been admitted.
 
         Only the leader of the ring's partition is trusted. A departed node may know an old ring in
@@ -270,9 +272,9 @@ class Moving(Stopping):
 
         for other in self.world.names:
             self.world.submit(other, look)
-        found = await reply
-        if isinstance(found, tuple):
-            self.world.submit(name, lambda up: up.admitted(*found) if up is node else None)
+        result = await reply
+        if isinstance(result, tuple):
+            self.world.submit(name, lambda up: up.admitted(*result) if up is node else None)
         elif node.host.alive:
             node.host.set_timer("ask", 50)
 
@@ -280,7 +282,7 @@ class Moving(Stopping):
 
     def finish(self) -> None:
         """Check that the ring is stable, members agree, and only replicas hold messages."""
-        ring = self.latest or self.founding
+        ring = self.latest or self.initial_ring
         assert not is_changing(ring), f"the change is stuck: {ring}"
         members = dict(ring.members)
         cores = {}
@@ -291,15 +293,15 @@ class Moving(Stopping):
             cores[position] = core
         leftovers: list[str] = []
         for partition, replicas in self.place(ring).items():
-            owners = [
+            leaders = [
                 p
                 for p, core in cores.items()
                 if core.may_serve(partition, self.world.nodes[members[p].addr].host.now_ms())
             ]
-            assert len(owners) == 1, f"partition {partition}: leaders {owners} after healing"
-            state = cores[owners[0]].state(partition)
+            assert len(leaders) == 1, f"partition {partition}: leaders {leaders} after healing"
+            state = cores[leaders[0]].state(partition)
             assert set(state.replicas or replicas) == set(replicas), "the partition is misplaced"
-            assert owners[0] in replicas
+            assert leaders[0] in replicas
             for position, core in cores.items():
                 other = core.state(partition)
                 if position in replicas:
@@ -310,13 +312,13 @@ class Moving(Stopping):
             self.commits.check_new_leader(partition, state)
             if partition != RING_PARTITION:
                 leftovers.extend(self.leftovers(partition, state))
-        self.judge(leftovers)
+        self.check_history(leftovers)
 
 
 MOVES = Scenario(
     "moves",
     nodes=("n1", "n2", "n3", "n4", "n5"),
-    harness=Moving,
+    harness=RingChangeHarness,
     duration_ms=5_000,
     settle_ms=9_000,
     faults=Faults(
@@ -340,7 +342,7 @@ MOVES = Scenario(
 )
 
 
-class Redundant(Moving):
+class ThreeReplicaHarness(RingChangeHarness):
     """A harness that always uses three replicas, so that a lost disk loses no data."""
 
     def copies(self, seed: int) -> int:
@@ -350,7 +352,7 @@ class Redundant(Moving):
 MOVES_WIPES = Scenario(
     "moves_wipes",
     nodes=("n1", "n2", "n3", "n4", "n5"),
-    harness=Redundant,
+    harness=ThreeReplicaHarness,
     duration_ms=5_000,
     settle_ms=9_000,
     faults=Faults(crash=2, pause=1, wipe=3, max_wipes=1, max_down=1, every_ms=(200, 1_500)),
@@ -361,7 +363,7 @@ MOVES_WIPES = Scenario(
 CALM_MOVES = Scenario(
     "calm_moves",
     nodes=("n1", "n2", "n3", "n4", "n5"),
-    harness=Moving,
+    harness=RingChangeHarness,
     duration_ms=5_000,
     settle_ms=5_000,
     wire=wire,
