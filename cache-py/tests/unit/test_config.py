@@ -1,4 +1,4 @@
-"""Flags: the seed's, exactly; what is wrong is said in one line that names the flag."""
+"""Tests of the command-line flags and their error messages."""
 
 from __future__ import annotations
 
@@ -33,17 +33,19 @@ def test_a_node_is_a_member_under_the_address_that_it_advertises() -> None:
 
 def test_a_peer_of_another_scheme_is_named(caplog: pytest.LogCaptureFixture) -> None:
     config.parse([*SEED, "--peers=https://b:1"], {})
-    assert "https://b:1 is named, but this node speaks http" in caplog.text
+    assert "peer https://b:1 does not use this node's scheme, http" in caplog.text
 
 
 def test_a_node_warns_when_its_log_has_its_format(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server.logs, "configure", lambda *_: caplog.clear())
-    monkeypatch.setattr(server.process, "room_for_clients", Mock(side_effect=InterruptedError))
+    monkeypatch.setattr(
+        server.process, "raise_descriptor_limit", Mock(side_effect=InterruptedError)
+    )
     with pytest.raises(InterruptedError):
         server.run([*SEED, "--peers=https://b:1"])
-    assert "https://b:1 is named" in caplog.text
+    assert "peer https://b:1 does not use" in caplog.text
 
 
 def test_a_store_may_be_in_the_home_directory() -> None:
@@ -62,12 +64,12 @@ def test_its_own_url_among_the_peers_is_ignored() -> None:
         (["--capacity=0"], "--capacity"),
         (["--capacity=ten"], "--capacity"),
         (["--peers=127.0.0.1:8001"], "--peers: expected http://host:port"),
-        (["--peers=http://a:1,http://a:1"], "--peers: names a member twice"),
+        (["--peers=http://a:1,http://a:1"], "--peers: the list contains a duplicate address"),
         (["--peers=http://u@a:1"], "--peers"),
         (["--peers=http://a:1/path"], "--peers"),
         (["--lease_ms=5"], "--lease_ms"),
         (["--store=redis://127.0.0.1:6379/x"], "--store: expected redis://host:port/NUMBER"),
-        (["--store=redis://127.0.0.1:6379?timeout=3"], "--store: of the options"),
+        (["--store=redis://127.0.0.1:6379?timeout=3"], "--store: a Redis URL accepts only"),
         (["--store=redis://127.0.0.1:99999"], "--store: expected redis://host"),
         (["--store=http://"], "--store: expected http://host"),
         (["--store=http://origin/path?query"], "--store: an origin's URL"),
@@ -80,7 +82,7 @@ def test_its_own_url_among_the_peers_is_ignored() -> None:
         (["--policy=fifo"], "--policy"),
         (["--write_policy=back_unsafe", "--fsync=always"], "--fsync"),
         (["--fsync=never"], "--fsync"),
-        (["--addr=0.0.0.0:8000"], "beyond loopback"),
+        (["--addr=0.0.0.0:8000"], "non-loopback address"),
         (["--dial=http://a:1=http://b:1"], "--dial"),
         (["--advertise_addr=0.0.0.0:1"], "--advertise_addr"),
         (["--peers=http://LOCALHOST:8000"], "is this node"),

@@ -1,4 +1,4 @@
-"""What a lecture hears of the textbook's MESI table, each state once and with the reason."""
+"""Tests of the classroom explanations of transitions and messages."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ def test_every_state_is_told_in_the_textbooks_letters() -> None:
     key = net.key_of("nodeC")
     net.ask("nodeA", key, Write(b"Balikpapan"))
     net.flow()
-    assert told(net, "nodeA") == [f"{key}: I -> M, written here"]
+    assert told(net, "nodeA") == [f"{key}: I -> M, written locally"]
     net.ask("nodeB", key)
     net.flow()
     assert told(net, "nodeA") == [f"{key}: M -> S, nodeB reads"]
-    assert told(net, "nodeB") == [f"{key}: I -> S, read here, and others may have it"]
+    assert told(net, "nodeB") == [f"{key}: I -> S, read locally, and other nodes may share it"]
     net.ask("nodeA", key, Write(b"Samarinda"))
     net.flow()
     assert told(net, "nodeB") == [f"{key}: S -> I, nodeA writes"]
-    assert told(net, "nodeA") == [f"{key}: S -> M, written here"]
+    assert told(net, "nodeA") == [f"{key}: S -> M, written locally"]
     step = net.step()
     net.machines["nodeA"].cache.evict_lines(step, 1)
     net.execute("nodeA", step)
     net.flow()
-    assert told(net, "nodeA") == [f"{key}: M -> I, its slot is needed, or this node stops"]
+    assert told(net, "nodeA") == [f"{key}: M -> I, evicted to free a slot or at shutdown"]
     net.ask("nodeB", key)
     net.flow()
     net.ask("nodeB", key, Write(b"Bontang"))
     net.flow()
     assert told(net, "nodeB") == [
-        f"{key}: I -> E, read here, and nobody else has it",
-        f"{key}: E -> M, written here",
+        f"{key}: I -> E, read locally, and no other node has a copy",
+        f"{key}: E -> M, written locally",
     ]
 
 
@@ -59,7 +59,10 @@ def test_a_copy_that_nobody_could_take_back_ends_with_its_lease() -> None:
     net.pass_time(LEASE_MS + 100)
     last = net.wires["nodeA", "nodeB"][-1]
     sentence = explain.message("nodeB", last, str)
-    assert sentence == f"{key}: nodeB is silent until its lease is over: its copy is void (Inv)"
+    assert (
+        sentence
+        == f"{key}: the lease of nodeB expired without a response, so its copy is invalid (Inv)"
+    )
 
 
 def test_a_lecture_keeps_the_word_that_people_grep_for(caplog: pytest.LogCaptureFixture) -> None:

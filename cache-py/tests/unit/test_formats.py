@@ -1,16 +1,18 @@
-"""Data directories as earlier releases wrote them: today's code finds everything in them.
+"""Compatibility with data directories that earlier releases wrote.
 
-`fixtures/first_format.tar.xz` was made by running the first release (commit fe99f0f): three nodes,
-nodeA to nodeC on the ports 21300 to 21302, were given values, deadlines, deletes and named changes,
-stopped (so all of it is stored), started with `--flush_ms=600000`, given more (so that is in their
-logs only), and killed. nodeO on 21303 went through the same alone, with `--store` an HTTP origin.
-`told.json` is what the clients were told: of each key [version, value, has it a deadline].
+`fixtures/first_format.tar.xz` was created with the first release (commit fe99f0f). Three nodes,
+nodeA to nodeC on ports 21300 to 21302, received values, TTLs, deletes and idempotent writes, and
+were stopped so that everything reached the store. They were restarted with `--flush_ms=600000`,
+received more writes that stayed in the logs, and were killed. nodeO on port 21303 did the same
+alone, with an HTTP origin as its store. `told.json` records what the clients saw, as [version,
+value, has TTL] for each key.
 
-`second_format.tar.xz` (commit 3590e58) has lists of members, and values that an origin did not
-take: before the stop nodeD joined on 21304 and nodeB left; the origin refused the key `refused`.
+`second_format.tar.xz` (commit 3590e58) adds member lists and a write that the origin rejected.
+Before the nodes stopped, nodeD joined on port 21304, nodeB left, and the origin rejected the key
+`refused`.
 
-`third_format.tar.xz` (commit 9e7351b) has the one file that changed: a home's, with marks, beside a
-store that may forget. `snapshot.json` is what that store had before the last two changes.
+`third_format.tar.xz` (commit 9e7351b) contains the only file whose format changed: a home's
+database with rollback markers. `snapshot.json` is the origin's content before the last two writes.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ def _cluster(stored: Path) -> list[Config]:
 
 
 def _members(settings: Config) -> tuple[str, Placement]:
-    """Who this is, and the homes of all keys."""
+    """Return the node's member name and the cluster's placement."""
     path = settings.data_dir / "members.json"
     if not path.exists():
         return settings.url, Placement(URLS)
@@ -86,7 +88,7 @@ def _members(settings: Config) -> tuple[str, Placement]:
 async def _records(
     settings: Config, keys: Sequence[str]
 ) -> tuple[MainMemory, dict[str, LoadResult]]:
-    """What a node that starts with `settings` has of `keys`."""
+    """Start main memory with `settings`, and load `keys`."""
     directory = open_directory(settings.data_dir, identity(settings))
     memory = MainMemory.open(settings)
     found: dict[str, LoadResult] = {}
@@ -121,7 +123,7 @@ def _check(record: LoadResult, version: int, value: object, *, lasting: bool) ->
 
 
 def _print(name: str, path: str, body: dict[str, object]) -> str:
-    """What today's node takes the same request for."""
+    """Return the fingerprint that the current code computes for a request."""
     decode = {"/incr": decode_incr, "/cas": decode_cas}[path]
     key, operation = decode(json.dumps(body).encode())
     return IdempotencyKey.for_operation(name, key, operation).fingerprint
@@ -135,12 +137,12 @@ async def test_what_clients_of_three_nodes_were_told_is_all_there(stored: Path) 
         me, placement = _members(settings)
         mine = [key for key in (*told["keys"], *names) if placement.home(key) == me]
         memory, found = await _records(settings, mine)
-        assert first_number(memory.epoch) > 3 << 40  # its last life's numbers were below that
+        assert first_number(memory.epoch) > 3 << 40  # Above all old sequence numbers.
         assert memory.lease_wait_ms == 2000
         remembered |= {name: (print, o) for name, print, _, o in memory.restored.idempotency_rows}
         for key in mine:
             checked += 1
-            if key in names:  # who has claimed the name; an hour later it may be had again
+            if key in names:  # A claim on an idempotency key.
                 record = found[key]
                 assert isinstance(record, Record)
                 assert record.version == 1
@@ -150,7 +152,7 @@ async def test_what_clients_of_three_nodes_were_told_is_all_there(stored: Path) 
     assert checked == len(told["keys"]) + len(names)
     for name, path, body, status, answer in told["names"]:
         print, outcome = remembered[name]
-        assert print == _print(name, path, body)  # or a retry would be told that the name is taken
+        assert print == _print(name, path, body)  # Otherwise a retry would get a 422.
         assert outcome.status == ("done" if status == 200 else "mismatch")
         assert outcome.version == answer["version"]
 

@@ -1,4 +1,4 @@
-"""A value comes back with its numbers as they were written, whichever way it came in."""
+"""Numbers in values must keep their original spelling on every input path."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NUMBERS = b"[1.10,12345678901234567.89,18446744073709551616,1E2,-0.0,1e999,1e-99
         (NUMBERS.replace(b",", b" ,\n"), NUMBERS),
         (b"-0", b"-0"),
         (b'{"a": [-0, 1.0]}', b'{"a":[-0,1.0]}'),
-        # An origin may escape otherwise what it was given, and it is still the same value.
+        # An origin may escape strings differently without changing the value.
         (b'["caf\\u00e9-0", 2.50]', '["café-0",2.50]'.encode()),
         (b"[" * 62 + b"]" * 62, b"[" * 62 + b"]" * 62),
     ],

@@ -1,4 +1,4 @@
-"""Both ways of HTTP, the front's own and aiohttp's, give the same answers about a key."""
+"""Tests of the HTTP handlers with a fake node, on both the fast path and aiohttp."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from mesi_cache.vendor.nodekit.http.server import HttpServer
 
 
 class FakeNode:
-    """Answers by the key: `hit…` at once, the rest later."""
+    """A node whose response depends on the key. Keys that start with `hit` are hits."""
 
     def __init__(self) -> None:
         self.begun: list[tuple[str, Operation | None]] = []
@@ -42,7 +42,7 @@ class FakeNode:
 
 def _answer(key: str, operation: Operation | None) -> Response:
     if key.startswith("away"):
-        return Unavailable(operation is None, "The key's home does not answer")
+        return Unavailable(operation is None, "The key's home is not responding")
     if operation is None:
         return Missing() if key.startswith("none") else Found(b"1", 2, "E", False)
     if key.startswith("other"):
@@ -88,7 +88,7 @@ REQUESTS = [
 
 
 async def _ask(address: tuple[str, int], request: bytes, header: bytes) -> bytes:
-    """The answer without its date, and with its headers in order."""
+    """Send a request, and return the response with sorted headers and without Date."""
     reader, writer = await asyncio.open_connection(*address)
     head, _, body = request.partition(b"\0")
     writer.write(head + header + b"\r\n" + body)
@@ -113,7 +113,7 @@ async def test_both_ways_give_the_same_answer_and_ask_the_node_the_same() -> Non
         for request in REQUESTS:
             quick = await _ask(address, request, b"")
             asked, node.begun = node.begun, []
-            # A header that the front does not know makes it aiohttp's.
+            # An unknown header makes the server fall back to aiohttp.
             slow = await _ask(address, request, b"X-Unknown: 1\r\n")
             assert quick == slow, request
             assert node.begun == asked, request
@@ -142,7 +142,7 @@ async def test_members_change_only_for_who_has_the_clusters_secret(secret: bytes
 
 
 class Asked:
-    """A call as /mread sees it."""
+    """A `/mread` request that records its results."""
 
     def __init__(self, keys: Sequence[int]) -> None:
         self.body = msgspec.json.encode({"keys": [str(key) for key in keys]})

@@ -1,4 +1,4 @@
-"""The tables are complete, and the diagrams in DESIGN.md are drawn from them."""
+"""Consistency checks of the transition tables and of the diagrams in DESIGN.md."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def test_every_action_of_a_line_is_implemented() -> None:
 
 @pytest.mark.parametrize("event", [lines.Event.INV, lines.Event.FETCH_KEEP, lines.Event.FETCH_DROP])
 def test_every_state_answers_what_its_home_asks(event: lines.Event) -> None:
-    """A home that waits for an answer that never comes waits for the lease."""
+    """Without an acknowledgment, the home would have to wait for the lease."""
     answers = {lines.Action.ACK_INV, lines.Action.ACK_GONE, lines.Action.ACK_KEPT}
     for state in lines.State:
         _, actions = lines.TABLE[state, event]
-        assert answers & set(actions), f"{state} does not answer {event}"
+        assert answers & set(actions), f"{state} does not acknowledge {event}"
 
 
 def test_a_copy_is_dropped_whenever_its_line_stops_being_readable_and_only_then() -> None:
@@ -68,7 +68,6 @@ def test_the_home_logs_before_it_grants_ownership_with_a_change() -> None:
 
 
 def test_the_diagrams_in_the_design_are_drawn_from_the_tables() -> None:
-    """`python tests/draw_diagrams.py` prints them."""
     text = DESIGN.read_text(encoding="utf-8")
     for name, diagram in diagrams().items():
-        assert diagram in text, f"DESIGN.md's {name} is not the table's: run tests/draw_diagrams.py"
+        assert diagram in text, f"the {name} diagram is outdated: run tests/draw_diagrams.py"

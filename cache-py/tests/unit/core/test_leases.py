@@ -1,4 +1,4 @@
-"""How long a copy may be shown: always less than its home waits for it."""
+"""A cache must stop serving a copy before its home stops waiting for the lease."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mesi_cache.core.step import WriteResult
 
 
 def _written_elsewhere(net: LittleNet, key: str) -> None:
-    """c changes the key, and nothing reaches b any more."""
+    """Complete a write on c while all messages from the home to b are dropped."""
     writer = net.ask("c", key, Write(b"2"))
     while writer not in net.answers:
         net.wires.get(("a", "b"), []).clear()
@@ -33,7 +33,7 @@ def test_a_copy_whose_grant_was_slow_ends_before_the_home_stops_waiting_for_it()
     assert isinstance(grant, Grant)
     net.wires["a", "b"].clear()
     net.pass_time(LEASE_MS * 0.8)
-    net.wires["b", "a"].clear()  # what b asked again meanwhile
+    net.wires["b", "a"].clear()  # Drop b's retries.
     net.receive("a", "b", grant)
     assert reader in net.answers
     _written_elsewhere(net, key)

@@ -1,4 +1,4 @@
-"""The races by hand, one message at a time: each test is named by what must come out of it."""
+"""Protocol races, reproduced by delivering one message at a time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 
 
 def _shared(net: LittleNet, key: str, *names: str) -> None:
-    """`key` holds b"1" in S at `names` (at least two)."""
+    """Write b"1" to `key`, and leave it in state S on `names` (at least two nodes)."""
     net.ask(names[0], key, Write(b"1"))
     net.flow()
     for name in names[1:]:
@@ -40,7 +40,7 @@ def test_the_first_reader_gets_E_and_its_first_write_needs_no_permission() -> No
     key = net.key_of("a")
     net.ask("b", key, Write(b"1"))
     net.flow()
-    net.ask("a", key)  # the owner b is asked to share
+    net.ask("a", key)  # Downgrades the owner, b.
     net.flow()
     assert (net.state("a", key), net.state("b", key)) == ("S", "S")
     for name in ("a", "b"):
@@ -83,9 +83,9 @@ def test_data_that_an_invalidation_overtook_is_used_once_and_never_kept() -> Non
     net.deliver("b", "a", GetS)
     writer = net.ask("c", key, Write(b"2"))
     net.deliver("c", "a", GetM)
-    net.deliver("a", "b", Inv)  # before the grant
+    net.deliver("a", "b", Inv)  # Overtakes the grant.
     assert net.state("b", key) == "IS_D_I"
-    late = net.ask("b", key)  # joins after the data is known to be dead
+    late = net.ask("b", key)  # Arrives after the invalidation.
     net.deliver("b", "a", InvAck)
     net.deliver("a", "b", Grant)
     assert net.answers[reader] == Found(b"1", 1, "I", False)
@@ -115,14 +115,14 @@ def test_a_put_that_crosses_a_fetch_answers_it() -> None:
     key, other = net.key_of("a"), net.key_of("a", 1)
     net.ask("b", key, Write(b"1"))
     net.flow()
-    net.ask("b", other)  # absent: takes no slot, evicts nothing
+    net.ask("b", other)  # An absent key takes no slot.
     net.flow()
     assert net.state("b", key) == "M"
     net.ask("b", other, Write(b"2"))
     net.deliver("b", "a", GetM)
     reader = net.ask("c", key)
-    net.deliver("c", "a", GetS)  # a fetch leaves for b …
-    net.deliver("a", "b", Grant)  # … which gives the line up for the other key meanwhile
+    net.deliver("c", "a", GetS)  # The home sends a Fetch to b.
+    net.deliver("a", "b", Grant)  # b evicts the line before the Fetch arrives.
     assert net.state("b", key) == "MI_A"
     net.deliver("b", "a", Put)
     net.flow()
@@ -172,13 +172,13 @@ def test_a_change_whose_grant_has_ended_is_refused_and_then_happens_once() -> No
     key = net.key_of("a")
     net.ask("b", key, Incr(1))
     net.flow()
-    change = net.ask("b", key, Incr(10))  # its backup leaves
+    change = net.ask("b", key, Incr(10))  # Sends a Backup.
     backup = net.wires["b", "a"].pop()
     other = net.ask("c", key, Incr(100))
     net.deliver("c", "a", GetM)
     net.deliver("a", "b", Fetch)
     net.deliver("b", "a", FetchAck)
-    net.receive("b", "a", backup)  # after the grant has ended
+    net.receive("b", "a", backup)  # Arrives after the grant was revoked.
     assert any(isinstance(m, BackupRefused) for m in net.wires["a", "b"])
     net.flow()
     assert net.answers[other] == WriteResult(Outcome("done", 2, b"101"))
@@ -193,8 +193,8 @@ def test_a_backup_that_was_logged_although_its_owner_lost_the_line_is_not_done_a
     change = net.ask("b", key, Incr(10))
     net.ask("c", key, Incr(100))
     net.deliver("c", "a", GetM)
-    net.deliver("a", "b", Fetch)  # b gives up the line and asks for its change anew …
-    net.deliver("b", "a", Backup)  # … which the home logs all the same, its grant being current
+    net.deliver("a", "b", Fetch)  # b drops the line and resubmits its write.
+    net.deliver("b", "a", Backup)  # The home still logs the Backup, because it has no FetchAck yet.
     net.flow()
     assert net.answers[change] == WriteResult(Outcome("done", 2, b"11"))
     assert net.memory["a"][key].value == b"111"
@@ -228,7 +228,7 @@ def test_concurrent_misses_go_out_once_and_joiners_of_an_absent_key_ask_again() 
     net.deliver("b", "a", GetS)
     net.deliver("a", "b", Grant)
     assert net.answers[first] == Missing()
-    assert joined not in net.answers  # for it, the answer may have been given too early
+    assert joined not in net.answers  # It joined after the GetS was sent, so it needs a new one.
     net.flow()
     assert net.answers[joined] == Missing()
 
@@ -254,12 +254,12 @@ def test_a_renewal_prolongs_nothing_before_what_was_lost_is_applied() -> None:
     _shared(net, key, "b", "c")
     writer = net.ask("c", key, Write(b"2"))
     net.deliver("c", "a", GetM)
-    net.wires["a", "b"].clear()  # the way a -> b is cut
+    net.wires["a", "b"].clear()  # Simulate a partition from a to b.
     net.pass_time(3 * LEASE_MS)
     net.wires["a", "b"].clear()
     net.wires["b", "a"].clear()
     net.flow()
-    assert net.answers[writer] == WriteResult(Outcome("done", 2))  # after waiting out b's lease
+    assert net.answers[writer] == WriteResult(Outcome("done", 2))  # After b's lease expired.
     reader = net.ask("b", key)
     net.pass_time(150)
     net.deliver("b", "a", Renew)
@@ -280,15 +280,15 @@ def test_a_renewal_does_not_prolong_the_copy_that_a_fetch_in_it_would_have_left(
     net.lose_all()
     reader = net.ask("c", key)
     net.deliver("c", "a", GetS)
-    net.wires["a", "b"].clear()  # the fetch is lost
+    net.wires["a", "b"].clear()  # Drop the Fetch.
     while not net.wires.get(("b", "a")):
         net.pass_time(50)
     net.wires["a", "b"].clear()
-    net.deliver("b", "a", Renew)  # its answer names the fetch, and takes its time
+    net.deliver("b", "a", Renew)  # The RenewAck lists the Fetch, and is delayed.
     (late,) = (m for m in net.wires["a", "b"] if isinstance(m, RenewAck))
     net.pass_time(350)
     net.deliver("a", "c", Grant)
-    assert net.answers[reader] == Found(b"1", 1, "E", False)  # b's lease was waited out
+    assert net.answers[reader] == Found(b"1", 1, "E", False)  # After b's lease expired.
     net.receive("a", "b", late)
     assert net.state("b", key) == "I"
 
@@ -331,7 +331,7 @@ def test_a_restarted_home_grants_as_soon_as_nobody_says_to_hold_an_old_copy() ->
     net.start("a", 2)
     net.pass_time(50)
     net.deliver("a", "b", Recall)
-    net.start("a", 3)  # what was said to the life before does not count
+    net.start("a", 3)  # b's reply to the previous epoch must not count.
     net.pass_time(50)
     net.deliver("b", "a", Recalled)
     for message in [m for m in net.wires["a", "c"] if isinstance(m, Recall)]:
@@ -354,7 +354,7 @@ def test_a_restarted_home_knows_what_it_has_done_and_a_restarted_cache_holds_not
     key = net.key_of("a")
     change = net.ask("b", key, Incr(5))
     net.deliver("b", "a", GetM)
-    net.lose_all()  # done, but the answer is lost
+    net.lose_all()  # The write is applied, but its grant is lost.
     net.start("a", 2)
     net.pass_time(LEASE_MS + 200)
     net.flow()
@@ -364,7 +364,7 @@ def test_a_restarted_home_knows_what_it_has_done_and_a_restarted_cache_holds_not
     net.ask("c", key)
     net.flow()
     net.start("c", 2)
-    net.receive("c", "a", Renew(1))  # a hears of c's new life
+    net.receive("c", "a", Renew(1))  # Tells a about c's new incarnation.
     writer = net.ask("b", key, Incr(1))
     net.deliver("b", "a", GetM)
     assert not any(isinstance(m, Inv | Fetch) for m in net.wires["a", "c"])
@@ -407,7 +407,8 @@ def test_a_value_whose_time_is_up_is_deleted_by_its_home_before_anyone_misses_it
     net.flow()
     net.pass_time(480)
     net.flow()
-    assert net.machines["b"].cache.lookup(key, net.now_ms) is None  # copies stop early
+    # Copies stop being served early.
+    assert net.machines["b"].cache.lookup(key, net.now_ms) is None
     net.pass_time(100)
     net.flow()
     reader = net.ask("c", key)
@@ -425,7 +426,7 @@ def test_a_value_may_run_out_while_a_writer_waits_for_a_sharer() -> None:
     net.flow()
     writer = net.ask("b", key, Write(b"2"))
     net.deliver("b", "a", GetM)
-    net.pass_time(600)  # c's acknowledgement comes after the deadline
+    net.pass_time(600)  # c's InvAck arrives after the expiry.
     net.flow()
     assert net.answers[writer] == WriteResult(Outcome("done", 3))
     assert [logged.record.value for logged in net.log["a"]] == [b"1", None, b"2"]
@@ -438,7 +439,7 @@ def test_the_least_recently_used_line_goes_and_only_clients_touch_the_order() ->
         net.ask("b", key, Write(b"1"))
         net.flow()
     assert net.machines["b"].cache.lookup(x, net.now_ms) is not None
-    net.ask("a", y)  # the home's fetch is no use of y by b's clients
+    net.ask("a", y)  # The resulting Fetch must not count as a use of y on b.
     net.flow()
     net.ask("b", z, Write(b"1"))
     net.flow()

@@ -1,4 +1,4 @@
-"""What one operation makes of a record."""
+"""Tests of operations on records, outcome tracking and key placement."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is refused at once, with the reason, instead of waiting for what will not come."""
+"""Calls that fail fast, with a reason, when a home or its store is unavailable."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Record, Write
 from mesi_cache.core.step import Found, Unavailable, WriteResult
 
 WHY = "no connection to a"
-GONE = Unavailable(True, f"The key's home does not answer: {WHY}")
+GONE = Unavailable(True, f"The key's home is not responding: {WHY}")
 
 
 def out_of_reach(net: LittleNet, name: str, home: str) -> None:
@@ -23,7 +23,7 @@ def test_while_a_home_is_out_of_reach_what_needs_it_is_refused_at_once_and_nothi
     net.ask("b", held, Write(b"1"))
     net.flow()
     out_of_reach(net, "b", "a")
-    assert net.answers[net.ask("b", held)] == Found(b"1", 1, "M", True)  # its lease still runs
+    assert net.answers[net.ask("b", held)] == Found(b"1", 1, "M", True)  # The lease is still valid.
     for key, operation in ((held, Write(b"2")), (other, None), (other, Incr(1)), (held, Delete())):
         assert net.answers[net.ask("b", key, operation)] == GONE
     assert net.answers[net.ask("b", here, Write(b"1"))] == WriteResult(Outcome("done", 1))
@@ -39,7 +39,7 @@ def test_who_waits_when_the_connection_breaks_is_told_whether_anything_may_have_
     owned, other = net.key_of("a"), net.key_of("a", 1)
     net.ask("b", owned, Write(b"1"))
     net.flow()
-    sent = net.ask("b", owned, Write(b"2"))  # its backup is on its way
+    sent = net.ask("b", owned, Write(b"2"))  # Its Backup is in flight.
     asked, reads, queued = (net.ask("b", other, o) for o in (Write(b"1"), None, Write(b"3")))
     out_of_reach(net, "b", "a")
     assert [net.answers[call].definite for call in (sent, asked, reads, queued)] == [
@@ -52,7 +52,7 @@ def test_who_waits_when_the_connection_breaks_is_told_whether_anything_may_have_
     net.flow()
     late = net.ask("b", owned)
     net.flow()
-    assert net.answers[late].value == b"2"  # it did happen
+    assert net.answers[late].value == b"2"  # The write was applied after all.
 
 
 def test_why_main_memory_fails_is_told_after_a_moment_and_not_at_the_first_failure() -> None:
@@ -65,11 +65,12 @@ def test_why_main_memory_fails_is_told_after_a_moment_and_not_at_the_first_failu
     net.deliver("a", "b", NoData)
     assert early not in net.answers
     while early not in net.answers or change not in net.answers:
-        assert net.now_ms < 4_000, "it takes as long as without a word"
+        assert net.now_ms < 4_000, "the call waited for the general timeout"
         net.pass_time(100)
         net.flow()
     assert net.answers[early] == Unavailable(True, "wrong password")
-    assert net.answers[change] == Unavailable(True, "wrong password")  # it was never sent
+    # Definite, because it was never sent.
+    assert net.answers[change] == Unavailable(True, "wrong password")
     sent = net.ask("b", net.key_of("a", 1), Incr(1))
     while sent not in net.answers:
         net.pass_time(100)
@@ -106,7 +107,7 @@ def test_a_home_without_room_refuses_changes_for_good_and_goes_on_reading() -> N
 def test_a_home_without_room_refuses_nothing_before_it_knows_the_keys_past() -> None:
     net = LittleNet("a", "b")
     net.machines["a"].directory.write_block_reason = "the disk is full"
-    net.store_error = "its former home has not handed it over"
+    net.store_error = "the old home has not handed over the key"
     call = net.ask("b", net.key_of("a"), Write(b"1"))
     net.flow()
     assert call not in net.answers

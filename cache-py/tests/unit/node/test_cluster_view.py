@@ -1,4 +1,4 @@
-"""What pages are told is bounded, and nothing is noted while nobody looks."""
+"""Tests of the change buffer and the latency samples behind the dashboard."""
 
 from __future__ import annotations
 

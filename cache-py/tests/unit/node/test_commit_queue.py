@@ -1,4 +1,4 @@
-"""What waits for the log is answered in time all the same, and is bounded."""
+"""Tests of the queue of steps that wait for the write log."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def test_an_answer_that_waits_too_long_is_given_without_what_must_not_be_told() 
         (1, False),
         (2, True),
     ]
-    assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 2) == []  # each is told once
-    assert late.send  # what it has for others still goes out when it may
+    assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 2) == []  # Each fails only once.
+    assert late.send  # The messages stay queued.
     assert late.responses == []
 
 
@@ -65,7 +65,7 @@ def test_what_is_not_logged_is_dropped_like_a_lost_message_when_there_is_no_room
     refused = step(0.0, WriteResult(Outcome("mismatch", 3)))
     assert not commit_queue.add(1, refused)
     assert fail_responses(refused)[0][1].definite is False
-    assert commit_queue.add(1, step(0.0, logs=True))  # what is logged must be told of
+    assert commit_queue.add(1, step(0.0, logs=True))
 
 
 def test_behind_a_stalled_log_only_what_tells_of_its_changes_waits() -> None:

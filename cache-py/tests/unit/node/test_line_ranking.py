@@ -1,4 +1,4 @@
-"""Many lines are listed in steps, in their order, while they are used."""
+"""Incremental listing of many lines while the cache is in use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a person sees of the lines: named, and never more than a busy node can bear."""
+"""Tests of the format and rate limit of the transition log."""
 
 from __future__ import annotations
 
@@ -27,4 +27,4 @@ def test_transitions_are_limited_and_the_rest_is_counted(
     now_s[0] += 1
     narrator.log_transition(Transition("next", "M", "S", "fetch_keep", ""))
     assert caplog.messages[-2:] == ["… and 25 more transitions", "DOWNGRADE key=next M->S"]
-    assert len(published) == TRANSITIONS_PER_S + 26  # the event stream has all of them
+    assert len(published) == TRANSITIONS_PER_S + 26  # Events are not rate limited.

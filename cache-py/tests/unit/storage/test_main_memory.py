@@ -1,4 +1,4 @@
-"""The write log and main memory: what a crash may leave, and what must come back."""
+"""Durability and crash recovery of the write log and main memory."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _log_bytes(directory: Path) -> int:
 
 
 class Running:
-    """Main memory with the node's callbacks."""
+    """A started `MainMemory` with callbacks that tests can wait on."""
 
     def __init__(self, settings: Config) -> None:
         self.memory = MainMemory.open(settings)
@@ -69,7 +69,7 @@ class Running:
         return self.loaded.pop(key)
 
     async def crash(self) -> None:
-        """The process dies: nothing more is written, the files stay as they are."""
+        """Simulate a crash: stop all background work without saving anything."""
         for task in self.memory._tasks:
             task.cancel()
         await asyncio.gather(*self.memory._tasks, return_exceptions=True)
@@ -158,7 +158,7 @@ async def test_what_was_stored_or_read_lately_is_known_at_once_and_is_the_newest
     assert dict(memory.load(["k"])) == {"k": Record(b"2", 2)}
     await running.crash()
     again = Running(_config(tmp_path))
-    again.memory._pending.clear()  # what the log has brought back
+    again.memory._pending.clear()  # Discard the entries recovered from the log.
     assert await again.load("k") == Record(b"2", 2)
     assert dict(again.memory.load(["k"])) == {"k": Record(b"2", 2)}
     await again.crash()
@@ -176,15 +176,15 @@ async def test_with_fsync_always_nothing_is_told_before_it_is_durable(tmp_path: 
 async def test_with_fsync_always_each_change_is_synced_in_whichever_segment_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(main_memory, "CHECKPOINT_S", 0.0)  # a new segment all the time
+    monkeypatch.setattr(main_memory, "CHECKPOINT_S", 0.0)  # Rotate constantly.
     running = Running(_config(tmp_path, "--fsync=always", "--flush_ms=1"))
     memory, log = running.memory, running.memory._log
     assert log is not None
-    durable: dict[object, int] = {}  # name of a segment -> how much of it a power cut leaves
+    durable: dict[object, int] = {}  # Segment name -> number of synced bytes.
     real_fsync = files.sync
 
     def fsync(fd: int) -> None:
-        # In this order, and only now: the loop appends and rotates meanwhile.
+        # Read `_file` before `_unsynced`, because the event loop may rotate concurrently.
         segments = [each for each in (log._file, *log._unsynced) if not each.closed]
         covered = {each.name: os.fstat(fd).st_size for each in segments if each.fileno() == fd}
         real_fsync(fd)
@@ -231,7 +231,7 @@ def test_a_longer_lease_of_an_earlier_life_is_waited_for_until_it_is_over(tmp_pa
     assert second.lease_wait_ms == 5000
     second.close()
     third = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
-    assert third.lease_wait_ms == 5000  # the second may not have lived long enough
+    assert third.lease_wait_ms == 5000  # The second run may have been too short.
     asyncio.run(third.reset_longest_lease())
     third.close()
     fourth = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
@@ -243,7 +243,7 @@ def test_a_store_of_another_member_is_refused(tmp_path: Path) -> None:
     store = f"--store=sqlite:{tmp_path / 'shared.db'}"
     MainMemory.open(_config(tmp_path / "one", store)).close()
     other = _config(tmp_path / "two", store)
-    MainMemory.open(other).close()  # the same member again
+    MainMemory.open(other).close()  # The same member can reopen it.
     stranger = config.parse(
         ["--addr=127.0.0.1:2", "--id=b", f"--data_dir={tmp_path / 'three'}", store], {}
     )
@@ -264,12 +264,12 @@ async def test_a_named_change_is_remembered_whether_it_is_in_the_log_or_stored(
     first = Running(settings)
     first.memory.append([line])
     await first.crash()
-    second = Running(settings)  # from the log
+    second = Running(settings)  # Recovers from the log.
     assert second.memory.restored.idempotency_rows == [row]
     await second.memory.stop()
     second.memory.close()
     assert _log_bytes(tmp_path) == 0
-    third = Running(settings)  # from the store
+    third = Running(settings)  # Recovers from the store.
     assert third.memory.restored.idempotency_rows == [row]
     assert await third.load("k") == record
     await third.crash()
@@ -294,11 +294,11 @@ def test_a_rotation_while_sync_looks_at_the_segments_is_no_error(tmp_path: Path)
 
 
 class Died(BaseException):
-    """kill -9."""
+    """Raised to stop a checkpoint as kill -9 would."""
 
 
 @pytest.mark.parametrize("at", ["prepare", "rotate", "save", "drop", "in drop"])
-@pytest.mark.parametrize("after", [False, True], ids=["before it", "after it"])
+@pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_nothing_old_back(
     at: str, after: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -306,7 +306,7 @@ async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_noth
     first = Running(settings)
     memory = first.memory
     for task in memory._tasks:
-        task.cancel()  # this test says when
+        task.cancel()  # The test runs the checkpoints itself.
     once, until_ms = (
         IdempotencyKey.for_operation("mine", "k", Incr(1)),
         int(time.time() * 1000) + 60_000,
@@ -334,10 +334,10 @@ async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_noth
         dies(WriteLog, at)
     with pytest.raises(Died):
         await memory._checkpoint()
-    memory.append([_line(3)])  # what is still told before the process is gone
+    memory.append([_line(3)])  # Acknowledged just before the process dies.
     monkeypatch.undo()
     await first.crash()
-    for _ in range(2):  # and the next life dies at once
+    for _ in range(2):  # Crash again right after the first recovery.
         again = Running(settings)
         assert await again.load("k") == Record(b"3", 3)
         assert await again.load("other") == Record(b"1", 1)
@@ -351,7 +351,7 @@ async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_noth
 
 
 class SmallDisk:
-    """Where a log segment is; with `reserve` gone there are `more` bytes."""
+    """A log file with `free` bytes of space, and `reserved` more once the reserve is released."""
 
     def __init__(self, memory: MainMemory, room: int, more: int) -> None:
         assert memory._log is not None
@@ -363,7 +363,7 @@ class SmallDisk:
     def write(self, data: memoryview) -> int:
         room = self.room + (0 if self._reserve.is_allocated else self._more)
         if room <= 0:
-            raise OSError(next(self._errors), "no room")
+            raise OSError(next(self._errors), "no space left")
         written = self._file.write(data[:room])
         self.room -= written
         return written
@@ -379,7 +379,7 @@ async def test_a_full_disk_ends_what_was_begun_and_takes_nothing_new_until_there
     monkeypatch.setattr(main_memory, "CHECKPOINT_S", 3600)
     node = Running(_config(tmp_path, flag, "--flush_ms=5"))
     memory = node.memory
-    await asyncio.sleep(0)  # the first look at the store; the next is far away
+    await asyncio.sleep(0)  # Let the initial checkpoint run.
     one = len(msgspec.msgpack.encode(_line(1))) + 8
     disk = SmallDisk(memory, room=one + 3, more=one)
 
@@ -388,14 +388,14 @@ async def test_a_full_disk_ends_what_was_begun_and_takes_nothing_new_until_there
             if memory.committed >= position:
                 return
             await asyncio.sleep(0.001)
-        pytest.fail(f"{position} is not settled")
+        pytest.fail(f"position {position} was not committed")
 
     await told(memory.append([_line(1)]))
     assert (memory.write_block_reason, memory.warnings) == ("", [])
-    await told(memory.append([_line(2)]))  # what is in reserve is enough
+    await told(memory.append([_line(2)]))  # Fits after releasing the reserve.
     assert "disk is full" in memory.write_block_reason
     assert "disk is full" in memory.warnings[0]
-    last = memory.append([_line(3)])  # was under way; now even that is used up
+    last = memory.append([_line(3)])  # Does not fit, so it is buffered.
     await asyncio.sleep(0.05)
     assert memory.committed == last - 1
     disk.room = 1 << 20

@@ -1,4 +1,4 @@
-"""Records kept in memory beside the store: bounded, and never older than what is stored."""
+"""Tests of the read cache, which must be bounded and never return an outdated record."""
 
 from __future__ import annotations
 

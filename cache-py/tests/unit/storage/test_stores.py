@@ -1,4 +1,4 @@
-"""Main memory: tombstones that go, deadlines nobody asks for, names of changes, other stores."""
+"""Tests of the backing stores: garbage collection, handover and external origins."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def test_a_value_whose_time_is_long_over_is_removed_and_its_version_stays_
     expires_ms = int(NOW_MS) + 1000
     await save(kept, ("short", Record(b"1", 7, expires_ms)), ("ever", Record(b"1", 1)))
     await save(kept, wall_ms=expires_ms + EXPIRY_GRACE_MS - 1)
-    assert await one(kept, "short") == Record(b"1", 7, expires_ms)  # the home may still log it
+    assert await one(kept, "short") == Record(b"1", 7, expires_ms)  # Still within the grace period.
     await save(kept, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert await one(kept, "short") == Record(None, 7)
     assert await one(kept, "ever") == Record(b"1", 1)
@@ -124,15 +124,15 @@ async def test_names_of_changes_are_kept_until_their_time_is_over(
 
 def test_a_file_made_for_another_store_is_refused(tmp_path: Path) -> None:
     SqliteFile(tmp_path / "m.db", "me", "sqlite").close()
-    with pytest.raises(ConfigError, match="was made for sqlite, not for http://origin"):
+    with pytest.raises(ConfigError, match="was created for sqlite, not for http://origin"):
         SqliteFile(tmp_path / "m.db", "me", "http://origin")
 
 
-# --- members that change ------------------------------------------------------------------------
+# --- Handover ---
 
 
 async def _hand_over(source: Store, target: Store, *keys: str) -> int:
-    """Everything of `keys`, page by page. Returns how many pages."""
+    """Transfer `keys` from `source` to `target`, and return the number of pages."""
     after: str | None = ""
     pages = 0
     while after is not None:
@@ -143,7 +143,7 @@ async def _hand_over(source: Store, target: Store, *keys: str) -> int:
 
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite", "fake"])
-@pytest.mark.parametrize("limit", ["PAGE", "PAGE_BYTES"])
+@pytest.mark.parametrize("limit", ["PAGE_SIZE", "PAGE_BYTES"])
 async def test_what_is_handed_over_arrives_whole_and_overwrites_nothing_newer(
     limit: str,
     kind: str,
@@ -164,11 +164,12 @@ async def test_what_is_handed_over_arrives_whole_and_overwrites_nothing_newer(
         return OriginStore(origin, file, *threads)
 
     old, new = opened("old"), opened("new")
-    origin.failing_keys = {"k5"}  # it is owed, and goes on being so
+    origin.failing_keys = {"k5"}  # Its write stays pending during the handover.
     records = {f"k{number}": Record(b"%d" % number, number + 1) for number in range(8)}
     records["gone"] = Record(None, 9)
     await save(old, *records.items(), ("others", Record(b"1", 1)))
-    await save(new, ("k3", Record(b'"newer"', 7)))  # it was asked for, and changed, meanwhile
+    # Written at the new home before its page arrives.
+    await save(new, ("k3", Record(b'"newer"', 7)))
     await old.set_version_floor(50)
     assert await _hand_over(old, new, *records) >= 3
     origin.failing_keys = set()
@@ -184,7 +185,7 @@ async def test_what_is_handed_over_arrives_whole_and_overwrites_nothing_newer(
         each.close()
 
 
-# --- elsewhere ----------------------------------------------------------------------------------
+# --- External origins ---
 
 
 @pytest.fixture
@@ -204,7 +205,7 @@ async def test_what_the_origin_has_is_read_through_at_a_version_that_stays(
     origin.values["k"] = b'"A"'
     assert await one(kept, "k") == Record(b'"A"', 1)
     assert await one(kept, "k") == Record(b'"A"', 1)
-    origin.values["k"] = b'"B"'  # behind our back
+    origin.values["k"] = b'"B"'  # Written by another application.
     assert await one(kept, "k") == Record(b'"B"', 2)
     del origin.values["k"]
     assert await one(kept, "k") == Record(None, 3)
@@ -235,7 +236,7 @@ async def test_while_an_origin_is_away_nothing_is_read_old_and_what_is_written_i
     assert await one(kept, "k") == Record(b"2", 2)
     assert isinstance(await one(kept, "unread"), StoreUnavailableError)
     assert (kept.outage_reason, kept.pending_count, origin.values["k"]) == ("away", 1, b"1")
-    await save(kept, ("later", Record(b"3", 1)))  # by now it is known to be away
+    await save(kept, ("later", Record(b"3", 1)))  # The outage is already known.
     origin.unavailable = False
     await save(kept, wall_ms=NOW_MS + 1_000)
     assert origin.values["later"] == b"3"
@@ -252,7 +253,7 @@ async def test_one_bad_key_waits_alone_and_no_other_is_written_again(
     for second in range(1, 10):
         await save(kept, (f"k{second}", Record(b"1", 1)), wall_ms=NOW_MS + 1_000 * second)
     assert origin.keys_written.count("good") == origin.keys_written.count("k1") == 1
-    assert 3 <= origin.keys_written.count("bad") <= 5  # less and less often
+    assert 3 <= origin.keys_written.count("bad") <= 5  # Exponential backoff.
     assert (kept.outage_reason, kept.pending_count) == ("", 1)
     assert await one(kept, "bad") == Record(b"1", 1)
     origin.failing_keys.clear()
@@ -260,7 +261,7 @@ async def test_one_bad_key_waits_alone_and_no_other_is_written_again(
     assert (kept.pending_count, origin.values["bad"]) == (0, b"1")
 
 
-# --- changes whose answer never came --------------------------------------------------------------
+# --- Writes that timed out ---
 
 
 async def test_a_change_that_takes_effect_after_its_time_out_does_not_undo_what_came_later(
@@ -282,7 +283,7 @@ async def test_a_change_that_takes_effect_after_its_time_out_does_not_undo_what_
         await save(kept, wall_ms=NOW_MS + 60_000 * minute)
     origin.keys_read.clear()
     await save(kept, wall_ms=NOW_MS + 600_000)
-    assert origin.keys_read == []  # by now nothing of it can be on its way
+    assert origin.keys_read == []  # The late-write window has passed.
     assert await one(kept, "k") == Record(b'"two"', 2)
 
 
@@ -350,16 +351,16 @@ async def test_what_is_wrong_with_an_origin_is_said_before_anybody_asks_for_it(
     far: tuple[OriginStore, FakeOrigin], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept, origin = far
-    monkeypatch.setattr(origin, "register", AsyncMock(return_value=False))  # as by HTTP
+    monkeypatch.setattr(origin, "register", AsyncMock(return_value=False))  # Like an HTTP origin.
     origin.unavailable = True
     await save(kept)
     assert kept.outage_reason == "away"
     origin.unavailable, origin.failing_keys = False, {"k"}
     await save(kept, ("k", Record(b"1", 1)))
-    assert kept.warnings == ["changes wait for the store: away"]
+    assert kept.warnings == ["writes are waiting for the store: away"]
 
 
-# --- a store that is somebody else's too ----------------------------------------------------------
+# --- Origins shared with other applications ---
 
 
 async def test_a_deadline_removes_what_was_written_here_and_nothing_else(
@@ -370,7 +371,7 @@ async def test_a_deadline_removes_what_was_written_here_and_nothing_else(
     names = ("asked", "unasked", "mine", "unasked mine")
     await save(kept, *((name, Record(b"1", 1, expires_ms)) for name in names))
     origin.values |= {"asked": b'"theirs"', "unasked": b'"theirs"'}
-    ran_out = Record(None, 2, expires_ms)  # what the home logs when somebody asks
+    ran_out = Record(None, 2, expires_ms)  # What the home logs when the key is read.
     await save(kept, ("asked", ran_out), ("mine", ran_out), wall_ms=expires_ms + 1)
     await save(kept, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert origin.values == {"asked": b'"theirs"', "unasked": b'"theirs"'}
@@ -425,7 +426,7 @@ async def test_what_a_store_may_forget_is_kept_here_too_when_nothing_may_be_lost
     for keep_ms in (5_000.0, float("inf")):
         origin.loss_window_ms = keep_ms
         await save(kept, ("k", Record(b"1", 1)), ("other", Record(b"1", 1)))
-        origin.values.clear()  # it was killed, or its memory was full
+        origin.values.clear()  # Simulate a crash or an eviction at the origin.
         origin.values["other"] = b'"theirs"'
         assert await one(kept, "k") == Record(b"1", 1)
         await save(kept, wall_ms=NOW_MS + 5_001)
