@@ -11,7 +11,7 @@ from mesi_cache import config, server
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.vendor.nodekit.config.settings import settings_table
 
-SEED = [
+WALKTHROUGH_FLAGS = [
     "--addr=127.0.0.1:8000",
     "--peers=http://127.0.0.1:8001,http://127.0.0.1:8002",
     "--capacity=10",
@@ -19,24 +19,26 @@ SEED = [
 ]
 
 
-def test_the_seeds_flags_are_all_that_is_needed() -> None:
-    parsed = config.parse(SEED, {})
+def test_walkthrough_flags_are_sufficient() -> None:
+    parsed = config.parse(WALKTHROUGH_FLAGS, {})
     assert parsed.members == tuple(f"http://127.0.0.1:{port}" for port in (8000, 8001, 8002))
     assert parsed.data_dir == Path("data/nodeA")
     assert (parsed.capacity, parsed.lease_ms, parsed.fsync) == (10, 2000, "interval")
 
 
-def test_a_node_is_a_member_under_the_address_that_it_advertises() -> None:
-    parsed = config.parse([*SEED, "--advertise_addr=a:1", "--peers=http://a:1,http://b:1"], {})
+def test_advertised_address_is_the_member_url() -> None:
+    parsed = config.parse(
+        [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", "--peers=http://a:1,http://b:1"], {}
+    )
     assert (parsed.url, parsed.peers, parsed.addr.port) == ("http://a:1", ("http://b:1",), 8000)
 
 
-def test_a_peer_of_another_scheme_is_named(caplog: pytest.LogCaptureFixture) -> None:
-    config.parse([*SEED, "--peers=https://b:1"], {})
+def test_warns_about_peer_with_different_scheme(caplog: pytest.LogCaptureFixture) -> None:
+    config.parse([*WALKTHROUGH_FLAGS, "--peers=https://b:1"], {})
     assert "peer https://b:1 does not use this node's scheme, http" in caplog.text
 
 
-def test_a_node_warns_when_its_log_has_its_format(
+def test_warnings_are_logged_after_logging_is_configured(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server.logs, "configure", lambda *_: caplog.clear())
@@ -44,22 +46,22 @@ def test_a_node_warns_when_its_log_has_its_format(
         server.process, "raise_descriptor_limit", Mock(side_effect=InterruptedError)
     )
     with pytest.raises(InterruptedError):
-        server.run([*SEED, "--peers=https://b:1"])
+        server.run([*WALKTHROUGH_FLAGS, "--peers=https://b:1"])
     assert "peer https://b:1 does not use" in caplog.text
 
 
-def test_a_store_may_be_in_the_home_directory() -> None:
-    store = config.parse([*SEED, "--store=sqlite:~/x.db"], {}).store
+def test_store_path_expands_home_directory() -> None:
+    store = config.parse([*WALKTHROUGH_FLAGS, "--store=sqlite:~/x.db"], {}).store
     assert Path(store.removeprefix("sqlite:")) == Path.home() / "x.db"
 
 
-def test_its_own_url_among_the_peers_is_ignored() -> None:
+def test_own_url_in_peers_is_ignored() -> None:
     flags = ["--addr=127.0.0.1:8000", "--id=a", "--peers=http://127.0.0.1:8000/,http://x:1"]
     assert config.parse(flags, {}).peers == ("http://x:1",)
 
 
 @pytest.mark.parametrize(
-    ("flags", "says"),
+    ("flags", "message"),
     [
         (["--capacity=0"], "--capacity"),
         (["--capacity=ten"], "--capacity"),
@@ -89,12 +91,12 @@ def test_its_own_url_among_the_peers_is_ignored() -> None:
         (["--cap=3"], "--cap"),
     ],
 )
-def test_what_is_wrong_is_said_in_one_line(flags: list[str], says: str) -> None:
-    with pytest.raises(ConfigError, match=says) as caught:
-        config.parse(SEED + flags, {})
+def test_invalid_flag_gives_one_line_error(flags: list[str], message: str) -> None:
+    with pytest.raises(ConfigError, match=message) as caught:
+        config.parse(WALKTHROUGH_FLAGS + flags, {})
     assert "\n" not in str(caught.value)
 
 
-def test_the_manual_lists_every_flag_as_it_is() -> None:
-    page = Path(__file__).parents[2] / "docs" / "operating.md"
-    assert settings_table(Config) in page.read_text(encoding="utf-8")
+def test_manual_flag_table_is_up_to_date() -> None:
+    manual = Path(__file__).parents[2] / "docs" / "operating.md"
+    assert settings_table(Config) in manual.read_text(encoding="utf-8")

@@ -44,8 +44,8 @@ from mesi_cache.storage.store import LoadResult
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 URLS = [f"http://127.0.0.1:{port}" for port in (21300, 21301, 21302)]
-FOUNDERS = f"--peers={','.join(URLS)}"
-CLAIM = "\x00once\x00"
+PEERS_FLAG = f"--peers={','.join(URLS)}"
+CLAIM_PREFIX = "\x00once\x00"
 
 
 @pytest.fixture(params=["first_format", "second_format"])
@@ -55,25 +55,29 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def _told(stored: Path) -> dict[str, Any]:
-    told: dict[str, Any] = json.loads((stored / "told.json").read_text("utf-8"))
-    return told
+def _expected(stored: Path) -> dict[str, Any]:
+    expected: dict[str, Any] = json.loads((stored / "told.json").read_text("utf-8"))
+    return expected
 
 
 def _config(stored: Path, node: str, url: str, *flags: str) -> Config:
-    given = [f"--id={node}", f"--addr={url.removeprefix('http://')}", f"--data_dir={stored / node}"]
-    return config.parse([*given, *flags], {})
+    base_flags = [
+        f"--id={node}",
+        f"--addr={url.removeprefix('http://')}",
+        f"--data_dir={stored / node}",
+    ]
+    return config.parse([*base_flags, *flags], {})
 
 
 def _cluster(stored: Path) -> list[Config]:
     nodes = [
-        _config(stored, "nodeA", URLS[0], FOUNDERS),
-        _config(stored, "nodeC", URLS[2], FOUNDERS),
+        _config(stored, "nodeA", URLS[0], PEERS_FLAG),
+        _config(stored, "nodeC", URLS[2], PEERS_FLAG),
     ]
     if (stored / "nodeD").exists():
         join = f"--join={URLS[0]}"
         return [*nodes, _config(stored, "nodeD", "http://127.0.0.1:21304", join)]
-    return [*nodes, _config(stored, "nodeB", URLS[1], FOUNDERS)]
+    return [*nodes, _config(stored, "nodeB", URLS[1], PEERS_FLAG)]
 
 
 def _members(settings: Config) -> tuple[str, Placement]:
@@ -81,8 +85,8 @@ def _members(settings: Config) -> tuple[str, Placement]:
     path = settings.data_dir / "members.json"
     if not path.exists():
         return settings.url, Placement(URLS)
-    kept = json.loads(path.read_text("utf-8"))
-    return kept["me"], Placement(sorted(kept["joined_at"]))
+    state = json.loads(path.read_text("utf-8"))
+    return state["me"], Placement(sorted(state["joined_at"]))
 
 
 async def _records(
@@ -92,11 +96,11 @@ async def _records(
     directory = open_directory(settings.data_dir, identity(settings))
     memory = MainMemory.open(settings)
     found: dict[str, LoadResult] = {}
-    came = asyncio.Event()
+    arrived = asyncio.Event()
 
     def loaded(records: Sequence[tuple[str, LoadResult]]) -> None:
         found.update(records)
-        came.set()
+        arrived.set()
 
     memory.start(
         on_committed=lambda: None,
@@ -107,79 +111,80 @@ async def _records(
     found.update(memory.load(keys))
     async with asyncio.timeout(20):
         while len(found) < len(keys):
-            came.clear()
-            await came.wait()
+            arrived.clear()
+            await arrived.wait()
     await memory.stop()
     memory.close()
     directory.close()
     return memory, found
 
 
-def _check(record: LoadResult, version: int, value: object, *, lasting: bool) -> None:
+def _check(record: LoadResult, version: int, value: object, *, has_ttl: bool) -> None:
     assert isinstance(record, Record)
     assert record.version == version
     assert (None if record.value is None else json.loads(record.value)) == value
-    assert bool(record.expires_ms) == lasting
+    assert bool(record.expires_ms) == has_ttl
 
 
-def _print(name: str, path: str, body: dict[str, object]) -> str:
+def _fingerprint(name: str, path: str, body: dict[str, object]) -> str:
     """Return the fingerprint that the current code computes for a request."""
     decode = {"/incr": decode_incr, "/cas": decode_cas}[path]
     key, operation = decode(json.dumps(body).encode())
     return IdempotencyKey.for_operation(name, key, operation).fingerprint
 
 
-async def test_what_clients_of_three_nodes_were_told_is_all_there(stored: Path) -> None:
-    told = _told(stored)
-    names = {CLAIM + name for name, *_ in told["names"]}
-    checked, remembered = 0, {}
+async def test_cluster_data_is_recovered(stored: Path) -> None:
+    expected = _expected(stored)
+    names = {CLAIM_PREFIX + name for name, *_ in expected["names"]}
+    checked, outcomes = 0, {}
     for settings in _cluster(stored):
         me, placement = _members(settings)
-        mine = [key for key in (*told["keys"], *names) if placement.home(key) == me]
-        memory, found = await _records(settings, mine)
+        own_keys = [key for key in (*expected["keys"], *names) if placement.home(key) == me]
+        memory, found = await _records(settings, own_keys)
         assert first_number(memory.epoch) > 3 << 40  # Above all old sequence numbers.
         assert memory.lease_wait_ms == 2000
-        remembered |= {name: (print, o) for name, print, _, o in memory.restored.idempotency_rows}
-        for key in mine:
+        outcomes |= {
+            name: (fingerprint, outcome)
+            for name, fingerprint, _, outcome in memory.restored.idempotency_rows
+        }
+        for key in own_keys:
             checked += 1
             if key in names:  # A claim on an idempotency key.
                 record = found[key]
                 assert isinstance(record, Record)
                 assert record.version == 1
                 continue
-            version, value, lasting = told["keys"][key]
-            _check(found[key], version, value, lasting=lasting)
-    assert checked == len(told["keys"]) + len(names)
-    for name, path, body, status, answer in told["names"]:
-        print, outcome = remembered[name]
-        assert print == _print(name, path, body)  # Otherwise a retry would get a 422.
+            version, value, has_ttl = expected["keys"][key]
+            _check(found[key], version, value, has_ttl=has_ttl)
+    assert checked == len(expected["keys"]) + len(names)
+    for name, path, body, status, response in expected["names"]:
+        fingerprint, outcome = outcomes[name]
+        assert fingerprint == _fingerprint(name, path, body)  # Otherwise a retry would get a 422.
         assert outcome.status == ("done" if status == 200 else "mismatch")
-        assert outcome.version == answer["version"]
+        assert outcome.version == response["version"]
 
 
-async def test_what_was_kept_beside_an_origin_is_all_there(
-    stored: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    told = _told(stored)
-    origin = FakeOrigin({key: value.encode() for key, value in told["origin"].items()})
+async def test_origin_metadata_is_recovered(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = _expected(stored)
+    origin = FakeOrigin({key: value.encode() for key, value in expected["origin"].items()})
     monkeypatch.setattr(main_memory, "HttpOrigin", lambda *_: origin)
     store = "--store=http://127.0.0.1:21390/base"
     settings = _config(stored, "nodeO", "http://127.0.0.1:21303", store)
-    _, found = await _records(settings, list(told["far"]))
-    for key, (version, value, lasting) in told["far"].items():
-        _check(found[key], version, value, lasting=lasting)
+    _, found = await _records(settings, list(expected["far"]))
+    for key, (version, value, has_ttl) in expected["far"].items():
+        _check(found[key], version, value, has_ttl=has_ttl)
     assert origin.values["stored"] == b'"in the log"'
 
 
-async def test_stored_marks_tell_that_a_store_has_gone_back(tmp_path: Path) -> None:
+async def test_stored_markers_detect_origin_rollback(tmp_path: Path) -> None:
     with tarfile.open(FIXTURES / "third_format.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     snapshot = json.loads((tmp_path / "snapshot.json").read_text("utf-8"))
     origin = FakeOrigin({key: value.encode() for key, value in snapshot["values"].items()})
     origin.marker, origin.loss_window_ms = snapshot["mark"], float("inf")
     file = SqliteFile(tmp_path / "memory.db", "me", "fake")
-    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
-        kept = OriginStore(origin, file, one, other, keep_until_durable=True)
-        found = await kept.load(["k", "gone", "same"])
-    kept.close()
+    with ThreadPoolExecutor(1) as reader, ThreadPoolExecutor(1) as writer:
+        store = OriginStore(origin, file, reader, writer, keep_until_durable=True)
+        found = await store.load(["k", "gone", "same"])
+    store.close()
     assert found == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]

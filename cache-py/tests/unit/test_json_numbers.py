@@ -13,7 +13,7 @@ NUMBERS = b"[1.10,12345678901234567.89,18446744073709551616,1E2,-0.0,1e999,1e-99
 
 
 @pytest.mark.parametrize(
-    ("sent", "kept"),
+    ("sent", "stored"),
     [
         (NUMBERS.replace(b",", b" ,\n"), NUMBERS),
         (b"-0", b"-0"),
@@ -23,12 +23,12 @@ NUMBERS = b"[1.10,12345678901234567.89,18446744073709551616,1E2,-0.0,1e999,1e-99
         (b"[" * 62 + b"]" * 62, b"[" * 62 + b"]" * 62),
     ],
 )
-def test_numbers_keep_their_text(sent: bytes, kept: bytes) -> None:
+def test_numbers_keep_their_spelling(sent: bytes, stored: bytes) -> None:
     item = b'{"key":"k","value":%s}' % sent
-    assert decode_write(item) == ("k", Write(kept))
-    assert decode_write_many(b'{"items":[%s]}' % item) == [("k", Write(kept))]
-    assert decode_cas(item[:-1] + b',"expected_version":1,"ttl_ms":5}') == ("k", Cas(1, kept, 5))
-    assert as_json(sent) == as_json(kept) == kept
+    assert decode_write(item) == ("k", Write(stored))
+    assert decode_write_many(b'{"items":[%s]}' % item) == [("k", Write(stored))]
+    assert decode_cas(item[:-1] + b',"expected_version":1,"ttl_ms":5}') == ("k", Cas(1, stored, 5))
+    assert as_json(sent) == as_json(stored) == stored
 
 
 @pytest.mark.parametrize(
@@ -42,17 +42,17 @@ def test_numbers_keep_their_text(sent: bytes, kept: bytes) -> None:
     ],
     ids=["long", "too long for Python", "not UTF-8", "deep", "deep and empty"],
 )
-def test_what_no_reader_could_decode_is_refused(value: bytes, error: str) -> None:
+def test_undecodable_value_is_rejected(value: bytes, error: str) -> None:
     with pytest.raises(ApiError) as caught:
         decode_write(b'{"key":"k","value":%s}' % value)
     assert (caught.value.status, caught.value.error) == (400, error)
 
 
-def test_long_runs_of_digits_are_refused_only_as_integers() -> None:
-    run = b"9" * 400
-    value = b'[%s,0.%s,%s.5,",%s"]' % (run[:308], run, run, run)
+def test_digit_limit_applies_only_to_integers() -> None:
+    digits = b"9" * 400
+    value = b'[%s,0.%s,%s.5,",%s"]' % (digits[:308], digits, digits, digits)
     assert decode_write(b'{"key":"k","value":%s}' % value) == ("k", Write(value))
 
 
-def test_an_empty_list_is_no_level() -> None:
+def test_empty_list_does_not_count_toward_depth() -> None:
     decode_write(b'{"key":"k","value":%s %s}' % (b"[" * 64, b"]" * 64))

@@ -27,7 +27,7 @@ class FakeNode:
     """A node whose response depends on the key. Keys that start with `hit` are hits."""
 
     def __init__(self) -> None:
-        self.begun: list[tuple[str, Operation | None]] = []
+        self.calls: list[tuple[str, Operation | None]] = []
 
     def lookup(self, key: str) -> Found | None:
         return Found(b'{"n":[1,2]}', 7, "S", True) if key.startswith("hit") else None
@@ -36,11 +36,11 @@ class FakeNode:
         return [Found(b'"%s"' % (b"1" * int(key)), 1, "S", True) for key in keys]
 
     def begin(self, key: str, operation: Operation | None, listener: Listener) -> None:
-        self.begun.append((key, operation))
-        asyncio.get_running_loop().call_soon(listener.set_result, _answer(key, operation))
+        self.calls.append((key, operation))
+        asyncio.get_running_loop().call_soon(listener.set_result, _response_for(key, operation))
 
 
-def _answer(key: str, operation: Operation | None) -> Response:
+def _response_for(key: str, operation: Operation | None) -> Response:
     if key.startswith("away"):
         return Unavailable(operation is None, "The key's home is not responding")
     if operation is None:
@@ -87,68 +87,68 @@ REQUESTS = [
 ]
 
 
-async def _ask(address: tuple[str, int], request: bytes, header: bytes) -> bytes:
+async def _send(address: tuple[str, int], request: bytes, header: bytes) -> bytes:
     """Send a request, and return the response with sorted headers and without Date."""
     reader, writer = await asyncio.open_connection(*address)
     head, _, body = request.partition(b"\0")
     writer.write(head + header + b"\r\n" + body)
     async with asyncio.timeout(10):
-        answer = await reader.readuntil(b"\r\n\r\n")
-        length = re.search(rb"Content-Length: (\d+)", answer)
-        assert length is not None, answer
-        answer += await reader.readexactly(int(length[1]))
+        response = await reader.readuntil(b"\r\n\r\n")
+        length = re.search(rb"Content-Length: (\d+)", response)
+        assert length is not None, response
+        response += await reader.readexactly(int(length[1]))
     writer.close()
-    first, *headers = re.sub(rb"Date: .*?\r\n", b"", answer).split(b"\r\n\r\n")[0].split(b"\r\n")
-    return b"\r\n".join([first, *sorted(headers), answer.partition(b"\r\n\r\n")[2]])
+    first, *headers = re.sub(rb"Date: .*?\r\n", b"", response).split(b"\r\n\r\n")[0].split(b"\r\n")
+    return b"\r\n".join([first, *sorted(headers), response.partition(b"\r\n\r\n")[2]])
 
 
-async def test_both_ways_give_the_same_answer_and_ask_the_node_the_same() -> None:
-    node, front = FakeNode(), HttpServer("mesi-cache")
+async def test_fast_path_matches_aiohttp() -> None:
+    node, server = FakeNode(), HttpServer("mesi-cache")
     handlers = Handlers(cast("Service", node), Metrics(), "http", None)
-    front.serve(Api("mesi-cache", handlers.routes(), Metrics()))
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        listening.setblocking(False)
-        address: Any = listening.getsockname()
-        await front.listen(listening, None)
+    server.serve(Api("mesi-cache", handlers.routes(), Metrics()))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        address: Any = listener.getsockname()
+        await server.listen(listener, None)
         for request in REQUESTS:
-            quick = await _ask(address, request, b"")
-            asked, node.begun = node.begun, []
+            fast_response = await _send(address, request, b"")
+            fast_calls, node.calls = node.calls, []
             # An unknown header makes the server fall back to aiohttp.
-            slow = await _ask(address, request, b"X-Unknown: 1\r\n")
-            assert quick == slow, request
-            assert node.begun == asked, request
-            node.begun = []
-        await front.stop(1.0)
+            aiohttp_response = await _send(address, request, b"X-Unknown: 1\r\n")
+            assert fast_response == aiohttp_response, request
+            assert node.calls == fast_calls, request
+            node.calls = []
+        await server.stop(1.0)
 
 
 @pytest.mark.parametrize("secret", [None, b"hush"])
-async def test_members_change_only_for_who_has_the_clusters_secret(secret: bytes | None) -> None:
-    class Deciding(FakeNode):
+async def test_membership_change_requires_cluster_secret(secret: bytes | None) -> None:
+    class FakeCoordinator(FakeNode):
         async def change_members(self, *_: object, lost: bool) -> tuple[int, dict[str, object]]:
             return 202, {"lost": lost}
 
-    front = HttpServer("mesi-cache")
-    handlers = Handlers(cast("Service", Deciding()), Metrics(), "http", secret)
-    front.serve(Api("mesi-cache", handlers.routes(), Metrics()))
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        listening.setblocking(False)
-        address: Any = listening.getsockname()
-        await front.listen(listening, None)
+    server = HttpServer("mesi-cache")
+    handlers = Handlers(cast("Service", FakeCoordinator()), Metrics(), "http", secret)
+    server.serve(Api("mesi-cache", handlers.routes(), Metrics()))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        address: Any = listener.getsockname()
+        await server.listen(listener, None)
         leave = post("/admin/leave", '{"addr":"a:1","lost":true}')
-        answer = await _ask(address, leave, b"")
-        assert (b" 403 " if secret else b" 202 ") in answer
-        assert b" 202 " in await _ask(address, leave, b"X-Cluster-Secret: hush\r\n")
-        await front.stop(1.0)
+        response = await _send(address, leave, b"")
+        assert (b" 403 " if secret else b" 202 ") in response
+        assert b" 202 " in await _send(address, leave, b"X-Cluster-Secret: hush\r\n")
+        await server.stop(1.0)
 
 
-class Asked:
+class FakeReadRequest:
     """A `/mread` request that records its results."""
 
     def __init__(self, keys: Sequence[int]) -> None:
         self.body = msgspec.json.encode({"keys": [str(key) for key in keys]})
         self.results: list[dict[str, Any]] = []
 
-    def answer(self, body: bytes) -> None:
+    def respond(self, body: bytes) -> None:
         self.results = msgspec.json.decode(body)["results"]
 
 
@@ -156,23 +156,23 @@ class Asked:
     ("sizes", "read"),
     [([3] * 1000, 1000), ([100_000] * 100, 42), ([3] * 64 + [100_000] * 100, 106)],
 )
-async def test_the_answer_to_mread_is_bounded(sizes: list[int], read: int) -> None:
+async def test_mread_response_size_is_bounded(sizes: list[int], read: int) -> None:
     handlers = Handlers(cast("Service", FakeNode()), Metrics(), "http", None)
-    asked = Asked(sizes)
-    await handlers.mread(cast("Request", asked))
-    assert [each["key"] for each in asked.results] == [str(size) for size in sizes]
-    assert [each.get("error") for each in asked.results] == [None] * read + ["Answer is full"] * (
+    request = FakeReadRequest(sizes)
+    await handlers.mread(cast("Request", request))
+    assert [each["key"] for each in request.results] == [str(size) for size in sizes]
+    assert [each.get("error") for each in request.results] == [None] * read + ["Answer is full"] * (
         len(sizes) - read
     )
 
 
-def test_a_secret_with_accents_is_taken_from_curl_and_from_nodes() -> None:
+def test_non_ascii_secret_is_accepted_in_both_encodings() -> None:
     secret = "kafé-密码".encode()
 
-    def call(header: str) -> Request:
+    def request_with(header: str) -> Request:
         return cast("Request", SimpleNamespace(headers={"X-Cluster-Secret": header}))
 
     for header in (secret.decode(), secret.decode("latin-1")):
-        check_secret(call(header), secret)
+        check_secret(request_with(header), secret)
     with pytest.raises(ApiError):
-        check_secret(call("kafé-??"), secret)
+        check_secret(request_with("kafé-??"), secret)

@@ -14,60 +14,60 @@ from mesi_cache.core.directory import table as entries
 DESIGN = Path(__file__).parents[2] / "DESIGN.md"
 
 
-def test_every_action_of_a_line_is_implemented() -> None:
+def test_every_line_action_is_implemented() -> None:
     assert set(requester._ACTION_HANDLERS) == set(lines.Action)
 
 
 @pytest.mark.parametrize("event", [lines.Event.INV, lines.Event.FETCH_KEEP, lines.Event.FETCH_DROP])
-def test_every_state_answers_what_its_home_asks(event: lines.Event) -> None:
+def test_every_state_acknowledges_revocations(event: lines.Event) -> None:
     """Without an acknowledgment, the home would have to wait for the lease."""
-    answers = {lines.Action.ACK_INV, lines.Action.ACK_GONE, lines.Action.ACK_KEPT}
+    acknowledgments = {lines.Action.ACK_INV, lines.Action.ACK_GONE, lines.Action.ACK_KEPT}
     for state in lines.State:
         _, actions = lines.TABLE[state, event]
-        assert answers & set(actions), f"{state} does not acknowledge {event}"
+        assert acknowledgments & set(actions), f"{state} does not acknowledge {event}"
 
 
-def test_a_copy_is_dropped_whenever_its_line_stops_being_readable_and_only_then() -> None:
+def test_copy_is_dropped_exactly_when_line_becomes_unreadable() -> None:
     for (state, event), (after, actions) in lines.TABLE.items():
         loses = state in lines.READABLE and after not in lines.READABLE
         assert loses == (lines.Action.DROP in actions), (state, event)
 
 
-def test_a_request_is_settled_whenever_its_line_stops_waiting_for_data() -> None:
+def test_request_finishes_exactly_when_line_stops_waiting() -> None:
     for (state, event), (after, actions) in lines.TABLE.items():
         ends = state in lines.REQUESTING and after not in lines.REQUESTING
         assert ends == (lines.Action.FINISH in actions), (state, event)
 
 
-def test_data_that_is_dead_is_never_installed() -> None:
+def test_dead_grant_is_never_installed() -> None:
     for (state, event), (_, actions) in lines.TABLE.items():
         dead = event in (lines.Event.DATA_DEAD, lines.Event.DATA_NONE)
         assert not (dead and lines.Action.INSTALL in actions), (state, event)
 
 
-def test_every_state_is_reached_and_left() -> None:
+def test_every_state_is_reachable_and_has_an_exit() -> None:
     for table, states, first in (
         (lines.TABLE, set(lines.State), lines.State.I),
         (entries.TABLE, set(entries.State), entries.State.N),
     ):
         reached = {first}
         while True:
-            more = {after for (state, _), (after, _) in table.items() if state in reached}
-            if more <= reached:
+            successors = {after for (state, _), (after, _) in table.items() if state in reached}
+            if successors <= reached:
                 break
-            reached |= more
+            reached |= successors
         assert reached == states
         left = {state for (state, _), (after, _) in table.items() if after is not state}
         assert left == states
 
 
-def test_the_home_logs_before_it_grants_ownership_with_a_change() -> None:
+def test_home_logs_before_granting_ownership() -> None:
     for _, actions in entries.TABLE.values():
         if entries.Action.GRANT_M in actions:
             assert actions.index(entries.Action.LOG) < actions.index(entries.Action.GRANT_M)
 
 
-def test_the_diagrams_in_the_design_are_drawn_from_the_tables() -> None:
+def test_design_diagrams_match_tables() -> None:
     text = DESIGN.read_text(encoding="utf-8")
     for name, diagram in diagrams().items():
         assert diagram in text, f"the {name} diagram is outdated: run tests/draw_diagrams.py"

@@ -8,7 +8,7 @@ from mesi_cache.core.records import Write
 from mesi_cache.core.step import WriteResult
 
 
-def _written_elsewhere(net: LittleNet, key: str) -> None:
+def _write_while_b_is_cut_off(net: LittleNet, key: str) -> None:
     """Complete a write on c while all messages from the home to b are dropped."""
     writer = net.ask("c", key, Write(b"2"))
     while writer not in net.answers:
@@ -20,7 +20,7 @@ def _written_elsewhere(net: LittleNet, key: str) -> None:
     assert isinstance(net.answers[writer], WriteResult)
 
 
-def test_a_copy_whose_grant_was_slow_ends_before_the_home_stops_waiting_for_it() -> None:
+def test_delayed_grant_expires_before_home_stops_waiting() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("c", key, Write(b"1"))
@@ -36,11 +36,11 @@ def test_a_copy_whose_grant_was_slow_ends_before_the_home_stops_waiting_for_it()
     net.wires["b", "a"].clear()  # Drop b's retries.
     net.receive("a", "b", grant)
     assert reader in net.answers
-    _written_elsewhere(net, key)
+    _write_while_b_is_cut_off(net, key)
     assert net.machines["b"].cache.lookup(key, net.now_ms) is None
 
 
-def test_a_renewal_whose_answer_was_slow_prolongs_no_longer_than_the_home_waits() -> None:
+def test_delayed_renewal_expires_before_home_stops_waiting() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("c", key, Write(b"1"))
@@ -55,11 +55,11 @@ def test_a_renewal_whose_answer_was_slow_prolongs_no_longer_than_the_home_waits(
     net.pass_time(LEASE_MS * 0.8)
     net.lose_all()
     net.receive("a", "b", late)
-    _written_elsewhere(net, key)
+    _write_while_b_is_cut_off(net, key)
     assert net.machines["b"].cache.lookup(key, net.now_ms) is None
 
 
-def test_what_is_not_acknowledged_comes_with_the_next_renewal_and_ends_the_copy() -> None:
+def test_renewal_lists_unacknowledged_invalidation() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("c", key, Write(b"1"))
@@ -72,6 +72,6 @@ def test_what_is_not_acknowledged_comes_with_the_next_renewal_and_ends_the_copy(
     assert isinstance(lost, Inv)
     net.wires["a", "b"].clear()
     net.receive("b", "a", Renew(1 << 60))
-    (answer,) = (m for m in net.wires["a", "b"] if isinstance(m, RenewAck))
-    assert answer.pending == (lost,)
-    assert answer.complete
+    (ack,) = (m for m in net.wires["a", "b"] if isinstance(m, RenewAck))
+    assert ack.pending == (lost,)
+    assert ack.complete

@@ -25,7 +25,7 @@ from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Write
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 
 
-def _shared(net: LittleNet, key: str, *names: str) -> None:
+def _make_shared(net: LittleNet, key: str, *names: str) -> None:
     """Write b"1" to `key`, and leave it in state S on `names` (at least two nodes)."""
     net.ask(names[0], key, Write(b"1"))
     net.flow()
@@ -35,7 +35,7 @@ def _shared(net: LittleNet, key: str, *names: str) -> None:
     assert {net.state(name, key) for name in names} == {"S"}
 
 
-def test_the_first_reader_gets_E_and_its_first_write_needs_no_permission() -> None:
+def test_first_reader_gets_exclusive_and_writes_without_upgrade() -> None:
     net = LittleNet("a", "b")
     key = net.key_of("a")
     net.ask("b", key, Write(b"1"))
@@ -57,7 +57,7 @@ def test_the_first_reader_gets_E_and_its_first_write_needs_no_permission() -> No
     assert net.state("b", key) == "M"
 
 
-def test_a_write_is_neither_answered_nor_readable_before_its_home_has_logged_it() -> None:
+def test_write_is_invisible_until_home_has_logged_it() -> None:
     net = LittleNet("a", "b")
     key = net.key_of("a")
     net.ask("b", key, Write(b"1"))
@@ -75,10 +75,10 @@ def test_a_write_is_neither_answered_nor_readable_before_its_home_has_logged_it(
     assert net.answers[after] == Found(b"2", 2, "M", True)
 
 
-def test_data_that_an_invalidation_overtook_is_used_once_and_never_kept() -> None:
+def test_grant_overtaken_by_invalidation_is_served_once() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "a", "c")
+    _make_shared(net, key, "a", "c")
     reader = net.ask("b", key)
     net.deliver("b", "a", GetS)
     writer = net.ask("c", key, Write(b"2"))
@@ -95,7 +95,7 @@ def test_data_that_an_invalidation_overtook_is_used_once_and_never_kept() -> Non
     assert net.answers[late] == Found(b"2", 2, "S", False)
 
 
-def test_an_upgrade_that_loses_does_not_write_on_its_old_copy() -> None:
+def test_losing_upgrade_does_not_write_to_stale_copy() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("b", key, Incr(1))
@@ -105,12 +105,12 @@ def test_an_upgrade_that_loses_does_not_write_on_its_old_copy() -> None:
     first, second = net.ask("b", key, Incr(10)), net.ask("c", key, Incr(100))
     assert (net.state("b", key), net.state("c", key)) == ("SM_D", "SM_D")
     net.flow()
-    values = [answer.outcome.value for answer in (net.answers[first], net.answers[second])]  # type: ignore[union-attr]
+    values = [response.outcome.value for response in (net.answers[first], net.answers[second])]  # type: ignore[union-attr]
     assert sorted(values) in ([b"11", b"111"], [b"101", b"111"])
     assert net.memory["a"][key].value == b"111"
 
 
-def test_a_put_that_crosses_a_fetch_answers_it() -> None:
+def test_put_that_crosses_fetch_acknowledges_it() -> None:
     net = LittleNet("a", "b", "c", capacity=1)
     key, other = net.key_of("a"), net.key_of("a", 1)
     net.ask("b", key, Write(b"1"))
@@ -130,10 +130,10 @@ def test_a_put_that_crosses_a_fetch_answers_it() -> None:
     assert net.state("b", key) == "I"
 
 
-def test_a_late_or_repeated_invalidation_leaves_a_newer_copy_alone() -> None:
+def test_duplicate_invalidation_keeps_newer_copy() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "b", "c")
+    _make_shared(net, key, "b", "c")
     net.ask("b", key, Write(b"2"))
     net.deliver("b", "a", GetM)
     inv = net.wires["a", "c"][0]
@@ -148,7 +148,7 @@ def test_a_late_or_repeated_invalidation_leaves_a_newer_copy_alone() -> None:
     assert net.entry_state("a", key) == "S"
 
 
-def test_a_put_older_than_the_current_grant_is_ignored() -> None:
+def test_put_older_than_current_grant_is_ignored() -> None:
     net = LittleNet("a", "b")
     key = net.key_of("a")
     net.ask("b", key, Write(b"1"))
@@ -167,12 +167,12 @@ def test_a_put_older_than_the_current_grant_is_ignored() -> None:
     assert net.state("b", key) == "E"
 
 
-def test_a_change_whose_grant_has_ended_is_refused_and_then_happens_once() -> None:
+def test_backup_after_revocation_is_rejected_and_resubmitted() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("b", key, Incr(1))
     net.flow()
-    change = net.ask("b", key, Incr(10))  # Sends a Backup.
+    write = net.ask("b", key, Incr(10))  # Sends a Backup.
     backup = net.wires["b", "a"].pop()
     other = net.ask("c", key, Incr(100))
     net.deliver("c", "a", GetM)
@@ -182,39 +182,39 @@ def test_a_change_whose_grant_has_ended_is_refused_and_then_happens_once() -> No
     assert any(isinstance(m, BackupRefused) for m in net.wires["a", "b"])
     net.flow()
     assert net.answers[other] == WriteResult(Outcome("done", 2, b"101"))
-    assert net.answers[change] == WriteResult(Outcome("done", 3, b"111"))
+    assert net.answers[write] == WriteResult(Outcome("done", 3, b"111"))
 
 
-def test_a_backup_that_was_logged_although_its_owner_lost_the_line_is_not_done_again() -> None:
+def test_resubmitted_write_is_not_applied_twice() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("b", key, Incr(1))
     net.flow()
-    change = net.ask("b", key, Incr(10))
+    write = net.ask("b", key, Incr(10))
     net.ask("c", key, Incr(100))
     net.deliver("c", "a", GetM)
     net.deliver("a", "b", Fetch)  # b drops the line and resubmits its write.
     net.deliver("b", "a", Backup)  # The home still logs the Backup, because it has no FetchAck yet.
     net.flow()
-    assert net.answers[change] == WriteResult(Outcome("done", 2, b"11"))
+    assert net.answers[write] == WriteResult(Outcome("done", 2, b"11"))
     assert net.memory["a"][key].value == b"111"
 
 
-def test_a_request_without_effect_that_comes_twice_does_nothing_the_second_time() -> None:
+def test_duplicate_of_request_without_effect_has_no_effect() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    gone = net.ask("b", key, Delete())
-    again = net.wires["b", "a"][0]
+    delete = net.ask("b", key, Delete())
+    duplicate = net.wires["b", "a"][0]
     net.flow()
-    assert net.answers[gone] == WriteResult(Outcome("absent", 0))
+    assert net.answers[delete] == WriteResult(Outcome("absent", 0))
     net.ask("c", key, Write(b"1"))
     net.flow()
-    net.receive("b", "a", again)
+    net.receive("b", "a", duplicate)
     net.flow()
     assert net.memory["a"][key].value == b"1"
 
 
-def test_concurrent_misses_go_out_once_and_joiners_of_an_absent_key_ask_again() -> None:
+def test_concurrent_misses_are_coalesced() -> None:
     net = LittleNet("a", "b")
     key = net.key_of("a")
     net.ask("a", key, Write(b"1"))
@@ -233,10 +233,10 @@ def test_concurrent_misses_go_out_once_and_joiners_of_an_absent_key_ask_again() 
     assert net.answers[joined] == Missing()
 
 
-def test_a_copy_whose_lease_is_over_is_renewed_and_keeps_its_place() -> None:
+def test_expired_copy_is_renewed_without_refetch() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "b", "c")
+    _make_shared(net, key, "b", "c")
     net.pass_time(LEASE_MS)
     net.lose_all()
     assert net.machines["b"].cache.lookup(key, net.now_ms) is None
@@ -248,10 +248,10 @@ def test_a_copy_whose_lease_is_over_is_renewed_and_keeps_its_place() -> None:
     assert net.machines["b"].cache.lookup(key, net.now_ms) is not None
 
 
-def test_a_renewal_prolongs_nothing_before_what_was_lost_is_applied() -> None:
+def test_renewal_applies_lost_invalidation_first() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "b", "c")
+    _make_shared(net, key, "b", "c")
     writer = net.ask("c", key, Write(b"2"))
     net.deliver("c", "a", GetM)
     net.wires["a", "b"].clear()  # Simulate a partition from a to b.
@@ -271,7 +271,7 @@ def test_a_renewal_prolongs_nothing_before_what_was_lost_is_applied() -> None:
     assert net.answers[reader] == Found(b"2", 2, "E", False)
 
 
-def test_a_renewal_does_not_prolong_the_copy_that_a_fetch_in_it_would_have_left() -> None:
+def test_fetch_delivered_by_renewal_leaves_no_copy() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("b", key, Write(b"1"))
@@ -293,25 +293,25 @@ def test_a_renewal_does_not_prolong_the_copy_that_a_fetch_in_it_would_have_left(
     assert net.state("b", key) == "I"
 
 
-def test_a_node_that_cannot_renew_answers_503_and_never_an_old_value() -> None:
+def test_read_fails_when_lease_cannot_be_renewed() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "b", "c")
+    _make_shared(net, key, "b", "c")
     net.pass_time(LEASE_MS)
     net.lose_all()
     reader = net.ask("b", key)
     for _ in range(100):
         net.pass_time(50)
         net.lose_all()
-    answer = net.answers[reader]
-    assert isinstance(answer, Unavailable)
-    assert answer.definite
+    response = net.answers[reader]
+    assert isinstance(response, Unavailable)
+    assert response.definite
 
 
-def test_a_restarted_home_grants_nothing_before_the_last_lease_is_over() -> None:
+def test_restarted_home_waits_for_old_leases() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "b", "c")
+    _make_shared(net, key, "b", "c")
     net.start("a", 2)
     writer = net.ask("c", key, Write(b"2"))
     net.flow()
@@ -324,10 +324,10 @@ def test_a_restarted_home_grants_nothing_before_the_last_lease_is_over() -> None
     assert net.state("b", key) == "I"
 
 
-def test_a_restarted_home_grants_as_soon_as_nobody_says_to_hold_an_old_copy() -> None:
+def test_restarted_home_grants_early_after_recall() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "b", "c")
+    _make_shared(net, key, "b", "c")
     net.start("a", 2)
     net.pass_time(50)
     net.deliver("a", "b", Recall)
@@ -349,10 +349,10 @@ def test_a_restarted_home_grants_as_soon_as_nobody_says_to_hold_an_old_copy() ->
     assert net.state("b", key) == "I"
 
 
-def test_a_restarted_home_knows_what_it_has_done_and_a_restarted_cache_holds_nothing() -> None:
+def test_restarts_keep_outcomes_and_void_copies() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    change = net.ask("b", key, Incr(5))
+    write = net.ask("b", key, Incr(5))
     net.deliver("b", "a", GetM)
     net.lose_all()  # The write is applied, but its grant is lost.
     net.start("a", 2)
@@ -360,7 +360,7 @@ def test_a_restarted_home_knows_what_it_has_done_and_a_restarted_cache_holds_not
     net.flow()
     net.pass_time(200)
     net.flow()
-    assert net.answers[change] == WriteResult(Outcome("done", 1, b"5"))
+    assert net.answers[write] == WriteResult(Outcome("done", 1, b"5"))
     net.ask("c", key)
     net.flow()
     net.start("c", 2)
@@ -372,10 +372,10 @@ def test_a_restarted_home_knows_what_it_has_done_and_a_restarted_cache_holds_not
     assert net.answers[writer] == WriteResult(Outcome("done", 2, b"6"))
 
 
-def test_a_deleted_key_holds_no_line_and_its_versions_do_not_come_again() -> None:
+def test_delete_drops_all_copies_and_keeps_version() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "b", "c")
+    _make_shared(net, key, "b", "c")
     for deleter in ("b", "c"):
         net.ask(deleter, key, Delete())
         net.flow()
@@ -383,22 +383,22 @@ def test_a_deleted_key_holds_no_line_and_its_versions_do_not_come_again() -> Non
         reader = net.ask("a", key)
         net.flow()
         assert net.answers[reader] == Missing()
-    again = net.ask("b", key, Write(b"9"))
+    recreated = net.ask("b", key, Write(b"9"))
     net.flow()
-    assert net.answers[again] == WriteResult(Outcome("done", 3))
+    assert net.answers[recreated] == WriteResult(Outcome("done", 3))
 
 
-def test_a_compare_and_set_that_fails_changes_nothing_and_takes_nothing_away() -> None:
+def test_failed_cas_invalidates_no_copy() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
-    _shared(net, key, "b", "c")
+    _make_shared(net, key, "b", "c")
     failed = net.ask("b", key, Cas(7, b"x"))
     net.flow()
     assert net.answers[failed] == WriteResult(Outcome("mismatch", 1))
     assert (net.state("b", key), net.state("c", key)) == ("S", "S")
 
 
-def test_a_value_whose_time_is_up_is_deleted_by_its_home_before_anyone_misses_it() -> None:
+def test_home_logs_expiry_before_reporting_missing() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("b", key, Write(b"1", ttl_ms=500))
@@ -417,7 +417,7 @@ def test_a_value_whose_time_is_up_is_deleted_by_its_home_before_anyone_misses_it
     assert net.log["a"][-1].record.value is None
 
 
-def test_a_value_may_run_out_while_a_writer_waits_for_a_sharer() -> None:
+def test_value_can_expire_during_invalidation() -> None:
     net = LittleNet("a", "b", "c")
     key = net.key_of("a")
     net.ask("b", key, Write(b"1", ttl_ms=500))
@@ -432,7 +432,7 @@ def test_a_value_may_run_out_while_a_writer_waits_for_a_sharer() -> None:
     assert [logged.record.value for logged in net.log["a"]] == [b"1", None, b"2"]
 
 
-def test_the_least_recently_used_line_goes_and_only_clients_touch_the_order() -> None:
+def test_only_client_requests_change_lru_order() -> None:
     net = LittleNet("a", "b", capacity=2)
     x, y, z = (net.key_of("a", number) for number in range(3))
     for key in (x, y):

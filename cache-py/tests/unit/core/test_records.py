@@ -54,20 +54,20 @@ WALL_MS = 1_000.0
         (Incr(1), Record(b"%d" % (2**63 - 1), 1), Outcome("not_integer", 1), None),
     ],
 )
-def test_an_operation_and_what_it_does(
+def test_evaluate(
     operation: Operation, before: Record, outcome: Outcome, after: Record | None
 ) -> None:
     assert evaluate(operation, before, WALL_MS) == (outcome, after)
 
 
-def test_only_a_value_with_a_deadline_that_has_passed_is_expired() -> None:
+def test_expired() -> None:
     assert expired(Record(b"1", 1, 1_000), 1_000.0)
     assert not expired(Record(b"1", 1, 1_001), 1_000.0)
     assert not expired(Record(b"1", 1), 1e15)
     assert not expired(Record(None, 2, 5), 1_000.0)
 
 
-def test_outcomes_are_remembered_until_their_sender_no_longer_waits() -> None:
+def test_outcomes_are_kept_until_floor_passes_them() -> None:
     applied = AppliedOperations()
     for number in range(1, 1001):
         applied.raise_floor("a", number - 5)
@@ -77,14 +77,14 @@ def test_outcomes_are_remembered_until_their_sender_no_longer_waits() -> None:
     assert not applied.is_below_floor("a", 995)
     rows = list(applied.rows())
     assert len(rows) == 1 + 6
-    again = AppliedOperations()
+    restored = AppliedOperations()
     for row in rows:
-        again.restore(*row)
-    assert again.outcome("a", 996) == Outcome("done", 996)
-    assert again.is_below_floor("a", 994)
+        restored.restore(*row)
+    assert restored.outcome("a", 996) == Outcome("done", 996)
+    assert restored.is_below_floor("a", 994)
 
 
-def test_members_share_the_keys_evenly_and_a_new_member_takes_only_its_own() -> None:
+def test_placement_is_balanced_and_moves_keys_only_to_new_member() -> None:
     keys = [f"key{number}" for number in range(3_000)]
     three, four = Placement(["x", "y", "z"]), Placement(["z", "w", "y", "x"])
     counts = [sum(three.home(key) == member for key in keys) for member in three.members]

@@ -9,27 +9,30 @@ from mesi_cache.transport.wire import Activity, LineChange
 from mesi_cache.vendor.nodekit.observability.metrics import Latency
 
 
-def test_of_each_line_the_first_and_the_last_state_are_told_and_who_took_it() -> None:
-    digest = ChangeBuffer()
-    digest.add("nodeA", "city", "S", "I", "nodeB")
-    digest.add("nodeA", "city", "I", "S")
-    digest.add("nodeB", "city", "S", "M")
-    told = (LineChange("nodeA", "city", "S", "S", "nodeB"), LineChange("nodeB", "city", "S", "M"))
-    assert digest.drain() == (told, 0)
-    assert digest.drain() == ((), 0)
+def test_buffer_merges_changes_of_one_line() -> None:
+    buffer = ChangeBuffer()
+    buffer.add("nodeA", "city", "S", "I", "nodeB")
+    buffer.add("nodeA", "city", "I", "S")
+    buffer.add("nodeB", "city", "S", "M")
+    expected = (
+        LineChange("nodeA", "city", "S", "S", "nodeB"),
+        LineChange("nodeB", "city", "S", "M"),
+    )
+    assert buffer.drain() == (expected, 0)
+    assert buffer.drain() == ((), 0)
 
 
-def test_a_busy_cluster_tells_so_many_lines_and_how_many_more_there_were() -> None:
-    digest = ChangeBuffer()
+def test_full_buffer_counts_omitted_changes() -> None:
+    buffer = ChangeBuffer()
     for number in range(MAX_CHANGES + 25):
-        digest.add("nodeA", f"k{number}", "I", "M")
-    digest.merge(Activity((LineChange("nodeB", "k0", "M", "I"),), 10, None))
-    changes, more = digest.drain()
-    assert (len(changes), more) == (MAX_CHANGES, 36)
+        buffer.add("nodeA", f"k{number}", "I", "M")
+    buffer.merge(Activity((LineChange("nodeB", "k0", "M", "I"),), 10, None))
+    changes, omitted = buffer.drain()
+    assert (len(changes), omitted) == (MAX_CHANGES, 36)
 
 
 @pytest.mark.parametrize("before", [0, 10, 4095, 4096, 5000])
-def test_the_latest_latencies_are_those_that_came_last(before: int) -> None:
+def test_latest_returns_most_recent_samples(before: int) -> None:
     latency = Latency()
     for _ in range(before):
         latency.observe(1.0)

@@ -14,16 +14,16 @@ from mesi_cache.node.commit_queue import (
 )
 
 
-def step(now_ms: float, *answers: Response, logs: bool = False) -> Step:
-    made = Step(now_ms, 0.0)
-    made.responses = list(enumerate(answers))
-    made.send = [("peer", Hello())]
+def step(now_ms: float, *responses: Response, logs: bool = False) -> Step:
+    result = Step(now_ms, 0.0)
+    result.responses = list(enumerate(responses))
+    result.send = [("peer", Hello())]
     if logs:
-        made.log = [LogEntry("k", Record(b"1", 1))]
-    return made
+        result.log = [LogEntry("k", Record(b"1", 1))]
+    return result
 
 
-def test_steps_come_out_in_order_once_the_log_has_come_so_far() -> None:
+def test_steps_are_released_in_order() -> None:
     commit_queue = CommitQueue()
     steps = [step(0.0, logs=True), step(1.0), step(2.0, logs=True)]
     for position, each in zip((1, 1, 2), steps, strict=True):
@@ -35,14 +35,14 @@ def test_steps_come_out_in_order_once_the_log_has_come_so_far() -> None:
     assert commit_queue.last_position == 0
 
 
-def test_an_answer_that_waits_too_long_is_given_without_what_must_not_be_told() -> None:
+def test_overdue_responses_become_failures() -> None:
     commit_queue = CommitQueue()
     late = step(0.0, Found(b"1", 1, "S", False), WriteResult(Outcome("done", 1)), Missing())
     commit_queue.add(1, late)
     commit_queue.add(1, step(500.0, Missing()))
     assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS - 1) == []
     overdue = commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 1)
-    assert [(token, answer.definite) for token, answer in overdue] == [
+    assert [(token, response.definite) for token, response in overdue] == [
         (0, True),
         (1, False),
         (2, True),
@@ -52,23 +52,23 @@ def test_an_answer_that_waits_too_long_is_given_without_what_must_not_be_told() 
     assert late.responses == []
 
 
-def test_that_there_is_no_answer_need_not_wait() -> None:
+def test_failures_do_not_wait_for_log() -> None:
     held = step(0.0, Unavailable(True, "late"), Missing())
     assert take_failures(held) == [(0, Unavailable(True, "late"))]
     assert held.responses == [(1, Missing())]
 
 
-def test_what_is_not_logged_is_dropped_like_a_lost_message_when_there_is_no_room() -> None:
+def test_full_queue_accepts_only_steps_with_log_entries() -> None:
     commit_queue = CommitQueue()
     for _ in range(MAX_QUEUED_STEPS):
         commit_queue.add(1, step(0.0))
-    refused = step(0.0, WriteResult(Outcome("mismatch", 3)))
-    assert not commit_queue.add(1, refused)
-    assert fail_responses(refused)[0][1].definite is False
+    rejected = step(0.0, WriteResult(Outcome("mismatch", 3)))
+    assert not commit_queue.add(1, rejected)
+    assert fail_responses(rejected)[0][1].definite is False
     assert commit_queue.add(1, step(0.0, logs=True))
 
 
-def test_behind_a_stalled_log_only_what_tells_of_its_changes_waits() -> None:
+def test_only_effects_revealing_uncommitted_writes_wait() -> None:
     def grant(key: str) -> Grant:
         return Grant(key, 1, 1, "S", b"1", 1, 100)
 
@@ -84,8 +84,11 @@ def test_behind_a_stalled_log_only_what_tells_of_its_changes_waits() -> None:
     later = step(1.0, Missing())
     later.log = [LogEntry("new", Record(b"1", 1))]
     later.send = [("peer", each) for each in (*held, *free)]
-    ahead = commit_queue.split_independent(later)
-    assert ([each for _, each in ahead.send], ahead.responses) == (free, [(0, Missing())])
+    independent = commit_queue.split_independent(later)
+    assert ([each for _, each in independent.send], independent.responses) == (
+        free,
+        [(0, Missing())],
+    )
     assert ([each for _, each in later.send], later.responses) == (held, [])
     list(commit_queue.pop_committed(1))
     assert commit_queue.split_independent(later).send == [("peer", held[0]), ("peer", held[2])]

@@ -16,34 +16,32 @@ from testkit.cluster import free_port
 
 
 @pytest.fixture(autouse=True)
-def few_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slots, "SORT_CHUNK_SIZE", 7)
     monkeypatch.setattr(inspection, "SORT_CHUNK_SIZE", 7)
 
 
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
-def test_each_line_is_listed_once_whatever_happens_between_the_steps(policy: slots.Policy) -> None:
-    held, session, rng = slots.create_slots(policy, 100), Session(1), Random(1)
+def test_each_line_is_listed_once_despite_concurrent_changes(policy: slots.Policy) -> None:
+    cache_slots, session, rng = slots.create_slots(policy, 100), Session(1), Random(1)
     for number in range(100):
-        held.add(Line(f"k{number}", "home", session))
-    before, untouched, listed = list(held), set(held), []
-    for number, line in enumerate(held.ranked()):
+        cache_slots.add(Line(f"k{number}", "home", session))
+    before, untouched, listed = list(cache_slots), set(cache_slots), []
+    for number, line in enumerate(cache_slots.ranked()):
         listed += [line.key] if line is not None else []
         if number % 3 == 0:
-            key = rng.choice(list(held))
+            key = rng.choice(list(cache_slots))
             untouched.discard(key)
-            held.touch(key)
-            held[key].last_used = slots.next_use()
-            held.remove(held.victim())
-            held.add(Line(f"new{number}", "home", session))
+            cache_slots.touch(key)
+            cache_slots[key].last_used = slots.next_use()
+            cache_slots.remove(cache_slots.victim())
+            cache_slots.add(Line(f"new{number}", "home", session))
     assert sorted(listed) == sorted(before)
     assert [key for key in listed if key in untouched] == [k for k in before if k in untouched]
 
 
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
-async def test_pages_of_many_lines_are_in_the_order_in_which_they_would_go(
-    tmp_path: Path, policy: str
-) -> None:
+async def test_pages_are_in_eviction_order(tmp_path: Path, policy: str) -> None:
     rng = Random(2)
     cache = CacheNode(
         addr=f"127.0.0.1:{free_port()}", data_dir=tmp_path, capacity=40, policy=policy

@@ -12,19 +12,19 @@ from mesi_cache.node import transition_log
 from mesi_cache.node.transition_log import TRANSITIONS_PER_S, TransitionLogger
 
 
-def test_transitions_are_limited_and_the_rest_is_counted(
+def test_transitions_are_rate_limited(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = [100.0]
     monkeypatch.setattr(transition_log, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
     caplog.set_level(logging.INFO)
     published = []
-    narrator = TransitionLogger(lambda *_, **fields: published.append(fields["key"]))
+    logger = TransitionLogger(lambda *_, **fields: published.append(fields["key"]))
     for number in range(TRANSITIONS_PER_S + 25):
-        narrator.log_transition(Transition(f"k{number}", "S", "I", "inv", "nodeA"))
+        logger.log_transition(Transition(f"k{number}", "S", "I", "inv", "nodeA"))
     assert caplog.messages[0] == "INVALIDATE key=k0 S->I from=nodeA"
     assert len(caplog.messages) == TRANSITIONS_PER_S
     now_s[0] += 1
-    narrator.log_transition(Transition("next", "M", "S", "fetch_keep", ""))
+    logger.log_transition(Transition("next", "M", "S", "fetch_keep", ""))
     assert caplog.messages[-2:] == ["… and 25 more transitions", "DOWNGRADE key=next M->S"]
     assert len(published) == TRANSITIONS_PER_S + 26  # Events are not rate limited.

@@ -26,7 +26,7 @@ from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.system import files
 
 
-def _line(number: int, key: str = "k") -> LogEntry:
+def _entry(number: int, key: str = "k") -> LogEntry:
     return LogEntry(key, Record(b"%d" % number, number), "a", number, 0, Outcome("done", number))
 
 
@@ -40,16 +40,16 @@ def _log_bytes(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.glob("log-*.bin"))
 
 
-class Running:
+class RunningMemory:
     """A started `MainMemory` with callbacks that tests can wait on."""
 
     def __init__(self, settings: Config) -> None:
         self.memory = MainMemory.open(settings)
-        self.settled = asyncio.Event()
+        self.committed = asyncio.Event()
         self.loaded: dict[str, LoadResult] = {}
         self.arrived = asyncio.Event()
         self.memory.start(
-            on_committed=self.settled.set,
+            on_committed=self.committed.set,
             on_loaded=self._on_loaded,
             applied_rows=lambda: [("a", 1, 2, Outcome("done", 2))],
             on_failure=lambda error: pytest.fail(str(error)),
@@ -76,37 +76,37 @@ class Running:
         self.memory.close()
 
 
-def test_every_line_appended_comes_back_in_order(tmp_path: Path) -> None:
-    log, lines = WriteLog.recover(tmp_path, strict=True)
-    assert lines == []
-    log.append([_line(1), _line(2)])
-    log.append([_line(3)])
+def test_log_recovers_entries_in_order(tmp_path: Path) -> None:
+    log, entries = WriteLog.recover(tmp_path, strict=True)
+    assert entries == []
+    log.append([_entry(1), _entry(2)])
+    log.append([_entry(3)])
     log.close()
-    log, lines = WriteLog.recover(tmp_path, strict=True)
-    assert lines == [_line(1), _line(2), _line(3)]
-    log.append([_line(4)])
+    log, entries = WriteLog.recover(tmp_path, strict=True)
+    assert entries == [_entry(1), _entry(2), _entry(3)]
+    log.append([_entry(4)])
     log.close()
-    assert WriteLog.recover(tmp_path, strict=True)[1][-1] == _line(4)
+    assert WriteLog.recover(tmp_path, strict=True)[1][-1] == _entry(4)
 
 
-def test_a_torn_end_is_cut_off_at_every_byte(tmp_path: Path) -> None:
+def test_torn_tail_is_discarded_at_every_offset(tmp_path: Path) -> None:
     log, _ = WriteLog.recover(tmp_path, strict=True)
-    log.append([_line(1), _line(2)])
+    log.append([_entry(1), _entry(2)])
     log.close()
     (path,) = tmp_path.glob("log-*.bin")
-    whole = path.read_bytes()
-    for cut in range(1, len(whole)):
+    content = path.read_bytes()
+    for cut in range(1, len(content)):
         directory = tmp_path / str(cut)
         directory.mkdir()
-        (directory / path.name).write_bytes(whole[:-cut])
-        _, lines = WriteLog.recover(directory, strict=True)
-        assert lines == [_line(1), _line(2)][: len(lines)]
-        assert len(lines) == (1 if len(whole) - cut >= len(whole) // 2 else 0)
+        (directory / path.name).write_bytes(content[:-cut])
+        _, entries = WriteLog.recover(directory, strict=True)
+        assert entries == [_entry(1), _entry(2)][: len(entries)]
+        assert len(entries) == (1 if len(content) - cut >= len(content) // 2 else 0)
 
 
-def test_damage_before_good_records_is_refused_where_everything_was_synced(tmp_path: Path) -> None:
+def test_strict_recovery_rejects_corruption(tmp_path: Path) -> None:
     log, _ = WriteLog.recover(tmp_path, strict=True)
-    log.append([_line(1), _line(2), _line(3)])
+    log.append([_entry(1), _entry(2), _entry(3)])
     log.close()
     (path,) = tmp_path.glob("log-*.bin")
     damaged = bytearray(path.read_bytes())
@@ -116,26 +116,26 @@ def test_damage_before_good_records_is_refused_where_everything_was_synced(tmp_p
         WriteLog.recover(tmp_path, strict=True)
 
 
-async def test_what_was_appended_survives_a_crash_before_any_sync(tmp_path: Path) -> None:
+async def test_unsynced_entries_survive_process_crash(tmp_path: Path) -> None:
     settings = _config(tmp_path, "--flush_ms=60000")
-    first = Running(settings)
-    assert first.memory.append([_line(1), _line(2)]) <= first.memory.committed
+    first = RunningMemory(settings)
+    assert first.memory.append([_entry(1), _entry(2)]) <= first.memory.committed
     await first.crash()
-    second = Running(settings)
+    second = RunningMemory(settings)
     assert second.memory.epoch > first.memory.epoch
     assert await second.load("k") == Record(b"2", 2)
     assert ("a", 0, 2, Outcome("done", 2)) in second.memory.restored.applied
     await second.crash()
 
 
-async def test_what_is_stored_needs_its_log_no_longer(tmp_path: Path) -> None:
+async def test_stop_saves_records_and_empties_log(tmp_path: Path) -> None:
     settings = _config(tmp_path)
-    first = Running(settings)
-    first.memory.append([_line(1), _line(2, "other")])
+    first = RunningMemory(settings)
+    first.memory.append([_entry(1), _entry(2, "other")])
     await first.memory.stop()
     first.memory.close()
     assert _log_bytes(tmp_path) == 0
-    second = Running(settings)
+    second = RunningMemory(settings)
     assert await second.load("k") == Record(b"1", 1)
     assert await second.load("other") == Record(b"2", 2)
     assert await second.load("nothing") is None
@@ -143,41 +143,41 @@ async def test_what_is_stored_needs_its_log_no_longer(tmp_path: Path) -> None:
     await second.crash()
 
 
-async def test_what_was_stored_or_read_lately_is_known_at_once_and_is_the_newest(
+async def test_recent_records_load_synchronously_and_are_current(
     tmp_path: Path,
 ) -> None:
-    running = Running(_config(tmp_path))
+    running = RunningMemory(_config(tmp_path))
     memory = running.memory
-    memory.append([_line(1)])
+    memory.append([_entry(1)])
     assert await memory._save()
     assert not memory._pending
     assert dict(memory.load(["k"])) == {"k": Record(b"1", 1)}
-    memory.append([_line(2)])
+    memory.append([_entry(2)])
     assert dict(memory.load(["k"])) == {"k": Record(b"2", 2)}
     assert await memory._save()
     assert dict(memory.load(["k"])) == {"k": Record(b"2", 2)}
     await running.crash()
-    again = Running(_config(tmp_path))
-    again.memory._pending.clear()  # Discard the entries recovered from the log.
-    assert await again.load("k") == Record(b"2", 2)
-    assert dict(again.memory.load(["k"])) == {"k": Record(b"2", 2)}
-    await again.crash()
+    restarted = RunningMemory(_config(tmp_path))
+    restarted.memory._pending.clear()  # Discard the entries recovered from the log.
+    assert await restarted.load("k") == Record(b"2", 2)
+    assert dict(restarted.memory.load(["k"])) == {"k": Record(b"2", 2)}
+    await restarted.crash()
 
 
-async def test_with_fsync_always_nothing_is_told_before_it_is_durable(tmp_path: Path) -> None:
-    running = Running(_config(tmp_path, "--fsync=always"))
-    position = running.memory.append([_line(1)])
+async def test_fsync_always_commits_only_after_sync(tmp_path: Path) -> None:
+    running = RunningMemory(_config(tmp_path, "--fsync=always"))
+    position = running.memory.append([_entry(1)])
     assert running.memory.committed < position
-    await asyncio.wait_for(running.settled.wait(), 20)
+    await asyncio.wait_for(running.committed.wait(), 20)
     assert running.memory.committed >= position
     await running.crash()
 
 
-async def test_with_fsync_always_each_change_is_synced_in_whichever_segment_it_is(
+async def test_fsync_always_syncs_rotated_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(main_memory, "CHECKPOINT_S", 0.0)  # Rotate constantly.
-    running = Running(_config(tmp_path, "--fsync=always", "--flush_ms=1"))
+    running = RunningMemory(_config(tmp_path, "--fsync=always", "--flush_ms=1"))
     memory, log = running.memory, running.memory._log
     assert log is not None
     durable: dict[object, int] = {}  # Segment name -> number of synced bytes.
@@ -191,41 +191,41 @@ async def test_with_fsync_always_each_change_is_synced_in_whichever_segment_it_i
         durable.update(covered)
 
     monkeypatch.setattr(files, "sync", fsync)
-    told: deque[tuple[int, object, int]] = deque()
+    unconfirmed: deque[tuple[int, object, int]] = deque()
     number = 0
-    while len(durable) < 5 or told:
+    while len(durable) < 5 or unconfirmed:
         if len(durable) < 5:
             number += 1
-            position = memory.append([_line(number)])
-            told.append((position, log._file.name, os.fstat(log._file.fileno()).st_size))
-        while told and told[0][0] <= memory.committed:
-            _, segment, end = told.popleft()
+            position = memory.append([_entry(number)])
+            unconfirmed.append((position, log._file.name, os.fstat(log._file.fileno()).st_size))
+        while unconfirmed and unconfirmed[0][0] <= memory.committed:
+            _, segment, end = unconfirmed.popleft()
             assert durable.get(segment, 0) >= end
         await asyncio.sleep(0)
     await running.crash()
 
 
-async def test_write_through_stores_before_it_tells(tmp_path: Path) -> None:
-    running = Running(_config(tmp_path, "--write_policy=through"))
-    position = running.memory.append([_line(1)])
+async def test_write_through_commits_only_after_save(tmp_path: Path) -> None:
+    running = RunningMemory(_config(tmp_path, "--write_policy=through"))
+    position = running.memory.append([_entry(1)])
     assert running.memory.committed < position
-    await asyncio.wait_for(running.settled.wait(), 20)
+    await asyncio.wait_for(running.committed.wait(), 20)
     assert await running.memory._store.load(["k"]) == [Record(b"1", 1)]
     await running.crash()
 
 
-async def test_main_memory_in_the_process_forgets(tmp_path: Path) -> None:
+async def test_memory_store_is_lost_on_restart(tmp_path: Path) -> None:
     settings = _config(tmp_path, "--store=memory")
-    first = Running(settings)
-    first.memory.append([_line(1)])
+    first = RunningMemory(settings)
+    first.memory.append([_entry(1)])
     assert await first.load("k") == Record(b"1", 1)
     await first.crash()
-    second = Running(settings)
+    second = RunningMemory(settings)
     assert await second.load("k") is None
     await second.crash()
 
 
-def test_a_longer_lease_of_an_earlier_life_is_waited_for_until_it_is_over(tmp_path: Path) -> None:
+def test_longest_lease_is_kept_until_reset(tmp_path: Path) -> None:
     MainMemory.open(_config(tmp_path, "--lease_ms=5000")).close()
     second = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
     assert second.lease_wait_ms == 5000
@@ -239,71 +239,71 @@ def test_a_longer_lease_of_an_earlier_life_is_waited_for_until_it_is_over(tmp_pa
     fourth.close()
 
 
-def test_a_store_of_another_member_is_refused(tmp_path: Path) -> None:
+def test_store_of_another_member_is_rejected(tmp_path: Path) -> None:
     store = f"--store=sqlite:{tmp_path / 'shared.db'}"
     MainMemory.open(_config(tmp_path / "one", store)).close()
     other = _config(tmp_path / "two", store)
     MainMemory.open(other).close()  # The same member can reopen it.
-    stranger = config.parse(
+    other_member = config.parse(
         ["--addr=127.0.0.1:2", "--id=b", f"--data_dir={tmp_path / 'three'}", store], {}
     )
     (tmp_path / "three").mkdir()
     with pytest.raises(ConfigError, match="belongs to"):
-        MainMemory.open(stranger)
+        MainMemory.open(other_member)
 
 
 @pytest.mark.parametrize("record", [Record(b"1", 1), None], ids=["done", "without effect"])
-async def test_a_named_change_is_remembered_whether_it_is_in_the_log_or_stored(
+async def test_idempotency_key_is_recovered_from_log_and_store(
     record: Record | None, tmp_path: Path
 ) -> None:
     settings = _config(tmp_path)
     once, outcome = IdempotencyKey.for_operation("mine", "k", Incr(1)), Outcome("done", 1, b"1")
     until_ms = int(time.time() * 1000) + 60_000
-    line = LogEntry("k", record, "a", 7, 0, outcome, once, until_ms)
+    entry = LogEntry("k", record, "a", 7, 0, outcome, once, until_ms)
     row = ("mine", once.fingerprint, until_ms, outcome)
-    first = Running(settings)
-    first.memory.append([line])
+    first = RunningMemory(settings)
+    first.memory.append([entry])
     await first.crash()
-    second = Running(settings)  # Recovers from the log.
+    second = RunningMemory(settings)  # Recovers from the log.
     assert second.memory.restored.idempotency_rows == [row]
     await second.memory.stop()
     second.memory.close()
     assert _log_bytes(tmp_path) == 0
-    third = Running(settings)  # Recovers from the store.
+    third = RunningMemory(settings)  # Recovers from the store.
     assert third.memory.restored.idempotency_rows == [row]
     assert await third.load("k") == record
     await third.crash()
 
 
-def test_a_rotation_while_sync_looks_at_the_segments_is_no_error(tmp_path: Path) -> None:
+def test_rotation_during_sync_is_safe(tmp_path: Path) -> None:
     log, _ = WriteLog.recover(tmp_path, strict=True)
 
     class RotatesWhenRead(list):
-        def __getitem__(self, which):
+        def __getitem__(self, index):
             log.rotate()
-            return super().__getitem__(which)
+            return super().__getitem__(index)
 
-    log.append([_line(1)])
+    log.append([_entry(1)])
     log.prepare()
     log._unsynced = RotatesWhenRead()
     log.sync()
     log.close()
-    again, lines = WriteLog.recover(tmp_path, strict=True)
-    again.close()
-    assert lines == [_line(1)]
+    restarted, entries = WriteLog.recover(tmp_path, strict=True)
+    restarted.close()
+    assert entries == [_entry(1)]
 
 
-class Died(BaseException):
+class SimulatedCrash(BaseException):
     """Raised to stop a checkpoint as kill -9 would."""
 
 
-@pytest.mark.parametrize("at", ["prepare", "rotate", "save", "drop", "in drop"])
+@pytest.mark.parametrize("crash_point", ["prepare", "rotate", "save", "drop", "in drop"])
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_nothing_old_back(
-    at: str, after: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_crash_at_any_checkpoint_step_loses_nothing(
+    crash_point: str, after: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = _config(tmp_path)
-    first = Running(settings)
+    first = RunningMemory(settings)
     memory = first.memory
     for task in memory._tasks:
         task.cancel()  # The test runs the checkpoints itself.
@@ -311,61 +311,61 @@ async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_noth
         IdempotencyKey.for_operation("mine", "k", Incr(1)),
         int(time.time() * 1000) + 60_000,
     )
-    refused = Outcome("mismatch", 1)
-    named = LogEntry("k", None, "a", 9, 0, refused, once, until_ms)
-    memory.append([_line(1), _line(1, "other"), named])
+    mismatch = Outcome("mismatch", 1)
+    idempotent = LogEntry("k", None, "a", 9, 0, mismatch, once, until_ms)
+    memory.append([_entry(1), _entry(1, "other"), idempotent])
     await memory._checkpoint()
-    memory.append([_line(2)])
+    memory.append([_entry(2)])
 
-    def dies(kind: type, name: str) -> None:
-        real = getattr(kind, name)
+    def crash_in(cls: type, name: str) -> None:
+        real = getattr(cls, name)
 
-        def step(*args: object, **how: object) -> object:
-            result = real(*args, **how) if after else None
-            raise Died(result)
+        def step(*args: object, **kwargs: object) -> object:
+            result = real(*args, **kwargs) if after else None
+            raise SimulatedCrash(result)
 
-        monkeypatch.setattr(kind, name, step)
+        monkeypatch.setattr(cls, name, step)
 
-    if at == "save":
-        dies(SqliteFile, "save")
-    elif at == "in drop":
-        dies(Path, "unlink")
+    if crash_point == "save":
+        crash_in(SqliteFile, "save")
+    elif crash_point == "in drop":
+        crash_in(Path, "unlink")
     else:
-        dies(WriteLog, at)
-    with pytest.raises(Died):
+        crash_in(WriteLog, crash_point)
+    with pytest.raises(SimulatedCrash):
         await memory._checkpoint()
-    memory.append([_line(3)])  # Acknowledged just before the process dies.
+    memory.append([_entry(3)])  # Acknowledged just before the process dies.
     monkeypatch.undo()
     await first.crash()
     for _ in range(2):  # Crash again right after the first recovery.
-        again = Running(settings)
-        assert await again.load("k") == Record(b"3", 3)
-        assert await again.load("other") == Record(b"1", 1)
-        assert again.memory.restored.idempotency_rows[-1] == (
+        restarted = RunningMemory(settings)
+        assert await restarted.load("k") == Record(b"3", 3)
+        assert await restarted.load("other") == Record(b"1", 1)
+        assert restarted.memory.restored.idempotency_rows[-1] == (
             "mine",
             once.fingerprint,
             until_ms,
-            refused,
+            mismatch,
         )
-        await again.crash()
+        await restarted.crash()
 
 
 class SmallDisk:
     """A log file with `free` bytes of space, and `reserved` more once the reserve is released."""
 
-    def __init__(self, memory: MainMemory, room: int, more: int) -> None:
+    def __init__(self, memory: MainMemory, free: int, reserved: int) -> None:
         assert memory._log is not None
         self._reserve, self._file = memory._log.reserve, memory._log._file
-        self.room, self._more = room, more
+        self.free, self._reserved = free, reserved
         self._errors = cycle((errno.ENOSPC, errno.EFBIG, errno.EDQUOT))
         memory._log._file = self  # type: ignore[assignment]
 
     def write(self, data: memoryview) -> int:
-        room = self.room + (0 if self._reserve.is_allocated else self._more)
-        if room <= 0:
+        free = self.free + (0 if self._reserve.is_allocated else self._reserved)
+        if free <= 0:
             raise OSError(next(self._errors), "no space left")
-        written = self._file.write(data[:room])
-        self.room -= written
+        written = self._file.write(data[:free])
+        self.free -= written
         return written
 
     def __getattr__(self, name: str) -> object:
@@ -373,33 +373,33 @@ class SmallDisk:
 
 
 @pytest.mark.parametrize("flag", ["--fsync=interval", "--fsync=always"])
-async def test_a_full_disk_ends_what_was_begun_and_takes_nothing_new_until_there_is_room(
+async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str
 ) -> None:
     monkeypatch.setattr(main_memory, "CHECKPOINT_S", 3600)
-    node = Running(_config(tmp_path, flag, "--flush_ms=5"))
+    node = RunningMemory(_config(tmp_path, flag, "--flush_ms=5"))
     memory = node.memory
     await asyncio.sleep(0)  # Let the initial checkpoint run.
-    one = len(msgspec.msgpack.encode(_line(1))) + 8
-    disk = SmallDisk(memory, room=one + 3, more=one)
+    frame_size = len(msgspec.msgpack.encode(_entry(1))) + 8
+    disk = SmallDisk(memory, free=frame_size + 3, reserved=frame_size)
 
-    async def told(position: int) -> None:
+    async def wait_committed(position: int) -> None:
         for _ in range(10_000):
             if memory.committed >= position:
                 return
             await asyncio.sleep(0.001)
         pytest.fail(f"position {position} was not committed")
 
-    await told(memory.append([_line(1)]))
+    await wait_committed(memory.append([_entry(1)]))
     assert (memory.write_block_reason, memory.warnings) == ("", [])
-    await told(memory.append([_line(2)]))  # Fits after releasing the reserve.
+    await wait_committed(memory.append([_entry(2)]))  # Fits after releasing the reserve.
     assert "disk is full" in memory.write_block_reason
     assert "disk is full" in memory.warnings[0]
-    last = memory.append([_line(3)])  # Does not fit, so it is buffered.
+    last = memory.append([_entry(3)])  # Does not fit, so it is buffered.
     await asyncio.sleep(0.05)
     assert memory.committed == last - 1
-    disk.room = 1 << 20
-    await told(last)
+    disk.free = 1 << 20
+    await wait_committed(last)
     await node.crash()
     memory = MainMemory.open(_config(tmp_path, flag))
     assert memory.load(["k"]) == [("k", Record(b"3", 3))]
