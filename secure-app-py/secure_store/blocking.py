@@ -65,8 +65,8 @@ class SecureClient(Blocking[client.SecureClient]):
     """
 
     @signature_of(client.SecureClient)
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(partial(client.SecureClient, *arguments, **named))
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(partial(client.SecureClient, *args, **kwargs))
 
     @property
     def primary(self) -> str:

@@ -28,7 +28,7 @@ from secure_store.vendor.nodekit.config.settings import (
 from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
 from secure_store.vendor.nodekit.system import process
 
-PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECURE_STORE_CERT.
+ENV_PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECURE_STORE_CERT.
 MAX_NAME_BYTES = 64
 DEFAULT_CERT = "server.crt"
 DEFAULT_KEY = "server.key"
@@ -36,20 +36,20 @@ ABOUT = "Run one node of the secure key-value store. For the admin commands, see
 COMMANDS = "cert|key|token|policy|audit|backup|restore|promote|quarantine|doctor --help"
 
 
-def typed(command: str) -> str:
+def command_line(command: str) -> str:
     """Return an admin command with the program name in use, `main.py` or `secure-store`."""
     return f"{process.program.removesuffix(' serve')} {command}"
 
 
-def _name(text: str) -> str:
+def _parse_name(text: str) -> str:
     """Validate a node name. Its characters are restricted because it appears in paths and logs."""
-    ok = text and len(text.encode()) <= MAX_NAME_BYTES and not text.startswith(".")
-    if not (ok and all(c.isascii() and (c.isalnum() or c in "._-") for c in text)):
+    is_valid_length = text and len(text.encode()) <= MAX_NAME_BYTES and not text.startswith(".")
+    if not (is_valid_length and all(c.isascii() and (c.isalnum() or c in "._-") for c in text)):
         raise ValueError(f"expected 1-64 letters, digits, '.', '_' or '-', got {text!r}")
     return text
 
 
-def _url(text: str) -> str:
+def _parse_url(text: str) -> str:
     """Validate a URL of the form `https://host:port`."""
     try:
         url = addresses.parse_url(text)
@@ -64,17 +64,19 @@ def _url(text: str) -> str:
 class Config:
     """The validated settings of a node. Each `setting` field is a command-line flag."""
 
-    node_id: str = setting(_name, "Name of this node. It must differ from the peer's.", flag="id")
+    node_id: str = setting(
+        _parse_name, "Name of this node. It must differ from the peer's.", flag="id"
+    )
     addr: Address = setting(
         addresses.parse_address, "Address (host:port) to listen on, for both clients and the peer."
     )
     replica: str | None = setting(
-        _url,
+        _parse_url,
         "URL of the replica (https://host:port). A new node with this flag becomes the primary.",
         default=None,
     )
     primary: str | None = setting(
-        _url,
+        _parse_url,
         "URL of the primary (https://host:port). A new node with this flag waits to become its "
         "replica and never starts a cluster of its own.",
         default=None,
@@ -142,7 +144,7 @@ class Config:
         default="plain",
     )
     url: str = setting(
-        _url,
+        _parse_url,
         "URL (https://host:port) at which the peer reaches this node.",
         flag="advertise_url",
         default="",
@@ -189,34 +191,36 @@ class Config:
 
     def _check_exposed(self) -> None:
         """On a non-loopback address, require explicit tokens, certificate and master key."""
-        needed = ""
+        problem = ""
         if self.tokens_file is None:
-            needed = "--tokens_file is required (the demo tokens work only on loopback)"
+            problem = "--tokens_file is required (the demo tokens work only on loopback)"
         elif not (self.master_key_path.exists() or (self.data_dir / "keyring.json").exists()):
-            needed = f"--master_key_file is required ({typed('key')} creates one)"
+            problem = f"--master_key_file is required ({command_line('key')} creates one)"
         elif not (self.cert.exists() and self.key.exists()):
-            needed = f"{self.cert} and {self.key} are required ({typed('cert')} creates them)"
-        if needed:
-            raise ConfigError(f"--addr: {self.addr} is a non-loopback address: {needed}")
+            problem = (
+                f"{self.cert} and {self.key} are required ({command_line('cert')} creates them)"
+            )
+        if problem:
+            raise ConfigError(f"--addr: {self.addr} is a non-loopback address: {problem}")
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
     """Build the configuration, or raise `ConfigError` if it is invalid."""
-    return settings.load(Config, argv, environ, PREFIX, ABOUT + typed(COMMANDS))
+    return settings.load(Config, argv, environ, ENV_PREFIX, ABOUT + command_line(COMMANDS))
 
 
 def https_url(text: str, flag: str) -> str:
     """Validate a URL of the form `https://host:port`, or raise `ConfigError` for `flag`."""
-    return _flagged(_url, text, flag)
+    return _parse_flag(_parse_url, text, flag)
 
 
 def valid_name(text: str, flag: str) -> str:
     """Validate a node name, or raise `ConfigError` for `flag`."""
-    return _flagged(_name, text, flag)
+    return _parse_flag(_parse_name, text, flag)
 
 
-def _flagged(read: Callable[[str], str], text: str, flag: str) -> str:
+def _parse_flag(parse_value: Callable[[str], str], text: str, flag: str) -> str:
     try:
-        return read(text)
+        return parse_value(text)
     except ValueError as e:
         raise ConfigError(f"{flag}: {e}") from None

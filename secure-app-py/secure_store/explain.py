@@ -11,51 +11,53 @@ from secure_store.core.tokens import Principal
 
 
 def denied(
-    policies: PolicySet, principal: Principal, verb: Verb, key: str, shown: str | None = None
+    policies: PolicySet, principal: Principal, verb: Verb, key: str, display_key: str | None = None
 ) -> str:
     """Explain a denial, as in `DENIED user: write kunci1 (no rule allows it)`.
 
     `display_key` replaces the key's name if the audit log hashes key names.
     """
-    who = ", ".join(principal.roles) or "nobody"
+    roles_text = ", ".join(principal.roles) or "nobody"
     rule = find_deciding_rule(policies.rules(principal.roles), verb, key)
     if rule is None:
-        why = "no rule allows it"
+        reason = "no rule allows it"
     elif rule.effect is Effect.DENY:
-        why = f"the rule for {rule.pattern} denies it"
+        reason = f"the rule for {rule.pattern} denies it"
     elif not all(policies.allows(roles, verb, key) for roles in principal.ceilings):
-        why = "a parent token lacks this permission"
+        reason = "a parent token lacks this permission"
     else:
-        why = "a stricter policy is being committed"
-    return f"DENIED {who}: {verb} {key if shown is None else shown} ({why})"
+        reason = "a stricter policy is being committed"
+    return f"DENIED {roles_text}: {verb} {key if display_key is None else display_key} ({reason})"
 
 
 def decided(
-    seq: int, changes: Sequence[Change], shown: Callable[[str], str], *, alone: bool
+    seq: int, changes: Sequence[Change], format_key: Callable[[str], str], *, alone: bool
 ) -> str:
     """Explain that a record is decided. `format_key` formats key names for the log."""
-    where = "on this disk" if alone else "on both disks"
-    return f"record {seq} is {where} and is now committed: {what(changes, shown)}"
+    location = "on this disk" if alone else "on both disks"
+    return (
+        f"record {seq} is {location} and is now committed: {describe_changes(changes, format_key)}"
+    )
 
 
-def what(changes: Sequence[Change], shown: Callable[[str], str]) -> str:
+def describe_changes(changes: Sequence[Change], format_key: Callable[[str], str]) -> str:
     """Summarize a record's changes."""
-    told = []
+    parts = []
     for change in changes:
         match change:
             case PutValue(key, version):
-                told.append(f"{shown(key)} has version {version}")
+                parts.append(f"{format_key(key)} has version {version}")
             case MarkDeleted(key, _, deleted_ms):
-                told.append(f"{shown(key)} is {'deleted' if deleted_ms else 'restored'}")
+                parts.append(f"{format_key(key)} is {'deleted' if deleted_ms else 'restored'}")
             case Destroy(key, version):
-                told.append(f"version {version} of {shown(key)} is destroyed")
+                parts.append(f"version {version} of {format_key(key)} is destroyed")
             case PutToken():
-                told.append(f"new token for {', '.join(change.roles)}")
+                parts.append(f"new token for {', '.join(change.roles)}")
             case PutPolicy(role):
-                told.append(f"new rules for {role}")
+                parts.append(f"new rules for {role}")
             case _:
                 pass
-    return ", ".join(told) or "internal changes only"
+    return ", ".join(parts) or "internal changes only"
 
 
 def sent(message: Message) -> str | None:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from secure_store.api import access
 from secure_store.api.app import SecureApi
 from secure_store.api.openapi import Route
-from secure_store.config import Config, ConfigError, parse, typed
+from secure_store.config import Config, ConfigError, command_line, parse
 from secure_store.core import machine
 from secure_store.core.changes import Genesis, encode_changes
 from secure_store.core.cluster_clock import ConservativeClock
@@ -54,20 +54,20 @@ from secure_store.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 
-STOP_WITHIN_S = 4.5
-ANSWER_WITHIN_S = 2.0
-RELOAD_S = 1.0
+SHUTDOWN_TIMEOUT_S = 4.5
+DRAIN_TIMEOUT_S = 2.0
+CERT_RELOAD_INTERVAL_S = 1.0
 
 
 def main(argv: Sequence[str]) -> int:
     """Run a node. Return 0 after a clean stop, 1 after a fault, or 2 if it cannot start."""
 
-    def started() -> int:
+    def configure_and_run() -> int:
         config = parse(argv)
         logs.configure(config.node_id, config.log_format, config.log_level)
         return run(config)
 
-    return process.run_main(started)
+    return process.run_main(configure_and_run)
 
 
 def run(config: Config) -> int:
@@ -87,30 +87,41 @@ def run(config: Config) -> int:
             Tls(config)
         data_dir = open_data_dir(config.data_dir, Identity("secure_store", config.node_id))
         try:
-            made = ensure_certificate(config)
-            keyring = keys_of(config)
+            generated_cert = ensure_certificate(config)
+            keyring = load_keyring(config)
             with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
                 return runner.run(
-                    serve(config, listening, keyring, static_tokens, base_roles, made_cert=made)
+                    serve(
+                        config,
+                        listening,
+                        keyring,
+                        static_tokens,
+                        base_roles,
+                        generated_cert=generated_cert,
+                    )
                 )
         finally:
             data_dir.close()
 
 
-def keys_of(config: Config) -> Keyring:
+def load_keyring(config: Config) -> Keyring:
     """Open the node's keyring, and generate a master key at the first start.
 
     Keys are never generated for existing data, because new keys could not decrypt it.
     """
     path = config.master_key_path
-    keyring_path, store = config.data_dir / "keyring.json", config.data_dir / "store.db"
-    if store.exists() and not keyring_path.exists():
+    keyring_path, database_path = config.data_dir / "keyring.json", config.data_dir / "store.db"
+    if database_path.exists() and not keyring_path.exists():
         raise ConfigError(
-            f"keyring missing: restore {keyring_path}, which contains the keys for {store}"
+            f"keyring missing: restore {keyring_path}, which contains the keys for {database_path}"
         )
-    if keyring_path.exists() and not store.exists() and any(map(segments, config.audit_files)):
+    if (
+        keyring_path.exists()
+        and not database_path.exists()
+        and any(map(segments, config.audit_files))
+    ):
         raise ConfigError(
-            f"database missing: {store} does not exist, but the audit log does; put the file "
+            f"database missing: {database_path} does not exist, but the audit log does; put the file "
             "back, or restore a backup into an empty directory"
         )
     if config.master_key_file is None and not (path.exists() or keyring_path.exists()):
@@ -123,7 +134,7 @@ def keys_of(config: Config) -> Keyring:
     return open_keyring(keyring_path, path, finish=True)
 
 
-def load(
+def load_state(
     config: Config, database: Database, keyring: Keyring
 ) -> tuple[PairState, Effects, tuple[Record, ...], ConservativeClock]:
     """Verify the database and restore the state machine from it.
@@ -137,15 +148,15 @@ def load(
         database.check_rows()
         database.end_read()
         applied = database.applied()
-        agreed = ConservativeClock(database.agreed_ms(wall_ms()), monotonic_ms())
+        clock = ConservativeClock(database.agreed_ms(wall_ms()), monotonic_ms())
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62)
         if recovered is None or (recovered and recovered[-1].position != database.last()):
             raise ConfigError(f"{config.data_dir}: the log has a gap after record {applied.seq}")
-        if older := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
+        if rollback := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
             raise ConfigError(
-                f"{config.data_dir}: {older}; see Troubleshooting in docs/operating.md"
+                f"{config.data_dir}: {rollback}; see Troubleshooting in docs/operating.md"
             )
-        state, fx = machine.start(
+        state, effects = machine.start(
             node_id=config.node_id,
             url=config.url,
             durable=database.load_state(),
@@ -164,7 +175,7 @@ def load(
         UnicodeDecodeError,
     ) as e:  # SQLite's error messages may quote corrupt, undecodable names.
         raise ConfigError(f"{config.data_dir}: {e}") from None
-    return state, fx, recovered, agreed
+    return state, effects, recovered, clock
 
 
 async def serve(
@@ -174,7 +185,7 @@ async def serve(
     static_tokens: dict[bytes, Principal],
     base_roles: dict[str, tuple[Rule, ...]] | None,
     *,
-    made_cert: bool,
+    generated_cert: bool,
 ) -> int:
     """Assemble the node, serve until a signal or a fault, and return the exit code."""
     stop = process.stop_requested()
@@ -187,7 +198,7 @@ async def serve(
     tls = Tls(config)
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
-    state, fx, recovered, agreed = load(config, database, keyring)
+    state, effects, recovered, clock = load_state(config, database, keyring)
     node = StoreNode(
         config,
         state,
@@ -204,7 +215,7 @@ async def serve(
         on_failed=on_fatal,
         on_quarantine=engine.on_quarantine,
         quarantine_dir=config.data_dir,
-        now_ms=lambda: agreed.latest_ms,
+        now_ms=lambda: clock.latest_ms,
     )
     links = ReplicationLinks(
         tls,
@@ -214,71 +225,73 @@ async def serve(
         on_frame=engine.on_frame,
         is_full=node.is_full_replica,
     )
-    peer = Route(
+    peer_route = Route(
         "GET",
         PEER_PATH,
-        lambda asked, request: links.accept(request, lambda: access.note(asked, 101)),
+        lambda context, request: links.accept(request, lambda: access.audit_request(context, 101)),
         "",
         is_public=True,
         action="peer/stream",
         streams=True,
     )
-    room = process.raise_descriptor_limit()
-    front = HttpServer("secure-store", room * 4 // 5)
-    front.serve(SecureApi(node, config, [peer, *vault.ROUTES]))
+    max_descriptors = process.raise_descriptor_limit()
+    http_server = HttpServer("secure-store", max_descriptors * 4 // 5)
+    http_server.serve(SecureApi(node, config, [peer_route, *vault.ROUTES]))
     listener = Listener(
-        lambda: tls.server, links.on_handshake_failed, min(MAX_PENDING_HANDSHAKES, room // 5)
+        lambda: tls.server,
+        links.on_handshake_failed,
+        min(MAX_PENDING_HANDSHAKES, max_descriptors // 5),
     )
 
-    def renew() -> None:
+    def reload_files() -> None:
         log.info("SIGHUP: checking the audit files and certificates")
         audit.check_files()
 
-    on_hang_up(stop, renew)
-    reloading = asyncio.create_task(reload_certificates(tls), name="certificates")
+    install_sighup_handler(stop, reload_files)
+    reload_task = asyncio.create_task(reload_certificates(tls), name="certificates")
     try:
         audit.start()
-        lost = recover_lines(node, database, state.visible_seq)
-        announce(config, node, audit, made_cert=made_cert, lost_lines=lost)
-        engine.start(writer, links, recovered, fx)
-        node.start_background_tasks(agreed)
-        await front.listen(listening, None, listener.accept)
+        lost = recover_audit_entries(node, database, state.visible_seq)
+        report_startup(config, node, audit, generated_cert=generated_cert, lost_lines=lost)
+        engine.start(writer, links, recovered, effects)
+        node.start_background_tasks(clock)
+        await http_server.listen(listening, None, listener.accept)
         process.tune_garbage_collector()
         log.info("listening on https://%s", config.addr)
         await stop.wait()
         log.info("stopping")
         listener.close()
-        async with asyncio.timeout(STOP_WITHIN_S):
+        async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
             await node.hand_over()
             for stream in (node.events, node.watches):
                 stream.close()
             await links.stop()
-            await front.stop(ANSWER_WITHIN_S)  # Let requests in flight finish and be audited.
+            await http_server.stop(DRAIN_TIMEOUT_S)  # Let requests in flight finish and be audited.
             await node.stop()
     except TimeoutError:
         log.warning("shutdown timed out; abandoning the requests in flight")
     finally:
-        reloading.cancel()
+        reload_task.cancel()
     for fault in faults:
         log.critical("halted: %s", fault)
     log.info("stopped")
     return 1 if faults else 0
 
 
-def recover_lines(node: StoreNode, database: Database, shown_seq: int) -> int:
+def recover_audit_entries(node: StoreNode, database: Database, visible_seq: int) -> int:
     """Write the audit entries that a crash has lost, and return their number."""
-    told = database.load_watermark()
+    watermark = database.load_watermark()
     first, _, _ = database.log_size()
-    after = max(told.record, first - 1)
-    kept = database.read_log(after, 1 << 62, 1 << 62) or ()
-    return node.outbox.recover(told, kept, shown_seq)
+    after = max(watermark.record, first - 1)
+    records = database.read_log(after, 1 << 62, 1 << 62) or ()
+    return node.outbox.recover(watermark, records, visible_seq)
 
 
-def announce(
-    config: Config, node: StoreNode, audit: AuditLog, *, made_cert: bool, lost_lines: int
+def report_startup(
+    config: Config, node: StoreNode, audit: AuditLog, *, generated_cert: bool, lost_lines: int
 ) -> None:
     """Log startup warnings, and record the start in the audit log."""
-    if made_cert:
+    if generated_cert:
         log.warning("generated the certificate %s and its key %s", config.cert, config.key)
     for path in dict.fromkeys((config.cert, *config.peer_certs)):
         for problem in certificate_problems(path):
@@ -297,7 +310,9 @@ def announce(
     if audit.missing:
         node.on_audit_lost(audit.missing)
     if audit.has_broken_chain:
-        log.error("the last audit entry does not match its MAC: run %s", typed("audit verify"))
+        log.error(
+            "the last audit entry does not match its MAC: run %s", command_line("audit verify")
+        )
     details = "demo tokens on" if config.demo_tokens else "demo tokens off"
     if (backup := restored_from(config.data_dir)) is not None:
         details += f"; restored from cluster {backup.cluster_id}, record {backup.seq}"
@@ -308,20 +323,20 @@ def announce(
 
 async def reload_certificates(tls: Tls) -> None:
     """Reload the certificate files whenever they change. New connections use the new ones."""
-    complaint = ""
+    last_error = ""
     while True:
-        await asyncio.sleep(RELOAD_S)
+        await asyncio.sleep(CERT_RELOAD_INTERVAL_S)
         try:
             if tls.reload_if_changed():
                 log.warning("reloaded the changed certificate files")
-            complaint = ""
+            last_error = ""
         except ConfigError as e:
-            if str(e) != complaint:
-                complaint = str(e)
+            if str(e) != last_error:
+                last_error = str(e)
                 log.error("keeping the old certificate: %s", e)
 
 
-def on_hang_up(stop: asyncio.Event, renew: Callable[[], None]) -> None:
+def install_sighup_handler(stop: asyncio.Event, reload: Callable[[], None]) -> None:
     """Handle SIGHUP, which is sent both by log rotation and by a closing terminal.
 
     If the node's terminal is gone and the node was not started with `nohup`, it stops cleanly.
@@ -329,13 +344,13 @@ def on_hang_up(stop: asyncio.Event, renew: Callable[[], None]) -> None:
     """
     if sys.platform == "win32":
         return
-    is_kept = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     terminals = [fd for fd in (0, 1, 2) if os.isatty(fd)]
 
-    def heard() -> None:
-        if terminals and not is_kept and not any(map(os.isatty, terminals)):
+    def on_sighup() -> None:
+        if terminals and not is_nohup and not any(map(os.isatty, terminals)):
             stop.set()
         else:
-            renew()
+            reload()
 
-    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, heard)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, on_sighup)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping
 from urllib.parse import parse_qsl
 
-from secure_store.api.request import NOBODY, Asked
+from secure_store.api.request import ANONYMOUS, RequestContext
 from secure_store.api.service import Service
 from secure_store.core.changes import AuditInfo
 from secure_store.core.plan import OperationFailedError, UseTokenOp, Write
@@ -19,35 +19,39 @@ REALM = 'Bearer realm="secure-store"'
 UNAUTHORIZED = "Authorization token required or invalid"
 FORBIDDEN = "Insufficient permissions"
 MAX_TOKEN_CHARACTERS = 512
-_IN_URL = frozenset({"token", "access_token", "authorization"})
+_TOKEN_PARAMETERS = frozenset({"token", "access_token", "authorization"})
 # Matches the common targets that cannot contain a token, so that parsing can be skipped.
-_PLAIN = re.compile(r"[^?]*(?:\?(?:key|prefix|after|limit)=[A-Za-z0-9/._~:@-]*)?")
+_SIMPLE_TARGET = re.compile(r"[^?]*(?:\?(?:key|prefix|after|limit)=[A-Za-z0-9/._~:@-]*)?")
 
 
-def identify(asked: Asked) -> None:
+def authenticate(context: RequestContext) -> None:
     """Set `context.principal`, or raise a 400, 401 or 429 (RFC 6750, sections 2 and 3)."""
-    if _PLAIN.fullmatch(asked.target) is None:
-        named = parse_qsl(asked.target.partition("?")[2], keep_blank_values=True)
-        if not _IN_URL.isdisjoint(name.lower() for name, _ in named):
+    if _SIMPLE_TARGET.fullmatch(context.target) is None:
+        parameters = parse_qsl(context.target.partition("?")[2], keep_blank_values=True)
+        if not _TOKEN_PARAMETERS.isdisjoint(name.lower() for name, _ in parameters):
             raise _invalid_request("A token must not stand in the URL")
-    token = bearer(asked.headers) if asked.dialect is None else asked.dialect.token(asked.headers)
+    token = (
+        bearer_token(context.headers)
+        if context.dialect is None
+        else context.dialect.token(context.headers)
+    )
     if not token:
         raise ApiError(401, UNAUTHORIZED, headers={"WWW-Authenticate": REALM})
-    principal = asked.service.authenticate(token) if len(token) <= MAX_TOKEN_CHARACTERS else None
+    principal = context.service.authenticate(token) if len(token) <= MAX_TOKEN_CHARACTERS else None
     if principal is None:
-        raise _invalid_token(asked)
-    asked.principal = principal
+        raise _count_invalid_token(context)
+    context.principal = principal
 
 
-def bearer(headers: Mapping[str, str]) -> str:
+def bearer_token(headers: Mapping[str, str]) -> str:
     """Return the bearer token from the `Authorization` header, or "" if there is none."""
     scheme, _, token = headers.get("Authorization", "").partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
-def check_one_token(given: list[str]) -> None:
+def check_one_token(values: list[str]) -> None:
     """Raise a 400 if there is more than one `Authorization` header."""
-    if len(given) > 1:
+    if len(values) > 1:
         raise _invalid_request("More than one Authorization header")
 
 
@@ -62,10 +66,10 @@ def _invalid_request(error: str) -> ApiError:
     return ApiError(400, error, headers={"WWW-Authenticate": challenge})
 
 
-def _invalid_token(asked: Asked) -> ApiError:
+def _count_invalid_token(context: RequestContext) -> ApiError:
     """Count an invalid token. Return a 401, or a 429 if the client has sent too many."""
-    service = asked.service
-    wait_ms = service.limiter.record_failure(asked.remote, time.monotonic_ns() // 1_000_000)
+    service = context.service
+    wait_ms = service.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
     if not wait_ms:
         return invalid_token()
     service.metrics.throttled += 1
@@ -73,34 +77,34 @@ def _invalid_token(asked: Asked) -> ApiError:
     return ApiError(429, "Too many invalid tokens", headers={"Retry-After": seconds})
 
 
-async def spend(asked: Asked) -> None:
+async def consume_token_use(context: RequestContext) -> None:
     """Consume one use of a limited token, in a replicated write, before the request runs.
 
     Raises:
         ApiError: 421 on a replica, because only the primary counts uses. 401 if concurrent requests
             have consumed the last use.
     """
-    principal, asked.principal = asked.principal, NOBODY
-    require_primary(asked.service)
+    principal, context.principal = context.principal, ANONYMOUS
+    require_primary(context.service)
     try:
-        await asked.service.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
+        await context.service.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
     except OperationFailedError:
-        raise _invalid_token(asked) from None
-    asked.principal = principal
+        raise _count_invalid_token(context) from None
+    context.principal = principal
 
 
-def require(asked: Asked, verb: Verb, key: str) -> None:
+def require(context: RequestContext, verb: Verb, key: str) -> None:
     """Raise a 403 unless the principal may perform `verb` on `key`."""
-    if not asked.service.allows(asked.principal, verb, key):
-        asked.service.log_denied(asked.principal, verb, key)
+    if not context.service.allows(context.principal, verb, key):
+        context.service.log_denied(context.principal, verb, key)
         raise forbidden()
 
 
-def forbidden(why: str = "") -> ApiError:
+def forbidden(reason: str = "") -> ApiError:
     """Build a 403. All denials have the same body, so `reason` goes into `WWW-Authenticate`."""
     challenge = REALM + ', error="insufficient_scope"'
-    if why:
-        challenge += f', error_description="{why}"'
+    if reason:
+        challenge += f', error_description="{reason}"'
     return ApiError(403, FORBIDDEN, headers={"WWW-Authenticate": challenge})
 
 
@@ -110,10 +114,10 @@ def require_primary(service: Service) -> None:
         raise not_primary(service)
 
 
-def check_read_from(asked: Asked) -> None:
+def check_read_from(context: RequestContext) -> None:
     """Raise a 421 on a replica if the request has the header `X-Read-From: primary`."""
-    if not asked.service.accepts_writes() and asked.headers.get("X-Read-From") == "primary":
-        raise not_primary(asked.service)
+    if not context.service.accepts_writes() and context.headers.get("X-Read-From") == "primary":
+        raise not_primary(context.service)
 
 
 def not_primary(service: Service) -> ApiError:
@@ -121,45 +125,47 @@ def not_primary(service: Service) -> ApiError:
     return ApiError(421, "Not the primary", primary=service.primary_url())
 
 
-def outcome_of(status: int) -> str:
+def audit_outcome(status: int) -> str:
     """Map an HTTP status to the audit outcome `allowed`, `denied` or `failed`."""
     if status < 400:
         return "allowed"
     return "denied" if status in (401, 403, 429) else "failed"
 
 
-def no_audit() -> ApiError:
+def audit_unavailable() -> ApiError:
     """Build the 503 for requests that arrive while the audit log cannot be written."""
     headers = {"Retry-After": "1"}
     return ApiError(503, "Audit log unavailable", headers=headers, definite=True)
 
 
-def note(asked: Asked, status: int, *, is_write: bool = False) -> asyncio.Future[None] | None:
+def audit_request(
+    context: RequestContext, status: int, *, is_write: bool = False
+) -> asyncio.Future[None] | None:
     """Append the request's audit entry, unless it already has one.
 
     For denials and writes, return a future that completes when the entry is durable.
     """
-    if asked.is_noted:
+    if context.is_audited:
         return None
-    asked.is_noted = True
-    service = asked.service
+    context.is_audited = True
+    service = context.service
     service.metrics.unauthenticated += status == 401
     service.metrics.forbidden += status == 403
     if status == 401:
-        service.log_unauthenticated(asked.action)
+        service.log_unauthenticated(context.action)
     if status == 503 and service.audit.unavailable_reason() is not None:
         service.audit.count_rejection()
         return None
-    who, key = asked.principal.name, service.audit_key(asked.key)
+    who, key = context.principal.name, service.audit_key(context.key)
     if status == 200 and not is_write:
-        service.audit.append_read(asked.action, asked.remote, asked.request_id, who, key)
+        service.audit.append_read(context.action, context.remote, context.request_id, who, key)
         return None
-    outcome = outcome_of(status)
+    outcome = audit_outcome(status)
     return service.audit.append(
-        asked.action,
-        addr=asked.remote,
+        context.action,
+        addr=context.remote,
         outcome=outcome,
-        request_id=asked.request_id,
+        request_id=context.request_id,
         status=status,
         who=who,
         key=key,
@@ -167,7 +173,9 @@ def note(asked: Asked, status: int, *, is_write: bool = False) -> asyncio.Future
     )
 
 
-async def until_durable(asked: Asked, durable: asyncio.Future[None], status: int) -> None:
+async def wait_for_audit(
+    context: RequestContext, durable: asyncio.Future[None], status: int
+) -> None:
     """Wait until the audit entry is durable, or raise a 503.
 
     If the request had succeeded, the 503 has `definite` set to false, because the write did happen.
@@ -175,37 +183,37 @@ async def until_durable(asked: Asked, durable: asyncio.Future[None], status: int
     try:
         await durable  # The audit log fails this future if the disk fails or hangs.
     except Exception as e:
-        asked.service.metrics.audit_refusals += 1
-        refusal = no_audit()
-        refusal.details["definite"] = outcome_of(status) != "allowed"
-        raise refusal from e
+        context.service.metrics.audit_refusals += 1
+        error = audit_unavailable()
+        error.details["definite"] = audit_outcome(status) != "allowed"
+        raise error from e
 
 
-def audited(asked: Asked) -> AuditInfo:
+def build_audit_info(context: RequestContext) -> AuditInfo:
     """Return the audit data to include in a write's log record."""
-    service = asked.service
+    service = context.service
     return AuditInfo(
         service.node_id,
-        asked.action,
-        asked.remote,
-        service.audit_key(asked.key),
-        asked.request_id,
+        context.action,
+        context.remote,
+        service.audit_key(context.key),
+        context.request_id,
         time.time_ns() // 1_000_000,
-        asked.principal.name,
+        context.principal.name,
     )
 
 
-def note_hang_up(asked: Asked) -> None:
+def audit_disconnect(context: RequestContext) -> None:
     """Audit a request whose client disconnected before the response, with nginx's status 499."""
-    if asked.is_noted:
+    if context.is_audited:
         return
-    asked.is_noted = True
-    asked.service.audit.append(
-        asked.action,
-        addr=asked.remote,
+    context.is_audited = True
+    context.service.audit.append(
+        context.action,
+        addr=context.remote,
         outcome="unknown",
-        request_id=asked.request_id,
+        request_id=context.request_id,
         status=499,
-        who=asked.principal.name,
-        key=asked.service.audit_key(asked.key),
+        who=context.principal.name,
+        key=context.service.audit_key(context.key),
     )

@@ -19,144 +19,157 @@ from typing import Any, cast
 from aiohttp import web
 
 from secure_store.api import access
-from secure_store.api.error_mapping import api_error
+from secure_store.api.error_mapping import to_api_error
 from secure_store.api.openapi import Route
-from secure_store.api.request import Answer, Asked, Handler, Stream
+from secure_store.api.request import Handler, RequestContext, Response, Stream
 from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
 from secure_store.config import Config
 from secure_store.vendor.nodekit.config.addresses import parse_address
-from secure_store.vendor.nodekit.http import routes as table
-from secure_store.vendor.nodekit.http.application import Api
-from secure_store.vendor.nodekit.http.application import make_response as for_aiohttp
+from secure_store.vendor.nodekit.http import routes
+from secure_store.vendor.nodekit.http.application import Api, make_response
 from secure_store.vendor.nodekit.http.auth import Origins
 from secure_store.vendor.nodekit.http.errors import ApiError, clean_request_id, internal_error
 from secure_store.vendor.nodekit.http.request import Request
 
 log = logging.getLogger(__name__)
 
-SAFE_HEADERS = (("Strict-Transport-Security", "max-age=31536000"), ("Cache-Control", "no-store"))
-ASKED = web.RequestKey("asked", Asked)
-_NOWHERE = Route("*", "", lambda _: Answer(b""), "", is_public=True, action="unknown")
+SECURITY_HEADERS = (
+    ("Strict-Transport-Security", "max-age=31536000"),
+    ("Cache-Control", "no-store"),
+)
+CONTEXT_KEY = web.RequestKey("asked", RequestContext)
+_UNKNOWN_ROUTE = Route("*", "", lambda _: Response(b""), "", is_public=True, action="unknown")
 
 
 class SecureApi(Api):
     """The store's HTTP application. `peer_routes` are served in addition to the standard routes."""
 
     def __init__(self, service: Service, config: Config, peer_routes: Sequence[Route]) -> None:
-        rows = (*ROUTES, *peer_routes)
-        own = (config.addr, parse_address(config.url.removeprefix("https://")))
+        all_routes = (*ROUTES, *peer_routes)
+        own_addresses = (config.addr, parse_address(config.url.removeprefix("https://")))
         super().__init__(
             "secure-store",
-            [self._row(row) for row in rows],
+            [self._to_nodekit_route(route) for route in all_routes],
             service.metrics,
-            origins=Origins("https", *own),
+            origins=Origins("https", *own_addresses),
             max_body_bytes=config.max_body_bytes,
-            headers=SAFE_HEADERS,
+            headers=SECURITY_HEADERS,
         )
         self._service = service
-        self._rows = {(row.method, row.path): row for row in rows}
+        self._routes = {(route.method, route.path): route for route in all_routes}
 
-    def _row(self, route: Route) -> table.Route:
+    def _to_nodekit_route(self, route: Route) -> routes.Route:
 
-        def answer(call: Request) -> Coroutine[Any, Any, None] | None:
-            return self._begin(route, call)
+        def handle(request: Request) -> Coroutine[Any, Any, None] | None:
+            return self._handle(route, request)
 
         async def stream(request: web.BaseRequest) -> web.StreamResponse:
             return await self._stream(cast("Stream", route.handler), request)
 
-        handler: Any = stream if route.streams else answer
-        return table.Route(
+        handler: Any = stream if route.streams else handle
+        return routes.Route(
             route.method, route.path, handler, route.summary, None, streams=route.streams
         )
 
-    def _let_in(self, route: Route, asked: Asked) -> None:
+    def _admit(self, route: Route, context: RequestContext) -> None:
         """Check the audit log and the token, or raise a 503, 400, 401 or 429."""
         if not route.is_probe and self._service.audit.unavailable_reason() is not None:
-            raise access.no_audit()
+            raise access.audit_unavailable()
         if not route.is_public:
-            access.identify(asked)
+            access.authenticate(context)
 
     # The fast path, for ordinary requests
 
-    def _begin(self, route: Route, call: Request) -> Coroutine[Any, Any, None] | None:
+    def _handle(self, route: Route, request: Request) -> Coroutine[Any, Any, None] | None:
         """Respond immediately if possible. Otherwise return a coroutine that responds."""
-        began_ns = time.perf_counter_ns()
-        asked = Asked(
+        started_ns = time.perf_counter_ns()
+        context = RequestContext(
             self._service,
             route.action,
-            call.target,
-            call.headers,
-            call.remote,
-            call.request_id,
+            request.target,
+            request.headers,
+            request.remote,
+            request.request_id,
             route.dialect,
         )
-        asked.names, asked.body = call.path_params, call.body
-        found: Answer | ApiError | Awaitable[Answer]
+        context.path_params, context.body = request.path_params, request.body
+        result: Response | ApiError | Awaitable[Response]
         try:
-            self._let_in(route, asked)
-            if asked.principal.uses_left >= 0:
-                found = _limited(route, asked)
+            self._admit(route, context)
+            if context.principal.uses_left >= 0:
+                result = _handle_limited_token(route, context)
             else:
-                found = cast("Handler", route.handler)(asked)
+                result = cast("Handler", route.handler)(context)
         except Exception as e:  # noqa: BLE001 - every exception becomes a response
-            found = self._refusal(asked, e)
-        if not isinstance(found, Answer | ApiError):
-            return self._later(route, call, asked, found, began_ns)
+            result = self._to_api_error(context, e)
+        if not isinstance(result, Response | ApiError):
+            return self._finish_async(route, request, context, result, started_ns)
         durable = None
         if not route.is_probe:
-            durable = access.note(asked, found.status, is_write=route.is_write)
+            durable = access.audit_request(context, result.status, is_write=route.is_write)
         if durable is not None:
-            return self._tell(call, asked, found, durable, began_ns)
-        self._send(call, asked, found, began_ns)
+            return self._send_after_audit(request, context, result, durable, started_ns)
+        self._send(request, context, result, started_ns)
         return None
 
-    async def _later(
-        self, route: Route, call: Request, asked: Asked, answer: Awaitable[Answer], began_ns: int
+    async def _finish_async(
+        self,
+        route: Route,
+        request: Request,
+        context: RequestContext,
+        pending: Awaitable[Response],
+        started_ns: int,
     ) -> None:
-        found: Answer | ApiError
+        result: Response | ApiError
         try:
-            found = await answer
+            result = await pending
         except asyncio.CancelledError:
             # The client has disconnected. A write that it started continues.
-            access.note_hang_up(asked)
+            access.audit_disconnect(context)
             raise
         except Exception as e:  # noqa: BLE001 - every exception becomes a response
-            found = self._refusal(asked, e)
-        durable = access.note(asked, found.status, is_write=route.is_write)
-        await self._tell(call, asked, found, durable, began_ns)
+            result = self._to_api_error(context, e)
+        durable = access.audit_request(context, result.status, is_write=route.is_write)
+        await self._send_after_audit(request, context, result, durable, started_ns)
 
-    async def _tell(
+    async def _send_after_audit(
         self,
-        call: Request,
-        asked: Asked,
-        found: Answer | ApiError,
+        request: Request,
+        context: RequestContext,
+        result: Response | ApiError,
         durable: asyncio.Future[None] | None,
-        began_ns: int,
+        started_ns: int,
     ) -> None:
         """Send the response once the audit entry is durable."""
         if durable is not None:
             try:
-                await access.until_durable(asked, durable, found.status)
+                await access.wait_for_audit(context, durable, result.status)
             except ApiError as e:
-                found = e
-        self._send(call, asked, found, began_ns)
+                result = e
+        self._send(request, context, result, started_ns)
 
-    def _send(self, call: Request, asked: Asked, found: Answer | ApiError, began_ns: int) -> None:
-        if isinstance(found, ApiError) and asked.dialect is not None:
-            found = asked.dialect.refusal(asked, found)
-        if isinstance(found, Answer):
-            call.respond(found.body, found.status, found.headers, found.content_type)
+    def _send(
+        self,
+        request: Request,
+        context: RequestContext,
+        result: Response | ApiError,
+        started_ns: int,
+    ) -> None:
+        if isinstance(result, ApiError) and context.dialect is not None:
+            result = context.dialect.format_error(context, result)
+        if isinstance(result, Response):
+            request.respond(result.body, result.status, result.headers, result.content_type)
         else:
-            call.reject(found)
-        self._service.metrics.request_ms.observe((time.perf_counter_ns() - began_ns) / 1e6)
+            request.reject(result)
+        self._service.metrics.request_ms.observe((time.perf_counter_ns() - started_ns) / 1e6)
 
-    def _refusal(self, asked: Asked, e: Exception) -> ApiError:
+    def _to_api_error(self, context: RequestContext, e: Exception) -> ApiError:
         """Convert a handler's exception. An unexpected one is logged and becomes a 500."""
-        error = api_error(e, self._service)
+        error = to_api_error(e, self._service)
         if error is None:
-            what = f"{asked.action} (request {asked.request_id})"
-            log.error("unexpected error in %s", what, exc_info=e)
+            description = f"{context.action} (request {context.request_id})"
+            log.error("unexpected error in %s", description, exc_info=e)
             error = internal_error()
         return error
 
@@ -169,8 +182,8 @@ class SecureApi(Api):
         a handler, and streams that fail to start, get their audit entry here.
         """
         request_id = clean_request_id(request.headers.get("X-Request-Id"))
-        route = self._find(request)
-        asked = request[ASKED] = Asked(
+        route = self._find_route(request)
+        context = request[CONTEXT_KEY] = RequestContext(
             self._service,
             route.action,
             request.raw_path,
@@ -182,61 +195,63 @@ class SecureApi(Api):
         try:
             try:
                 access.check_one_token(request.headers.getall("Authorization", []))
-                self._let_in(route, asked)
+                self._admit(route, context)
             except ApiError as e:
-                response: web.StreamResponse = self._refused(request, asked, e)
+                response: web.StreamResponse = self._error_response(request, context, e)
             else:
                 response = await super().handle_aiohttp_request(request)
         except (asyncio.CancelledError, ConnectionError):
-            if table.BUFFERED_REQUEST not in request:
-                access.note_hang_up(asked)
+            if routes.BUFFERED_REQUEST not in request:
+                access.audit_disconnect(context)
             raise
         if route.dialect is not None and not response.prepared:
             response.force_close()  # The next request may use LIST, which aiohttp cannot parse.
-        if table.BUFFERED_REQUEST in request or asked.is_noted or route.is_probe:
+        if routes.BUFFERED_REQUEST in request or context.is_audited or route.is_probe:
             return response
-        asked.request_id = response.headers["X-Request-Id"]
-        durable = access.note(asked, response.status)
+        context.request_id = response.headers["X-Request-Id"]
+        durable = access.audit_request(context, response.status)
         if durable is not None:
             try:
-                await access.until_durable(asked, durable, response.status)
+                await access.wait_for_audit(context, durable, response.status)
             except ApiError as e:
-                return self._refused(request, asked, e)
+                return self._error_response(request, context, e)
         return response
 
-    def _find(self, request: web.BaseRequest) -> Route:
+    def _find_route(self, request: web.BaseRequest) -> Route:
         try:
-            found, _ = self.route_table.find(request.method, request.raw_path.partition("?")[0])
+            result, _ = self.route_table.find(request.method, request.raw_path.partition("?")[0])
         except ApiError:
-            return _NOWHERE
-        return self._rows[found.method, found.path]
+            return _UNKNOWN_ROUTE
+        return self._routes[result.method, result.path]
 
-    def _refused(self, request: web.BaseRequest, asked: Asked, e: ApiError) -> web.StreamResponse:
+    def _error_response(
+        self, request: web.BaseRequest, context: RequestContext, e: ApiError
+    ) -> web.StreamResponse:
         self.counters.requests += 1
         self.counters.errors += 1
-        return self.add_common_headers(self.format_error(request, e), asked.request_id)
+        return self.add_common_headers(self.format_error(request, e), context.request_id)
 
     def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
         """Format an error, in the style of the route's compatibility dialect if it has one."""
-        asked = request[ASKED]
-        if asked.dialect is None:
+        context = request[CONTEXT_KEY]
+        if context.dialect is None:
             return super().format_error(request, error)
-        found = asked.dialect.refusal(asked, error)
-        return for_aiohttp(found.body, found.status, found.headers, found.content_type)
+        result = context.dialect.format_error(context, error)
+        return make_response(result.body, result.status, result.headers, result.content_type)
 
     async def _stream(self, handler: Stream, request: web.BaseRequest) -> web.StreamResponse:
-        asked = request[ASKED]
-        asked.request_id = request[table.REQUEST_ID]
+        context = request[CONTEXT_KEY]
+        context.request_id = request[routes.REQUEST_ID]
         try:
-            if asked.principal.uses_left >= 0:
-                await access.spend(asked)
-            return await handler(asked, request)
+            if context.principal.uses_left >= 0:
+                await access.consume_token_use(context)
+            return await handler(context, request)
         except Exception as e:  # noqa: BLE001 - known errors are mapped, others re-raised
-            raise api_error(e, self._service) or e from None
+            raise to_api_error(e, self._service) or e from None
 
 
-async def _limited(route: Route, asked: Asked) -> Answer:
+async def _handle_limited_token(route: Route, context: RequestContext) -> Response:
     """Consume one use of the token, then run the handler."""
-    await access.spend(asked)
-    found = cast("Handler", route.handler)(asked)
-    return found if isinstance(found, Answer) else await found
+    await access.consume_token_use(context)
+    result = cast("Handler", route.handler)(context)
+    return result if isinstance(result, Response) else await result

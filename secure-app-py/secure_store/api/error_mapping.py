@@ -10,10 +10,10 @@ from secure_store.core import kv, plan
 from secure_store.core.policy import PolicyError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-RETRY = {"Retry-After": "1"}
+RETRY_HEADERS = {"Retry-After": "1"}
 
 
-def api_error(error: Exception, service: Service) -> ApiError | None:
+def to_api_error(error: Exception, service: Service) -> ApiError | None:
     """Return the HTTP error for an exception, or None if the exception is unexpected."""
     match error:
         case ApiError():
@@ -21,15 +21,15 @@ def api_error(error: Exception, service: Service) -> ApiError | None:
                 error.details.setdefault("definite", True)
             return error
         case plan.OperationFailedError():
-            return _op_failed(error)
+            return _operation_error(error)
         case plan.PreconditionFailedError():
             return ApiError(412, "Precondition failed", current_version=error.current)
         case plan.WriteRejectedError() if error.not_primary:
             return not_primary(service)
         case plan.WriteRejectedError():
-            return ApiError(503, error.reason, headers=RETRY, definite=True)
+            return ApiError(503, error.reason, headers=RETRY_HEADERS, definite=True)
         case plan.OutcomeUnknownError():
-            return ApiError(503, str(error), headers=RETRY, definite=False)
+            return ApiError(503, str(error), headers=RETRY_HEADERS, definite=False)
         case plan.IdempotencyKeyReusedError():
             return ApiError(422, "Idempotency-Key was used for another request")
         case plan.LimitExceededError():
@@ -40,19 +40,19 @@ def api_error(error: Exception, service: Service) -> ApiError | None:
             service.metrics.damaged_reads += 1
             return ApiError(500, "Stored data is damaged")
         case PromotionRejectedError():
-            p = error.promotion
+            promotion = error.promotion
             return ApiError(
                 409,
-                p.reason,
-                epoch=p.epoch,
-                seq=p.last_seq,
-                last_contact_ms_ago=p.last_contact_ms,
+                promotion.reason,
+                epoch=promotion.epoch,
+                seq=promotion.last_seq,
+                last_contact_ms_ago=promotion.last_contact_ms,
             )
         case _:
             return None
 
 
-def _op_failed(error: plan.OperationFailedError) -> ApiError:
+def _operation_error(error: plan.OperationFailedError) -> ApiError:
     index: dict[str, Any] = {"index": error.index} if error.report_index else {}
     if isinstance(error.cause, kv.VersionConflictError):
         return ApiError(409, "Version mismatch", current_version=error.cause.current, **index)

@@ -64,6 +64,6 @@ class EventHub(events.Streams[Subscriber]):
             if subscriber.wants(kind):
                 subscriber.send_event(kind, fields)
 
-    def naming(self, kind: str) -> list[Subscriber]:
+    def subscribers_of(self, kind: str) -> list[Subscriber]:
         """Return the subscribers that explicitly requested this kind."""
         return [subscriber for subscriber in self.subscribers if subscriber.has_requested(kind)]

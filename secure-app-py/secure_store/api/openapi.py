@@ -11,11 +11,11 @@ import msgspec
 from secure_store import __version__
 from secure_store.api.request import Dialect, Handler, Stream
 from secure_store.api.responses import Problem, Refusal
-from secure_store.vendor.nodekit.http import routes as table
+from secure_store.vendor.nodekit.http import routes as nodekit_routes
 
 # See policy.check_role_name.
 ROLE_SCHEMA = {"type": "string", "pattern": "^[a-z][a-z0-9._-]{0,63}$"}
-_SENTENCES = {
+_STATUS_DESCRIPTIONS = {
     200: "OK",
     304: "The client already has this version (If-None-Match)",
     400: "Invalid JSON, field or query parameter, or a token in the URL",
@@ -40,7 +40,7 @@ _HEADERS = {
     429: {"Retry-After": True},
     503: {"Retry-After": False},
 }
-_EVERY = (400, 401, 403, 421, 429, 503)  # A replica sends 421 to tokens with a use limit.
+_COMMON_STATUSES = (400, 401, 403, 421, 429, 503)  # A replica sends 421 to tokens with a use limit.
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +53,8 @@ class Route:
     summary: str
     body: type[msgspec.Struct] | None = None
     query: type[msgspec.Struct] | None = None
-    answer: type[msgspec.Struct] | None = None  # The JSON body of a 200.
-    refusals: tuple[int, ...] = ()  # In addition to the statuses common to all routes.
+    response: type[msgspec.Struct] | None = None  # The JSON body of a 200.
+    error_statuses: tuple[int, ...] = ()  # In addition to the statuses common to all routes.
     media_types: tuple[str, ...] = ("application/json",)
     headers: tuple[str, ...] = ()  # Headers that a 200 may have.
     is_public: bool = False  # No token is required.
@@ -68,35 +68,35 @@ class Route:
         object.__setattr__(self, "action", self.action or self.handler.__name__)
 
 
-def document(routes: Sequence[Route], title: str) -> bytes:
+def build_document(routes: Sequence[Route], title: str) -> bytes:
     """Return the OpenAPI 3.1 document as JSON."""
-    made = table.openapi_document(
-        [_described(route) for route in routes], title, __version__, Refusal, Problem
+    spec = nodekit_routes.openapi_document(
+        [_to_nodekit_route(route) for route in routes], title, __version__, Refusal, Problem
     )
-    made["security"] = [{"bearer": []}]
+    spec["security"] = [{"bearer": []}]
     for route in routes:
-        operation = made["paths"][route.path][route.method.lower()]
+        operation = spec["paths"][route.path][route.method.lower()]
         if route.is_public:
             operation["security"] = []
         if route.body is not None:  # A missing body counts as `{}`.
             fields = msgspec.structs.fields(route.body)
             operation["requestBody"]["required"] = any(field.required for field in fields)
-    return msgspec.json.encode(made)
+    return msgspec.json.encode(spec)
 
 
-def _described(route: Route) -> table.Route:
-    answers = {status: _SENTENCES[status] for status in statuses(route)}
+def _to_nodekit_route(route: Route) -> nodekit_routes.Route:
+    responses = {status: _STATUS_DESCRIPTIONS[status] for status in statuses(route)}
     headers = {**_HEADERS, 200: dict.fromkeys(route.headers, False)}
-    return table.Route(
+    return nodekit_routes.Route(
         route.method,
         route.path,
         cast("Any", route.handler),
         route.summary,
         body=route.body,
         query=route.query,
-        response_types=(route.answer,) if route.answer else (),
-        responses=answers,
-        response_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in answers},
+        response_types=(route.response,) if route.response else (),
+        responses=responses,
+        response_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in responses},
         media_type=route.media_types[0],
         other_media_types=route.media_types[1:],
         path_param_schema=ROLE_SCHEMA,
@@ -105,6 +105,6 @@ def _described(route: Route) -> table.Route:
 
 def statuses(route: Route) -> list[int]:
     """Return every status that the route may respond with, except 500."""
-    common = (400,) if route.is_public else _EVERY
+    common = (400,) if route.is_public else _COMMON_STATUSES
     with_body = (413,) if route.body is not None else ()
-    return sorted({200, *common, *with_body, *route.refusals})
+    return sorted({200, *common, *with_body, *route.error_statuses})

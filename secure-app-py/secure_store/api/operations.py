@@ -11,8 +11,8 @@ import msgspec
 from aiohttp import web
 
 from secure_store.api import access
-from secure_store.api.conditions import IF_MATCH, IF_NONE_MATCH, conditions
-from secure_store.api.request import DEGRADED, Answer, Asked, as_json
+from secure_store.api.conditions import IF_MATCH, IF_NONE_MATCH, parse_conditions
+from secure_store.api.request import DEGRADED, RequestContext, Response, json_response
 from secure_store.api.schemas import (
     DeleteBody,
     GetQuery,
@@ -23,16 +23,16 @@ from secure_store.api.schemas import (
     TxnOp,
     VersionBody,
     WatchQuery,
-    check_ops,
-    checked_key,
-    checked_prefix,
     compact,
     read_json,
+    read_large_json,
     read_query,
-    read_values,
+    reject_duplicate_op_keys,
+    validate_key,
+    validate_prefix,
 )
 from secure_store.api.service import Service
-from secure_store.api.watch import LOST, Watcher
+from secure_store.api.watch import LOST_EVENT, Watcher
 from secure_store.core.plan import (
     CheckOp,
     DeleteOp,
@@ -51,15 +51,15 @@ from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.http.request import unquote_utf8
 from secure_store.vendor.nodekit.system.offload import run_offloaded
 
-IDEMPOTENCY_MS = 24 * 3_600_000
-_delete = msgspec.json.Decoder(DeleteBody)
-_version = msgspec.json.Decoder(VersionBody)
+IDEMPOTENCY_TTL_MS = 24 * 3_600_000
+_delete_decoder = msgspec.json.Decoder(DeleteBody)
+_version_decoder = msgspec.json.Decoder(VersionBody)
 _encode = msgspec.json.Encoder().encode
 
 _VERBS: dict[str, Verb] = {"set": "write", "delete": "delete", "check": "read"}
 
 # Matches the common read, which needs no percent-decoding or further validation.
-_PLAIN_GET = re.compile(r"/get\?key=([A-Za-z0-9/._~:@-]{1,256})")
+_SIMPLE_GET = re.compile(r"/get\?key=([A-Za-z0-9/._~:@-]{1,256})")
 
 
 def not_found() -> ApiError:
@@ -67,105 +67,105 @@ def not_found() -> ApiError:
     return ApiError(404, "Key not found")
 
 
-def get(asked: Asked) -> Answer | Awaitable[Answer]:
+def get(context: RequestContext) -> Response | Awaitable[Response]:
     """Read a value. This is a plain function so that the common case needs no coroutine."""
-    plain = _PLAIN_GET.fullmatch(asked.target)
-    if plain is not None and ".." not in plain[1]:
-        key, version = plain[1], None
+    match = _SIMPLE_GET.fullmatch(context.target)
+    if match is not None and ".." not in match[1]:
+        key, version = match[1], None
     else:
-        query = read_query(asked, GetQuery)
-        key, version = checked_key(query.key), query.version
-    asked.key = key
-    service = asked.service
-    if not service.allows(asked.principal, "read", key):
-        access.require(asked, "read", key)
-    access.check_read_from(asked)
+        query = read_query(context, GetQuery)
+        key, version = validate_key(query.key), query.version
+    context.key = key
+    service = context.service
+    if not service.allows(context.principal, "read", key):
+        access.require(context, "read", key)
+    access.check_read_from(context)
     if service.has_unconfirmed_writes():
-        return _get_settled(asked, key, version)
-    return _found(asked, key, version)
+        return _get_when_decided(context, key, version)
+    return _read_value(context, key, version)
 
 
-async def _get_settled(asked: Asked, key: str, version: int | None) -> Answer:
-    await asked.service.wait_until_decided(key)
-    return _found(asked, key, version)
+async def _get_when_decided(context: RequestContext, key: str, version: int | None) -> Response:
+    await context.service.wait_until_decided(key)
+    return _read_value(context, key, version)
 
 
-def _found(asked: Asked, key: str, wanted: int | None) -> Answer:
-    asked.service.metrics.gets += 1
-    found = asked.service.read(key, wanted)
-    if found is None:
+def _read_value(context: RequestContext, key: str, requested_version: int | None) -> Response:
+    context.service.metrics.gets += 1
+    current = context.service.read(key, requested_version)
+    if current is None:
         raise not_found()
-    version, text = found
-    headers = (("ETag", f'"{version}"'), *asked.reading())
-    for condition in conditions(asked, key):
+    version, text = current
+    headers = (("ETag", f'"{version}"'), *context.read_headers())
+    for condition in parse_conditions(context, key):
         if condition.holds(version):
             continue
         if condition.negated:
-            return Answer(b"", 304, headers)
+            return Response(b"", 304, headers)
         raise PreconditionFailedError(version)
-    return Answer(b'{"key":%s,"value":%s}' % (_encode(key), text), 200, headers)
+    return Response(b'{"key":%s,"value":%s}' % (_encode(key), text), 200, headers)
 
 
-async def set_value(asked: Asked) -> Answer:
+async def set_value(context: RequestContext) -> Response:
     """Store a new version of a key."""
-    body = await read_values(asked, SetBody)
-    key = asked.key = checked_key(body.key)
+    body = await read_large_json(context, SetBody)
+    key = context.key = validate_key(body.key)
     text = await run_offloaded(compact, bytes(body.value))
-    access.require(asked, "write", key)
-    answer = b'{"status":"ok","key":%s,"value":%s}' % (_encode(key), text)
+    access.require(context, "write", key)
+    response_body = b'{"status":"ok","key":%s,"value":%s}' % (_encode(key), text)
     op = SetOp(key, text, body.expected_version, body.ttl_ms)
-    return await write(asked, (op,), lambda _: answer, key=key)
+    return await write(context, (op,), lambda _: response_body, key=key)
 
 
-async def delete(asked: Asked) -> Answer:
+async def delete(context: RequestContext) -> Response:
     """Soft-delete the current version of a key."""
-    body = read_json(asked, _delete)
-    key = asked.key = checked_key(body.key)
-    access.require(asked, "delete", key)
+    body = read_json(context, _delete_decoder)
+    key = context.key = validate_key(body.key)
+    access.require(context, "delete", key)
     op = DeleteOp(key, body.expected_version)
-    return await write(asked, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
+    return await write(context, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
 
 
-async def undelete(asked: Asked) -> Answer:
+async def undelete(context: RequestContext) -> Response:
     """Restore a soft-deleted version."""
-    body = read_json(asked, _version)
-    key = asked.key = checked_key(body.key)
-    access.require(asked, "delete", key)
+    body = read_json(context, _version_decoder)
+    key = context.key = validate_key(body.key)
+    access.require(context, "delete", key)
     op = UndeleteOp(key, body.version)
-    return await write(asked, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
+    return await write(context, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
 
 
-async def destroy(asked: Asked) -> Answer:
+async def destroy(context: RequestContext) -> Response:
     """Permanently remove a version or a whole key."""
-    body = read_json(asked, _version)
-    key = asked.key = checked_key(body.key)
-    access.require(asked, "delete", key)
+    body = read_json(context, _version_decoder)
+    key = context.key = validate_key(body.key)
+    access.require(context, "delete", key)
     op = DestroyOp(key, body.version)
-    return await write(asked, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
+    return await write(context, (op,), lambda _: _encode({"status": "ok", "key": key}), key=key)
 
 
-async def txn(asked: Asked) -> Answer:
+async def txn(context: RequestContext) -> Response:
     """Perform several operations atomically."""
-    body = await read_values(asked, TxnBody)
-    ops = await run_offloaded(_txn_ops, asked.body, body)
-    asked.key = " ".join(dict.fromkeys(op.key for op in body.ops))
+    body = await read_large_json(context, TxnBody)
+    ops = await run_offloaded(_parse_txn_ops, context.body, body)
+    context.key = " ".join(dict.fromkeys(op.key for op in body.ops))
     for op in body.ops:
-        access.require(asked, _VERBS[op.op], op.key)
+        access.require(context, _VERBS[op.op], op.key)
 
     def render(versions: list[int]) -> bytes:
         return _encode({"status": "ok", "versions": versions})
 
-    return await write(asked, ops, render, numbered=True)
+    return await write(context, ops, render, report_index=True)
 
 
-def _txn_ops(text: bytes, body: TxnBody) -> tuple[Op, ...]:
-    check_ops(text)
-    return tuple(_txn_op(op, i) for i, op in enumerate(body.ops))
+def _parse_txn_ops(text: bytes, body: TxnBody) -> tuple[Op, ...]:
+    reject_duplicate_op_keys(text)
+    return tuple(_parse_txn_op(op, i) for i, op in enumerate(body.ops))
 
 
-def _txn_op(op: TxnOp, index: int) -> Op:
+def _parse_txn_op(op: TxnOp, index: int) -> Op:
     field = f"ops[{index}]"
-    key = checked_key(op.key, f"{field}.key")
+    key = validate_key(op.key, f"{field}.key")
     if op.op == "set":
         if op.value is msgspec.UNSET:
             raise ApiError(400, "Missing field", field=f"{field}.value")
@@ -182,29 +182,29 @@ def _txn_op(op: TxnOp, index: int) -> Op:
 
 
 async def write(
-    asked: Asked,
+    context: RequestContext,
     ops: tuple[Op, ...],
     render: Callable[[list[int]], bytes],
     *,
-    remember: bool = True,
-    numbered: bool = False,
+    cache_response: bool = True,
+    report_index: bool = False,
     key: str | None = None,
-) -> Answer:
+) -> Response:
     """Call `submit_write`, and respond with the body that `render` returns."""
-    written, headers = await decide(
-        asked, ops, render, remember=remember, numbered=numbered, key=key
+    result, headers = await submit_write(
+        context, ops, render, cache_response=cache_response, report_index=report_index, key=key
     )
-    return Answer(written.body, 200, headers)
+    return Response(result.body, 200, headers)
 
 
-async def decide(
-    asked: Asked,
+async def submit_write(
+    context: RequestContext,
     ops: tuple[Op, ...],
     render: Callable[[list[int]], bytes] = lambda _: b"",
     *,
-    remember: bool = True,
-    numbered: bool = False,
-    is_lenient: bool = False,
+    cache_response: bool = True,
+    report_index: bool = False,
+    ignore_missing: bool = False,
     key: str | None = None,
 ) -> tuple[WriteResult, Headers]:
     """Perform an authorized write, and return its result and response headers.
@@ -218,73 +218,80 @@ async def decide(
         ignore_missing: Whether to skip operations on missing keys or versions.
         key: The key that `If-Match` and `If-None-Match` refer to.
     """
-    service = asked.service
-    wanted = conditions(asked, key)
+    service = context.service
+    conditions = parse_conditions(context, key)
     access.require_primary(service)
-    again = await _idempotency(asked) if remember else None
+    idempotency = await _parse_idempotency(context) if cache_response else None
     try:
-        written = await service.write(
-            Write(ops, render, again, access.audited(asked), wanted, is_lenient)
+        result = await service.write(
+            Write(
+                ops,
+                render,
+                idempotency,
+                access.build_audit_info(context),
+                conditions,
+                ignore_missing,
+            )
         )
     except OperationFailedError as e:
-        e.report_index = numbered
+        e.report_index = report_index
         raise
-    if written.audit_seq:
-        asked.is_noted = True
-    headers = DEGRADED if written.degraded else ()
-    if written.replayed:
+    if result.audit_seq:
+        context.is_audited = True
+    headers = DEGRADED if result.degraded else ()
+    if result.replayed:
         headers += (("Idempotent-Replay", "true"),)
-    if written.version:
-        headers += (("ETag", f'"{written.version}"'),)
-    return written, headers
+    if result.version:
+        headers += (("ETag", f'"{result.version}"'),)
+    return result, headers
 
 
-async def _idempotency(asked: Asked) -> Idempotency | None:
-    key = asked.headers.get("Idempotency-Key")
+async def _parse_idempotency(context: RequestContext) -> Idempotency | None:
+    key = context.headers.get("Idempotency-Key")
     if key is None:
         return None
     if not (0 < len(key) <= 128 and key.isascii() and key.isprintable()):
         raise ApiError(400, "Invalid field", field="Idempotency-Key", detail="1 to 128 characters")
-    named = [asked.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH)]
-    only_if = "\0".join(named).encode() if any(named) else b""
-    path = unquote_utf8(asked.target.partition("?")[0])
-    what = hashlib.sha256(path.encode() + b"\0" + asked.body + only_if).digest()
-    await asked.service.ensure_bootstrapped()  # The scope hash needs the cluster's token key.
-    scope = asked.service.scope_hash(asked.principal, key)
-    return Idempotency(scope, what, time.time_ns() // 1_000_000 + IDEMPOTENCY_MS)
+    condition_headers = [context.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH)]
+    condition_bytes = "\0".join(condition_headers).encode() if any(condition_headers) else b""
+    path = unquote_utf8(context.target.partition("?")[0])
+    request_hash = hashlib.sha256(path.encode() + b"\0" + context.body + condition_bytes).digest()
+    await context.service.ensure_bootstrapped()  # The scope hash needs the cluster's token key.
+    scope = context.service.scope_hash(context.principal, key)
+    return Idempotency(scope, request_hash, time.time_ns() // 1_000_000 + IDEMPOTENCY_TTL_MS)
 
 
-async def list_keys(asked: Asked) -> Answer:
+async def list_keys(context: RequestContext) -> Response:
     """List the keys under a prefix that the caller may see."""
-    query = read_query(asked, ListQuery)
-    prefix = asked.key = checked_prefix(query.prefix, "prefix")
-    after = asked.service.cursor_key(query.after)
+    query = read_query(context, ListQuery)
+    prefix = context.key = validate_prefix(query.prefix, "prefix")
+    after = context.service.cursor_key(query.after)
     if after is None:
-        after = checked_prefix(query.after, "after")
-    access.check_read_from(asked)
-    await asked.service.wait_until_decided(prefix, prefix=True)
-    listing = asked.service.list_keys(asked.principal, prefix, after, query.limit)
-    return as_json(listing, asked.reading())
+        after = validate_prefix(query.after, "after")
+    access.check_read_from(context)
+    await context.service.wait_until_decided(prefix, prefix=True)
+    listing = context.service.list_keys(context.principal, prefix, after, query.limit)
+    return json_response(listing, context.read_headers())
 
 
-async def history(asked: Asked) -> Answer:
+async def history(context: RequestContext) -> Response:
     """Return the retained versions of a key."""
-    query = read_query(asked, KeyQuery)
-    key = asked.key = checked_key(query.key)
-    access.require(asked, "read", key)
-    access.check_read_from(asked)
-    await asked.service.wait_until_decided(key)
-    versions = asked.service.history(key)
+    query = read_query(context, KeyQuery)
+    key = context.key = validate_key(query.key)
+    access.require(context, "read", key)
+    access.check_read_from(context)
+    await context.service.wait_until_decided(key)
+    versions = context.service.history(key)
     if versions is None:
         raise not_found()
-    return as_json({"key": key, "versions": versions}, asked.reading())
+    return json_response({"key": key, "versions": versions}, context.read_headers())
 
 
-async def watch(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
+async def watch(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:
     """Stream changes to the keys under a prefix."""
-    query = read_query(asked, WatchQuery)
-    prefix = asked.key = checked_prefix(query.prefix, "prefix")
-    service, principal = asked.service, asked.principal
+    query = read_query(context, WatchQuery)
+    prefix = context.key = validate_prefix(query.prefix, "prefix")
+    service, principal = context.service, context.principal
     service.watches.check_capacity()
     watcher = Watcher(
         prefix,
@@ -292,16 +299,20 @@ async def watch(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
         lambda: service.is_still_valid(principal),
         principal,
     )
-    access.note(asked, 200)
-    last_id = asked.headers.get("Last-Event-ID", "")
+    access.audit_request(context, 200)
+    last_id = context.headers.get("Last-Event-ID", "")
     return await service.watches.serve(
-        request, watcher, lambda _: _missed(service, watcher, last_id)
+        request, watcher, lambda _: _initial_events(service, watcher, last_id)
     )
 
 
-def _missed(service: Service, watcher: Watcher, last_id: str) -> bytes:
+def _initial_events(service: Service, watcher: Watcher, last_id: str) -> bytes:
     """Return the events that a resuming watcher missed, or the position for a new one."""
     if not last_id:
         return service.watch_position()
-    found = service.changes_after(last_id)
-    return LOST if found is None else b"".join(watcher.visible(*record) for record in found)
+    records = service.changes_after(last_id)
+    return (
+        LOST_EVENT
+        if records is None
+        else b"".join(watcher.format_events(*record) for record in records)
+    )

@@ -13,12 +13,12 @@ from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.errors import JSON, ApiError, Headers
 from secure_store.vendor.nodekit.http.request import parse_query
 
-NOBODY = Principal("", ())
+ANONYMOUS = Principal("", ())
 DEGRADED: Headers = (("X-Replication", "degraded"),)
 _encode = msgspec.json.Encoder().encode
 
 
-class Answer(msgspec.Struct, gc=False):
+class Response(msgspec.Struct, gc=False):
     """A handler's response. Errors are raised as `ApiError` instead."""
 
     body: bytes
@@ -27,12 +27,12 @@ class Answer(msgspec.Struct, gc=False):
     content_type: str = JSON
 
 
-def as_json(value: object, headers: Headers = ()) -> Answer:
+def json_response(value: object, headers: Headers = ()) -> Response:
     """Build a 200 response with `value` encoded as compact JSON."""
-    return Answer(_encode(value), 200, headers)
+    return Response(_encode(value), 200, headers)
 
 
-class Asked:
+class RequestContext:
     """A request, its principal and the data for its audit entry."""
 
     __slots__ = (
@@ -40,9 +40,9 @@ class Asked:
         "body",
         "dialect",
         "headers",
-        "is_noted",
+        "is_audited",
         "key",
-        "names",
+        "path_params",
         "principal",
         "remote",
         "request_id",
@@ -67,17 +67,17 @@ class Asked:
         self.remote = remote
         self.request_id = request_id
         self.dialect = dialect
-        self.names: Mapping[str, str] = {}
+        self.path_params: Mapping[str, str] = {}
         self.body = b""
-        self.principal = NOBODY
+        self.principal = ANONYMOUS
         self.key = ""  # The subject of the request, for the audit log.
-        self.is_noted = False  # The audit entry exists, or is part of the write's record.
+        self.is_audited = False  # The audit entry exists, or is part of the write's record.
 
     def query(self) -> dict[str, str]:
         """Return the query parameters, or raise a 400."""
         return parse_query(self.target)
 
-    def reading(self) -> Headers:
+    def read_headers(self) -> Headers:
         """Return the headers for a read response, which indicate degraded replication."""
         return DEGRADED if self.service.is_degraded() else ()
 
@@ -87,9 +87,9 @@ class Dialect:
     """The authentication and error conventions of another product's API."""
 
     token: Callable[[Mapping[str, str]], str]  # Extracts the token, or returns "".
-    refusal: Callable[[Asked, ApiError], Answer]
+    format_error: Callable[[RequestContext, ApiError], Response]
 
 
 # A handler returns a response directly or is a coroutine function.
-Handler = Callable[[Asked], Answer | Awaitable[Answer]]
-Stream = Callable[[Asked, web.BaseRequest], Awaitable[web.StreamResponse]]
+Handler = Callable[[RequestContext], Response | Awaitable[Response]]
+Stream = Callable[[RequestContext, web.BaseRequest], Awaitable[web.StreamResponse]]

@@ -8,8 +8,8 @@ from aiohttp import web
 
 from secure_store.api import access, administration, operations, responses
 from secure_store.api.events import Subscriber
-from secure_store.api.openapi import Route, document
-from secure_store.api.request import Answer, Asked, as_json
+from secure_store.api.openapi import Route, build_document
+from secure_store.api.request import RequestContext, Response, json_response
 from secure_store.api.schemas import (
     AuditQuery,
     CheckQuery,
@@ -33,80 +33,80 @@ from secure_store.api.schemas import (
 from secure_store.vendor.nodekit.http import health
 from secure_store.vendor.nodekit.http.static import DASHBOARD_HEADERS, StaticFiles
 
-_PAGES = StaticFiles("secure_store.dashboard")
+_DASHBOARD_FILES = StaticFiles("secure_store.dashboard")
 
 
-def status(asked: Asked) -> Answer:
+def status(context: RequestContext) -> Response:
     """Return the status of this node."""
-    return as_json(asked.service.status())
+    return json_response(context.service.status())
 
 
-def replication(asked: Asked) -> Answer:
+def replication(context: RequestContext) -> Response:
     """Return the replication status."""
-    return as_json(asked.service.replication())
+    return json_response(context.service.replication())
 
 
-def healthz(asked: Asked) -> Answer:
+def healthz(context: RequestContext) -> Response:
     """Report that the process is alive."""
-    return as_json({"status": "alive"})
+    return json_response({"status": "alive"})
 
 
-def readyz(asked: Asked) -> Answer:
+def readyz(context: RequestContext) -> Response:
     """Report that the node can serve requests, or raise a 503 with the reason."""
-    reason = asked.service.not_ready_reason()
+    reason = context.service.not_ready_reason()
     if reason is not None:
         raise health.not_ready(reason)
-    return as_json({"status": "ready"}, asked.reading())
+    return json_response({"status": "ready"}, context.read_headers())
 
 
-def metrics(asked: Asked) -> Answer:
+def metrics(context: RequestContext) -> Response:
     """Return the metrics as JSON or in the Prometheus text format."""
-    wanted = asked.query().get("format")
-    if wanted is None and health.prefers_text(asked.headers.get("Accept")):
-        wanted = "prometheus"
-    if wanted == "prometheus":
-        return Answer(asked.service.metrics_prometheus(), content_type=health.PROMETHEUS)
-    return as_json(asked.service.metrics_json())
+    output_format = context.query().get("format")
+    if output_format is None and health.prefers_text(context.headers.get("Accept")):
+        output_format = "prometheus"
+    if output_format == "prometheus":
+        return Response(context.service.metrics_prometheus(), content_type=health.PROMETHEUS)
+    return json_response(context.service.metrics_json())
 
 
-async def events(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
+async def events(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:
     """Stream events. A client that selects kinds also gets the peer's, unless it sets `here`."""
-    service, principal = asked.service, asked.principal
-    query = read_query(asked, EventsQuery)
+    service, principal = context.service, context.principal
+    query = read_query(context, EventsQuery)
     service.events.check_capacity()
-    access.note(asked, 200)
+    access.audit_request(context, 200)
     kinds = frozenset(query.kinds.split(",")) if query.kinds else None
     subscriber = Subscriber(principal, lambda: service.is_still_valid(principal), kinds)
-    is_alone = query.here or kinds is None
-    with nullcontext() if is_alone else service.relay_peer_events(subscriber, asked.headers):
+    is_local_only = query.here or kinds is None
+    with nullcontext() if is_local_only else service.relay_peer_events(subscriber, context.headers):
         return await service.events.serve(request, subscriber, service.on_subscribe)
 
 
-def openapi(asked: Asked) -> Answer:
+def openapi(context: RequestContext) -> Response:
     """Return the OpenAPI document."""
-    return Answer(_DOCUMENT)
+    return Response(_DOCUMENT)
 
 
-def dashboard(asked: Asked) -> Answer:
+def dashboard(context: RequestContext) -> Response:
     """Return the dashboard's HTML page."""
-    return _page_file("index.html")
+    return _static_file("index.html")
 
 
-def page_file(asked: Asked) -> Answer:
+def page_file(context: RequestContext) -> Response:
     """Return one of the dashboard's static files."""
-    return _page_file(asked.names["file"])
+    return _static_file(context.path_params["file"])
 
 
-def _page_file(name: str) -> Answer:
-    body, content_type = _PAGES.find(name)
-    return Answer(body, headers=DASHBOARD_HEADERS, content_type=content_type)
+def _static_file(name: str) -> Response:
+    body, content_type = _DASHBOARD_FILES.find(name)
+    return Response(body, headers=DASHBOARD_HEADERS, content_type=content_type)
 
 
 _SSE = ("text/event-stream",)
-_OF_A_KEY = (404,)
-_WRITE = (409, 422)
-_READING = ("ETag", "X-Replication")
-_WRITING = ("ETag", "X-Replication", "Idempotent-Replay")
+_KEY_ERRORS = (404,)
+_WRITE_ERRORS = (409, 422)
+_READ_HEADERS = ("ETag", "X-Replication")
+_WRITE_HEADERS = ("ETag", "X-Replication", "Idempotent-Replay")
 
 ROUTES = (
     Route(
@@ -115,9 +115,9 @@ ROUTES = (
         operations.get,
         "Read a value",
         query=GetQuery,
-        answer=responses.Value,
-        refusals=(304, 404, 412),
-        headers=_READING,
+        response=responses.Value,
+        error_statuses=(304, 404, 412),
+        headers=_READ_HEADERS,
     ),
     Route(
         "POST",
@@ -125,9 +125,9 @@ ROUTES = (
         operations.set_value,
         "Write a value",
         body=SetBody,
-        answer=responses.Stored,
-        refusals=(412, *_WRITE),
-        headers=_WRITING,
+        response=responses.Stored,
+        error_statuses=(412, *_WRITE_ERRORS),
+        headers=_WRITE_HEADERS,
         is_write=True,
     ),
     Route(
@@ -136,9 +136,9 @@ ROUTES = (
         operations.delete,
         "Soft-delete the current version of a key",
         body=DeleteBody,
-        answer=responses.Changed,
-        refusals=(404, 412, *_WRITE),
-        headers=_WRITING,
+        response=responses.Changed,
+        error_statuses=(404, 412, *_WRITE_ERRORS),
+        headers=_WRITE_HEADERS,
         is_write=True,
     ),
     Route(
@@ -147,9 +147,9 @@ ROUTES = (
         operations.undelete,
         "Restore a soft-deleted version",
         body=VersionBody,
-        answer=responses.Changed,
-        refusals=(404, 412, 422),
-        headers=_WRITING,
+        response=responses.Changed,
+        error_statuses=(404, 412, 422),
+        headers=_WRITE_HEADERS,
         is_write=True,
     ),
     Route(
@@ -158,9 +158,9 @@ ROUTES = (
         operations.destroy,
         "Permanently remove a version or a key",
         body=VersionBody,
-        answer=responses.Changed,
-        refusals=(404, 412, 422),
-        headers=_WRITING,
+        response=responses.Changed,
+        error_statuses=(404, 412, 422),
+        headers=_WRITE_HEADERS,
         is_write=True,
     ),
     Route(
@@ -169,7 +169,7 @@ ROUTES = (
         operations.list_keys,
         "List the keys that the caller may see",
         query=ListQuery,
-        answer=responses.Listing,
+        response=responses.Listing,
         headers=("X-Replication",),
     ),
     Route(
@@ -178,8 +178,8 @@ ROUTES = (
         operations.history,
         "List the versions of a key",
         query=KeyQuery,
-        answer=responses.History,
-        refusals=_OF_A_KEY,
+        response=responses.History,
+        error_statuses=_KEY_ERRORS,
         headers=("X-Replication",),
     ),
     Route(
@@ -188,9 +188,9 @@ ROUTES = (
         operations.txn,
         "Perform several operations atomically",
         body=TxnBody,
-        answer=responses.Transacted,
-        refusals=(404, *_WRITE),
-        headers=_WRITING,
+        response=responses.Transacted,
+        error_statuses=(404, *_WRITE_ERRORS),
+        headers=_WRITE_HEADERS,
         is_write=True,
     ),
     Route(
@@ -208,15 +208,15 @@ ROUTES = (
         administration.read_audit,
         "Read or search the audit log",
         query=AuditQuery,
-        answer=responses.AuditPage,
-        refusals=(404,),
+        response=responses.AuditPage,
+        error_statuses=(404,),
     ),
     Route(
         "GET",
         "/audit/anchors",
         administration.read_anchors,
         "Get the stored checkpoints of the peer's audit log",
-        refusals=(404,),
+        error_statuses=(404,),
         media_types=("application/jsonl",),
     ),
     Route(
@@ -224,7 +224,7 @@ ROUTES = (
         "/whoami",
         administration.whoami,
         "Describe the caller's token",
-        answer=responses.Whoami,
+        response=responses.Whoami,
     ),
     Route(
         "GET",
@@ -232,7 +232,7 @@ ROUTES = (
         administration.list_tokens,
         "List tokens, without their secrets",
         query=TokensQuery,
-        answer=responses.Tokens,
+        response=responses.Tokens,
     ),
     Route(
         "POST",
@@ -240,8 +240,8 @@ ROUTES = (
         administration.create_token,
         "Create a token",
         body=TokenBody,
-        answer=responses.TokenMade,
-        refusals=(507,),
+        response=responses.TokenMade,
+        error_statuses=(507,),
         headers=("X-Replication",),
         is_write=True,
     ),
@@ -251,9 +251,9 @@ ROUTES = (
         administration.revoke_token,
         "Revoke a token and its descendants",
         body=RevokeBody,
-        answer=responses.TokenRevoked,
-        refusals=(404, 422),
-        headers=_WRITING,
+        response=responses.TokenRevoked,
+        error_statuses=(404, 422),
+        headers=_WRITE_HEADERS,
         is_write=True,
     ),
     Route(
@@ -261,7 +261,7 @@ ROUTES = (
         "/policies",
         administration.list_policies,
         "List all roles and their rules",
-        answer=responses.Policies,
+        response=responses.Policies,
     ),
     Route(
         "GET",
@@ -269,16 +269,16 @@ ROUTES = (
         administration.check_policy,
         "Test whether a role allows a verb on a key",
         query=CheckQuery,
-        answer=responses.PolicyVerdict,
-        refusals=(404,),
+        response=responses.PolicyVerdict,
+        error_statuses=(404,),
     ),
     Route(
         "GET",
         "/policies/{role}",
         administration.get_policy,
         "Get a role's rules",
-        answer=responses.Policy,
-        refusals=(404,),
+        response=responses.Policy,
+        error_statuses=(404,),
     ),
     Route(
         "PUT",
@@ -286,9 +286,9 @@ ROUTES = (
         administration.put_policy,
         "Replace a role's rules",
         body=PolicyBody,
-        answer=responses.PolicyPut,
-        refusals=_WRITE,
-        headers=_WRITING,
+        response=responses.PolicyPut,
+        error_statuses=_WRITE_ERRORS,
+        headers=_WRITE_HEADERS,
         is_write=True,
     ),
     Route(
@@ -297,8 +297,8 @@ ROUTES = (
         administration.promote,
         "Make this replica the primary",
         body=PromoteBody,
-        answer=responses.Promoted,
-        refusals=(409,),
+        response=responses.Promoted,
+        error_statuses=(409,),
         is_write=True,
     ),
     Route(
@@ -307,24 +307,24 @@ ROUTES = (
         administration.rotate,
         "Rotate this node's data key, and optionally its master key",
         body=RotateBody,
-        answer=responses.Rotated,
-        refusals=(409,),
+        response=responses.Rotated,
+        error_statuses=(409,),
         is_write=True,
     ),
-    Route("GET", "/status", status, "Get the status of this node", answer=responses.Status),
+    Route("GET", "/status", status, "Get the status of this node", response=responses.Status),
     Route(
         "GET",
         "/replication",
         replication,
         "Get the replication status",
-        answer=responses.Replication,
+        response=responses.Replication,
     ),
     Route(
         "GET",
         "/healthz",
         healthz,
         "Check that the process is alive",
-        answer=responses.Alive,
+        response=responses.Alive,
         is_public=True,
         is_probe=True,
     ),
@@ -333,8 +333,8 @@ ROUTES = (
         "/readyz",
         readyz,
         "Check that the node can serve requests",
-        answer=responses.Ready,
-        refusals=(503,),
+        response=responses.Ready,
+        error_statuses=(503,),
         headers=("X-Replication",),
         is_public=True,
         is_probe=True,
@@ -344,7 +344,7 @@ ROUTES = (
         "/metrics",
         metrics,
         "Get metrics as JSON or in Prometheus format",
-        answer=responses.Counters,
+        response=responses.Counters,
         media_types=("application/json", "text/plain"),
     ),
     Route(
@@ -371,11 +371,11 @@ ROUTES = (
         "/page/{file}",
         page_file,
         "Get a static file of the dashboard",
-        refusals=(404,),
+        error_statuses=(404,),
         media_types=("text/javascript", "text/css", "image/svg+xml", "text/html"),
         is_public=True,
         is_probe=True,
     ),
 )
 
-_DOCUMENT = document(ROUTES, "Secure key-value store")
+_DOCUMENT = build_document(ROUTES, "Secure key-value store")

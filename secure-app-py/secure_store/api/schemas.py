@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from secure_store.api.request import Asked
+from secure_store.api.request import RequestContext
 from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
 from secure_store.vendor.nodekit.formats import encoding, strict_json
 from secure_store.vendor.nodekit.http import json_body
@@ -27,8 +27,8 @@ T = TypeVar("T")
 MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 _TOO_LONG = b"0" * (MAX_DIGITS + 1)
 _DIGITS = bytes.maketrans(b"123456789", b"000000000")
-_ops = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])
-_decoder_of = cache(msgspec.json.Decoder)
+_ops_decoder = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])
+_cached_decoder = cache(msgspec.json.Decoder)
 _MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # Parsing -0 as an integer would lose the sign.
 
 
@@ -187,11 +187,11 @@ class EventsQuery(msgspec.Struct, frozen=True):
 
 
 def read_json(
-    asked: Asked,
+    context: RequestContext,
     decoder: msgspec.json.Decoder[T],
     *,
-    empty: bool = False,
-    decides_rights: bool = False,
+    allow_empty: bool = False,
+    check_nested_keys: bool = False,
 ) -> T:
     """Decode the request body as JSON, regardless of `Content-Type`, or raise a 400.
 
@@ -203,19 +203,19 @@ def read_json(
             permissions require. Otherwise only the top level is checked, because stored values are
             opaque.
     """
-    return _decoded(asked.body or (b"{}" if empty else b""), decoder, decides_rights)
+    return _decode(context.body or (b"{}" if allow_empty else b""), decoder, check_nested_keys)
 
 
-def read_values(asked: Asked, kind: type[T]) -> Awaitable[T]:
+def read_large_json(context: RequestContext, struct: type[T]) -> Awaitable[T]:
     """Decode a body that contains values. A large one is decoded in another process."""
-    return run_offloaded(_decoded_as, asked.body, kind)
+    return run_offloaded(_decode_as, context.body, struct)
 
 
-def _decoded_as(body: bytes, kind: Any) -> Any:
-    return _decoded(body, _decoder_of(kind), False)
+def _decode_as(body: bytes, struct: Any) -> Any:
+    return _decode(body, _cached_decoder(struct), False)
 
 
-def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool) -> T:
+def _decode(body: bytes, decoder: msgspec.json.Decoder[T], check_nested_keys: bool) -> T:
     try:
         value = json_body.decode(body, decoder)
     except ApiError as e:
@@ -224,50 +224,50 @@ def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool
     body = encoding.to_utf8(body)
     if json_body.is_too_deep(body):
         raise ApiError(400, "JSON nested too deeply")
-    if decides_rights or isinstance(value, msgspec.Struct):
-        check_names(body, is_outermost=not decides_rights)
+    if check_nested_keys or isinstance(value, msgspec.Struct):
+        reject_duplicate_keys(body, top_level_only=not check_nested_keys)
     return value
 
 
-def check_names(body: bytes, *, is_outermost: bool) -> None:
+def reject_duplicate_keys(body: bytes, *, top_level_only: bool) -> None:
     """Raise a 400 if a JSON object contains a duplicate key."""
     try:
-        strict_json.check_unique_keys(body, top_level_only=is_outermost)
+        strict_json.check_unique_keys(body, top_level_only=top_level_only)
     except ValueError as e:
         raise ApiError(400, "Duplicate field", detail=str(e)) from None
 
 
-def check_ops(body: bytes) -> None:
+def reject_duplicate_op_keys(body: bytes) -> None:
     """Raise a 400 if an operation of a transaction contains a duplicate key."""
-    for op in _ops.decode(encoding.to_utf8(body))["ops"]:
-        check_names(bytes(op), is_outermost=True)
+    for op in _ops_decoder.decode(encoding.to_utf8(body))["ops"]:
+        reject_duplicate_keys(bytes(op), top_level_only=True)
 
 
-def read_query(asked: Asked, struct: type[T]) -> T:
+def read_query(context: RequestContext, struct: type[T]) -> T:
     """Convert the query string to `struct`, or raise a 400."""
     try:
-        return msgspec.convert(asked.query(), struct, strict=False)
+        return msgspec.convert(context.query(), struct, strict=False)
     except msgspec.ValidationError as e:
         raise json_body.field_error(e, struct) from None
 
 
-def checked(given: T, check: Callable[[T], object], field: str) -> T:
+def validate(value: T, check: Callable[[T], object], field: str) -> T:
     """Return `value` if it passes a check from `core.policy`, or raise a 400."""
     try:
-        check(given)
+        check(value)
     except PolicyError as e:
         raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None
-    return given
+    return value
 
 
-def checked_key(key: str, field: str = "key") -> str:
+def validate_key(key: str, field: str = "key") -> str:
     """Return `key` if it is a valid key, or raise a 400."""
-    return checked(key, check_key, field)
+    return validate(key, check_key, field)
 
 
-def checked_prefix(prefix: str, field: str) -> str:
+def validate_prefix(prefix: str, field: str) -> str:
     """Return `prefix` if it is empty or a valid path, or raise a 400."""
-    return prefix and checked(prefix, lambda path: check_path(path, field), field)
+    return prefix and validate(prefix, lambda path: check_path(path, field), field)
 
 
 def compact(raw: bytes, field: str = "value") -> bytes:
@@ -277,7 +277,7 @@ def compact(raw: bytes, field: str = "value") -> bytes:
         ApiError: 400 if the JSON is invalid, or 413 if it exceeds `MAX_VALUE_BYTES`.
     """
     try:
-        text = msgspec.json.encode(_with_numbers(raw))
+        text = msgspec.json.encode(_decode_with_raw_numbers(raw))
     except UnicodeError:
         detail = "the value is not valid UTF-8"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
@@ -289,20 +289,20 @@ def compact(raw: bytes, field: str = "value") -> bytes:
     return text
 
 
-def _number(text: str) -> msgspec.Raw:
+def _raw_number(text: str) -> msgspec.Raw:
     """Keep a number as text, because converting it to a float could lose digits."""
     if math.isinf(float(text)):
         raise ValueError("Number out of range")
     return msgspec.Raw(text)
 
 
-_numbered = msgspec.json.Decoder(float_hook=_number)
+_exact_number_decoder = msgspec.json.Decoder(float_hook=_raw_number)
 
 
-def _with_numbers(raw: bytes) -> Any:
+def _decode_with_raw_numbers(raw: bytes) -> Any:
     """Decode a JSON value with numbers as text. Reject numbers that overflow a double."""
     if raw[:1] == b'"':
-        return _numbered.decode(raw)
+        return _exact_number_decoder.decode(raw)
     if (
         len(raw) > MAX_DIGITS
         and _TOO_LONG in raw.translate(_DIGITS)
@@ -310,5 +310,7 @@ def _with_numbers(raw: bytes) -> Any:
     ):
         raise ValueError("Number out of range")
     if b"-0" in raw and _MINUS_ZERO.search(raw):
-        return json.loads(raw, parse_int=_number, parse_float=_number, parse_constant=_number)
-    return _numbered.decode(raw)
+        return json.loads(
+            raw, parse_int=_raw_number, parse_float=_raw_number, parse_constant=_raw_number
+        )
+    return _exact_number_decoder.decode(raw)

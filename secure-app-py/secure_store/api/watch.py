@@ -18,7 +18,7 @@ from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.events import Streams
 
 MAX_WATCHERS = 256
-LOST = b"event: lost\ndata: {}\n\n"
+LOST_EVENT = b"event: lost\ndata: {}\n\n"
 
 
 class Watcher(Subscriber):
@@ -35,7 +35,7 @@ class Watcher(Subscriber):
         self.prefix = prefix
         self.may_read = may_read
 
-    def visible(self, changes: Iterable[Change], position: Position) -> bytes:
+    def format_events(self, changes: Iterable[Change], position: Position) -> bytes:
         """Encode the events of one record that this watcher may see."""
         lines = [
             line
@@ -43,7 +43,7 @@ class Watcher(Subscriber):
             if isinstance(change, PutValue | MarkDeleted | Destroy)
             and change.key.startswith(self.prefix)
             and self.may_read(change.key)
-            and (line := _event(change))
+            and (line := _format_event(change))
         ]
         if not lines:
             return b""
@@ -59,11 +59,13 @@ def event_id(position: Position) -> bytes:
 def parse_event_id(text: str) -> tuple[int, str] | None:
     """Return the sequence number and hash digits of an event ID, or None if it is malformed."""
     number, dash, digits = text.partition("-")
-    ok = dash and number.isascii() and number.isdigit() and len(number) <= 18 and len(digits) == 16
-    return (int(number), digits) if ok else None
+    is_valid = (
+        dash and number.isascii() and number.isdigit() and len(number) <= 18 and len(digits) == 16
+    )
+    return (int(number), digits) if is_valid else None
 
 
-def _event(change: PutValue | MarkDeleted | Destroy) -> bytes:
+def _format_event(change: PutValue | MarkDeleted | Destroy) -> bytes:
     data: dict[str, object] = {"key": change.key, "version": change.version}
     match change:
         case PutValue():
@@ -89,7 +91,7 @@ class WatchHub(Streams[Watcher]):
             if not watcher.ended and (lines := watcher.visible(changes, position)):
                 watcher.put(lines)
 
-    def lost(self) -> None:
+    def publish_lost(self) -> None:
         """Notify all watchers that they may have missed changes, as happens after a snapshot."""
         for watcher in self.subscribers:
-            watcher.put(LOST)
+            watcher.put(LOST_EVENT)

@@ -19,7 +19,7 @@ from secure_store.cli.common import (
     retry_on_key_rotation,
 )
 from secure_store.cli.parsing import Command
-from secure_store.config import ConfigError, typed, valid_name
+from secure_store.config import ConfigError, command_line, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.data_dir import stored_identity
 from secure_store.storage.keyring import read_master_key
@@ -98,7 +98,9 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> int
         f"--master_key_file {node.master_key_file}"
     )
     if not without_tokens:
-        echo(f"tokens revoked after the backup are valid again; check `{typed('token list')}`")
+        echo(
+            f"tokens revoked after the backup are valid again; check `{command_line('token list')}`"
+        )
     return 0
 
 

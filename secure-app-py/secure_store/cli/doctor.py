@@ -31,7 +31,7 @@ from secure_store.cli.common import (
 from secure_store.cli.parsing import Callback, Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import SecureClient, SecureError
-from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, typed
+from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, command_line
 from secure_store.core.audit import VerifyCode, verify
 from secure_store.core.changes import PutToken
 from secure_store.core.effects import DurableState
@@ -159,7 +159,7 @@ def _check_tls_version(context: DoctorContext) -> list[str]:
 def _check_tokens(context: DoctorContext) -> list[str]:
     if context.tokens_file is None:
         problems = [
-            f"no --tokens_file: the demo tokens are enabled; run {typed('token bootstrap')}"
+            f"no --tokens_file: the demo tokens are enabled; run {command_line('token bootstrap')}"
         ]
     else:
         entries = read_tokens_file(expand_path(context.tokens_file))
@@ -251,7 +251,7 @@ def _check_backups(context: DoctorContext) -> list[str]:
     except OSError as e:
         return [f"--backups: {directory}: {e.strerror}"]
     if not backups:
-        return [f"{directory} contains no backup of this cluster; run {typed('backup')}"]
+        return [f"{directory} contains no backup of this cluster; run {command_line('backup')}"]
     modified_at, newest = max(backups)
     age_days = (time.time() - modified_at) / 86_400
     if age_days > MAX_BACKUP_AGE_DAYS:

@@ -68,7 +68,7 @@ class Untrusted(SecureError):
     """A node's certificate could not be verified. The request and token were not sent."""
 
 
-class Broken(Exception):
+class TransportError(Exception):
     """An attempt received no response. `definite` is true if the request was never sent.
 
     The client handles this error internally and never raises it to callers.

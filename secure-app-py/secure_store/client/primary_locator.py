@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-class Search:
+class PrimaryLocator:
     """The search for the primary during one request.
 
     It starts at the node that served the previous request and follows redirects. If a node fails,
@@ -15,17 +15,17 @@ class Search:
 
     def __init__(self, urls: Sequence[str], first: str) -> None:
         self._urls = urls
-        self._at = urls.index(first) if first in urls else -1
+        self._index = urls.index(first) if first in urls else -1
         self.url = first
 
-    def follow(self, told: str | None) -> None:
+    def follow(self, primary_url: str | None) -> None:
         """Follow a redirect to `primary_url`, or try the next URL if that is None."""
-        if told is None or told == self.url:
-            self.go_on()
+        if primary_url is None or primary_url == self.url:
+            self.advance()
         else:
-            self.url = told
+            self.url = primary_url
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Move on to the next configured URL."""
-        self._at = (self._at + 1) % len(self._urls)
-        self.url = self._urls[self._at]
+        self._index = (self._index + 1) % len(self._urls)
+        self.url = self._urls[self._index]

@@ -9,19 +9,21 @@ import msgspec
 
 from secure_store.client.errors import Conflict, Forbidden, NotFound, Refused, Unauthenticated
 
-NOT_NOW = (429, 502, 503, 504)  # From a node or from a proxy in front of it.
-_REFUSALS = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict}
+RETRYABLE_STATUSES = (429, 502, 503, 504)  # From a node or from a proxy in front of it.
+_ERROR_CLASSES = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict}
 
 
-class Answer:
+class NodeResponse:
     """A parsed HTTP response."""
 
     def __init__(self, response: aiohttp.ClientResponse, raw: bytes) -> None:
         self.status = response.status
         self.raw = raw
         self.degraded = response.headers.get("X-Replication") == "degraded"
-        retry = response.headers.get("Retry-After", "")
-        self.retry_after_s = float(retry) if retry.isascii() and retry.isdigit() else 0.0
+        retry_after = response.headers.get("Retry-After", "")
+        self.retry_after_s = (
+            float(retry_after) if retry_after.isascii() and retry_after.isdigit() else 0.0
+        )
         etag = response.headers.get("ETag", "").strip('"')
         self.version = int(etag) if etag.isascii() and etag.isdigit() else None
         try:
@@ -30,8 +32,10 @@ class Answer:
             decoded = None
         self.body: dict[str, Any] = decoded if isinstance(decoded, dict) else {}
         # A proxy or load balancer may respond with a redirect or an HTML page of its own.
-        is_moved = self.status in range(300, 400)
-        self.is_a_nodes = not is_moved and (bool(self.body) or self.status in NOT_NOW)
+        is_redirect = self.status in range(300, 400)
+        self.is_from_node = not is_redirect and (
+            bool(self.body) or self.status in RETRYABLE_STATUSES
+        )
 
     @property
     def error(self) -> str:
@@ -41,10 +45,12 @@ class Answer:
     @property
     def definite(self) -> bool:
         """Whether this error response proves that the request had no effect."""
-        is_known = "error" in self.body and self.status not in (500, 502, 504)
-        return bool(self.body.get("definite", is_known))
+        is_rejection = "error" in self.body and self.status not in (500, 502, 504)
+        return bool(self.body.get("definite", is_rejection))
 
 
-def refusal(answer: Answer, *, definite: bool) -> Refused:
+def build_error(response: NodeResponse, *, definite: bool) -> Refused:
     """Return the exception for an error response."""
-    return _REFUSALS.get(answer.status, Refused)(answer.status, answer.body, definite=definite)
+    return _ERROR_CLASSES.get(response.status, Refused)(
+        response.status, response.body, definite=definite
+    )

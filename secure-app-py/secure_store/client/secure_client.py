@@ -15,24 +15,24 @@ from urllib.parse import quote, urlsplit
 import aiohttp
 import msgspec
 
-from secure_store.client.errors import Broken, Unavailable, Untrusted
+from secure_store.client.errors import TransportError, Unavailable, Untrusted
 from secure_store.client.models import Change, Entry, NewToken, Written
-from secure_store.client.primary_locator import Search
-from secure_store.client.response import NOT_NOW, Answer, refusal
+from secure_store.client.primary_locator import PrimaryLocator
+from secure_store.client.response import RETRYABLE_STATUSES, NodeResponse, build_error
 from secure_store.client.trust import NodeContext, Trust
 from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_json
 
-BACKOFF_S = (0.02, 0.5)
+BACKOFF_RANGE_S = (0.02, 0.5)
 CONNECT_TIMEOUT_S = 2.0
-ANSWER_TIMEOUT_S = 5.0
-BLOCKED_S = 0.1  # A timer that fires this late indicates a blocked event loop.
-SILENCE_S = 40.0  # A watch without data or keep-alives for this long is reconnected.
-PAGE = 500
+RESPONSE_TIMEOUT_S = 5.0
+BLOCKED_LOOP_THRESHOLD_S = 0.1  # A timer that fires this late indicates a blocked event loop.
+WATCH_IDLE_TIMEOUT_S = 40.0  # A watch without data or keep-alives for this long is reconnected.
+PAGE_SIZE = 500
 MAX_CONTEXTS = 16
 Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a method.
 Versions = list[int]
-_Place = tuple[int, asyncio.AbstractEventLoop]  # A process ID and an event loop.
-_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_SessionKey = tuple[int, asyncio.AbstractEventLoop]  # A process ID and an event loop.
+_decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class SecureClient:
@@ -72,7 +72,9 @@ class SecureClient:
         persist_s: float = 15.0,
         read_from: Literal["primary", "any"] = "primary",
     ) -> None:
-        self._urls = [_checked(url) for url in (urls.split(",") if isinstance(urls, str) else urls)]
+        self._urls = [
+            _normalize_url(url) for url in (urls.split(",") if isinstance(urls, str) else urls)
+        ]
         if not self._urls:
             raise ValueError("at least one URL is required")
         if not token or not token.isascii() or not token.isprintable():
@@ -85,21 +87,21 @@ class SecureClient:
         self._contexts: dict[str, NodeContext] = {}
         # A forked child keeps its parent's sessions, because discarding them would close the
         # parent's connections.
-        self._sessions: dict[_Place, aiohttp.ClientSession] = {}
-        self._blocks = Counter[_Place]()  # Nested `async with` blocks share one session.
+        self._sessions: dict[_SessionKey, aiohttp.ClientSession] = {}
+        self._open_counts = Counter[_SessionKey]()  # Nested `async with` blocks share one session.
         self._was_opened = False
 
     def __repr__(self) -> str:
         return f"SecureClient({self._urls!r})"
 
     async def __aenter__(self) -> Self:
-        here = _here()
-        if here not in self._sessions:
-            self._sessions[here] = aiohttp.ClientSession(
+        session_key = _current_session_key()
+        if session_key not in self._sessions:
+            self._sessions[session_key] = aiohttp.ClientSession(
                 timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
-        self._blocks[here] += 1
+        self._open_counts[session_key] += 1
         self._was_opened = True
         return self
 
@@ -109,11 +111,11 @@ class SecureClient:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        here = _here()
-        if self._blocks[here] > 1:
-            self._blocks[here] -= 1
-        elif self._blocks.pop(here, 0):  # A forked child also exits its parent's block.
-            await self._sessions.pop(here).close()
+        session_key = _current_session_key()
+        if self._open_counts[session_key] > 1:
+            self._open_counts[session_key] -= 1
+        elif self._open_counts.pop(session_key, 0):  # A forked child also exits its parent's block.
+            await self._sessions.pop(session_key).close()
 
     @property
     def primary(self) -> str:
@@ -122,12 +124,12 @@ class SecureClient:
 
     def context(self, url: str) -> NodeContext:
         """Return the TLS context for the node at `url`."""
-        found = self._contexts.get(url)
-        if found is None:
+        context = self._contexts.get(url)
+        if context is None:
             if len(self._contexts) >= MAX_CONTEXTS:  # Bound the cache if addresses keep changing.
                 self._contexts.clear()
-            found = self._contexts[url] = self._trust.context()
-        return found
+            context = self._contexts[url] = self._trust.context()
+        return context
 
     # Keys
 
@@ -145,9 +147,9 @@ class SecureClient:
         Raises:
             NotFound: The key or version does not exist, is deleted or has expired.
         """
-        answer = await self._read("/get", {"key": key, "version": version})
-        body = decode_exactly(answer.raw) if exact else answer.body
-        return Entry(body["value"], answer.version or 0)
+        response = await self._read("/get", {"key": key, "version": version})
+        body = decode_exactly(response.raw) if exact else response.body
+        return Entry(body["value"], response.version or 0)
 
     async def get_json(self, key: str, *, version: int | None = None) -> Entry:
         """Read a value without decoding it.
@@ -162,8 +164,8 @@ class SecureClient:
         Raises:
             NotFound: The key or version does not exist, is deleted or has expired.
         """
-        answer = await self._read("/get", {"key": key, "version": version})
-        return Entry(_fields(answer.raw)["value"].copy(), answer.version or 0)
+        response = await self._read("/get", {"key": key, "version": version})
+        return Entry(_decode_raw_fields(response.raw)["value"].copy(), response.version or 0)
 
     async def set(
         self,
@@ -190,8 +192,8 @@ class SecureClient:
             TypeError: The value contains a type that JSON lacks, such as bytes or a date.
             ValueError: The value contains something that JSON would alter, such as infinity.
         """
-        body = _given(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
-        return await self._write("/set", {**body, "value": _json(value, "value")})
+        body = _encode_fields(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
+        return await self._write("/set", {**body, "value": _encode_json(value, "value")})
 
     async def delete(self, key: str, *, expected_version: int | None = None) -> Written:
         """Soft-delete the current version of a key. `undelete` restores it.
@@ -207,7 +209,9 @@ class SecureClient:
             Conflict: `expected_version` is not the current version.
             NotFound: The key has no value.
         """
-        return await self._write("/delete", _given(key=key, expected_version=expected_version))
+        return await self._write(
+            "/delete", _encode_fields(key=key, expected_version=expected_version)
+        )
 
     async def undelete(self, key: str, *, version: int | None = None) -> Written:
         """Restore a soft-deleted version.
@@ -222,7 +226,7 @@ class SecureClient:
         Raises:
             NotFound: The version does not exist or is not soft-deleted.
         """
-        return await self._write("/undelete", _given(key=key, version=version))
+        return await self._write("/undelete", _encode_fields(key=key, version=version))
 
     async def destroy(self, key: str, *, version: int | None = None) -> Written:
         """Permanently remove one version or a whole key.
@@ -237,7 +241,7 @@ class SecureClient:
         Raises:
             NotFound: The key or version does not exist.
         """
-        return await self._write("/destroy", _given(key=key, version=version))
+        return await self._write("/destroy", _encode_fields(key=key, version=version))
 
     async def txn(self, ops: Iterable[Mapping[str, Any]]) -> Versions:
         """Perform several operations atomically.
@@ -254,11 +258,11 @@ class SecureClient:
             NotFound: A key to delete has no value. Nothing was changed.
         """
         encoded = [
-            {name: _json(value, f"ops[{at}].{name}") for name, value in dict(op).items()}
-            for at, op in enumerate(ops)
+            {name: _encode_json(value, f"ops[{index}].{name}") for name, value in dict(op).items()}
+            for index, op in enumerate(ops)
         ]
-        answer = await self._change("POST", "/txn", {"ops": encoded})
-        versions: Versions = answer.body["versions"]
+        response = await self._mutate("POST", "/txn", {"ops": encoded})
+        versions: Versions = response.body["versions"]
         return versions
 
     async def list(self, prefix: str = "") -> AsyncIterator[str]:
@@ -272,7 +276,7 @@ class SecureClient:
         """
         after: str | None = ""
         while after is not None:
-            query = {"prefix": prefix, "after": after, "limit": PAGE}
+            query = {"prefix": prefix, "after": after, "limit": PAGE_SIZE}
             page = (await self._read("/list", query)).body
             for key in page["keys"]:
                 yield key
@@ -312,21 +316,21 @@ class SecureClient:
             Unauthenticated: The token was revoked or has expired.
             Unavailable: No node responded within `persist_s`.
         """
-        silent = 0  # Consecutive streams that ended without an event.
+        empty_streams = 0  # Consecutive streams that ended without an event.
         while True:
             response = await self._open_watch(prefix, last_id)
-            silent += 1
+            empty_streams += 1
             try:
-                async for change in _changes(response, exact):
-                    silent, last_id = 0, change.id or last_id
+                async for change in _iter_changes(response, exact):
+                    empty_streams, last_id = 0, change.id or last_id
                     if change.kind:
                         yield change
             except (aiohttp.ClientError, OSError, TimeoutError):
                 pass  # Reconnect and resume from `last_id`.
             finally:
                 response.close()
-            if silent:
-                await asyncio.sleep(_pause_s(silent, 0.0))
+            if empty_streams:
+                await asyncio.sleep(_backoff_s(empty_streams, 0.0))
 
     # Tokens, policies and nodes
 
@@ -352,10 +356,10 @@ class SecureClient:
         Returns:
             The new token.
         """
-        named = [roles] if isinstance(roles, str) else list(roles)
-        body = _given(roles=named, name=name, ttl_ms=ttl_ms, uses=uses)
-        answer = await self._change("POST", "/tokens", body, repeatable=False)
-        return msgspec.convert(answer.body, NewToken)
+        role_list = [roles] if isinstance(roles, str) else list(roles)
+        body = _encode_fields(roles=role_list, name=name, ttl_ms=ttl_ms, uses=uses)
+        response = await self._mutate("POST", "/tokens", body, repeatable=False)
+        return msgspec.convert(response.body, NewToken)
 
     async def tokens(self) -> Rows:
         """List all tokens.
@@ -378,8 +382,8 @@ class SecureClient:
         Raises:
             NotFound: The token does not exist.
         """
-        answer = await self._change("DELETE", "/tokens", {"accessor": accessor})
-        return Written(None, answer.degraded)
+        response = await self._mutate("DELETE", "/tokens", {"accessor": accessor})
+        return Written(None, response.degraded)
 
     async def policies(self) -> dict[str, Rows]:
         """Read all policies.
@@ -420,8 +424,8 @@ class SecureClient:
             Conflict: The change would remove the client's own access to policies.
         """
         body = {"rules": [dict(rule) for rule in rules]}
-        answer = await self._change("PUT", f"/policies/{quote(role, safe='')}", body)
-        return Written(None, answer.degraded)
+        response = await self._mutate("PUT", f"/policies/{quote(role, safe='')}", body)
+        return Written(None, response.degraded)
 
     async def check_policy(self, role: str, verb: str, key: str) -> dict[str, Any]:
         """Test whether a role allows an operation, without performing it.
@@ -438,8 +442,8 @@ class SecureClient:
             NotFound: The role does not exist.
         """
         path = f"/policies/{quote(role, safe='')}/check"
-        found: dict[str, Any] = (await self._read(path, {"verb": verb, "key": key})).body
-        return found
+        result: dict[str, Any] = (await self._read(path, {"verb": verb, "key": key})).body
+        return result
 
     async def ask(
         self, url: str, method: str, path: str, body: Any = None, *, timeout_s: float = 10.0
@@ -464,30 +468,30 @@ class SecureClient:
         if self._is_closed:
             raise Unavailable("the client is closed", definite=True)
         try:
-            answer = await self._send(_checked(url), method, path, {}, body, "", timeout_s)
-        except Broken as e:
+            response = await self._send(_normalize_url(url), method, path, {}, body, "", timeout_s)
+        except TransportError as e:
             raise Unavailable(f"{url}: {e}", definite=e.definite) from None
-        if answer.status >= 400:
-            raise refusal(answer, definite=answer.definite)
-        return answer.body
+        if response.status >= 400:
+            raise build_error(response, definite=response.definite)
+        return response.body
 
     # Sending and retrying
 
     async def _write(self, path: str, body: dict[str, Any]) -> Written:
-        answer = await self._change("POST", path, body)
-        return Written(answer.version, answer.degraded)
+        response = await self._mutate("POST", path, body)
+        return Written(response.version, response.degraded)
 
-    async def _read(self, path: str, query: Mapping[str, Any]) -> Answer:
-        return await self._persist("GET", path, query, None, "", repeatable=True)
+    async def _read(self, path: str, query: Mapping[str, Any]) -> NodeResponse:
+        return await self._request_with_retries("GET", path, query, None, "", repeatable=True)
 
-    async def _change(
+    async def _mutate(
         self, method: str, path: str, body: Any, *, repeatable: bool = True
-    ) -> Answer:
-        return await self._persist(
+    ) -> NodeResponse:
+        return await self._request_with_retries(
             method, path, {}, body, secrets.token_hex(16), repeatable=repeatable
         )
 
-    async def _persist(
+    async def _request_with_retries(
         self,
         method: str,
         path: str,
@@ -496,46 +500,50 @@ class SecureClient:
         idempotency_key: str,
         *,
         repeatable: bool,
-    ) -> Answer:
+    ) -> NodeResponse:
         """Retry a request until its outcome is known, for at most `persist_s`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._persist_s
         is_read = method == "GET"
-        search = Search(self._urls, self._primary)
+        locator = PrimaryLocator(self._urls, self._primary)
         definite = True  # No attempt so far can have taken effect.
-        for tries in range(1, 1_000_000):
+        for attempt in range(1, 1_000_000):
             if self._is_closed:
                 raise Unavailable("the client is closed", definite=definite)
-            url, began = search.url, loop.time()
-            wait_s, limit_s = 0.0, max(0.1, min(ANSWER_TIMEOUT_S, deadline - began))
+            url, started_at = locator.url, loop.time()
+            wait_s, limit_s = 0.0, max(0.1, min(RESPONSE_TIMEOUT_S, deadline - started_at))
             try:
-                answer = await self._send(url, method, path, query, body, idempotency_key, limit_s)
-                why, wait_s = answer.error, answer.retry_after_s
-                if answer.status == 421:
-                    search.follow(_told(answer))
-                elif answer.status in NOT_NOW:
-                    definite = definite and (is_read or answer.definite)
-                elif answer.status < 400:
+                response = await self._send(
+                    url, method, path, query, body, idempotency_key, limit_s
+                )
+                reason, wait_s = response.error, response.retry_after_s
+                if response.status == 421:
+                    locator.follow(_redirect_target(response))
+                elif response.status in RETRYABLE_STATUSES:
+                    definite = definite and (is_read or response.definite)
+                elif response.status < 400:
                     if not is_read or self._read_from == "primary":
                         self._primary = url
-                    return answer
+                    return response
                 else:
-                    raise refusal(answer, definite=definite and (is_read or answer.definite))
-            except Broken as e:
-                why = f"{url}: {e}"
+                    raise build_error(
+                        response, definite=definite and (is_read or response.definite)
+                    )
+            except TransportError as e:
+                reason = f"{url}: {e}"
                 definite = definite and (is_read or e.definite)
-                search.go_on()
+                locator.advance()
             if not (definite or repeatable):
-                raise Unavailable(f"{why}; the outcome is unknown", definite=False)
+                raise Unavailable(f"{reason}; the outcome is unknown", definite=False)
             if self._primary == url:
-                self._primary = search.url  # Let concurrent requests skip the failed node.
-            deadline += _blocked_s(loop.time() - began, limit_s)
-            pause_s, began = _pause_s(tries, wait_s), loop.time()
-            if began + pause_s >= deadline:
+                self._primary = locator.url  # Let concurrent requests skip the failed node.
+            deadline += _blocked_time_s(loop.time() - started_at, limit_s)
+            pause_s, started_at = _backoff_s(attempt, wait_s), loop.time()
+            if started_at + pause_s >= deadline:
                 break
             await asyncio.sleep(pause_s)
-            deadline += _blocked_s(loop.time() - began, pause_s)
-        raise Unavailable(f"gave up after {self._persist_s:g} s: {why}", definite=definite)
+            deadline += _blocked_time_s(loop.time() - started_at, pause_s)
+        raise Unavailable(f"gave up after {self._persist_s:g} s: {reason}", definite=definite)
 
     async def _send(
         self,
@@ -546,7 +554,7 @@ class SecureClient:
         body: Any,
         idempotency_key: str,
         timeout_s: float,
-    ) -> Answer:
+    ) -> NodeResponse:
         """Make one attempt. Raise `TransportError` if no node responds, or `Untrusted`."""
         headers = {"Authorization": self._authorization}
         if method == "GET" and self._read_from == "primary":
@@ -557,37 +565,39 @@ class SecureClient:
         try:
             async with (
                 asyncio.timeout(timeout_s),
-                self._opened.request(
+                self._session.request(
                     method,
                     url + path,
-                    params=_texts(query),
+                    params=_query_params(query),
                     data=data,
                     headers=headers,
                     allow_redirects=False,
                     ssl=self.context(url),
                 ) as response,
             ):
-                answer = Answer(response, await response.read())
+                parsed = NodeResponse(response, await response.read())
         except aiohttp.ClientConnectorCertificateError as e:
             raise Untrusted(f"{url}: {e.certificate_error}") from None
         except aiohttp.ClientConnectorError as e:
-            raise Broken(str(e.os_error), definite=True) from None
+            raise TransportError(str(e.os_error), definite=True) from None
         except aiohttp.ConnectionTimeoutError:
-            raise Broken("timed out while connecting", definite=True) from None
+            raise TransportError("timed out while connecting", definite=True) from None
         except TimeoutError:
-            raise Broken("timed out while waiting for the response", definite=False) from None
+            raise TransportError(
+                "timed out while waiting for the response", definite=False
+            ) from None
         except (aiohttp.ClientError, OSError) as e:
-            raise Broken(str(e) or type(e).__name__, definite=False) from None
-        if not answer.is_a_nodes:
-            raise Broken(
-                f"received HTTP {answer.status} from a server that is not a store node",
+            raise TransportError(str(e) or type(e).__name__, definite=False) from None
+        if not parsed.is_from_node:
+            raise TransportError(
+                f"received HTTP {parsed.status} from a server that is not a store node",
                 definite=False,
             )
-        return answer
+        return parsed
 
     @property
-    def _opened(self) -> aiohttp.ClientSession:
-        if (session := self._sessions.get(_here())) is not None:
+    def _session(self) -> aiohttp.ClientSession:
+        if (session := self._sessions.get(_current_session_key())) is not None:
             return session
         if self._sessions:
             raise RuntimeError(
@@ -605,71 +615,71 @@ class SecureClient:
         headers = {"Authorization": self._authorization}
         if last_id:
             headers["Last-Event-ID"] = last_id
-        search = Search(self._urls, self._primary)
-        for tries in range(1, 1_000_000):
+        locator = PrimaryLocator(self._urls, self._primary)
+        for attempt in range(1, 1_000_000):
             if self._is_closed:
                 raise Unavailable("the client is closed", definite=True)
-            url, wait_s = search.url, 0.0
+            url, wait_s = locator.url, 0.0
             try:
-                response = await self._opened.get(
+                response = await self._session.get(
                     url + "/watch",
-                    params=_texts({"prefix": prefix}),
+                    params=_query_params({"prefix": prefix}),
                     headers=headers,
                     allow_redirects=False,
                     ssl=self.context(url),
                     timeout=aiohttp.ClientTimeout(
-                        total=None, connect=CONNECT_TIMEOUT_S, sock_read=SILENCE_S
+                        total=None, connect=CONNECT_TIMEOUT_S, sock_read=WATCH_IDLE_TIMEOUT_S
                     ),
                 )
                 if response.status == 200 and response.content_type == "text/event-stream":
                     return response
                 async with response:
-                    answer = Answer(response, await response.read())
-                if answer.is_a_nodes and answer.status not in (421, *NOT_NOW):
-                    raise refusal(answer, definite=True)
-                wait_s = answer.retry_after_s
-                why = answer.error
+                    parsed = NodeResponse(response, await response.read())
+                if parsed.is_from_node and parsed.status not in (421, *RETRYABLE_STATUSES):
+                    raise build_error(parsed, definite=True)
+                wait_s = parsed.retry_after_s
+                reason = parsed.error
             except aiohttp.ClientConnectorCertificateError as e:
                 raise Untrusted(f"{url}: {e.certificate_error}") from None
             except (aiohttp.ClientError, OSError, TimeoutError) as e:
-                why = str(e) or type(e).__name__
-            search.go_on()
-            pause_s = _pause_s(tries, wait_s)
+                reason = str(e) or type(e).__name__
+            locator.advance()
+            pause_s = _backoff_s(attempt, wait_s)
             if loop.time() + pause_s >= deadline:
                 break
             await asyncio.sleep(pause_s)
-        raise Unavailable(f"gave up after {self._persist_s:g} s: {why}", definite=True)
+        raise Unavailable(f"gave up after {self._persist_s:g} s: {reason}", definite=True)
 
 
-def _here() -> _Place:
+def _current_session_key() -> _SessionKey:
     return os.getpid(), asyncio.get_running_loop()
 
 
-def _pause_s(tries: int, at_least_s: float) -> float:
+def _backoff_s(attempt: int, min_s: float) -> float:
     """Return the delay after a failed attempt: exponential backoff with full jitter."""
-    most_s = min(BACKOFF_S[1], BACKOFF_S[0] * 2 ** min(tries, 10))
-    return max(at_least_s, random.uniform(0, most_s))  # noqa: S311 - jitter
+    max_s = min(BACKOFF_RANGE_S[1], BACKOFF_RANGE_S[0] * 2 ** min(attempt, 10))
+    return max(min_s, random.uniform(0, max_s))  # noqa: S311 - jitter
 
 
-def _blocked_s(took_s: float, most_s: float) -> float:
+def _blocked_time_s(elapsed_s: float, max_s: float) -> float:
     """Return the time to exclude from the deadline because the event loop was blocked.
 
     If an operation overran its limit, the loop was blocked for an unknown part of it, so all of it
     is excluded.
     """
-    return took_s if took_s > most_s + BLOCKED_S else 0.0
+    return elapsed_s if elapsed_s > max_s + BLOCKED_LOOP_THRESHOLD_S else 0.0
 
 
-def _told(answer: Answer) -> str | None:
+def _redirect_target(response: NodeResponse) -> str | None:
     """Return the primary's URL from a 421 response, if it is well formed."""
-    told = answer.body.get("primary")
+    url = response.body.get("primary")
     try:
-        return _checked(told) if isinstance(told, str) else None
+        return _normalize_url(url) if isinstance(url, str) else None
     except ValueError:
         return None
 
 
-async def _changes(response: aiohttp.ClientResponse, exact: bool) -> AsyncIterator[Change]:
+async def _iter_changes(response: aiohttp.ClientResponse, exact: bool) -> AsyncIterator[Change]:
     """Parse the events of a watch stream. An event without a kind only carries a position."""
     decode = decode_exactly if exact else msgspec.json.decode
     fields: dict[str, str] = {}
@@ -689,28 +699,28 @@ async def _changes(response: aiohttp.ClientResponse, exact: bool) -> AsyncIterat
                 fields = {}
 
 
-def _json(value: Any, name: str) -> msgspec.Raw:
+def _encode_json(value: Any, name: str) -> msgspec.Raw:
     """Encode a value once, so that every retry sends the same bytes."""
     return msgspec.Raw(to_json(value, name))
 
 
-def _given(**fields: Any) -> dict[str, Any]:
-    return {name: _json(value, name) for name, value in fields.items() if value is not None}
+def _encode_fields(**fields: Any) -> dict[str, Any]:
+    return {name: _encode_json(value, name) for name, value in fields.items() if value is not None}
 
 
-def _texts(query: Mapping[str, Any]) -> dict[str, str]:
+def _query_params(query: Mapping[str, Any]) -> dict[str, str]:
     """Convert a query to strings, after validating it like a JSON body.
 
     URL encoding would silently drop a lone surrogate, and so address a different key.
     """
-    return {name: str(query[name]) for name in _given(**query)}
+    return {name: str(query[name]) for name in _encode_fields(**query)}
 
 
-def _checked(url: str) -> str:
+def _normalize_url(url: str) -> str:
     """Return a URL as `https://host:port`, or raise `ValueError`."""
     parts = urlsplit(url.strip())
     # Reading `port` raises ValueError if it is malformed.
-    is_host = parts.hostname and parts.port != 0
-    if parts.scheme != "https" or not is_host or parts.path not in ("", "/") or parts.query:
+    has_host = parts.hostname and parts.port != 0
+    if parts.scheme != "https" or not has_host or parts.path not in ("", "/") or parts.query:
         raise ValueError(f"expected https://host:port, got {url!r}")
     return f"https://{parts.netloc}"

@@ -25,7 +25,7 @@ class TrustError(ValueError):
     """The trust settings are invalid, or a certificate file cannot be read."""
 
 
-class _Pinned(ssl.SSLObject):
+class _PinnedSSLObject(ssl.SSLObject):
     """A TLS connection whose handshake fails unless the certificate is pinned."""
 
     def do_handshake(self) -> None:
@@ -59,9 +59,9 @@ class NodeContext(ssl.SSLContext):
         if session is None and self._last is not None:
             session = self._last.session  # In TLS 1.3, the ticket arrives after the handshake.
         name: Any = server_hostname
-        made = super().wrap_bio(incoming, outgoing, server_side, name, session)
-        self._last = made
-        return made
+        connection = super().wrap_bio(incoming, outgoing, server_side, name, session)
+        self._last = connection
+        return connection
 
     @property
     def session_reused(self) -> bool | None:
@@ -96,25 +96,25 @@ class Trust:
             raise TrustError("use either a certificate authority or pinned certificates, not both")
         self._ca = str(ca) if ca is not None else None
         paths = [cert] if isinstance(cert, str | Path) else cert
-        certificates = [der for path in paths for der in _certificates(Path(path))]
+        certificates = [der for path in paths for der in _read_certificates(Path(path))]
         self._certificates = b"".join(certificates)
-        self._pins = frozenset(map(_digest, [pin] if isinstance(pin, str) else pin)).union(
-            hashlib.sha256(der).digest() for der in certificates
-        )
-        self._by_hash_alone = bool(pin)
+        self._pins = frozenset(
+            map(_parse_fingerprint, [pin] if isinstance(pin, str) else pin)
+        ).union(hashlib.sha256(der).digest() for der in certificates)
+        self._has_fingerprints = bool(pin)
         self._tls_min = tls_min
         self.context()  # Report an invalid file now rather than on first use.
 
     def context(self) -> NodeContext:
         """Create a TLS context for one node."""
         context = NodeContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.sslobject_class = _Pinned
+        context.sslobject_class = _PinnedSSLObject
         context.minimum_version = self._tls_min
         context.pins = self._pins
         try:
             if self._pins:
                 context.check_hostname = False
-                if self._by_hash_alone:
+                if self._has_fingerprints:
                     # There is no chain to verify. The handshake proves that the server has the
                     # certificate's key, and the pin identifies the certificate.
                     context.verify_mode = ssl.CERT_NONE
@@ -132,19 +132,19 @@ class Trust:
         return context
 
 
-def _certificates(path: Path) -> list[bytes]:
+def _read_certificates(path: Path) -> list[bytes]:
     """Return all certificates in a PEM file as DER. There are two during a renewal."""
     try:
         text = read(path)
     except (OSError, TextError) as e:
         raise TrustError(f"certificate {path}: {getattr(e, 'strerror', None) or e}") from None
     with suppress(ValueError):
-        if found := [ssl.PEM_cert_to_DER_cert(pem) for pem in _PEM.findall(text)]:
-            return found
+        if certificates := [ssl.PEM_cert_to_DER_cert(pem) for pem in _PEM.findall(text)]:
+            return certificates
     raise TrustError(f"certificate {path}: not a PEM certificate")
 
 
-def _digest(text: str) -> bytes:
+def _parse_fingerprint(text: str) -> bytes:
     try:
         digest = bytes.fromhex(text.removeprefix("sha256:").replace(":", ""))
     except ValueError:

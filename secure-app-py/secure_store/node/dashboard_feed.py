@@ -78,14 +78,14 @@ class DashboardFeed:
 
     def on_decided(self, changes: Sequence[Change]) -> None:
         """Collect the keys that a decided record changes, and announce policy changes."""
-        if not self._events.naming("keys"):
+        if not self._events.subscribers_of("keys"):
             return
         for change in changes:
             match change:
                 case PutValue() | MarkDeleted() | Destroy() if len(self._changed_keys) <= MAX_KEYS:
                     self._changed_keys[change.key] = None
                 case PutPolicy():
-                    for subscriber in self._events.naming("keys"):
+                    for subscriber in self._events.subscribers_of("keys"):
                         subscriber.send_event("rights", {})
                 case _:
                     pass
@@ -95,7 +95,7 @@ class DashboardFeed:
         while any(subscriber.kinds is not None for subscriber in self._events.subscribers):
             await asyncio.sleep(PUSH_INTERVAL_S)
             push_count = (push_count + 1) % PUSHES_PER_STATE
-            if push_count == 0 and (subscribers := self._events.naming("state")):
+            if push_count == 0 and (subscribers := self._events.subscribers_of("state")):
                 status = self._node.status()
                 for subscriber in subscribers:
                     subscriber.send_event("state", status)
@@ -108,7 +108,7 @@ class DashboardFeed:
             return
         has_more = len(keys) > MAX_KEYS
         existence = {key: self._exists(key) for key in keys[:MAX_KEYS]}
-        for subscriber in self._events.naming("keys"):
+        for subscriber in self._events.subscribers_of("keys"):
             visible = {
                 key: exists
                 for key, exists in existence.items()
@@ -125,7 +125,7 @@ class DashboardFeed:
         newest = self._node.audit_seq
         subscribers = [
             subscriber
-            for subscriber in self._events.naming("lines")
+            for subscriber in self._events.subscribers_of("lines")
             if subscriber.line_seq < newest
             and self._node.allows(subscriber.principal, "audit", "audit")
         ]

@@ -20,7 +20,7 @@ from secure_store.api.service import (
     VersionInfo,
 )
 from secure_store.api.watch import WatchHub, event_id, parse_event_id
-from secure_store.config import Config, ConfigError, typed
+from secure_store.config import Config, ConfigError, command_line
 from secure_store.core import plan
 from secure_store.core.changes import (
     Change,
@@ -389,7 +389,7 @@ class StoreNode:
         """
         if len(self._keyring.key_ids) >= MAX_DATA_KEYS:
             raise RotationRejectedError(
-                f"{MAX_DATA_KEYS} data keys are still in use: run {typed('doctor')} to see why"
+                f"{MAX_DATA_KEYS} data keys are still in use: run {command_line('doctor')} to see why"
             )
         if self._rotation_task is not None and not self._rotation_task.done():
             raise RotationRejectedError("another rotation is in progress")
@@ -540,7 +540,7 @@ class StoreNode:
     def on_reset(self, seq: int) -> None:
         """Handle the installation of a snapshot up to record `seq`."""
         self.outbox.on_snapshot(seq)
-        self.watches.lost()
+        self.watches.publish_lost()
         self._revalidate_tokens()
 
     def on_decided(self, changes: tuple[Change, ...], position: Position) -> int:

@@ -28,7 +28,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from secure_store.config import ConfigError, typed
+from secure_store.config import ConfigError, command_line
 from secure_store.core.audit import AuditWatermark
 from secure_store.core.effects import DurableState
 from secure_store.core.kv import CorruptDataError
@@ -142,7 +142,9 @@ def _copy_database(
     with closing(Database(copy, keyring)) as database:
         database.begin_read()
         if problems := list(database.inspect()):
-            raise BackupError(f"{data_dir} is corrupt (run {typed('doctor')}): {problems[0]}")
+            raise BackupError(
+                f"{data_dir} is corrupt (run {command_line('doctor')}): {problems[0]}"
+            )
         last, durable = database.last(), database.load_state()
         keys = database.db.execute("SELECT count(*) FROM keys").fetchone()[0]
     if durable.role is Role.UNJOINED:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from secure_store.config import typed
+from secure_store.config import command_line
 from secure_store.core.kv import CorruptDataError
 from secure_store.storage.connection import (
     HEADER_SQL,
@@ -130,7 +130,7 @@ class ReencryptionJob:
     def retire(self, keyring: Keyring, data_dir: Path) -> str:
         """Retire the old data keys. Return the reason if they must be kept, or else ""."""
         if self.corrupt_rows:
-            return f"{self.corrupt_rows} rows cannot be decrypted: run {typed('doctor')}"
+            return f"{self.corrupt_rows} rows do not open: run {command_line('doctor')}"
         if any(data_dir.glob("quarantine-*.db")):
             return "there are quarantined copies"
         try:

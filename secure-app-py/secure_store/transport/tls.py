@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 from cryptography.x509.oid import NameOID
 
-from secure_store.config import Config, ConfigError, typed
+from secure_store.config import Config, ConfigError, command_line
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
     load_certificate,
@@ -213,7 +213,9 @@ def ensure_certificate(config: Config) -> bool:
         return False
     if not config.make_cert:
         missing = config.key if config.cert.exists() else config.cert
-        raise ConfigError(f"--cert/--key: {missing} does not exist ({typed('cert')} creates both)")
+        raise ConfigError(
+            f"--cert/--key: {missing} does not exist ({command_line('cert')} creates both)"
+        )
     with FileLock(config.cert.with_name(f".{config.cert.name}.lock")):
         if config.cert.exists() and config.key.exists():
             return False

@@ -8,33 +8,35 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from secure_store.api.access import bearer
-from secure_store.api.request import Answer, Asked, Dialect
+from secure_store.api.access import bearer_token
+from secure_store.api.request import Dialect, RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 JSON = "application/json"  # to the letter: hvac reads no errors from anything else
 DENIED = "permission denied"
-NO_CONTENT = Answer(b"", 204)
+NO_CONTENT = Response(b"", 204)
 _encode = msgspec.json.Encoder().encode
 _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
 _UNIT_MS = {"ms": 1, "": 1000, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 def find_token(headers: Mapping[str, str]) -> str:
-    return headers.get("X-Vault-Token") or bearer(headers)
+    return headers.get("X-Vault-Token") or bearer_token(headers)
 
 
-def answer(asked: Asked, data: bytes, status: int = 200, headers: Headers = ()) -> Answer:
+def answer(
+    asked: RequestContext, data: bytes, status: int = 200, headers: Headers = ()
+) -> Response:
     """`data` (JSON) in the envelope that Vault puts around everything."""
     body = (
         b'{"request_id":%s,"lease_id":"","renewable":false,"lease_duration":0,"data":%s,'
         b'"wrap_info":null,"warnings":null,"auth":null,"mount_type":"kv"}'
     )
-    return Answer(body % (_encode(asked.request_id), data), status, headers, JSON)
+    return Response(body % (_encode(asked.request_id), data), status, headers, JSON)
 
 
-def refusal(asked: Asked, e: ApiError) -> Answer:
+def refusal(asked: RequestContext, e: ApiError) -> Response:
     """The store's refusal by Vault's codes. Who has no valid token is told no more than who may
     not; a replica leads writers to the primary, as a standby does."""
     status, errors = e.status, [": ".join([e.error, *_details(e)])]
@@ -51,7 +53,7 @@ def refusal(asked: Asked, e: ApiError) -> Answer:
         case _:
             pass
     more = {"definite": e.details["definite"]} if "definite" in e.details else {}
-    return Answer(_encode({"errors": errors, **more}), status, headers, JSON)
+    return Response(_encode({"errors": errors, **more}), status, headers, JSON)
 
 
 def _details(e: ApiError) -> list[str]:

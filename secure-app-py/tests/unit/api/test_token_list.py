@@ -6,12 +6,12 @@ import asyncio
 import json
 from types import SimpleNamespace
 
-from secure_store.api.administration import TOKENS_A_TURN, list_tokens
+from secure_store.api.administration import TOKEN_BATCH_SIZE, list_tokens
 from secure_store.core.changes import PutToken
 
 
 async def test_others_are_served_while_many_tokens_are_listed() -> None:
-    names = [str(n) for n in range(2 * TOKENS_A_TURN + 1)]
+    names = [str(n) for n in range(2 * TOKEN_BATCH_SIZE + 1)]
     tokens = tuple(PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names)
     service = SimpleNamespace(tokens=lambda: tokens, allows=lambda *_: True)
     asked = SimpleNamespace(service=service, principal=None, query=dict)

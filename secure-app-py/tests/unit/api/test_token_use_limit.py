@@ -16,5 +16,5 @@ async def test_a_request_that_finds_the_last_use_taken_is_refused(monkeypatch):
     asked.service.write = AsyncMock(side_effect=OperationFailedError(0, MissingError()))
     asked.service.limiter.record_failure.return_value = 0
     with pytest.raises(ApiError) as refused:
-        await access.spend(asked)
-    assert (refused.value.status, asked.principal) == (401, access.NOBODY)
+        await access.consume_token_use(asked)
+    assert (refused.value.status, asked.principal) == (401, access.ANONYMOUS)

@@ -38,7 +38,7 @@ def test_a_node_names_the_commands_that_help_it(
     monkeypatch: pytest.MonkeyPatch, program: str
 ) -> None:
     monkeypatch.setattr(process, "program", f"{program} serve".replace(".py serve", ".py"))
-    assert config.typed("doctor") == f"{program} doctor"
+    assert config.command_line("doctor") == f"{program} doctor"
 
 
 @pytest.mark.parametrize("words", ["policy check r read a --file p.json", "token --help"])

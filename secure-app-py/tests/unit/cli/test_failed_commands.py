@@ -140,7 +140,7 @@ def test_keys_that_are_missing_are_not_made_anew(tmp_path: Path) -> None:
 def _keys_of(folder: Path) -> None:
     from secure_store import config, server
 
-    server.keys_of(config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={folder}"]))
+    server.load_keyring(config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={folder}"]))
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="files have no owner and mode there")

@@ -30,7 +30,7 @@ async def test_sighup_renews_and_ends_only_who_lost_its_terminal(
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN if by_nohup else signal.SIG_DFL)
     try:
         monkeypatch.setattr(os, "isatty", lambda _: had_terminal)
-        server.on_hang_up(stop, renewed.set)
+        server.install_sighup_handler(stop, renewed.set)
         monkeypatch.setattr(os, "isatty", lambda _: had_terminal and not is_gone)
         os.kill(os.getpid(), signal.SIGHUP)
         happens = stop if stops else renewed
