@@ -1,28 +1,39 @@
 <#
 .SYNOPSIS
-Run every test, or those that the arguments name.
+Run the tests.
 
 .DESCRIPTION
-usage: test.ps1 [pytest arguments]
+usage: test.ps1 [--full] [pytest arguments]
 
-Paths are seen from the top of this copy. $env:TEST_WORKERS is how many processes share the files (4: tests of
-real nodes often wait); 0 runs all in one, as --pdb and -s want it.
+The default is the quick suite. --full adds browsers, third-party clients, the commands in the
+manuals and the long simulations. Paths are relative to the repository's root.
+
+$env:TEST_WORKERS is the number of test processes. The default is 4, because tests of real nodes
+spend much of their time waiting. 0 runs all tests in one process, which --pdb and -s require.
 
 .EXAMPLE
 .\scripts\test.ps1 queue-py -k recovery
 #>
 . (Join-Path $PSScriptRoot 'lib.ps1')
 
-$testRequirements = Join-Path (Join-Path $Root 'testkit') 'requirements.txt'
-Initialize-Environment -Files ($ServiceRequirements + $testRequirements)
+$testkit = Join-Path $Root 'testkit'
+$suite = 'quick'
+$requirements = $ServiceRequirements + (Join-Path $testkit 'requirements.txt')
+if ($args -contains '--full') {
+    $suite = 'full'
+    $requirements += Join-Path $testkit 'requirements-full.txt'
+}
+Initialize-Environment -Files $requirements
 Push-Location -LiteralPath $Root
 try {
-    # Some hundred nodes are started below: none of them shall compile its service again.
+    # The tests start hundreds of nodes, which should not each compile their service again.
     Remove-Item -Path Env:PYTHONDONTWRITEBYTECODE -ErrorAction SilentlyContinue
     $workers = if ($env:TEST_WORKERS) { $env:TEST_WORKERS } else { '4' }
-    $words = @('-m', 'pytest', '-q', '--durations=15', '--durations-min=1')
-    $words += @('-n', $workers, '--dist', 'loadfile', '--no-loadscope-reorder', '-p', 'testkit.ordering') + $args
-    & $VenvPython @words
+    $arguments = @('-m', 'pytest', '-q', '--durations=15', '--durations-min=1')
+    $arguments += @('-n', $workers, '--dist', 'loadfile', '--no-loadscope-reorder')
+    $arguments += @('-p', 'testkit.ordering', '-p', 'testkit.selection', "--suite=$suite")
+    $arguments += @($args | Where-Object { $_ -ne '--full' })
+    & $VenvPython @arguments
     $code = $LASTEXITCODE
 }
 finally {

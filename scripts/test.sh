@@ -1,16 +1,29 @@
 #!/usr/bin/env bash
-# Run every test; arguments go to pytest (paths are seen from the top of this copy).
-# usage: test.sh [pytest arguments]
-# For example: test.sh queue-py -k recovery
-# TEST_WORKERS: how many processes share the files (4: tests of real nodes often wait); 0 runs all in one, as
-# --pdb and -s want it.
+# Run the tests. Other arguments go to pytest, and paths are relative to the repository's root.
+# usage: test.sh [--full] [pytest arguments]
+# Example: test.sh queue-py -k recovery
+#
+# The default is the quick suite. --full adds browsers, third-party clients, the commands in the
+# manuals and the long simulations.
+#
+# TEST_WORKERS is the number of test processes. The default is 4, because tests of real nodes spend
+# much of their time waiting. 0 runs all tests in one process, which --pdb and -s require.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-prepare "$VENV" "${SERVICE_REQUIREMENTS[@]}" "$ROOT/testkit/requirements.txt"
+suite=quick
+requirements=("${SERVICE_REQUIREMENTS[@]}" "$ROOT/testkit/requirements.txt")
+for argument in "$@"; do
+  shift
+  if [ "$argument" = --full ]; then suite=full; else set -- "$@" "$argument"; fi
+done
+[ "$suite" = quick ] || requirements+=("$ROOT/testkit/requirements-full.txt")
+
+prepare "$VENV" "${requirements[@]}"
 cd "$ROOT"
-# Some hundred nodes are started below: none of them shall compile its service again.
+# The tests start hundreds of nodes, which should not each compile their service again.
 unset PYTHONDONTWRITEBYTECODE
 exec "$VENV/bin/python" -m pytest -q --durations=15 --durations-min=1 \
-  -n "${TEST_WORKERS:-4}" --dist loadfile --no-loadscope-reorder -p testkit.ordering -p testkit.interrupts "$@"
+  -n "${TEST_WORKERS:-4}" --dist loadfile --no-loadscope-reorder \
+  -p testkit.ordering -p testkit.interrupts -p testkit.selection "--suite=$suite" "$@"

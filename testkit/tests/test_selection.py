@@ -1,0 +1,34 @@
+"""The quick suite and the remaining tests together run every test exactly once."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+MIXED = "import pytest\ndef test_quick(): pass\n@pytest.mark.full\ndef test_slow(): pass\n"
+HEAVY = """\
+import pytest
+open(__file__ + ".imported", "w").close()
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.full,
+]
+def test_heavy(): pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("suite", "expected"),
+    [("quick", {"quick"}), ("remaining", {"slow", "heavy"}), ("full", {"quick", "slow", "heavy"})],
+)
+def test_suite_selects_tests_by_marker(tmp_path, suite, expected):
+    (tmp_path / "test_mixed.py").write_text(MIXED)
+    (tmp_path / "test_heavy.py").write_text(HEAVY)
+    options = ["--disable-plugin-autoload", "-p", "testkit.selection", "--collect-only", "-q"]
+    command = [sys.executable, "-m", "pytest", *options, f"--suite={suite}", tmp_path]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert set(re.findall(r"::test_(\w+)", output)) == expected
+    assert (tmp_path / "test_heavy.py.imported").exists() == (suite != "quick")
