@@ -1,14 +1,49 @@
-"""Where the translations stand."""
+"""Routes of the Vault API and of Terraform's `http` backend."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
+
 from secure_store.api.openapi import Route
-from secure_store.api.request import Dialect, Handler
-from secure_store.vault import secrets, system, terraform
+from secure_store.api.request import Dialect, Handler, RequestContext, Response
+from secure_store.vault import mounts, secrets, system, terraform
 from secure_store.vault.dialect import DIALECT
+from secure_store.vendor.nodekit.http.request import unquote_utf8
+
+# The handler and the audit action for each KV endpoint and method. PUT means the same as POST.
+_KV_HANDLERS: dict[tuple[str, str], tuple[Callable[[RequestContext], Awaitable[Response]], str]] = {
+    ("data", "GET"): (secrets.read, "read"),
+    ("data", "POST"): (secrets.write, "write"),
+    ("data", "PATCH"): (secrets.patch, "patch"),
+    ("data", "DELETE"): (secrets.delete, "delete"),
+    ("subkeys", "GET"): (secrets.subkeys, "subkeys"),
+    ("delete", "POST"): (secrets.delete_versions, "delete"),
+    ("undelete", "POST"): (secrets.undelete_versions, "undelete"),
+    ("destroy", "POST"): (secrets.destroy_versions, "destroy"),
+    ("metadata", "GET"): (secrets.read_metadata, "metadata"),
+    ("metadata", "POST"): (secrets.write_metadata, "write_metadata"),
+    ("metadata", "PATCH"): (secrets.patch_metadata, "write_metadata"),
+    ("metadata", "DELETE"): (secrets.delete_metadata, "destroy"),
+    ("config", "GET"): (secrets.read_config, "config"),
+    ("config", "POST"): (secrets.write_config, "config"),
+}
 
 
-def _rows(
+async def _dispatch_kv(method: str, request: RequestContext) -> Response:
+    """Call the handler of a KV request. A route pattern cannot tell where the mount ends."""
+    path = unquote_utf8(request.target.partition("?")[0]).removeprefix("/v1/")
+    kv_path = await mounts.split_path(request, path)
+    if kv_path is None or (kv_path.endpoint, method) not in _KV_HANDLERS:
+        request.action = "vault/unknown"
+        raise system.unknown_route(path)
+    handler, action = _KV_HANDLERS[kv_path.endpoint, method]
+    request.action = f"vault/{action}"
+    request.path_params = {"mount": kv_path.mount, "path": kv_path.secret}
+    return await handler(request)
+
+
+def _routes(
     methods: str,
     path: str,
     handler: Handler,
@@ -17,7 +52,9 @@ def _rows(
     dialect: Dialect = DIALECT,
     is_write: bool = False,
     is_public: bool = False,
+    is_probe: bool = False,
 ) -> list[Route]:
+    """Return one route for each of the space-separated methods."""
     return [
         Route(
             method,
@@ -27,74 +64,70 @@ def _rows(
             action=action,
             dialect=dialect,
             is_write=is_write,
-            is_public=is_public,
-            is_probe=is_public,
+            is_public=is_public or is_probe,
+            is_probe=is_probe,
         )
         for method in methods.split()
     ]
 
 
-def _kv(
-    methods: str, path: str, handler: Handler, action: str, *, is_write: bool = True
-) -> list[Route]:
-    return _rows(methods, f"/v1/{{mount}}/{path}", handler, f"vault/{action}", is_write=is_write)
+def _kv_routes(method: str, path: str, action: str) -> list[Route]:
+    """Return routes that lead to `_dispatch_kv`.
+
+    The audit log records `action` for a request that is rejected before it is dispatched.
+    """
+    methods = "POST PUT" if method == "POST" else method
+    handler = partial(_dispatch_kv, method)
+    return _routes(methods, path, handler, f"vault/{action}", is_write=method != "GET")
 
 
-def _ask(path: str, handler: Handler, *, is_public: bool = False) -> list[Route]:
-    action = f"vault/{handler.__name__}"
-    return _rows("GET", f"/v1/{path}", handler, action, is_public=is_public)
-
-
-def _state(methods: str, handler: Handler, *, is_write: bool = True) -> list[Route]:
-    return _rows(
+def _terraform_routes(methods: str, handler: Handler, action: str) -> list[Route]:
+    return _routes(
         methods,
         "/terraform/{name*}",
         handler,
-        f"terraform/{handler.__name__}",
+        f"terraform/{action}",
         dialect=terraform.DIALECT,
-        is_write=is_write,
+        is_write=methods != "GET",
     )
 
 
+_MOUNT = "/v1/sys/mounts/{path*}"
+_UI_MOUNTS = "/v1/sys/internal/ui/mounts"
+
+# The first route that matches is used.
 ROUTES = (
-    *_kv("GET", "data/{path*}", secrets.read, "read", is_write=False),
-    *_kv("POST PUT", "data/{path*}", secrets.write, "write"),
-    *_kv("PATCH", "data/{path*}", secrets.patch, "patch"),
-    *_kv("DELETE", "data/{path*}", secrets.delete, "delete"),
-    *_kv("GET", "subkeys/{path*}", secrets.subkeys, "subkeys", is_write=False),
-    *_kv("POST PUT", "delete/{path*}", secrets.delete_versions, "delete"),
-    *_kv("POST PUT", "undelete/{path*}", secrets.undelete_versions, "undelete"),
-    *_kv("POST PUT", "destroy/{path*}", secrets.destroy_versions, "destroy"),
-    *_kv("GET", "metadata", secrets.list_secrets, "list", is_write=False),
-    *_kv("GET", "metadata/", secrets.list_secrets, "list", is_write=False),
-    *_kv("GET", "metadata/{path*}", secrets.read_metadata, "metadata", is_write=False),
-    *_kv("POST PUT", "metadata/{path*}", secrets.write_metadata, "write_metadata"),
-    *_kv("PATCH", "metadata/{path*}", secrets.patch_metadata, "write_metadata"),
-    *_kv("DELETE", "metadata/{path*}", secrets.delete_metadata, "destroy"),
-    *_kv("GET", "config", secrets.read_config, "config", is_write=False),
-    *_kv("POST PUT", "config", secrets.write_config, "config"),
-    *_ask("sys/health", system.health, is_public=True),
-    *_ask("sys/init", system.initialized, is_public=True),
-    *_ask("sys/seal-status", system.seal_status, is_public=True),
-    Route(
-        "GET",
-        "/v1/sys/leader",
-        system.leader,
-        "",
-        action="vault/leader",
-        dialect=DIALECT,
-        is_public=True,
+    *_routes("GET", "/v1/sys/health", system.health, "vault/health", is_probe=True),
+    *_routes("GET", "/v1/sys/init", system.initialized, "vault/initialized", is_probe=True),
+    *_routes("GET", "/v1/sys/seal-status", system.seal_status, "vault/seal_status", is_probe=True),
+    *_routes("GET", "/v1/sys/leader", system.leader, "vault/leader", is_public=True),
+    *_routes("GET", "/v1/sys/mounts", mounts.list_mounts, "vault/mounts"),
+    *_routes("GET", _MOUNT, mounts.read_mount, "vault/mount"),
+    *_routes("POST PUT", _MOUNT, mounts.enable_mount, "vault/enable_mount", is_write=True),
+    *_routes("DELETE", _MOUNT, mounts.disable_mount, "vault/disable_mount", is_write=True),
+    *_routes("GET", _UI_MOUNTS, mounts.list_ui_mounts, "vault/visible_mounts"),
+    *_routes("GET", _UI_MOUNTS + "/{path*}", mounts.read_mount, "vault/mount"),
+    *_routes("GET", "/v1/auth/token/lookup-self", system.lookup_self, "vault/lookup_self"),
+    *_routes("POST PUT", "/v1/auth/token/renew-self", system.renew_self, "vault/renew_self"),
+    *_kv_routes("GET", "/v1/{mount}/metadata", "list"),
+    *_kv_routes("GET", "/v1/{mount}/metadata/", "list"),
+    *(
+        route
+        for (endpoint, method), (_, action) in _KV_HANDLERS.items()
+        for route in _kv_routes(
+            method,
+            "/v1/{mount}/config" if endpoint == "config" else f"/v1/{{mount}}/{endpoint}/{{path*}}",
+            action,
+        )
     ),
-    *_ask("sys/mounts", system.mounts),
-    *_ask("sys/mounts/{path*}", system.mount),
-    *_ask("sys/internal/ui/mounts", system.visible_mounts),
-    *_ask("sys/internal/ui/mounts/{path*}", system.mount),
-    *_ask("auth/token/lookup-self", system.lookup_self),
-    *_rows("POST PUT", "/v1/auth/token/renew-self", system.renew_self, "vault/renew_self"),
-    *_rows("GET POST PUT PATCH DELETE", "/v1/{path*}", system.unknown, "vault/unknown"),
-    *_state("GET", terraform.read, is_write=False),
-    *_state("POST PUT", terraform.write),
-    *_state("DELETE", terraform.delete),
-    *_state("LOCK", terraform.lock),
-    *_state("UNLOCK", terraform.unlock),
+    *(
+        route
+        for method in ("GET", "POST", "PATCH", "DELETE")
+        for route in _kv_routes(method, "/v1/{path*}", "unknown")
+    ),
+    *_terraform_routes("GET", terraform.read, "read"),
+    *_terraform_routes("POST PUT PATCH", terraform.write, "write"),
+    *_terraform_routes("DELETE", terraform.delete, "delete"),
+    *_terraform_routes("LOCK", terraform.lock, "lock"),
+    *_terraform_routes("UNLOCK", terraform.unlock, "unlock"),
 )

@@ -9,6 +9,7 @@ number of the newest version, deleted or not; the store's `expected_version` wha
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -16,19 +17,27 @@ from typing import Any
 import msgspec
 
 from secure_store.api import access
-from secure_store.api.operations import decide, not_found
-from secure_store.api.request import Answer, Asked
+from secure_store.api.operations import not_found, submit_write
+from secure_store.api.request import RequestContext, Response
 from secure_store.api.schemas import (
-    checked_key,
-    checked_prefix,
     compact,
     read_json,
+    read_large_json,
     read_query,
-    read_values,
+    validate_key,
+    validate_prefix,
 )
-from secure_store.core.changes import Settings
-from secure_store.core.kv import KEPT_VERSIONS, PLAIN, KeyState, Version
-from secure_store.core.plan import DeleteOp, DestroyOp, Op, OpFailed, SetOp, SettingsOp, UndeleteOp
+from secure_store.core.changes import KeySettings
+from secure_store.core.kv import DEFAULT_MAX_VERSIONS, DEFAULT_SETTINGS, KeyState, Version
+from secure_store.core.plan import (
+    DeleteOp,
+    DestroyOp,
+    Op,
+    OperationFailedError,
+    SetOp,
+    SettingsOp,
+    UndeleteOp,
+)
 from secure_store.core.policy import Verb
 from secure_store.vault.dialect import (
     NO_CONTENT,
@@ -37,8 +46,9 @@ from secure_store.vault.dialect import (
     read_duration,
     timestamp,
 )
+from secure_store.vault.mounts import key_prefix
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.system.offload import offloaded
+from secure_store.vendor.nodekit.system.offload import run_offloaded
 
 MISMATCH = "check-and-set parameter did not match the current version"
 NO_CAS = "check-and-set parameter required for this call"
@@ -47,7 +57,6 @@ PATCH_TRIES = 16
 LAST = "/\U0010ffff"  # behind every key of a folder: this character stands in none
 # Vault's limits of custom_metadata.
 MAX_NOTES, MAX_NOTE_NAME, MAX_NOTE = 64, 128, 512
-NO_MOUNTS = ("sys", "auth", "identity", "cubbyhole")  # Vault's own
 _encode = msgspec.json.Encoder().encode
 Numbers = tuple[int | str, ...]
 
@@ -83,24 +92,21 @@ _metadata = msgspec.json.Decoder(_Metadata, strict=False)  # `vault write` sends
 _fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def folder_of(asked: Asked) -> str:
-    """What stands before the path in a key: where the mount is. Raises ApiError 404."""
-    mount = asked.names["mount"]
-    if mount in NO_MOUNTS:
-        raise ApiError(404, f"{mount}/ holds no secrets")
-    return "" if mount == "secret" else f"{mount}/"
-
-
-def _begin(asked: Asked, verb: Verb) -> str:
+def _begin(asked: RequestContext, verb: Verb) -> str:
     """The key that this is about. Raises ApiError 400, 403 or 404."""
     plain_only(asked)
-    path = asked.names.get("path", "")
-    key = asked.key = checked_key(path and folder_of(asked) + path, "path")
+    mount, path = asked.path_params["mount"], asked.path_params["path"]
+    if path:
+        key = key_prefix(mount) + path
+    else:
+        # A mount with several segments may itself be the path of a secret (see mounts.py).
+        key = key_prefix(mount).removesuffix("/") if "/" in mount else ""
+    key = asked.key = validate_key(key, "path")
     access.require(asked, verb, key)
     return key
 
 
-def plain_only(asked: Asked) -> None:
+def plain_only(asked: RequestContext) -> None:
     """Raise ApiError 400 for what would be unsafe to pass over."""
     for name, what in (
         ("X-Vault-Wrap-TTL", "response wrapping"),
@@ -110,10 +116,10 @@ def plain_only(asked: Asked) -> None:
             raise ApiError(400, f"this store has no {what}: {name} cannot be heeded")
 
 
-async def _state(asked: Asked, key: str) -> KeyState:
+async def _state(asked: RequestContext, key: str) -> KeyState:
     """What there is of a key. Raises ApiError 404."""
     access.check_read_from(asked)
-    await asked.service.settled(key)
+    await asked.service.wait_until_decided(key)
     state = asked.service.key_state(key)
     if state is None:
         raise not_found()
@@ -123,11 +129,11 @@ async def _state(asked: Asked, key: str) -> KeyState:
 # --- reading -------------------------------------------------------------------------------------
 
 
-async def read(asked: Asked) -> Answer:
+async def read(asked: RequestContext) -> Response:
     return await _read(asked, b'{"data":%s,"metadata":%s}')
 
 
-async def subkeys(asked: Asked) -> Answer:
+async def subkeys(asked: RequestContext) -> Response:
     """The names in a secret, without its values."""
     return await _read(asked, b'{"subkeys":%s,"metadata":%s}', names_only=True)
 
@@ -136,7 +142,7 @@ def _subkeys(text: bytes, depth: int) -> bytes:
     return _encode(_names(msgspec.json.decode(text), depth))
 
 
-async def _read(asked: Asked, form: bytes, *, names_only: bool = False) -> Answer:
+async def _read(asked: RequestContext, form: bytes, *, names_only: bool = False) -> Response:
     key = _begin(asked, "read")
     query = read_query(asked, _Query)
     state = await _state(asked, key)
@@ -147,11 +153,11 @@ async def _read(asked: Asked, form: bytes, *, names_only: bool = False) -> Answe
     metadata = _encode({**_version(version), "custom_metadata": _notes(state)})
     found = asked.service.read(key, query.version or None)
     if found is None:  # Vault answers with what it was, and 404
-        return answer(asked, form % (b"null", metadata), 404, asked.reading())
+        return answer(asked, form % (b"null", metadata), 404, asked.read_headers())
     text = _secret(found[1])
     if names_only:
-        text = await offloaded(_subkeys, text, query.depth)
-    return answer(asked, form % (text, metadata), headers=asked.reading())
+        text = await run_offloaded(_subkeys, text, query.depth)
+    return answer(asked, form % (text, metadata), headers=asked.read_headers())
 
 
 def _secret(text: bytes) -> bytes:
@@ -169,7 +175,7 @@ def _version(version: Version) -> dict[str, object]:
 
 
 def _notes(state: KeyState) -> dict[str, str] | None:
-    return (state.settings or PLAIN).notes or None
+    return (state.settings or DEFAULT_SETTINGS).notes or None
 
 
 def _names(value: dict[str, Any], depth: int) -> dict[str, Any]:
@@ -180,12 +186,13 @@ def _names(value: dict[str, Any], depth: int) -> dict[str, Any]:
     }
 
 
-async def read_metadata(asked: Asked) -> Answer:
-    if read_query(asked, _Query).list.lower() in ("true", "t", "1"):
+async def read_metadata(asked: RequestContext) -> Response:
+    is_mount_root = not asked.path_params["path"] and "/" not in asked.path_params["mount"]
+    if is_mount_root or read_query(asked, _Query).list.lower() in ("true", "t", "1"):
         asked.action = "vault/list"
         return await list_secrets(asked)
     state = await _state(asked, _begin(asked, "read"))
-    settings = state.settings or PLAIN
+    settings = state.settings or DEFAULT_SETTINGS
     versions = [v for v in state.versions if v.number]
     shown = {str(v.number): _version(v) for v in versions}
     for each in shown.values():
@@ -201,18 +208,18 @@ async def read_metadata(asked: Asked) -> Answer:
         "delete_version_after": duration(settings.ttl_ms),
         "custom_metadata": _notes(state),
     }
-    return answer(asked, _encode(data), headers=asked.reading())
+    return answer(asked, _encode(data), headers=asked.read_headers())
 
 
-async def list_secrets(asked: Asked) -> Answer:
+async def list_secrets(asked: RequestContext) -> Response:
     """The names in a folder, and its folders (with a slash): those the caller may `list`."""
     plain_only(asked)
-    path = asked.names.get("path", "").strip("/")
-    prefix = folder_of(asked) + (f"{path}/" if path else "")
-    asked.key = checked_prefix(prefix, "path")
+    path = asked.path_params.get("path", "").strip("/")
+    prefix = key_prefix(asked.path_params["mount"]) + (f"{path}/" if path else "")
+    asked.key = validate_prefix(prefix, "path")
     service, names, after = asked.service, dict[str, None](), ""
     access.check_read_from(asked)
-    await service.settled(prefix, prefix=True)
+    await service.wait_until_decided(prefix, prefix=True)
     for _ in range(MAX_PAGES):
         page = service.list_keys(asked.principal, prefix, after, PAGE, deleted=True)
         for key in page.keys:
@@ -229,20 +236,20 @@ async def list_secrets(asked: Asked) -> Answer:
         raise ApiError(400, "too many names for one answer: GET /list gives them in pages")
     if not names:
         raise not_found()
-    return answer(asked, _encode({"keys": sorted(names)}), headers=asked.reading())
+    return answer(asked, _encode({"keys": sorted(names)}), headers=asked.read_headers())
 
 
 # --- writing -------------------------------------------------------------------------------------
 
 
-async def write(asked: Asked) -> Answer:
+async def write(asked: RequestContext) -> Response:
     key, data, cas = await _asked_write(asked)
-    return await _set(asked, key, await offloaded(compact, data, "data"), cas)
+    return await _set(asked, key, await run_offloaded(compact, data, "data"), cas)
 
 
-async def _asked_write(asked: Asked) -> tuple[str, bytes, int | None]:
+async def _asked_write(asked: RequestContext) -> tuple[str, bytes, int | None]:
     """Key, data and `cas` of a write. Raises ApiError 400 or 403."""
-    body = await read_values(asked, _Write)
+    body = await read_large_json(asked, _Write)
     key = _begin(asked, "write")
     if bytes(body.data) == b"null":
         raise ApiError(400, "no data provided")
@@ -259,10 +266,10 @@ def _number(given: int | str) -> int:
         raise ApiError(400, f"not a version number: {given!r}") from None
 
 
-async def _set(asked: Asked, key: str, text: bytes, cas: int | None) -> Answer:
+async def _set(asked: RequestContext, key: str, text: bytes, cas: int | None) -> Response:
     try:
-        written, headers = await decide(asked, (SetOp(key, text, newest=cas),), key=key)
-    except OpFailed:
+        written, headers = await submit_write(asked, (SetOp(key, text, newest=cas),), key=key)
+    except OperationFailedError:
         raise ApiError(400, NO_CAS if cas is None else MISMATCH) from None
     state = asked.service.key_state(key)
     version = state.find(written.version) if state is not None else None
@@ -272,7 +279,7 @@ async def _set(asked: Asked, key: str, text: bytes, cas: int | None) -> Answer:
     return answer(asked, _encode(data), headers=headers)
 
 
-async def patch(asked: Asked) -> Answer:
+async def patch(asked: RequestContext) -> Response:
     """A merge patch (RFC 7396) of the newest version."""
     key, data, cas = await _asked_write(asked)
     access.require_primary(asked.service)
@@ -281,11 +288,11 @@ async def patch(asked: Asked) -> Answer:
         found = asked.service.read(key, None)
         if found is None:
             raise not_found()
-        if cas is None and (state.settings or PLAIN).must_expect:
+        if cas is None and (state.settings or DEFAULT_SETTINGS).must_expect:
             raise ApiError(400, NO_CAS)
         if cas not in (None, found[0]):
             raise ApiError(400, MISMATCH)
-        merged = await offloaded(_patched, b"[%s,%s]" % (_secret(found[1]), data))
+        merged = await run_offloaded(_patched, b"[%s,%s]" % (_secret(found[1]), data))
         try:
             return await _set(asked, key, merged, found[0])
         except ApiError as e:
@@ -315,23 +322,23 @@ def _merged(into: bytes, patch: bytes) -> bytes:
     return _encode(found)
 
 
-async def delete(asked: Asked) -> Answer:
+async def delete(asked: RequestContext) -> Response:
     key = _begin(asked, "delete")
     return await _done(asked, key, (DeleteOp(key),))
 
 
-async def _done(asked: Asked, key: str, ops: tuple[Op, ...]) -> Answer:
+async def _done(asked: RequestContext, key: str, ops: tuple[Op, ...]) -> Response:
     """(Vault passes over what is not there.)"""
-    _, headers = await decide(asked, ops, key=key, is_lenient=True)
-    return Answer(NO_CONTENT.body, NO_CONTENT.status, headers)
+    _, headers = await submit_write(asked, ops, key=key, ignore_missing=True)
+    return Response(NO_CONTENT.body, NO_CONTENT.status, headers)
 
 
-async def delete_versions(asked: Asked) -> Answer:
+async def delete_versions(asked: RequestContext) -> Response:
     key, versions = await _asked_versions(asked)
     return await _done(asked, key, tuple(DeleteOp(key, version=v.number) for v in versions))
 
 
-async def undelete_versions(asked: Asked) -> Answer:
+async def undelete_versions(asked: RequestContext) -> Response:
     key, versions = await _asked_versions(asked)
     now_ms = time.time_ns() // 1_000_000
     for version in versions:
@@ -344,12 +351,12 @@ async def undelete_versions(asked: Asked) -> Answer:
     return await _done(asked, key, tuple(UndeleteOp(key, v.number) for v in versions))
 
 
-async def destroy_versions(asked: Asked) -> Answer:
+async def destroy_versions(asked: RequestContext) -> Response:
     key, versions = await _asked_versions(asked)
     return await _done(asked, key, tuple(DestroyOp(key, v.number) for v in versions))
 
 
-async def _asked_versions(asked: Asked) -> tuple[str, list[Version]]:
+async def _asked_versions(asked: RequestContext) -> tuple[str, list[Version]]:
     """The key, and those of the versions named that there are."""
     named = read_json(asked, _versions).versions
     numbers = set(map(_number, named if isinstance(named, tuple) else str(named).split(",")))
@@ -357,13 +364,13 @@ async def _asked_versions(asked: Asked) -> tuple[str, list[Version]]:
         raise ApiError(400, "No version number provided")
     key = _begin(asked, "delete")
     access.require_primary(asked.service)
-    await asked.service.settled(key)
+    await asked.service.wait_until_decided(key)
     state = asked.service.key_state(key)
     versions = () if state is None else state.versions
     return key, [v for v in versions if v.number in numbers and v.number]
 
 
-async def delete_metadata(asked: Asked) -> Answer:
+async def delete_metadata(asked: RequestContext) -> Response:
     """The key is forgotten with all its versions and settings."""
     key = _begin(asked, "delete")
     return await _done(asked, key, (DestroyOp(key, None),))
@@ -372,7 +379,7 @@ async def delete_metadata(asked: Asked) -> Answer:
 # --- settings ------------------------------------------------------------------------------------
 
 
-async def write_metadata(asked: Asked) -> Answer:
+async def write_metadata(asked: RequestContext) -> Response:
     key = _begin(asked, "write")
     asks = read_json(asked, _metadata)
     fields: dict[str, object] = dict(_held(asks))
@@ -383,14 +390,14 @@ async def write_metadata(asked: Asked) -> Answer:
     return await _settle(asked, key, lambda old: msgspec.structs.replace(old, **fields))
 
 
-async def patch_metadata(asked: Asked) -> Answer:
+async def patch_metadata(asked: RequestContext) -> Response:
     key = _begin(asked, "write")
     asks = read_json(asked, _metadata)
     fields: dict[str, object] = dict(_held(asks))
     given = asks.custom_metadata or {}
     new = _checked_notes({name: note for name, note in given.items() if note is not None})
 
-    def change(old: Settings) -> Settings:
+    def change(old: KeySettings) -> KeySettings:
         notes = {name: note for name, note in old.notes.items() if name not in given}
         return msgspec.structs.replace(old, **fields, notes={**notes, **new})
 
@@ -399,15 +406,38 @@ async def patch_metadata(asked: Asked) -> Answer:
     return await _settle(asked, key, change)
 
 
-async def _settle(asked: Asked, key: str, change: Callable[[Settings], Settings]) -> Answer:
-    return await _done(asked, key, (SettingsOp(key, change),))
+async def _settle(
+    asked: RequestContext, key: str, change: Callable[[KeySettings], KeySettings]
+) -> Response:
+    """Change a key's settings. A change that endangers its values needs the `delete` permission."""
+    may_delete = asked.service.allows(asked.principal, "delete", key)
+
+    # The comparison runs when the write is planned, so a concurrent change cannot invalidate it.
+    def checked_change(old: KeySettings) -> KeySettings:
+        new = change(old)
+        if not may_delete and _endangers_values(old, new):
+            access.require(asked, "delete", key)
+        return new
+
+    return await _done(asked, key, (SettingsOp(key, checked_change),))
+
+
+def _endangers_values(old: KeySettings, new: KeySettings) -> bool:
+    """Return whether `new` discards versions sooner than `old`, or turns off `cas_required`."""
+    keeps_fewer = (new.max_versions or DEFAULT_MAX_VERSIONS) < (
+        old.max_versions or DEFAULT_MAX_VERSIONS
+    )
+    expires_sooner = (new.ttl_ms or math.inf) < (old.ttl_ms or math.inf)
+    return keeps_fewer or expires_sooner or (old.must_expect and not new.must_expect)
 
 
 def _held(asks: _Metadata) -> Iterator[tuple[str, object]]:
     """What is asked for and can be kept. Raises ApiError 400."""
     if asks.max_versions is not None:
-        if not 0 <= asks.max_versions <= KEPT_VERSIONS:
-            raise ApiError(400, f"max_versions: this store keeps at most {KEPT_VERSIONS} versions")
+        if not 0 <= asks.max_versions <= DEFAULT_MAX_VERSIONS:
+            raise ApiError(
+                400, f"max_versions: this store keeps at most {DEFAULT_MAX_VERSIONS} versions"
+            )
         yield "max_versions", asks.max_versions
     if asks.cas_required is not None:
         yield "must_expect", asks.cas_required
@@ -437,23 +467,27 @@ def _checked_notes(given: dict[str, Any]) -> dict[str, str]:
     return notes
 
 
-def read_config(asked: Asked) -> Answer:
+async def read_config(asked: RequestContext) -> Response:
     plain_only(asked)
-    folder_of(asked)
-    data = {"max_versions": KEPT_VERSIONS, "cas_required": False, "delete_version_after": "0s"}
+    key_prefix(asked.path_params["mount"])
+    data = {
+        "max_versions": DEFAULT_MAX_VERSIONS,
+        "cas_required": False,
+        "delete_version_after": "0s",
+    }
     return answer(asked, _encode(data))
 
 
-def write_config(asked: Asked) -> Answer:
+async def write_config(asked: RequestContext) -> Response:
     """Nothing can be set for all keys; what is so already may be asked for."""
-    folder_of(asked)
+    key_prefix(asked.path_params["mount"])
     access.require(asked, "admin", "admin")
     asks = read_json(asked, _metadata)
     later = read_duration(asks.delete_version_after or 0)
-    if asks.max_versions not in (None, 0, KEPT_VERSIONS) or asks.cas_required or later:
+    if asks.max_versions not in (None, 0, DEFAULT_MAX_VERSIONS) or asks.cas_required or later:
         raise ApiError(
             400,
-            f"this store keeps {KEPT_VERSIONS} versions of every key, and has no "
+            f"this store keeps {DEFAULT_MAX_VERSIONS} versions of every key, and has no "
             "settings for all of them: write a key's metadata instead",
         )
     return NO_CONTENT

@@ -7,32 +7,22 @@ import time
 import msgspec
 
 from secure_store.api import access
-from secure_store.api.request import Answer, Asked
+from secure_store.api.request import RequestContext, Response
 from secure_store.vault.dialect import JSON, answer, find_token, timestamp
-from secure_store.vault.secrets import folder_of, plain_only
+from secure_store.vault.secrets import plain_only
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 # What clients compare to know what they may ask: that of the API, not of this program.
 VERSION = "1.16.0+secure-store"
-MOUNT = {
-    "type": "kv",
-    "description": "the whole store",
-    "accessor": "kv_secure_store",
-    "options": {"version": "2"},
-    "config": {"default_lease_ttl": 0, "max_lease_ttl": 0, "force_no_cache": False},
-    "local": False,
-    "seal_wrap": False,
-    "external_entropy_access": False,
-}
 _encode = msgspec.json.Encoder().encode
 
 
-def health(asked: Asked) -> Answer:
+def health(asked: RequestContext) -> Response:
     """200 the primary, 429 the replica, 503 while the node cannot serve (Vault's word: sealed);
     `standbyok` and the `…code` parameters choose others."""
     given = asked.query()
-    is_sealed = asked.service.not_ready_because() is not None
-    is_standby = not asked.service.is_primary_here()
+    is_sealed = asked.service.not_ready_reason() is not None
+    is_standby = not asked.service.accepts_writes()
     name, code = "activecode", 200
     if is_sealed:
         name, code = "sealedcode", 503
@@ -52,31 +42,31 @@ def health(asked: Asked) -> Answer:
         "server_time_utc": now_s,
         "version": VERSION,
     }
-    return Answer(_encode(state), code, content_type=JSON)
+    return Response(_encode(state), code, content_type=JSON)
 
 
-def initialized(asked: Asked) -> Answer:
-    return Answer(b'{"initialized":true}', content_type=JSON)
+def initialized(asked: RequestContext) -> Response:
+    return Response(b'{"initialized":true}', content_type=JSON)
 
 
-def seal_status(asked: Asked) -> Answer:
-    is_sealed = asked.service.not_ready_because() is not None
+def seal_status(asked: RequestContext) -> Response:
+    is_sealed = asked.service.not_ready_reason() is not None
     state = {"type": "none", "initialized": True, "sealed": is_sealed, "t": 1, "n": 1,
              "progress": 0, "nonce": "", "version": VERSION, "build_date": "", "migration": False,
              "recovery_seal": False, "storage_type": "replicated"}  # fmt: skip
-    return Answer(_encode(state), content_type=JSON)
+    return Response(_encode(state), content_type=JSON)
 
 
-async def leader(asked: Asked) -> Answer:
+async def leader(asked: RequestContext) -> Response:
     """Who the primary is: `vault status` asks, as a readiness probe without a token. Where the
     primary is, only the holder of one is told."""
     service = asked.service
-    is_self = service.is_primary_here()
+    is_self = service.accepts_writes()
     url = None
     if find_token(asked.headers):
-        access.identify(asked)
+        access.authenticate(asked)
         if asked.principal.uses_left >= 0:
-            await access.spend(asked)
+            await access.consume_token_use(asked)
         url = service.status()["url"] if is_self else service.primary_url()
     found = {
         "ha_enabled": True,
@@ -85,27 +75,10 @@ async def leader(asked: Asked) -> Answer:
         "leader_cluster_address": "",
         "performance_standby": False,
     }
-    return Answer(_encode(found), content_type=JSON)
+    return Response(_encode(found), content_type=JSON)
 
 
-def mounts(asked: Asked) -> Answer:
-    return answer(asked, _encode({"secret/": MOUNT}))
-
-
-def mount(asked: Asked) -> Answer:
-    """Of the engine that a path leads to: every folder is one."""
-    asked.names = {"mount": asked.names["path"].partition("/")[0]}
-    description = f"the folder {folder_of(asked)}" if folder_of(asked) else MOUNT["description"]
-    path = f"{asked.names['mount']}/"
-    return answer(asked, _encode({**MOUNT, "description": description, "path": path}))
-
-
-def visible_mounts(asked: Asked) -> Answer:
-    token = {"type": "token", "description": "tokens of this store", "options": None}
-    return answer(asked, _encode({"secret": {"secret/": MOUNT}, "auth": {"token/": token}}))
-
-
-def lookup_self(asked: Asked) -> Answer:
+def lookup_self(asked: RequestContext) -> Response:
     plain_only(asked)
     holder = asked.principal
     made = next((t for t in asked.service.tokens() if t.accessor == holder.accessor), None)
@@ -133,7 +106,7 @@ def lookup_self(asked: Asked) -> Answer:
     return answer(asked, _encode(data))
 
 
-def renew_self(asked: Asked) -> Answer:
+def renew_self(asked: RequestContext) -> Response:
     """A token that ends cannot be renewed, one that does not need not be."""
     holder = asked.principal
     if holder.expires_ms:
@@ -147,12 +120,13 @@ def renew_self(asked: Asked) -> Answer:
         "lease_duration": 0,
         "renewable": False,
     }
-    return Answer(_encode({"request_id": asked.request_id, "auth": auth}), content_type=JSON)
+    return Response(_encode({"request_id": asked.request_id, "auth": auth}), content_type=JSON)
 
 
-def unknown(asked: Asked) -> Answer:
-    raise ApiError(
+def unknown_route(path: str) -> ApiError:
+    """Return the 404 error for a path below `/v1/` that the store does not implement."""
+    return ApiError(
         404,
-        f'no handler for route "{asked.names["path"]}": this store has KV version 2, and of '
+        f'no handler for route "{path}": this store has KV version 2, and of '
         "sys/ and auth/ what its clients ask",
     )

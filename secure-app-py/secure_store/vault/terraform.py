@@ -1,9 +1,14 @@
-"""Terraform's `http` backend: a state is the value of `terraform/<name>`, its lock that of
-`terraform/<name>.lock`.
+"""Terraform's `http` backend.
 
-A lock is what Terraform says of who holds it, written only where there is none: two cannot. A state
-is written only while that lock stands, or none does (one transaction). Everything is the primary's:
-who plans on an old state undoes the newest.
+A state is stored under the key `terraform/<name>`, and its lock under `terraform/<name>.lock`. The
+lock's value is the lock document that Terraform sends. It is written only if the key does not
+exist, so two runs cannot both hold it. A write of the state checks the lock in the same
+transaction. Only the primary serves these routes, because a plan based on a stale state would undo
+the newest changes.
+
+Terraform lets users choose the method and the address of each request, so the method alone does not
+identify the operation. GitLab's users, for example, lock with `POST <state>/lock` and unlock with
+`DELETE <state>/lock`. The handlers therefore also examine the address and the body.
 """
 
 from __future__ import annotations
@@ -11,149 +16,247 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Annotated
 
 import msgspec
 
 from secure_store.api import access
-from secure_store.api.operations import decide, not_found
-from secure_store.api.request import Answer, Asked, Dialect
-from secure_store.api.schemas import checked_key, compact, read_values
-from secure_store.core.plan import CheckOp, DeleteOp, Op, OpFailed, SetOp
+from secure_store.api.operations import not_found, submit_write
+from secure_store.api.request import Dialect, RequestContext, Response
+from secure_store.api.schemas import compact, read_large_json, validate_key
+from secure_store.core.plan import CheckOp, DeleteOp, Op, OperationFailedError, SetOp
 from secure_store.core.policy import Verb
+from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.system.offload import offloaded
+from secure_store.vendor.nodekit.system.offload import run_offloaded
 
-LOCK = ".lock"
-TRIES = 16
-DONE = Answer(b"")
+KEY_PREFIX = "terraform/"
+LOCK_SUFFIX = ".lock"
+MAX_ATTEMPTS = 16
+PAGE_SIZE = 1000
+OK = Response(b"")
+# Used to search for a lock by its ID, which must not depend on the caller's `list` permission.
+_LOCK_FINDER = Principal("", ("admin",))
 
 
-class _Holder(msgspec.Struct, frozen=True):
-    ID: Annotated[str, msgspec.Meta(min_length=1)]  # (an empty one is that of who has no lock)
+class _LockDocument(msgspec.Struct, frozen=True):
+    # An empty ID would match the requests of clients that hold no lock.
+    ID: Annotated[str, msgspec.Meta(min_length=1)]
 
 
-_holder = msgspec.json.Decoder(_Holder)
+class _Document(msgspec.Struct, frozen=True):
+    """The fields that distinguish a state from a lock document."""
+
+    ID: str | None = None
+    version: int | None = None
+    serial: int | None = None
+    encrypted_data: str | None = None  # OpenTofu's encrypted states have no version.
+
+    @property
+    def is_state(self) -> bool:
+        return (self.version, self.serial, self.encrypted_data) != (None, None, None)
+
+
+@dataclass(frozen=True, slots=True)
+class _Lock:
+    """The stored lock of a state. `version` is 0 if the state is not locked."""
+
+    key: str
+    version: int = 0
+    document: bytes = b""
+    id: str = ""
+
+
+_decode_lock = msgspec.json.Decoder(_LockDocument).decode
 
 
 def find_token(headers: Mapping[str, str]) -> str:
-    """Terraform knows passwords only: the token is one, whatever the user's name."""
-    scheme, _, given = headers.get("Authorization", "").partition(" ")
+    """Return the request's token. Terraform sends it as a password, with any user name."""
+    scheme, _, credentials = headers.get("Authorization", "").partition(" ")
     if scheme.lower() != "basic":
-        return access.bearer(headers)
+        return access.bearer_token(headers)
     try:
-        return base64.b64decode(given, validate=True).decode().partition(":")[2]
+        return base64.b64decode(credentials, validate=True).decode().partition(":")[2]
     except (binascii.Error, UnicodeDecodeError):
         return ""
 
 
-def refusal(asked: Asked, e: ApiError) -> Answer:
-    return Answer(e.body(), e.status, e.headers)
+def error_response(request: RequestContext, error: ApiError) -> Response:
+    """Render an error in the store's own format."""
+    return Response(error.body(), error.status, error.headers)
 
 
-DIALECT = Dialect(find_token, refusal)
+DIALECT = Dialect(find_token, error_response)
 
 
-def _begin(asked: Asked, verb: Verb) -> str:
-    """The state's key. Raises ApiError 400, 403 or 421."""
-    name = asked.names["name"]
-    if name.endswith(LOCK):
-        raise ApiError(400, "Invalid field", field="name", detail=f"{LOCK} is for locks")
-    checked_key(f"terraform/{name}{LOCK}", "name")
-    key = asked.key = f"terraform/{name}"
-    access.require(asked, verb, key)
-    access.require_primary(asked.service)
+async def read(request: RequestContext) -> Response:
+    """Return the current state."""
+    if request.body:
+        # Terraform would take a 200 response to mean that it holds the lock.
+        raise ApiError(400, "Invalid request", detail="GET cannot lock: use LOCK, POST or PUT")
+    key = _authorize(request, "read", _state_key(request))
+    await request.service.wait_until_decided(key)
+    stored = request.service.read(key, None)
+    if stored is None:
+        raise not_found()
+    return Response(stored[1], headers=request.read_headers())
+
+
+async def write(request: RequestContext) -> Response:
+    """Store a state, or change its lock if the body is a lock document."""
+    is_unlock_address = request.path_params["name"].endswith("/unlock")
+    if is_unlock_address and not request.body:
+        return await unlock(request)
+    state = await _compact_body(request, "state")
+    document = await read_large_json(request, _Document)
+    if document.is_state:
+        key = _authorize(request, "write", _state_key(request))
+        return await _change_state(request, key, SetOp(key, state))
+    if document.ID is None:
+        detail = "The body is not a Terraform state: it has neither a version nor a serial"
+        raise ApiError(400, "Invalid field", field="state", detail=detail)
+    return await (unlock(request) if is_unlock_address else lock(request))
+
+
+async def delete(request: RequestContext) -> Response:
+    """Delete a state, or release its lock if the request is an unlock request."""
+    # `terraform force-unlock` sends the checksum of an empty body. Deleting a state does not.
+    if request.body or "Content-MD5" in request.headers:
+        return await unlock(request)
+    key = _state_key(request)
+    if key != _locked_state_key(key) and await _current_version(request, key) == 0:
+        return await unlock(request)
+    _authorize(request, "delete", key)
+    return await _change_state(request, key, DeleteOp(key))
+
+
+async def lock(request: RequestContext) -> Response:
+    """Acquire a state's lock, or return the holder's lock document with status 423."""
+    request.action = "terraform/lock"
+    lock_id = (await read_large_json(request, _LockDocument)).ID
+    document = await _compact_body(request, "lock")
+    key = _authorize(request, "write", _locked_state_key(_state_key(request)))
+    for _ in range(MAX_ATTEMPTS):
+        current = await _read_lock(request, key + LOCK_SUFFIX)
+        if current.version:
+            # The holder repeats its request if the first response was lost.
+            return OK if current.id == lock_id else Response(current.document, 423)
+        try:
+            await submit_write(request, (SetOp(current.key, document, expected=0),))
+        except OperationFailedError:
+            continue
+        return OK
+    raise _contention_error()
+
+
+async def unlock(request: RequestContext) -> Response:
+    """Release a state's lock.
+
+    A request without a body releases the lock of any holder. `terraform force-unlock` sends such a
+    request up to version 1.11.
+    """
+    request.action = "terraform/unlock"
+    lock_id = (await read_large_json(request, _LockDocument)).ID if request.body else None
+    key = _authorize(request, "write", _locked_state_key(_state_key(request)))
+    for _ in range(MAX_ATTEMPTS):
+        current = await _read_lock(request, key + LOCK_SUFFIX)
+        if not current.version:
+            return OK
+        if lock_id not in (None, current.id):
+            return Response(current.document, 409)
+        try:
+            await submit_write(request, (DeleteOp(current.key, current.version),))
+        except OperationFailedError:
+            continue
+        return OK
+    raise _contention_error()
+
+
+async def _change_state(request: RequestContext, key: str, op: Op) -> Response:
+    """Apply `op` if the caller holds the lock, or if it names no lock and the state is unlocked."""
+    lock_id = request.query().get("ID", "")
+    for _ in range(MAX_ATTEMPTS):
+        own = await _read_lock(request, _locked_state_key(key) + LOCK_SUFFIX)
+        if own.version and own.id != lock_id:
+            return Response(own.document, 423)
+        locks = [own]
+        if lock_id and not own.version:
+            locks.append(await _find_lock(request, lock_id))
+        checks = (CheckOp(each.key, each.version) for each in locks)
+        try:
+            _, headers = await submit_write(request, (*checks, op), ignore_missing=True)
+        except OperationFailedError:  # The lock changed after it was read.
+            continue
+        return Response(b"", 200, headers)
+    raise _contention_error()
+
+
+async def _find_lock(request: RequestContext, lock_id: str) -> _Lock:
+    """Find a lock that was acquired at an unrelated address. Raise ApiError 409 if it is not held.
+
+    A lock request does not name its state, so an unrelated lock address cannot be rejected in time.
+    Rejecting the state instead would lose track of resources that Terraform has already created.
+    """
+    service = request.service
+    after: str | None = ""
+    while after is not None:
+        page = service.list_keys(_LOCK_FINDER, KEY_PREFIX, after, PAGE_SIZE)
+        for key in page.keys:
+            if (
+                key.endswith(LOCK_SUFFIX)
+                and (found := await _read_lock(request, key)).id == lock_id
+            ):
+                return found
+        after = page.next and (service.cursor_key(page.next) or page.next)
+    raise ApiError(409, "The lock is no longer held", ID=lock_id)
+
+
+def _state_key(request: RequestContext) -> str:
+    """Return the key that the request's address names. Raise ApiError 400 if it is invalid."""
+    key = KEY_PREFIX + request.path_params["name"]
+    if key.endswith(LOCK_SUFFIX):
+        detail = f"Names that end in {LOCK_SUFFIX} are reserved for locks"
+        raise ApiError(400, "Invalid field", field="name", detail=detail)
+    validate_key(key + LOCK_SUFFIX, "name")
     return key
 
 
-async def _lock(asked: Asked, key: str) -> tuple[int, bytes, str]:
-    """(version, what is said of the holder, its ID) of a state's lock; version 0: nobody has it."""
-    await asked.service.settled(key + LOCK)
-    found = asked.service.read(key + LOCK, None)
-    if found is None:
-        return 0, b"", ""
+def _locked_state_key(key: str) -> str:
+    """Return the key of the state to which a lock address such as `<state>/lock` belongs."""
+    parent, _, last_segment = key.rpartition("/")
+    return parent if last_segment in ("lock", "unlock") and parent.startswith(KEY_PREFIX) else key
+
+
+def _authorize(request: RequestContext, verb: Verb, key: str) -> str:
+    """Check the permission and this node's role, and return `key`. Raise ApiError 403 or 421."""
+    request.key = key
+    access.require(request, verb, key)
+    access.require_primary(request.service)
+    return key
+
+
+async def _current_version(request: RequestContext, key: str) -> int:
+    await request.service.wait_until_decided(key)
+    stored = request.service.read(key, None)
+    return 0 if stored is None else stored[0]
+
+
+async def _read_lock(request: RequestContext, lock_key: str) -> _Lock:
+    await request.service.wait_until_decided(lock_key)
+    stored = request.service.read(lock_key, None)
+    if stored is None:
+        return _Lock(lock_key)
     try:
-        return *found, _holder.decode(found[1]).ID
-    except msgspec.MsgspecError:  # somebody has written something else there
-        return *found, ""
+        return _Lock(lock_key, *stored, _decode_lock(stored[1]).ID)
+    except msgspec.MsgspecError:  # Another client has stored an unrelated value under this key.
+        return _Lock(lock_key, *stored)
 
 
-async def read(asked: Asked) -> Answer:
-    key = _begin(asked, "read")
-    await asked.service.settled(key)
-    found = asked.service.read(key, None)
-    if found is None:
-        raise not_found()
-    return Answer(found[1], headers=asked.reading())
+async def _compact_body(request: RequestContext, field: str) -> bytes:
+    """Return the whole body as a value to store. Raise ApiError 400 or 413."""
+    return await run_offloaded(compact, bytes(await read_large_json(request, msgspec.Raw)), field)
 
 
-async def write(asked: Asked) -> Answer:
-    state = await _whole_body(asked, "state")
-    key = _begin(asked, "write")
-    return await _change(asked, key, SetOp(key, state))
-
-
-async def delete(asked: Asked) -> Answer:
-    key = _begin(asked, "delete")
-    return await _change(asked, key, DeleteOp(key))
-
-
-async def _change(asked: Asked, key: str, op: Op) -> Answer:
-    """Do it under the lock that the request names, or without one."""
-    named = asked.query().get("ID", "")
-    for _ in range(TRIES):
-        version, info, holder = await _lock(asked, key)
-        if version and holder != named:
-            return Answer(info, 423)
-        if named and not version:
-            raise ApiError(409, "The lock is no longer held", ID=named)
-        try:
-            _, headers = await decide(asked, (CheckOp(key + LOCK, version), op), is_lenient=True)
-        except OpFailed:  # the lock has changed hands meanwhile: look again
-            continue
-        return Answer(b"", 200, headers)
-    raise ApiError(503, "The lock changes too often", definite=True)
-
-
-async def lock(asked: Asked) -> Answer:
-    info, wanted = await _asked_lock(asked)
-    key = _begin(asked, "write")
-    for _ in range(TRIES):
-        version, held, holder = await _lock(asked, key)
-        if version:  # (who asks again has not heard the first answer)
-            return DONE if holder == wanted else Answer(held, 423)
-        try:
-            await decide(asked, (SetOp(key + LOCK, info, expected=0),))
-        except OpFailed:
-            continue
-        return DONE
-    raise ApiError(503, "The lock changes too often", definite=True)
-
-
-async def unlock(asked: Asked) -> Answer:
-    """Without a body it is for whoever holds it: so `terraform force-unlock` asks, up to 1.11."""
-    wanted = (await _asked_lock(asked))[1] if asked.body else None
-    key = _begin(asked, "write")
-    for _ in range(TRIES):
-        version, held, holder = await _lock(asked, key)
-        if not version:
-            return DONE
-        if wanted not in (None, holder):
-            return Answer(held, 409)
-        try:
-            await decide(asked, (DeleteOp(key + LOCK, version),))
-        except OpFailed:
-            continue
-        return DONE
-    raise ApiError(503, "The lock changes too often", definite=True)
-
-
-async def _asked_lock(asked: Asked) -> tuple[bytes, str]:
-    """What Terraform says of a lock, and its ID. Raises ApiError 400."""
-    wanted = (await read_values(asked, _Holder)).ID
-    return await _whole_body(asked, "lock"), wanted
-
-
-async def _whole_body(asked: Asked, field: str) -> bytes:
-    """As a value. Raises ApiError 400 or 413."""
-    return await offloaded(compact, bytes(await read_values(asked, msgspec.Raw)), field)
+def _contention_error() -> ApiError:
+    return ApiError(503, "The lock changes too often", definite=True)

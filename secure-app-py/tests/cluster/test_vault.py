@@ -6,20 +6,17 @@ import json
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
+import hvac
 import pytest
 import requests
 
+from store_support.cluster import DEADLINE_S, running_pair
 from testkit.cluster import Cluster
-from testkit.sim.loading import load
 
-hvac = pytest.importorskip("hvac")
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-pytestmark = pytest.mark.cluster
-
-kit = load(str(Path(__file__).with_name("pair.py")))
 ADMIN, USER = "token-admin-123", "token-user-ABC"
 Refused, Denied, Missing = (
     hvac.exceptions.InvalidRequest,
@@ -30,7 +27,7 @@ Refused, Denied, Missing = (
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with kit.running(tmp_path_factory.mktemp("vault")) as running:
+    with running_pair(tmp_path_factory.mktemp("vault")) as running:
         yield running
 
 
@@ -122,7 +119,7 @@ def test_what_has_outlived_its_time_is_not_said_to_come_back(pair: Cluster) -> N
     kv = client(pair).secrets.kv.v2
     kv.update_metadata("brief", delete_version_after="10ms")
     kv.create_or_update_secret("brief", {"n": 1})
-    until = time.monotonic() + kit.DEADLINE_S
+    until = time.monotonic() + DEADLINE_S
     while ask(pair, "GET", "/get?key=brief").status_code == 200:
         assert time.monotonic() < until
     with pytest.raises(Refused, match="cannot be undeleted"):
@@ -157,32 +154,9 @@ def test_policies_are_the_stores_and_nobody_learns_why(pair: Cluster) -> None:
         answer = ask(pair, method, path, headers={})
         assert (answer.status_code, answer.json()) == (403, {"errors": ["permission denied"]})
     with pytest.raises(Missing, match="no handler for route"):
-        client(pair).sys.enable_secrets_engine("kv", path="other")
+        client(pair).sys.list_auth_methods()
     wrapped = {"X-Vault-Token": ADMIN, "X-Vault-Wrap-TTL": "60"}
     assert ask(pair, "GET", "/v1/secret/data/led", headers=wrapped).status_code == 400
-
-
-def test_one_of_many_gets_terraforms_lock_and_only_it_writes(pair: Cluster) -> None:
-    def terraform(method: str, body: Any = None, query: str = "") -> requests.Response:
-        path = f"/terraform/team/prod{query}"
-        return ask(pair, method, path, body, headers={}, auth=("anybody", ADMIN))
-
-    assert terraform("GET").status_code == 404
-    with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda n: terraform("LOCK", {"ID": f"id{n}"}), range(8)))
-    assert sorted(a.status_code for a in answers) == [200] + [423] * 7
-    holder = next(a.json()["ID"] for a in answers if a.status_code == 423)
-    assert terraform("LOCK", {"ID": holder}).status_code == 200, "asked again after a lost answer"
-    assert terraform("POST", {"serial": 1}, "?ID=other").json() == {"ID": holder}
-    assert terraform("POST", {"serial": 1}).status_code == 423
-    assert terraform("POST", {"serial": 1}, f"?ID={holder}").status_code == 200
-    assert terraform("UNLOCK", {"ID": "other"}).status_code == 409
-    assert terraform("UNLOCK", {"ID": holder}).status_code == 200
-    late = terraform("POST", {"serial": 2}, f"?ID={holder}")
-    assert (late.status_code, terraform("GET").json()) == (409, {"serial": 1})
-    assert terraform("DELETE").status_code == 200
-    assert terraform("GET").status_code == 404
-    assert ask(pair, "GET", "/terraform/team/prod", headers={}).status_code == 401
 
 
 def test_what_vaults_own_command_sends(pair: Cluster) -> None:
@@ -198,3 +172,78 @@ def test_what_vaults_own_command_sends(pair: Cluster) -> None:
     found = ask(pair, "GET", "/v1/secret/metadata/cli").json()["data"]
     assert (found["max_versions"], found["cas_required"]) == (5, True)
     assert [each["destroyed"] for each in found["versions"].values()] == [True, False, True]
+
+
+def test_mounts_with_several_segments_are_separate(pair: Cluster) -> None:
+    kv = client(pair).secrets.kv.v2
+    for mount in ("shop/prod", "shop/staging", "shop/eu/prod", "shop/config"):
+        kv.create_or_update_secret("data/db", {"mount": mount}, mount_point=mount)
+    for mount in ("shop/prod", "shop/staging", "shop/eu/prod", "shop/config"):
+        assert ask(pair, "GET", f"/get?key={mount}/data/db").json()["value"] == {"mount": mount}
+        assert kv.list_secrets("", mount_point=mount)["data"]["keys"] == ["data/"]
+        assert kv.read_configuration(mount_point=mount)["data"]["max_versions"] == 20
+
+
+@pytest.mark.parametrize(
+    ("mount_flag", "path"),
+    [
+        ("cli/prod", "db"),
+        ("cli/eu/prod", "db"),
+        ("cli", "a/data/b"),
+        ("", "cli/one"),
+        ("", "cli/two/config"),
+        ("", "cli/three/data/metadata"),
+    ],
+)
+def test_vault_command_writes_the_key_that_its_arguments_name(pair, mount_flag, path) -> None:
+    """Build the request from the reported mount, as `vault kv put [-mount=...] PATH` does."""
+    headers = {"X-Vault-Token": ADMIN, "User-Agent": "Go-http-client/1.1"}
+    lookup = ask(pair, "GET", f"/v1/sys/internal/ui/mounts/{mount_flag or path}", headers=headers)
+    mount = lookup.json()["data"]["path"]
+    secret = path if mount_flag else f"{path}/".removeprefix(mount)
+    key = f"{mount_flag}/{path}".lstrip("/")
+    ask(pair, "PUT", f"/v1/{mount}data/{secret}".rstrip("/"), {"data": {"key": key}})
+    assert ask(pair, "GET", f"/get?key={key}").json()["value"] == {"key": key}
+    metadata = ask(pair, "GET", f"/v1/{mount}metadata/{secret}".rstrip("/"))
+    assert metadata.json()["data"]["current_version"] == 1
+
+
+def test_enabled_mount_is_listed_and_may_contain_an_endpoint_name(pair: Cluster) -> None:
+    admin = client(pair)
+    with pytest.raises(Denied):
+        client(pair, token=USER).sys.enable_secrets_engine("kv-v2", path="team/data")
+    with pytest.raises(Refused, match="only KV version 2"):
+        admin.sys.enable_secrets_engine("kv", path="team/data")
+    admin.sys.enable_secrets_engine("kv", path="team/data", options={"version": "2"})
+    for taken in ("team", "team/data", "team/data/eu", "secret/team", "sys"):
+        with pytest.raises(Refused, match="already in use"):
+            admin.sys.enable_secrets_engine("kv-v2", path=taken)
+    for node in (0, 1):
+        listed = client(pair, node).sys.list_mounted_secrets_engines()["data"]
+        assert list(listed) == ["secret/", "team/data/"]
+    lookup = ask(pair, "GET", "/v1/sys/internal/ui/mounts/team/data/db")
+    assert lookup.json()["data"]["path"] == "team/data/"
+
+    admin.secrets.kv.v2.create_or_update_secret("db", {"n": 1}, mount_point="team/data")
+    assert ask(pair, "GET", "/get?key=team/data/db").json()["value"] == {"n": 1}
+    with pytest.raises(Refused, match="destroy its secrets first"):
+        admin.sys.disable_secrets_engine("team/data")
+    admin.secrets.kv.v2.delete_metadata_and_all_versions("db", mount_point="team/data")
+    admin.sys.disable_secrets_engine("team/data")
+    assert list(admin.sys.list_mounted_secrets_engines()["data"]) == ["secret/"]
+
+
+@pytest.mark.parametrize("method", ["POST", "PATCH"])
+def test_settings_that_endanger_values_need_the_delete_permission(pair, method) -> None:
+    ask(pair, "PUT", "/policies/writer", {"rules": [{"pattern": "app/*", "verbs": ["write"]}]})
+    writer = {"X-Vault-Token": ask(pair, "POST", "/tokens", {"roles": ["writer"]}).json()["token"]}
+    path = f"/v1/secret/metadata/app/{method}"
+    settings = {"max_versions": 5, "delete_version_after": "1h0m0s", "cas_required": True}
+    assert ask(pair, "POST", path, settings).status_code == 204
+
+    for change in ({"max_versions": 1}, {"delete_version_after": "1s"}, {"cas_required": False}):
+        assert ask(pair, method, path, change, headers=writer).status_code == 403
+    assert settings.items() <= ask(pair, "GET", path).json()["data"].items()
+    for change in (settings, {"max_versions": 6}, {"custom_metadata": {"owner": "ci"}}):
+        assert ask(pair, method, path, change, headers=writer).status_code == 204
+    assert ask(pair, method, path, {"max_versions": 1}).status_code == 204

@@ -1,0 +1,211 @@
+"""Mounts: how the path of a Vault API request maps to a key.
+
+A KV version 2 path has the form `<mount>/<endpoint>/<secret path>`, such as `shop/prod/data/db`.
+The mount `secret` is the whole store. Every other mount is the key prefix of the same name, and
+may have several segments. Mounts work without being enabled: the first segment that names an
+endpoint ends the mount. Enabling a mount is only needed when its own name contains such a segment,
+or to make it appear in `sys/mounts`.
+
+Enabled mounts are stored as an ordinary value, so they are replicated and backed up like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+import msgspec
+
+from secure_store.api import access
+from secure_store.api.operations import submit_write
+from secure_store.api.request import RequestContext, Response
+from secure_store.api.schemas import read_json, validate_key
+from secure_store.core.plan import OperationFailedError, SetOp
+from secure_store.vault.dialect import NO_CONTENT, answer
+from secure_store.vendor.nodekit.http.errors import ApiError
+
+ROOT_MOUNT = "secret"
+MOUNTS_KEY = ".vault/mounts"
+MAX_ATTEMPTS = 16
+# Vault uses these paths for its own APIs.
+RESERVED = ("sys", "auth", "identity", "cubbyhole")
+# The endpoints that are followed by the path of a secret. The only other one is `config`.
+SECRET_ENDPOINTS = ("data", "metadata", "delete", "undelete", "destroy", "subkeys")
+_encode = msgspec.json.Encoder().encode
+
+
+@dataclass(frozen=True, slots=True)
+class KvPath:
+    """A request path, split into the mount, the endpoint and the path of the secret."""
+
+    mount: str
+    endpoint: str
+    secret: str
+
+
+class _EnableRequest(msgspec.Struct, frozen=True):
+    type: str = ""
+    options: dict[str, str | int] | None = None
+
+
+def key_prefix(mount: str) -> str:
+    """Return the prefix of the keys in a mount. Raise ApiError 404 if the mount is reserved."""
+    first_segment = mount.partition("/")[0]
+    if first_segment in RESERVED:
+        raise ApiError(404, f"{first_segment}/ holds no secrets")
+    return f"{mount}/".removeprefix(f"{ROOT_MOUNT}/")
+
+
+async def split_path(request: RequestContext, path: str) -> KvPath | None:
+    """Split a path below `/v1/`, or return None if it names no KV endpoint."""
+    segments = path.split("/")
+    candidates = [
+        KvPath("/".join(segments[:index]), segment, "/".join(segments[index + 1 :]))
+        for index, segment in enumerate(segments)
+        if index > 0
+        and (segment in SECRET_ENDPOINTS or (segment == "config" and index == len(segments) - 1))
+        and all(segments[:index])
+    ]
+    if len(candidates) > 1:
+        _, enabled = await _read_enabled(request)
+        for candidate in candidates:
+            if candidate.mount in enabled:
+                return candidate
+    return candidates[0] if candidates else None
+
+
+async def _read_enabled(request: RequestContext) -> tuple[int, list[str]]:
+    """Return the version of the stored mount table (0 if there is none) and its mounts."""
+    await request.service.wait_until_decided(MOUNTS_KEY)
+    version, value = request.service.read(MOUNTS_KEY, None) or (0, b"[]")
+    try:
+        return version, msgspec.json.decode(value, type=list[str])
+    except msgspec.ValidationError:
+        # A client has replaced the table with an unrelated value, which enables no mount.
+        return version, []
+
+
+def _contains(mount: str, path: str) -> bool:
+    return f"{path}/".startswith(f"{mount}/")
+
+
+def _describe(mount: str) -> dict[str, object]:
+    prefix = key_prefix(mount)
+    return {
+        "type": "kv",
+        "description": f"the folder {prefix}" if prefix else "the whole store",
+        "accessor": "kv_secure_store",
+        "options": {"version": "2"},
+        "config": {"default_lease_ttl": 0, "max_lease_ttl": 0, "force_no_cache": False},
+        "local": False,
+        "seal_wrap": False,
+        "external_entropy_access": False,
+    }
+
+
+async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object]]:
+    """Describe the root mount and the enabled mounts in which the caller may read or list keys."""
+    _, enabled = await _read_enabled(request)
+    visible = [
+        mount
+        for mount in enabled
+        if mount.partition("/")[0] not in RESERVED
+        and (
+            request.service.allows(request.principal, "read", f"{mount}/*")
+            or request.service.allows(request.principal, "list", f"{mount}/*")
+        )
+    ]
+    return {f"{mount}/": _describe(mount) for mount in (ROOT_MOUNT, *visible)}
+
+
+async def list_mounts(request: RequestContext) -> Response:
+    """Handle `GET sys/mounts`."""
+    return answer(request, _encode(await _visible_mounts(request)))
+
+
+async def list_ui_mounts(request: RequestContext) -> Response:
+    """Handle `GET sys/internal/ui/mounts`, which also lists the authentication methods."""
+    token = {"type": "token", "description": "tokens of this store", "options": None}
+    data = {"secret": await _visible_mounts(request), "auth": {"token/": token}}
+    return answer(request, _encode(data))
+
+
+async def read_mount(request: RequestContext) -> Response:
+    """Describe the mount that contains a path. Clients call this to detect KV version 2."""
+    path = request.path_params["path"].strip("/")
+    _, enabled = await _read_enabled(request)
+    mount = next((mount for mount in (ROOT_MOUNT, *enabled) if _contains(mount, path)), None)
+    if mount is None:
+        mount = _implicit_mount(path, request.headers.get("User-Agent", ""))
+    return answer(request, _encode({**_describe(mount), "path": f"{mount}/"}))
+
+
+def _implicit_mount(path: str, user_agent: str) -> str:
+    """Choose the mount to report for a path that is in no enabled mount.
+
+    The `vault` command sends the same request for `-mount=shop/prod` as for the secret
+    `shop/prod`, and then replaces its `-mount` value with the reported mount. Reporting `shop`
+    would send the writes for `shop/prod` and `shop/staging` to the same keys. Reporting the whole
+    path is correct in both cases, because Vault's Go clients then request `shop/prod/data/<key>` or
+    `shop/prod/data`. Other clients require the mount to be shorter than the path of the secret.
+    """
+    first_segment, *segments = path.split("/")
+    mount = first_segment
+    if user_agent.startswith("Go-http-client/"):
+        for segment in segments:
+            if segment in SECRET_ENDPOINTS:
+                break
+            mount += f"/{segment}"
+    return mount
+
+
+async def enable_mount(request: RequestContext) -> Response:
+    """Handle `POST sys/mounts/<path>`, which `vault secrets enable` sends."""
+    mount = _authorize_mount_change(request)
+    body = read_json(request, msgspec.json.Decoder(_EnableRequest))
+    version = str((body.options or {}).get("version", ""))
+    if body.type != "kv-v2" and (body.type, version) != ("kv", "2"):
+        raise ApiError(400, "only KV version 2 can be enabled: use the type kv-v2")
+
+    def add(enabled: Collection[str]) -> list[str]:
+        for other in (ROOT_MOUNT, *RESERVED, *enabled):
+            if _contains(other, mount) or _contains(mount, other):
+                raise ApiError(400, f"path is already in use at {other}/")
+        return sorted([*enabled, mount])
+
+    return await _update_enabled(request, add)
+
+
+async def disable_mount(request: RequestContext) -> Response:
+    """Handle `DELETE sys/mounts/<path>` for an empty mount. Unlike Vault, never destroy secrets."""
+    mount = _authorize_mount_change(request)
+    prefix = key_prefix(mount)
+    await request.service.wait_until_decided(prefix, prefix=True)
+    listing = request.service.list_keys(request.principal, prefix, "", 1, deleted=True)
+    if mount == ROOT_MOUNT or listing.keys:
+        raise ApiError(400, f"{mount}/ cannot be disabled: destroy its secrets first")
+    return await _update_enabled(request, lambda enabled: [m for m in enabled if m != mount])
+
+
+def _authorize_mount_change(request: RequestContext) -> str:
+    """Return the mount that the request names. Raise ApiError 400, 403 or 421."""
+    mount = request.key = validate_key(request.path_params["path"].strip("/"), "path")
+    access.require(request, "admin", "admin")
+    access.require_primary(request.service)
+    if {"", "."} & set(mount.split("/")):
+        raise ApiError(400, f"the mount path {mount!r} has an empty or '.' segment")
+    return mount
+
+
+async def _update_enabled(
+    request: RequestContext, update: Callable[[Collection[str]], list[str]]
+) -> Response:
+    """Replace the mount table, and start again if another request changed it first."""
+    for _ in range(MAX_ATTEMPTS):
+        version, enabled = await _read_enabled(request)
+        try:
+            await submit_write(request, (SetOp(MOUNTS_KEY, _encode(update(enabled)), version),))
+        except OperationFailedError:
+            continue
+        return NO_CONTENT
+    raise ApiError(503, "the mount table changes too often: try again", definite=True)
