@@ -22,7 +22,7 @@ from typing import Any
 SCRIPTS = Path(__file__).resolve().parent.parent / "scripts"
 sys.path.insert(0, str(SCRIPTS))
 
-from catalogue import HOST, SERVICES, port_base  # noqa: E402 - the scripts are no package
+from services import HOST, SERVICES, port_base  # noqa: E402 - the scripts are no package
 
 ADMIN = {"Authorization": "Bearer token-admin-123"}  # the public demo token
 MINE = {"lock_name": "night", "client_id": "round-trip"}
