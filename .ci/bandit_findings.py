@@ -1,9 +1,10 @@
-"""bandit over everything that ships: each finding must be answered where it is, or this fails.
+"""Run bandit on all shipped code, and fail if a finding has no justification.
 
-An answer is a `# noqa: S<number> - reason` on one of the finding's lines: ruff's S rules have
-bandit's numbers, so one comment answers both tools. What ruff's per-file-ignores say in
-pyproject.toml counts too.
-Which tests are left out altogether, and why, stands in pyproject.toml under [tool.bandit].
+A justification is a comment of the form `noqa: S<number> - reason` on one of the finding's lines.
+Ruff's S rules use bandit's numbers, so one comment serves both tools. Ruff's per-file-ignores in
+pyproject.toml also count.
+
+The [tool.bandit] section of pyproject.toml lists the checks that are turned off.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ SHIPPED = (
 
 
 def findings() -> list[dict[str, Any]]:
-    """What bandit says; raises if it could not read something."""
+    """Return bandit's findings. Exit if bandit could not read a file."""
     command = [
         sys.executable,
         "-m",
@@ -46,7 +47,7 @@ def findings() -> list[dict[str, Any]]:
         "pyproject.toml",
         *SHIPPED,
     ]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)  # noqa: S603 - our own words
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)  # noqa: S603 - fixed arguments
     report = json.loads(done.stdout)
     if report["errors"]:
         raise SystemExit(f"bandit could not read: {report['errors']}")
@@ -55,15 +56,16 @@ def findings() -> list[dict[str, Any]]:
 
 
 def ignored_by_ruff() -> dict[str, set[str]]:
-    """Codes that whole folders are excused from, by glob."""
+    """Return the rule codes that ruff ignores, keyed by file pattern."""
     ruff = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["ruff"]["lint"]
     return {glob: set(codes) for glob, codes in ruff["per-file-ignores"].items()}
 
 
 def is_answered(finding: dict[str, Any], excused: dict[str, set[str]]) -> bool:
+    """Return whether a finding is ignored for its file or has a `noqa` comment with a reason."""
     code = "S" + finding["test_id"].removeprefix("B")
     path = finding["filename"]
-    for glob, codes in excused.items():  # (fnmatch's stars cross slashes)
+    for glob, codes in excused.items():  # In fnmatch, `*` also matches slashes.
         if code in codes and fnmatch(path, glob.replace("**/", "*")):
             return True
     lines = (ROOT / path).read_text().splitlines()
@@ -75,12 +77,13 @@ def is_answered(finding: dict[str, Any], excused: dict[str, set[str]]) -> bool:
 
 
 def main() -> int:
+    """Print the findings that have no justification, and return the exit code."""
     excused = ignored_by_ruff()
     found = findings()
     open_ones = [f for f in found if not is_answered(f, excused)]
     for f in open_ones:
         print(f"{f['filename']}:{f['line_number']}: {f['test_id']} {f['issue_text']}")
-    print(f"bandit: {len(found)} findings, {len(found) - len(open_ones)} answered where they are")
+    print(f"bandit: {len(found)} findings, {len(found) - len(open_ones)} justified")
     return 1 if open_ones else 0
 
 

@@ -1,5 +1,7 @@
-"""Print the services' dependencies as requirements, at one end of the ranges in their
-pyproject.toml: `python ranges.py oldest|newest`."""
+"""Print the oldest or the newest dependency versions that the services' pyproject.toml allow.
+
+Usage: python ranges.py oldest|newest
+"""
 
 from __future__ import annotations
 
@@ -12,6 +14,7 @@ SERVICES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
 
 
 def main(end: str) -> None:
+    """Print one requirement per line."""
     ranges: set[str] = set()
     for service in SERVICES:
         text = (TOP / service / "pyproject.toml").read_text(encoding="utf-8")

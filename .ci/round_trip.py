@@ -1,10 +1,10 @@
-"""Start the four clusters, use each, stop them, and find what was stored after the next start.
+"""Start the four clusters, store data in each, restart them, and check that the data is there.
 
     python .ci/round_trip.py
 
-Runs on the Python that calls it, with the services' requirements installed: so it shows that a
-system or a version carries the whole product. Exit code 1 at the first thing that is not as it
-should be; nothing is left running.
+The clusters run on the calling interpreter, so this checks the whole product on one platform or
+with one set of dependency versions. The script exits with 1 at the first failure. It always stops
+the clusters.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from typing import Any
 SCRIPTS = Path(__file__).resolve().parent.parent / "scripts"
 sys.path.insert(0, str(SCRIPTS))
 
-from services import HOST, SERVICES, port_base  # noqa: E402 - the scripts are no package
+from services import HOST, SERVICES, port_base  # noqa: E402 - scripts/ is not a package
 
-ADMIN = {"Authorization": "Bearer token-admin-123"}  # the public demo token
+ADMIN = {"Authorization": "Bearer token-admin-123"}  # The public demo token.
 MINE = {"lock_name": "night", "client_id": "round-trip"}
 
 
 def clusters(verb: str) -> str:
-    """Let the scripts do it, as start and stop do; what they printed."""
+    """Start or stop all clusters with the script behind start.sh, and return its output."""
     begun = time.monotonic()
     command = [sys.executable, str(SCRIPTS / "clusters.py"), verb, "all"]
-    done = subprocess.run(  # noqa: S603 - our own script
+    done = subprocess.run(  # noqa: S603 - fixed arguments
         command, stdout=subprocess.PIPE, text=True, errors="replace", check=False
     )
     if done.returncode != 0:
@@ -42,14 +42,14 @@ def clusters(verb: str) -> str:
 
 
 def ask(service: str, path: str, body: object = None) -> tuple[int, Any]:
-    """A request to the service's first node (the lock manager: to its leader); status and JSON."""
+    """Send a request to a service's first node or lock leader, and return the status and JSON body."""
     found = next(each for each in SERVICES if each.name == service)
     url = f"{found.scheme}://{HOST}:{port_base() + found.offset}"
     if service == "lock" and path != "/status":
         url = ask("lock", "/status")[1]["leader"]
     context = ssl.create_default_context()
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # the node signed its certificate itself
+    context.verify_mode = ssl.CERT_NONE  # The node's certificate is self-signed.
     opener = urllib.request.build_opener(
         urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
     )
@@ -63,12 +63,13 @@ def ask(service: str, path: str, body: object = None) -> tuple[int, Any]:
 
 
 def expect(answer: tuple[int, Any], code: int, /, **fields: object) -> None:
-    """The status, and these fields of the JSON object."""
+    """Exit unless the response has the given status code and JSON fields."""
     if answer[0] != code or any(answer[1].get(name) != fields[name] for name in fields):
         raise SystemExit(f"expected {code} {fields}, got {answer}")
 
 
 def main() -> None:
+    """Run the check."""
     try:
         clusters("start")
         expect(ask("lock", "/acquire", MINE), 200, status="acquired")
@@ -79,7 +80,7 @@ def main() -> None:
         if "killing" in stopped:
             raise SystemExit(f"a node had to be killed:\n{stopped}")
         clusters("start")
-        other = {**MINE, "client_id": "somebody else", "wait_ms": 0}
+        other = {**MINE, "client_id": "another-client", "wait_ms": 0}
         expect(ask("lock", "/acquire", other), 409, status="held")
         expect(ask("lock", "/release", MINE), 200, status="released")
         expect(ask("queue", "/consume?queue=night"), 200, body="订单")
@@ -87,9 +88,7 @@ def main() -> None:
         expect(ask("secure", "/get?key=night"), 200, value="rahasia")
     finally:
         clusters("stop")
-    print(
-        f"the four clusters kept what they were given, on {sys.platform} {sys.version.split()[0]}"
-    )
+    print(f"All four clusters kept their data on {sys.platform} {sys.version.split()[0]}")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-"""pip-audit over every requirements file: known vulnerabilities fail, and what could not be looked
-up is said aloud.
+"""Check all pinned requirements for known vulnerabilities with pip-audit.
 
-pip-audit says "no known vulnerabilities" also of pins that its service does not know. Here that is
-never clean: the last line names what was not looked up, and why. Exit code 0, or 1: vulnerable, or
-3: not looked up, if CI_AUDIT=required.
+pip-audit also reports "no known vulnerabilities" for versions that its service does not know. This
+script lists those versions as not audited instead.
+
+The exit code is 1 if a vulnerability is found. It is 3 if some versions were not audited and
+CI_AUDIT=required is set, and 0 otherwise.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ PINS = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py", "testkit
 
 
 def pins() -> list[str]:
-    """Every pinned requirement once, without markers (a pin is judged on every platform)."""
+    """Return each pinned requirement once, without environment markers, to cover all platforms."""
     lines = [
         line
         for folder in PINS
@@ -36,28 +37,29 @@ def pins() -> list[str]:
 
 
 def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
-    """(vulnerable, not looked up, what went wrong)."""
+    """Return the vulnerabilities, the packages that were not audited, and the reason for those."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "requirements.txt"
         path.write_text("\n".join(requirements) + "\n")
         options = ["--no-deps", "--disable-pip", "--progress-spinner=off", "--timeout=15"]
         command = [sys.executable, "-m", "pip_audit", *options, "-f", "json", "-r", str(path)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - our own words
+        done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed arguments
     try:
         dependencies = json.loads(done.stdout)["dependencies"]
     except (ValueError, KeyError):
-        trouble = (done.stderr.strip().splitlines() or ["no answer"])[-1]
+        trouble = (done.stderr.strip().splitlines() or ["no output"])[-1]
         return [], requirements, trouble
     vulnerable = [
-        f"{d['name']} {d['version']}: {v['id']}, mended in {v['fix_versions'] or 'no version'}"
+        f"{d['name']} {d['version']}: {v['id']}, fixed in {v['fix_versions'] or 'no version'}"
         for d in dependencies
         for v in d.get("vulns", ())
     ]
     skipped = [d["name"] for d in dependencies if "skip_reason" in d]
-    return vulnerable, skipped, "the service does not know these versions, or is not reached"
+    return vulnerable, skipped, "the audit service does not know these versions or is unreachable"
 
 
 def main() -> int:
+    """Print the result of the audit, and return the exit code."""
     requirements = pins()
     vulnerable, skipped, why = audit(requirements)
     for line in vulnerable:

@@ -1,4 +1,4 @@
-"""Earlier releases, from this repository's history."""
+"""Access to earlier releases through the repository's git history."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ MAIN = {
 
 
 def unpacked(commit: str, main: str, root: Path) -> Path:
-    """A service's main.py as it was at `commit`, with all that it needs, below `root`."""
+    """Extract a service as of `commit` below `root`, and return the path of its main.py."""
     if shutil.which("git") is None:
-        pytest.skip("the history cannot be read without git")
+        pytest.skip("git is not installed")
     folder = main.partition("/")[0]
     command = ["git", "-C", ROOT, "archive", "--format=zip", "-o", root / "old.zip", commit, folder]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        pytest.skip(f"the history is not here: {done.stderr.strip()}")
+        pytest.skip(f"the git history is not available: {done.stderr.strip()}")
     shutil.unpack_archive(root / "old.zip", root / "released")
     return root / "released" / main

@@ -1,7 +1,6 @@
-"""Clusters are upgraded node by node: nodes of the neighbouring release work together.
+"""A cluster keeps working while its nodes are upgraded one at a time.
 
-RELEASED has what a user may be running: the commit from which on a service's nodes can be mixed
-with later ones. At a release, name the one before it.
+After each upgrade, requests go to every node, so old and new nodes must exchange peer messages.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ RELEASED = {"lock": "8ff807f", "queue": "3fbfeb0", "cache": "8ff807f", "secure":
 
 
 async def asked(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
-    """What the node answers, or who it names as the one to ask; waits while nobody can."""
+    """Send a request and return the JSON response, following redirects and retrying on 503."""
 
     async def answered() -> tuple[Any] | None:
         index = node
@@ -42,7 +41,7 @@ async def asked(cluster: Cluster, node: int, path: str, body: object = None) -> 
             index = next(i for i, url in enumerate(cluster.urls) if str(elsewhere).startswith(url))
         return None
 
-    return (await until(answered, f"an answer to {path}"))[0]
+    return (await until(answered, f"a response to {path}"))[0]
 
 
 async def lock(cluster: Cluster, number: int) -> None:
@@ -55,7 +54,7 @@ async def lock(cluster: Cluster, number: int) -> None:
 
 async def queue(cluster: Cluster, number: int) -> None:
     for node in range(cluster.size):
-        for name in ("a", "b", "c", "d"):  # at owners of either release
+        for name in ("a", "b", "c", "d"):  # Several queues, so that nodes of both releases own one.
             await asked(cluster, node, "/produce", {"queue": name, "body": [number, node]})
             got = await asked(
                 cluster, (node + 1) % cluster.size, f"/consume?queue={name}&wait_ms=9000"

@@ -1,5 +1,5 @@
-"""The store as Vault's clients know one: KV version 2 under `/v1/secret/`, and what they ask first.
+"""Compatibility with Vault's KV version 2 API and with Terraform's `http` backend.
 
-A translation and no second store: keys, versions, policies, audit lines and replication are the
-store's own (`api/operations.py`). Terraform's `http` backend (terraform.py) is another such one.
+This package only translates requests. Keys, versions, policies, audit entries and replication are
+those of the native API in `api/operations.py`.
 """

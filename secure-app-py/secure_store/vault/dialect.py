@@ -1,4 +1,4 @@
-"""How Vault's API talks: tokens, envelopes, errors, times and durations."""
+"""Conventions of Vault's API: tokens, response envelopes, errors, timestamps and durations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from secure_store.api.request import Dialect, RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
-JSON = "application/json"  # to the letter: hvac reads no errors from anything else
+JSON = "application/json"  # hvac parses error bodies only if the content type is exactly this.
 DENIED = "permission denied"
 NO_CONTENT = Response(b"", 204)
 _encode = msgspec.json.Encoder().encode
@@ -22,13 +22,14 @@ _UNIT_MS = {"ms": 1, "": 1000, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_4
 
 
 def find_token(headers: Mapping[str, str]) -> str:
+    """Return the request's token, or an empty string if it has none."""
     return headers.get("X-Vault-Token") or bearer_token(headers)
 
 
 def answer(
     asked: RequestContext, data: bytes, status: int = 200, headers: Headers = ()
 ) -> Response:
-    """`data` (JSON) in the envelope that Vault puts around everything."""
+    """Wrap the JSON text `data` in the envelope that Vault uses for every response."""
     body = (
         b'{"request_id":%s,"lease_id":"","renewable":false,"lease_duration":0,"data":%s,'
         b'"wrap_info":null,"warnings":null,"auth":null,"mount_type":"kv"}'
@@ -37,8 +38,11 @@ def answer(
 
 
 def refusal(asked: RequestContext, e: ApiError) -> Response:
-    """The store's refusal by Vault's codes. Who has no valid token is told no more than who may
-    not; a replica leads writers to the primary, as a standby does."""
+    """Translate an error into Vault's format and status codes.
+
+    As in Vault, an invalid token and a missing permission produce the same response. The replica
+    redirects writes to the primary, as a standby does.
+    """
     status, errors = e.status, [": ".join([e.error, *_details(e)])]
     headers = e.headers
     match e.status:
@@ -64,26 +68,31 @@ DIALECT = Dialect(find_token, refusal)
 
 
 def timestamp(ms: int) -> str:
-    """RFC 3339; empty: never."""
+    """Format a Unix time in milliseconds as RFC 3339. Return an empty string for 0 (never)."""
     if not ms:
         return ""
     return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{ms % 1000:03}Z"
 
 
 def read_duration(given: str | int) -> int:
-    """`90`, `"90s"`, `"1h30m"` in milliseconds. Raises ApiError 400."""
+    """Convert a duration such as `90`, `"90s"` or `"1h30m"` to milliseconds.
+
+    Raises:
+        ApiError: The duration is malformed or out of range (400).
+    """
     text = str(given)
     parts = list(_PART.finditer(text[:64]))
     if not parts or "".join(part[0] for part in parts) != text:
         raise ApiError(400, f"error parsing duration {text[:40]!r}")
     ms = sum(float(part[1]) * _UNIT_MS[part[2] or ""] for part in parts)
-    if ms and not 1 <= ms <= MAX_TTL_MS:  # (less would become 0, which is never)
-        raise ApiError(400, f"a duration is 0, or from 1ms to {duration(MAX_TTL_MS)}")
+    # A fraction of a millisecond would round to 0, which means "never".
+    if ms and not 1 <= ms <= MAX_TTL_MS:
+        raise ApiError(400, f"a duration must be 0, or between 1ms and {duration(MAX_TTL_MS)}")
     return int(ms)
 
 
 def duration(ms: int) -> str:
-    """As Go writes it: `1h30m0s`."""
+    """Format a duration as Go does, for example `1h30m0s`."""
     minutes, seconds = divmod(ms / 1000, 60)
     hours, minutes = divmod(int(minutes), 60)
     text = f"{seconds:g}s"

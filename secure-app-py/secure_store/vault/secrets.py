@@ -1,9 +1,11 @@
-"""KV version 2: `/v1/secret/data/…` and its neighbours.
+"""Handlers for the endpoints of Vault's KV version 2 engine.
 
-A secret's path is the key: the mount `secret` is the whole store, and any other one the folder of
-that name (`kv/data/a` is the key `kv/a`). Vault's secrets are JSON objects, the store's values any
-JSON: an object is the secret itself, anything else is read as `{"value": …}`. Vault's `cas` is the
-number of the newest version, deleted or not; the store's `expected_version` what a read gives.
+The mount and the secret's path together form the key (see mounts.py). A Vault secret is a JSON
+object, but the store accepts any JSON value. A value that is not an object is therefore returned as
+`{"value": ...}`.
+
+Vault's `cas` refers to the newest version, even if that version is deleted. The native API's
+`expected_version` refers to the version that a read would return.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ MISMATCH = "check-and-set parameter did not match the current version"
 NO_CAS = "check-and-set parameter required for this call"
 PAGE, MAX_PAGES = 1000, 100
 PATCH_TRIES = 16
-LAST = "/\U0010ffff"  # behind every key of a folder: this character stands in none
-# Vault's limits of custom_metadata.
+LAST = "/\U0010ffff"  # Sorts after every key in a folder, because no key contains this character.
+# Vault's limits for custom_metadata.
 MAX_NOTES, MAX_NOTE_NAME, MAX_NOTE = 64, 128, 512
 _encode = msgspec.json.Encoder().encode
 Numbers = tuple[int | str, ...]
@@ -71,7 +73,7 @@ class _Write(msgspec.Struct, frozen=True):
 
 
 class _Versions(msgspec.Struct, frozen=True):
-    versions: Numbers | int | str = ()  # `vault write … versions=1,2` sends text
+    versions: Numbers | int | str = ()  # `vault write ... versions=1,2` sends a string.
 
 
 class _Metadata(msgspec.Struct, frozen=True):
@@ -88,12 +90,17 @@ class _Query(msgspec.Struct, frozen=True):
 
 
 _versions = msgspec.json.Decoder(_Versions)
-_metadata = msgspec.json.Decoder(_Metadata, strict=False)  # `vault write` sends only text
+# `vault write` sends every value as a string.
+_metadata = msgspec.json.Decoder(_Metadata, strict=False)
 _fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def _begin(asked: RequestContext, verb: Verb) -> str:
-    """The key that this is about. Raises ApiError 400, 403 or 404."""
+    """Return the key that the request names, after checking that the caller may apply `verb`.
+
+    Raises:
+        ApiError: The key is invalid (400), access is denied (403) or the mount is reserved (404).
+    """
     plain_only(asked)
     mount, path = asked.path_params["mount"], asked.path_params["path"]
     if path:
@@ -107,17 +114,17 @@ def _begin(asked: RequestContext, verb: Verb) -> str:
 
 
 def plain_only(asked: RequestContext) -> None:
-    """Raise ApiError 400 for what would be unsafe to pass over."""
+    """Raise ApiError 400 if the request uses a Vault feature that would be unsafe to ignore."""
     for name, what in (
         ("X-Vault-Wrap-TTL", "response wrapping"),
         ("X-Vault-Namespace", "namespaces"),
     ):
         if asked.headers.get(name, "").strip("/ ") not in ("", "root", "0"):
-            raise ApiError(400, f"this store has no {what}: {name} cannot be heeded")
+            raise ApiError(400, f"this store has no {what}: remove the {name} header")
 
 
 async def _state(asked: RequestContext, key: str) -> KeyState:
-    """What there is of a key. Raises ApiError 404."""
+    """Return a key's versions and settings. Raise ApiError 404 if the key does not exist."""
     access.check_read_from(asked)
     await asked.service.wait_until_decided(key)
     state = asked.service.key_state(key)
@@ -126,15 +133,16 @@ async def _state(asked: RequestContext, key: str) -> KeyState:
     return state
 
 
-# --- reading -------------------------------------------------------------------------------------
+# --- Reading
 
 
 async def read(asked: RequestContext) -> Response:
+    """Return one version of a secret, by default the newest."""
     return await _read(asked, b'{"data":%s,"metadata":%s}')
 
 
 async def subkeys(asked: RequestContext) -> Response:
-    """The names in a secret, without its values."""
+    """Return the field names of a secret, without their values."""
     return await _read(asked, b'{"subkeys":%s,"metadata":%s}', names_only=True)
 
 
@@ -152,7 +160,7 @@ async def _read(asked: RequestContext, form: bytes, *, names_only: bool = False)
         raise not_found()
     metadata = _encode({**_version(version), "custom_metadata": _notes(state)})
     found = asked.service.read(key, query.version or None)
-    if found is None:  # Vault answers with what it was, and 404
+    if found is None:  # For a deleted version, Vault returns the metadata with status 404.
         return answer(asked, form % (b"null", metadata), 404, asked.read_headers())
     text = _secret(found[1])
     if names_only:
@@ -161,7 +169,7 @@ async def _read(asked: RequestContext, form: bytes, *, names_only: bool = False)
 
 
 def _secret(text: bytes) -> bytes:
-    """A value as an object."""
+    """Return a stored value as a JSON object, wrapping it if it has another type."""
     return text if text.startswith(b"{") else b'{"value":%s}' % text
 
 
@@ -179,7 +187,7 @@ def _notes(state: KeyState) -> dict[str, str] | None:
 
 
 def _names(value: dict[str, Any], depth: int) -> dict[str, Any]:
-    """`depth`: how deep to go; 0: to the end."""
+    """Replace an object's values with None, down to `depth` levels. 0 means no limit."""
     return {
         name: _names(inner, depth - 1) if isinstance(inner, dict) and inner and depth != 1 else None
         for name, inner in value.items()
@@ -187,6 +195,7 @@ def _names(value: dict[str, Any], depth: int) -> dict[str, Any]:
 
 
 async def read_metadata(asked: RequestContext) -> Response:
+    """Return a secret's versions and settings, or list a folder if the request is a LIST."""
     is_mount_root = not asked.path_params["path"] and "/" not in asked.path_params["mount"]
     if is_mount_root or read_query(asked, _Query).list.lower() in ("true", "t", "1"):
         asked.action = "vault/list"
@@ -212,7 +221,7 @@ async def read_metadata(asked: RequestContext) -> Response:
 
 
 async def list_secrets(asked: RequestContext) -> Response:
-    """The names in a folder, and its folders (with a slash): those the caller may `list`."""
+    """List the secrets and subfolders of a folder, as far as the caller has `list` permission."""
     plain_only(asked)
     path = asked.path_params.get("path", "").strip("/")
     prefix = key_prefix(asked.path_params["mount"]) + (f"{path}/" if path else "")
@@ -229,26 +238,28 @@ async def list_secrets(asked: RequestContext) -> Response:
             break
         after = service.cursor_key(page.next) or page.next
         name, slash, _ = after[len(prefix) :].partition("/")
-        if slash and name + slash in names:  # the rest of this folder changes nothing
+        # Skip the remaining keys of a subfolder that is already listed.
+        if slash and name + slash in names:
             after = f"{prefix}{name}{LAST}"
         await asyncio.sleep(0)
     else:
-        raise ApiError(400, "too many names for one answer: GET /list gives them in pages")
+        raise ApiError(400, "too many names for one response: use GET /list, which is paginated")
     if not names:
         raise not_found()
     return answer(asked, _encode({"keys": sorted(names)}), headers=asked.read_headers())
 
 
-# --- writing -------------------------------------------------------------------------------------
+# --- Writing
 
 
 async def write(asked: RequestContext) -> Response:
+    """Store a new version of a secret."""
     key, data, cas = await _asked_write(asked)
     return await _set(asked, key, await run_offloaded(compact, data, "data"), cas)
 
 
 async def _asked_write(asked: RequestContext) -> tuple[str, bytes, int | None]:
-    """Key, data and `cas` of a write. Raises ApiError 400 or 403."""
+    """Return the key, the data and the `cas` option of a write. Raise ApiError 400 or 403."""
     body = await read_large_json(asked, _Write)
     key = _begin(asked, "write")
     if bytes(body.data) == b"null":
@@ -273,14 +284,15 @@ async def _set(asked: RequestContext, key: str, text: bytes, cas: int | None) ->
         raise ApiError(400, NO_CAS if cas is None else MISMATCH) from None
     state = asked.service.key_state(key)
     version = state.find(written.version) if state is not None else None
-    if state is None or version is None:  # a repetition of what has been replaced since
+    # This is a retry, and the version that it wrote has since been discarded.
+    if state is None or version is None:
         return answer(asked, _encode({"version": written.version}), headers=headers)
     data = {**_version(version), "custom_metadata": _notes(state)}
     return answer(asked, _encode(data), headers=headers)
 
 
 async def patch(asked: RequestContext) -> Response:
-    """A merge patch (RFC 7396) of the newest version."""
+    """Apply a JSON merge patch (RFC 7396) to the newest version of a secret."""
     key, data, cas = await _asked_write(asked)
     access.require_primary(asked.service)
     for _ in range(PATCH_TRIES):
@@ -302,13 +314,17 @@ async def patch(asked: RequestContext) -> Response:
 
 
 def _patched(both: bytes) -> bytes:
-    """The value that comes of `[secret, patch]`: either may be the large one."""
+    """Return the result of merging the JSON array `[secret, patch]`.
+
+    The two are passed as one text because `run_offloaded` decides by the size of its first
+    argument, and either of them may be large.
+    """
     secret, patch = msgspec.json.decode(both, type=list[msgspec.Raw])
     return compact(_merged(bytes(secret), bytes(patch)), "data")
 
 
 def _merged(into: bytes, patch: bytes) -> bytes:
-    """Both are objects; numbers stay as they were written."""
+    """Merge two JSON objects according to RFC 7396, preserving the exact text of numbers."""
     found = _fields(into)
     for name, new in _fields(patch).items():
         raw = bytes(new)
@@ -323,41 +339,45 @@ def _merged(into: bytes, patch: bytes) -> bytes:
 
 
 async def delete(asked: RequestContext) -> Response:
+    """Mark the current version of a secret as deleted."""
     key = _begin(asked, "delete")
     return await _done(asked, key, (DeleteOp(key),))
 
 
 async def _done(asked: RequestContext, key: str, ops: tuple[Op, ...]) -> Response:
-    """(Vault passes over what is not there.)"""
+    """Commit `ops` and return 204. As in Vault, operations on missing versions are ignored."""
     _, headers = await submit_write(asked, ops, key=key, ignore_missing=True)
     return Response(NO_CONTENT.body, NO_CONTENT.status, headers)
 
 
 async def delete_versions(asked: RequestContext) -> Response:
+    """Mark the listed versions as deleted."""
     key, versions = await _asked_versions(asked)
     return await _done(asked, key, tuple(DeleteOp(key, version=v.number) for v in versions))
 
 
 async def undelete_versions(asked: RequestContext) -> Response:
+    """Restore the listed versions, if they are deleted but neither destroyed nor expired."""
     key, versions = await _asked_versions(asked)
     now_ms = time.time_ns() // 1_000_000
     for version in versions:
         if 0 < version.expires_ms <= now_ms:
             raise ApiError(
                 400,
-                f"version {version.number} has outlived its time: this store destroys such a "
-                "value, it cannot be undeleted",
+                f"version {version.number} has expired and cannot be undeleted: this store "
+                "destroys expired values",
             )
     return await _done(asked, key, tuple(UndeleteOp(key, v.number) for v in versions))
 
 
 async def destroy_versions(asked: RequestContext) -> Response:
+    """Permanently remove the values of the listed versions."""
     key, versions = await _asked_versions(asked)
     return await _done(asked, key, tuple(DestroyOp(key, v.number) for v in versions))
 
 
 async def _asked_versions(asked: RequestContext) -> tuple[str, list[Version]]:
-    """The key, and those of the versions named that there are."""
+    """Return the key, and the versions listed in the body that exist."""
     named = read_json(asked, _versions).versions
     numbers = set(map(_number, named if isinstance(named, tuple) else str(named).split(",")))
     if not numbers:
@@ -371,15 +391,16 @@ async def _asked_versions(asked: RequestContext) -> tuple[str, list[Version]]:
 
 
 async def delete_metadata(asked: RequestContext) -> Response:
-    """The key is forgotten with all its versions and settings."""
+    """Permanently remove a key with all its versions and settings."""
     key = _begin(asked, "delete")
     return await _done(asked, key, (DestroyOp(key, None),))
 
 
-# --- settings ------------------------------------------------------------------------------------
+# --- Settings
 
 
 async def write_metadata(asked: RequestContext) -> Response:
+    """Update a key's settings. `custom_metadata`, if given, replaces the existing entries."""
     key = _begin(asked, "write")
     asks = read_json(asked, _metadata)
     fields: dict[str, object] = dict(_held(asks))
@@ -391,6 +412,7 @@ async def write_metadata(asked: RequestContext) -> Response:
 
 
 async def patch_metadata(asked: RequestContext) -> Response:
+    """Update a key's settings. `custom_metadata` is merged with the existing entries."""
     key = _begin(asked, "write")
     asks = read_json(asked, _metadata)
     fields: dict[str, object] = dict(_held(asks))
@@ -432,7 +454,7 @@ def _endangers_values(old: KeySettings, new: KeySettings) -> bool:
 
 
 def _held(asks: _Metadata) -> Iterator[tuple[str, object]]:
-    """What is asked for and can be kept. Raises ApiError 400."""
+    """Yield the settings in a request as (field, value) pairs. Raise ApiError 400 if invalid."""
     if asks.max_versions is not None:
         if not 0 <= asks.max_versions <= DEFAULT_MAX_VERSIONS:
             raise ApiError(
@@ -446,7 +468,7 @@ def _held(asks: _Metadata) -> Iterator[tuple[str, object]]:
 
 
 def _checked_notes(given: dict[str, Any]) -> dict[str, str]:
-    """Raises ApiError 400."""
+    """Return `custom_metadata` with string values. Raise ApiError 400 if it exceeds the limits."""
     notes = {
         name: note if isinstance(note, str) else _encode(note).decode()
         for name, note in given.items()
@@ -468,6 +490,7 @@ def _checked_notes(given: dict[str, Any]) -> dict[str, str]:
 
 
 async def read_config(asked: RequestContext) -> Response:
+    """Return the mount's settings, which are the same for all mounts and cannot be changed."""
     plain_only(asked)
     key_prefix(asked.path_params["mount"])
     data = {
@@ -479,7 +502,7 @@ async def read_config(asked: RequestContext) -> Response:
 
 
 async def write_config(asked: RequestContext) -> Response:
-    """Nothing can be set for all keys; what is so already may be asked for."""
+    """Accept a mount configuration only if it matches the fixed settings."""
     key_prefix(asked.path_params["mount"])
     access.require(asked, "admin", "admin")
     asks = read_json(asked, _metadata)
@@ -487,7 +510,7 @@ async def write_config(asked: RequestContext) -> Response:
     if asks.max_versions not in (None, 0, DEFAULT_MAX_VERSIONS) or asks.cas_required or later:
         raise ApiError(
             400,
-            f"this store keeps {DEFAULT_MAX_VERSIONS} versions of every key, and has no "
-            "settings for all of them: write a key's metadata instead",
+            f"this store keeps {DEFAULT_MAX_VERSIONS} versions of every key and has no settings "
+            "for a whole mount: write the metadata of each key instead",
         )
     return NO_CONTENT

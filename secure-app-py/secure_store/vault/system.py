@@ -1,4 +1,4 @@
-"""What Vault's clients ask first: is it up, where is the engine, who am I."""
+"""The `sys/` and `auth/token/` endpoints that Vault's clients call before they use secrets."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from secure_store.vault.dialect import JSON, answer, find_token, timestamp
 from secure_store.vault.secrets import plain_only
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-# What clients compare to know what they may ask: that of the API, not of this program.
+# Clients detect features by this version, so it names the Vault API that the store implements.
 VERSION = "1.16.0+secure-store"
 _encode = msgspec.json.Encoder().encode
 
 
 def health(asked: RequestContext) -> Response:
-    """200 the primary, 429 the replica, 503 while the node cannot serve (Vault's word: sealed);
-    `standbyok` and the `…code` parameters choose others."""
+    """Return 200 on the primary, 429 on the replica, and 503 ("sealed") if the node is not ready.
+
+    The query parameters `standbyok`, `activecode`, `standbycode` and `sealedcode` select other
+    status codes.
+    """
     given = asked.query()
     is_sealed = asked.service.not_ready_reason() is not None
     is_standby = not asked.service.accepts_writes()
@@ -46,10 +49,12 @@ def health(asked: RequestContext) -> Response:
 
 
 def initialized(asked: RequestContext) -> Response:
+    """Report that the store is initialized, which is always true."""
     return Response(b'{"initialized":true}', content_type=JSON)
 
 
 def seal_status(asked: RequestContext) -> Response:
+    """Report a node that is not ready as sealed."""
     is_sealed = asked.service.not_ready_reason() is not None
     state = {"type": "none", "initialized": True, "sealed": is_sealed, "t": 1, "n": 1,
              "progress": 0, "nonce": "", "version": VERSION, "build_date": "", "migration": False,
@@ -58,8 +63,11 @@ def seal_status(asked: RequestContext) -> Response:
 
 
 async def leader(asked: RequestContext) -> Response:
-    """Who the primary is: `vault status` asks, as a readiness probe without a token. Where the
-    primary is, only the holder of one is told."""
+    """Report whether this node is the primary.
+
+    The route is public because `vault status` calls it without a token. The primary's address is
+    revealed only to callers with a valid token.
+    """
     service = asked.service
     is_self = service.accepts_writes()
     url = None
@@ -79,6 +87,7 @@ async def leader(asked: RequestContext) -> Response:
 
 
 def lookup_self(asked: RequestContext) -> Response:
+    """Describe the caller's own token."""
     plain_only(asked)
     holder = asked.principal
     made = next((t for t in asked.service.tokens() if t.accessor == holder.accessor), None)
@@ -107,10 +116,10 @@ def lookup_self(asked: RequestContext) -> Response:
 
 
 def renew_self(asked: RequestContext) -> Response:
-    """A token that ends cannot be renewed, one that does not need not be."""
+    """Accept the renewal of a token that never expires. Other tokens cannot be renewed."""
     holder = asked.principal
     if holder.expires_ms:
-        raise ApiError(400, "lease is not renewable: make the next token before this one ends")
+        raise ApiError(400, "lease is not renewable: create a new token before this one expires")
     auth = {
         "client_token": find_token(asked.headers),
         "accessor": holder.accessor,
@@ -127,6 +136,6 @@ def unknown_route(path: str) -> ApiError:
     """Return the 404 error for a path below `/v1/` that the store does not implement."""
     return ApiError(
         404,
-        f'no handler for route "{path}": this store has KV version 2, and of '
-        "sys/ and auth/ what its clients ask",
+        f'no handler for route "{path}": this store implements KV version 2 and only part of sys/ '
+        "and auth/",
     )

@@ -1,4 +1,4 @@
-"""Vault's own Python client, and what Terraform sends, against a running pair."""
+"""The Vault API of a running pair of nodes, tested with hvac and with raw HTTP requests."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ def client(pair: Cluster, index: int = 0, token: str = ADMIN) -> Any:
 
 
 def ask(pair: Cluster, method: str, path: str, body: Any = None, **more: Any) -> requests.Response:
-    """As curl asks: the store's own API, and Terraform's."""
+    """Send a raw HTTP request to the primary, by default with the admin token."""
     data = None if body is None else json.dumps(body)
     more.setdefault("headers", {"Authorization": f"Bearer {ADMIN}"})
     with requests.Session() as session:
-        session.trust_env = False  # (it would verify by another file)
+        session.trust_env = False  # Otherwise REQUESTS_CA_BUNDLE would override `verify`.
         session.verify = str(pair.root / "server.crt")
         return session.request(method, pair.url(0) + path, data=data, **more)
 
@@ -56,7 +56,7 @@ def test_what_one_api_writes_the_other_reads(pair: Cluster) -> None:
     gone = kv.read_secret_version("both/plain", raise_on_deleted_version=False)["data"]
     assert gone["data"] is None
     assert gone["metadata"]["deletion_time"]
-    assert kv.list_secrets("both")["data"]["keys"] == ["plain", "secret"], "to be undeleted"
+    assert kv.list_secrets("both")["data"]["keys"] == ["plain", "secret"], "deleted keys are listed"
     assert kv.list_secrets("")["data"]["keys"] == ["both/"]
 
 
@@ -131,7 +131,9 @@ def test_a_replica_reads_and_leads_writers_to_the_primary(pair: Cluster) -> None
     assert replica.sys.read_health_status(method="HEAD").status_code == 429
     written = replica.secrets.kv.v2.create_or_update_secret("led", {"n": 1})
     assert written["data"]["version"] == 1
-    assert replica.secrets.kv.v2.list_secrets("")["data"]["keys"], "after a HEAD, too"
+    assert replica.secrets.kv.v2.list_secrets("")["data"]["keys"], (
+        "a HEAD must not break a later LIST"
+    )
     read = replica.secrets.kv.v2.read_secret_version("led", raise_on_deleted_version=True)
     assert read["data"]["data"] == {"n": 1}
 
@@ -160,7 +162,7 @@ def test_policies_are_the_stores_and_nobody_learns_why(pair: Cluster) -> None:
 
 
 def test_what_vaults_own_command_sends(pair: Cluster) -> None:
-    """`vault status` asks without a token, and `vault write` sends every value as text."""
+    """`vault status` sends no token, and `vault write` sends every value as a string."""
     leader = ask(pair, "GET", "/v1/sys/leader", headers={}).json()
     assert (leader["is_self"], leader["leader_address"]) == (True, "")
     assert ask(pair, "GET", "/v1/sys/leader").json()["leader_address"] == pair.url(0)

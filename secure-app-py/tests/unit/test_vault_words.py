@@ -1,4 +1,4 @@
-"""What of Vault's API needs no node: durations, times, merged secrets."""
+"""Durations, timestamps and merge patches in the Vault API."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_times_have_a_zone_and_never_is_empty() -> None:
 
 
 def merged(into: Any, patch: Any) -> Any:
-    """RFC 7396, section 2, to the letter."""
+    """Implement the pseudocode of RFC 7396, section 2."""
     if not isinstance(patch, dict):
         return patch
     into = dict(into) if isinstance(into, dict) else {}
