@@ -25,7 +25,8 @@ def pins() -> list[str]:
     lines = [
         line
         for folder in PINS
-        for line in (ROOT / folder / "requirements.txt").read_text().splitlines()
+        for file in (ROOT / folder).glob("requirements*.txt")
+        for line in file.read_text().splitlines()
     ]
     return sorted(
         {

@@ -17,9 +17,16 @@ from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-RELEASED = {"lock": "8ff807f", "queue": "3fbfeb0", "cache": "8ff807f", "secure": "5eb4ce0"}
+# For each service, the oldest commit whose nodes can be mixed with current ones, and the last release.
+RELEASES = [
+    ("lock", "8ff807f"),
+    ("queue", "3fbfeb0"),
+    ("cache", "8ff807f"),
+    ("secure", "5eb4ce0"),
+    *((service, "0cb3cf2") for service in MAIN),
+]
 
 
 async def asked(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
@@ -87,10 +94,12 @@ WORK: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
 }
 
 
-@pytest.mark.parametrize("service", WORK)
-async def test_a_cluster_is_upgraded_node_by_node(service: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("service", "commit"), RELEASES)
+async def test_a_cluster_is_upgraded_node_by_node(
+    service: str, commit: str, tmp_path: Path
+) -> None:
     released, today, layout = (
-        unpacked(RELEASED[service], MAIN[service], tmp_path),
+        unpacked(commit, MAIN[service], tmp_path),
         ROOT / MAIN[service],
         LAYOUTS[service],
     )

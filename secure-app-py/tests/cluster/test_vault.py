@@ -115,7 +115,7 @@ def test_versions_are_deleted_undeleted_and_destroyed_one_by_one(pair: Cluster) 
     assert read["data"]["data"] == {"n": 2}
 
 
-def test_what_has_outlived_its_time_is_not_said_to_come_back(pair: Cluster) -> None:
+def test_expired_version_cannot_be_undeleted(pair: Cluster) -> None:
     kv = client(pair).secrets.kv.v2
     kv.update_metadata("brief", delete_version_after="10ms")
     kv.create_or_update_secret("brief", {"n": 1})
