@@ -47,12 +47,12 @@ def findings() -> list[dict[str, Any]]:
         "pyproject.toml",
         *SHIPPED,
     ]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)  # noqa: S603 - fixed arguments
-    report = json.loads(done.stdout)
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)  # noqa: S603 - fixed arguments
+    report = json.loads(result.stdout)
     if report["errors"]:
         raise SystemExit(f"bandit could not read: {report['errors']}")
-    found: list[dict[str, Any]] = report["results"]
-    return found
+    results: list[dict[str, Any]] = report["results"]
+    return results
 
 
 def ignored_by_ruff() -> dict[str, set[str]]:
@@ -61,11 +61,11 @@ def ignored_by_ruff() -> dict[str, set[str]]:
     return {glob: set(codes) for glob, codes in ruff["per-file-ignores"].items()}
 
 
-def is_answered(finding: dict[str, Any], excused: dict[str, set[str]]) -> bool:
+def is_justified(finding: dict[str, Any], ignored: dict[str, set[str]]) -> bool:
     """Return whether a finding is ignored for its file or has a `noqa` comment with a reason."""
     code = "S" + finding["test_id"].removeprefix("B")
     path = finding["filename"]
-    for glob, codes in excused.items():  # In fnmatch, `*` also matches slashes.
+    for glob, codes in ignored.items():  # In fnmatch, `*` also matches slashes.
         if code in codes and fnmatch(path, glob.replace("**/", "*")):
             return True
     lines = (ROOT / path).read_text().splitlines()
@@ -78,13 +78,15 @@ def is_answered(finding: dict[str, Any], excused: dict[str, set[str]]) -> bool:
 
 def main() -> int:
     """Print the findings that have no justification, and return the exit code."""
-    excused = ignored_by_ruff()
-    found = findings()
-    open_ones = [f for f in found if not is_answered(f, excused)]
-    for f in open_ones:
-        print(f"{f['filename']}:{f['line_number']}: {f['test_id']} {f['issue_text']}")
-    print(f"bandit: {len(found)} findings, {len(found) - len(open_ones)} justified")
-    return 1 if open_ones else 0
+    ignored = ignored_by_ruff()
+    results = findings()
+    unjustified = [finding for finding in results if not is_justified(finding, ignored)]
+    for finding in unjustified:
+        print(
+            f"{finding['filename']}:{finding['line_number']}: {finding['test_id']} {finding['issue_text']}"
+        )
+    print(f"bandit: {len(results)} findings, {len(results) - len(unjustified)} justified")
+    return 1 if unjustified else 0
 
 
 if __name__ == "__main__":

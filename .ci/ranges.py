@@ -9,7 +9,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-TOP = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[1]
 SERVICES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
 
 
@@ -17,10 +17,10 @@ def main(end: str) -> None:
     """Print one requirement per line."""
     ranges: set[str] = set()
     for service in SERVICES:
-        text = (TOP / service / "pyproject.toml").read_text(encoding="utf-8")
+        text = (ROOT / service / "pyproject.toml").read_text(encoding="utf-8")
         ranges.update(tomllib.loads(text)["project"]["dependencies"])
-    for each in sorted(ranges):
-        print(each.replace(">=", {"oldest": "==", "newest": ">="}[end]))
+    for requirement in sorted(ranges):
+        print(requirement.replace(">=", {"oldest": "==", "newest": ">="}[end]))
 
 
 if __name__ == "__main__":

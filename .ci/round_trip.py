@@ -25,28 +25,28 @@ sys.path.insert(0, str(SCRIPTS))
 from services import HOST, SERVICES, port_base  # noqa: E402 - scripts/ is not a package
 
 ADMIN = {"Authorization": "Bearer token-admin-123"}  # The public demo token.
-MINE = {"lock_name": "night", "client_id": "round-trip"}
+LOCK_REQUEST = {"lock_name": "night", "client_id": "round-trip"}
 
 
-def clusters(verb: str) -> str:
+def run_clusters_script(action: str) -> str:
     """Start or stop all clusters with the script behind start.sh, and return its output."""
-    begun = time.monotonic()
-    command = [sys.executable, str(SCRIPTS / "clusters.py"), verb, "all"]
-    done = subprocess.run(  # noqa: S603 - fixed arguments
+    started = time.monotonic()
+    command = [sys.executable, str(SCRIPTS / "clusters.py"), action, "all"]
+    result = subprocess.run(  # noqa: S603 - fixed arguments
         command, stdout=subprocess.PIPE, text=True, errors="replace", check=False
     )
-    if done.returncode != 0:
-        raise SystemExit(f"{verb} failed:\n{done.stdout}")
-    print(f"{verb}: {time.monotonic() - begun:.0f} s", flush=True)
-    return done.stdout
+    if result.returncode != 0:
+        raise SystemExit(f"{action} failed:\n{result.stdout}")
+    print(f"{action}: {time.monotonic() - started:.0f} s", flush=True)
+    return result.stdout
 
 
-def ask(service: str, path: str, body: object = None) -> tuple[int, Any]:
+def send(service: str, path: str, body: object = None) -> tuple[int, Any]:
     """Send a request to a service's first node or lock leader, and return the status and JSON body."""
-    found = next(each for each in SERVICES if each.name == service)
-    url = f"{found.scheme}://{HOST}:{port_base() + found.offset}"
+    definition = next(each for each in SERVICES if each.name == service)
+    url = f"{definition.scheme}://{HOST}:{port_base() + definition.offset}"
     if service == "lock" and path != "/status":
-        url = ask("lock", "/status")[1]["leader"]
+        url = send("lock", "/status")[1]["leader"]
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # The node's certificate is self-signed.
@@ -56,38 +56,38 @@ def ask(service: str, path: str, body: object = None) -> tuple[int, Any]:
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(url + path, data, ADMIN if service == "secure" else {})  # noqa: S310 - HOST is loopback
     try:
-        with opener.open(request, timeout=60) as answer:
-            return answer.status, json.loads(answer.read() or b"null")
+        with opener.open(request, timeout=60) as response:
+            return response.status, json.loads(response.read() or b"null")
     except urllib.error.HTTPError as error:
         return error.code, json.loads(error.read() or b"null")
 
 
-def expect(answer: tuple[int, Any], code: int, /, **fields: object) -> None:
+def expect(response: tuple[int, Any], code: int, /, **fields: object) -> None:
     """Exit unless the response has the given status code and JSON fields."""
-    if answer[0] != code or any(answer[1].get(name) != fields[name] for name in fields):
-        raise SystemExit(f"expected {code} {fields}, got {answer}")
+    if response[0] != code or any(response[1].get(name) != fields[name] for name in fields):
+        raise SystemExit(f"expected {code} {fields}, got {response}")
 
 
 def main() -> None:
     """Run the check."""
     try:
-        clusters("start")
-        expect(ask("lock", "/acquire", MINE), 200, status="acquired")
-        expect(ask("queue", "/produce", {"queue": "night", "body": "订单"}), 201, status="created")
-        expect(ask("cache", "/write", {"key": "night", "value": [1, 2]}), 200, status="ok")
-        expect(ask("secure", "/set", {"key": "night", "value": "rahasia"}), 200, status="ok")
-        stopped = clusters("stop")
+        run_clusters_script("start")
+        expect(send("lock", "/acquire", LOCK_REQUEST), 200, status="acquired")
+        expect(send("queue", "/produce", {"queue": "night", "body": "订单"}), 201, status="created")
+        expect(send("cache", "/write", {"key": "night", "value": [1, 2]}), 200, status="ok")
+        expect(send("secure", "/set", {"key": "night", "value": "rahasia"}), 200, status="ok")
+        stopped = run_clusters_script("stop")
         if "killing" in stopped:
             raise SystemExit(f"a node had to be killed:\n{stopped}")
-        clusters("start")
-        other = {**MINE, "client_id": "another-client", "wait_ms": 0}
-        expect(ask("lock", "/acquire", other), 409, status="held")
-        expect(ask("lock", "/release", MINE), 200, status="released")
-        expect(ask("queue", "/consume?queue=night"), 200, body="订单")
-        expect(ask("cache", "/read?key=night"), 200, value=[1, 2])
-        expect(ask("secure", "/get?key=night"), 200, value="rahasia")
+        run_clusters_script("start")
+        other = {**LOCK_REQUEST, "client_id": "another-client", "wait_ms": 0}
+        expect(send("lock", "/acquire", other), 409, status="held")
+        expect(send("lock", "/release", LOCK_REQUEST), 200, status="released")
+        expect(send("queue", "/consume?queue=night"), 200, body="订单")
+        expect(send("cache", "/read?key=night"), 200, value=[1, 2])
+        expect(send("secure", "/get?key=night"), 200, value="rahasia")
     finally:
-        clusters("stop")
+        run_clusters_script("stop")
     print(f"All four clusters kept their data on {sys.platform} {sys.version.split()[0]}")
 
 

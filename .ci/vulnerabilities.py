@@ -17,15 +17,15 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-PINS = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py", "testkit", ".ci")
+DIRECTORIES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py", "testkit", ".ci")
 
 
 def pins() -> list[str]:
     """Return each pinned requirement once, without environment markers, to cover all platforms."""
     lines = [
         line
-        for folder in PINS
-        for file in (ROOT / folder).glob("requirements*.txt")
+        for directory in DIRECTORIES
+        for file in (ROOT / directory).glob("requirements*.txt")
         for line in file.read_text().splitlines()
     ]
     return sorted(
@@ -39,17 +39,17 @@ def pins() -> list[str]:
 
 def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
     """Return the vulnerabilities, the packages that were not audited, and the reason for those."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "requirements.txt"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "requirements.txt"
         path.write_text("\n".join(requirements) + "\n")
         options = ["--no-deps", "--disable-pip", "--progress-spinner=off", "--timeout=15"]
         command = [sys.executable, "-m", "pip_audit", *options, "-f", "json", "-r", str(path)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed arguments
+        result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed arguments
     try:
-        dependencies = json.loads(done.stdout)["dependencies"]
+        dependencies = json.loads(result.stdout)["dependencies"]
     except (ValueError, KeyError):
-        trouble = (done.stderr.strip().splitlines() or ["no output"])[-1]
-        return [], requirements, trouble
+        error = (result.stderr.strip().splitlines() or ["no output"])[-1]
+        return [], requirements, error
     vulnerable = [
         f"{d['name']} {d['version']}: {v['id']}, fixed in {v['fix_versions'] or 'no version'}"
         for d in dependencies
@@ -62,12 +62,12 @@ def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
 def main() -> int:
     """Print the result of the audit, and return the exit code."""
     requirements = pins()
-    vulnerable, skipped, why = audit(requirements)
+    vulnerable, skipped, reason = audit(requirements)
     for line in vulnerable:
         print(f"VULNERABLE: {line}")
     if skipped:
         print(f"NOT AUDITED, so not known to be clean: {len(skipped)} of {len(requirements)} pins")
-        print(f"  {' '.join(skipped)}: {why}")
+        print(f"  {' '.join(skipped)}: {reason}")
     else:
         print(f"pip-audit: {len(requirements)} pins looked up, {len(vulnerable)} vulnerabilities")
     if vulnerable:

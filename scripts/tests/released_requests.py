@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from scripts.tests.releases import MAIN, unpacked
+from scripts.tests.releases import MAIN, extract_release
 from testkit.cluster import Cluster, NodeView, Reply
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
@@ -95,7 +95,7 @@ async def _record() -> None:
         runs = []
         for _ in range(2):
             with tempfile.TemporaryDirectory() as root:
-                main = unpacked(FIRST_RELEASE, MAIN[service], Path(root))
+                main = extract_release(FIRST_RELEASE, MAIN[service], Path(root))
                 async with make_cluster(service, main, Path(root)) as cluster:
                     runs.append(await send_requests(service, cluster))
         # Write one response per line, so that diffs are readable.

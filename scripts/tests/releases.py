@@ -18,14 +18,24 @@ MAIN = {
 }
 
 
-def unpacked(commit: str, main: str, root: Path) -> Path:
+def extract_release(commit: str, main: str, root: Path) -> Path:
     """Extract a service as of `commit` below `root`, and return the path of its main.py."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
-    folder = main.partition("/")[0]
-    command = ["git", "-C", ROOT, "archive", "--format=zip", "-o", root / "old.zip", commit, folder]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        pytest.skip(f"the git history is not available: {done.stderr.strip()}")
+    directory = main.partition("/")[0]
+    command = [
+        "git",
+        "-C",
+        ROOT,
+        "archive",
+        "--format=zip",
+        "-o",
+        root / "old.zip",
+        commit,
+        directory,
+    ]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        pytest.skip(f"the git history is not available: {result.stderr.strip()}")
     shutil.unpack_archive(root / "old.zip", root / "released")
     return root / "released" / main

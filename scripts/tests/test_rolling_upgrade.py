@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from scripts.tests.releases import MAIN, unpacked
+from scripts.tests.releases import MAIN, extract_release
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.fixtures.services import LAYOUTS, TOKEN
@@ -29,77 +29,80 @@ RELEASES = [
 ]
 
 
-async def asked(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
+async def send(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
     """Send a request and return the JSON response, following redirects and retrying on 503."""
 
-    async def answered() -> tuple[Any] | None:
+    async def attempt() -> tuple[Any] | None:
         index = node
         for _ in range(3):
             async with cluster.client(index) as client:
                 reply = await (client.get(path) if body is None else client.post(path, body))
             if not isinstance(reply, Reply) or reply.status == 503:
                 return None
-            elsewhere = (
+            redirect = (
                 reply.json["primary"] if reply.status == 421 else reply.headers.get("location")
             )
-            if not elsewhere:
+            if not redirect:
                 assert reply.status < 300, reply
                 return (reply.json,)
-            index = next(i for i, url in enumerate(cluster.urls) if str(elsewhere).startswith(url))
+            index = next(i for i, url in enumerate(cluster.urls) if str(redirect).startswith(url))
         return None
 
-    return (await until(answered, f"a response to {path}"))[0]
+    return (await until(attempt, f"a response to {path}"))[0]
 
 
-async def lock(cluster: Cluster, number: int) -> None:
-    mine = {"lock_name": "upgrade", "client_id": f"c{number}"}
+async def use_lock(cluster: Cluster, step: int) -> None:
+    request = {"lock_name": "upgrade", "client_id": f"c{step}"}
     for node in range(cluster.size):
-        token = (await asked(cluster, node, "/acquire", mine))["fencing_token"]
-        assert token > number
-        await asked(cluster, node, "/release", mine)
+        token = (await send(cluster, node, "/acquire", request))["fencing_token"]
+        assert token > step
+        await send(cluster, node, "/release", request)
 
 
-async def queue(cluster: Cluster, number: int) -> None:
+async def use_queue(cluster: Cluster, step: int) -> None:
     for node in range(cluster.size):
         for name in ("a", "b", "c", "d"):  # Several queues, so that nodes of both releases own one.
-            await asked(cluster, node, "/produce", {"queue": name, "body": [number, node]})
-            got = await asked(
+            await send(cluster, node, "/produce", {"queue": name, "body": [step, node]})
+            response = await send(
                 cluster, (node + 1) % cluster.size, f"/consume?queue={name}&wait_ms=9000"
             )
-            assert got["body"] == [number, node]
-            await asked(cluster, node, "/ack", {"message_id": got["id"], "receipt": got["receipt"]})
+            assert response["body"] == [step, node]
+            await send(
+                cluster,
+                node,
+                "/ack",
+                {"message_id": response["id"], "receipt": response["receipt"]},
+            )
 
 
-async def cache(cluster: Cluster, number: int) -> None:
+async def use_cache(cluster: Cluster, step: int) -> None:
     for node in range(cluster.size):
         for key in ("a", "b", "c", "d"):
-            await asked(cluster, node, "/write", {"key": key, "value": [number, node]})
+            await send(cluster, node, "/write", {"key": key, "value": [step, node]})
             for reader in range(cluster.size):
-                got = await asked(cluster, reader, f"/read?key={key}")
-                assert got["value"] == [number, node]
+                response = await send(cluster, reader, f"/read?key={key}")
+                assert response["value"] == [step, node]
 
 
-async def secure(cluster: Cluster, number: int) -> None:
+async def use_store(cluster: Cluster, step: int) -> None:
     for node in range(cluster.size):
-        await asked(cluster, node, "/set", {"key": "upgrade", "value": [number, node]})
+        await send(cluster, node, "/set", {"key": "upgrade", "value": [step, node]})
         for reader in range(cluster.size):
-            assert (await asked(cluster, reader, "/get?key=upgrade"))["value"] == [number, node]
+            assert (await send(cluster, reader, "/get?key=upgrade"))["value"] == [step, node]
 
 
-WORK: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
-    "lock": lock,
-    "queue": queue,
-    "cache": cache,
-    "secure": secure,
+WORKLOADS: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
+    "lock": use_lock,
+    "queue": use_queue,
+    "cache": use_cache,
+    "secure": use_store,
 }
 
 
 @pytest.mark.parametrize(("service", "commit"), RELEASES)
-async def test_a_cluster_is_upgraded_node_by_node(
-    service: str, commit: str, tmp_path: Path
-) -> None:
-    released, today, layout = (
-        unpacked(commit, MAIN[service], tmp_path),
+async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> None:
+    released, current, layout = (
+        extract_release(commit, MAIN[service], tmp_path),
         ROOT / MAIN[service],
         LAYOUTS[service],
     )
@@ -119,7 +122,7 @@ async def test_a_cluster_is_upgraded_node_by_node(
     ) as cluster:
         for index, node in enumerate(cluster.nodes):
             assert await node.terminate() == 0
-            node.argv[1] = str(today)
+            node.argv[1] = str(current)
             node.start()
             await cluster.ready(index)
-            await WORK[service](cluster, index)
+            await WORKLOADS[service](cluster, index)

@@ -17,7 +17,7 @@ JSON = "application/json"  # hvac parses error bodies only if the content type i
 DENIED = "permission denied"
 NO_CONTENT = Response(b"", 204)
 _encode = msgspec.json.Encoder().encode
-_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
+_DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
 _UNIT_MS = {"ms": 1, "": 1000, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
@@ -26,72 +26,74 @@ def find_token(headers: Mapping[str, str]) -> str:
     return headers.get("X-Vault-Token") or bearer_token(headers)
 
 
-def answer(
-    asked: RequestContext, data: bytes, status: int = 200, headers: Headers = ()
+def envelope(
+    request: RequestContext, data: bytes, status: int = 200, headers: Headers = ()
 ) -> Response:
     """Wrap the JSON text `data` in the envelope that Vault uses for every response."""
     body = (
         b'{"request_id":%s,"lease_id":"","renewable":false,"lease_duration":0,"data":%s,'
         b'"wrap_info":null,"warnings":null,"auth":null,"mount_type":"kv"}'
     )
-    return Response(body % (_encode(asked.request_id), data), status, headers, JSON)
+    return Response(body % (_encode(request.request_id), data), status, headers, JSON)
 
 
-def refusal(asked: RequestContext, e: ApiError) -> Response:
+def error_response(request: RequestContext, error: ApiError) -> Response:
     """Translate an error into Vault's format and status codes.
 
     As in Vault, an invalid token and a missing permission produce the same response. The replica
     redirects writes to the primary, as a standby does.
     """
-    status, errors = e.status, [": ".join([e.error, *_details(e)])]
-    headers = e.headers
-    match e.status:
+    status, errors = error.status, [": ".join([error.error, *_details(error)])]
+    headers = error.headers
+    match error.status:
         case 401 | 403:
             status, errors = 403, [DENIED]
-        case 404 if e.error == "Key not found":
+        case 404 if error.error == "Key not found":
             errors = []
         case 421:
             status = 503
-            if primary := e.details.get("primary"):
-                status, headers = 307, (("Location", f"{primary}{asked.target}"),)
+            if primary := error.details.get("primary"):
+                status, headers = 307, (("Location", f"{primary}{request.target}"),)
         case _:
             pass
-    more = {"definite": e.details["definite"]} if "definite" in e.details else {}
-    return Response(_encode({"errors": errors, **more}), status, headers, JSON)
+    extra_fields = {"definite": error.details["definite"]} if "definite" in error.details else {}
+    return Response(_encode({"errors": errors, **extra_fields}), status, headers, JSON)
 
 
-def _details(e: ApiError) -> list[str]:
-    return [str(e.details[name]) for name in ("field", "detail") if name in e.details]
+def _details(error: ApiError) -> list[str]:
+    return [str(error.details[name]) for name in ("field", "detail") if name in error.details]
 
 
-DIALECT = Dialect(find_token, refusal)
+DIALECT = Dialect(find_token, error_response)
 
 
-def timestamp(ms: int) -> str:
+def format_timestamp(ms: int) -> str:
     """Format a Unix time in milliseconds as RFC 3339. Return an empty string for 0 (never)."""
     if not ms:
         return ""
     return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{ms % 1000:03}Z"
 
 
-def read_duration(given: str | int) -> int:
+def parse_duration(value: str | int) -> int:
     """Convert a duration such as `90`, `"90s"` or `"1h30m"` to milliseconds.
 
     Raises:
         ApiError: The duration is malformed or out of range (400).
     """
-    text = str(given)
-    parts = list(_PART.finditer(text[:64]))
+    text = str(value)
+    parts = list(_DURATION_PART.finditer(text[:64]))
     if not parts or "".join(part[0] for part in parts) != text:
         raise ApiError(400, f"error parsing duration {text[:40]!r}")
     ms = sum(float(part[1]) * _UNIT_MS[part[2] or ""] for part in parts)
     # A fraction of a millisecond would round to 0, which means "never".
     if ms and not 1 <= ms <= MAX_TTL_MS:
-        raise ApiError(400, f"a duration must be 0, or between 1ms and {duration(MAX_TTL_MS)}")
+        raise ApiError(
+            400, f"a duration must be 0, or between 1ms and {format_duration(MAX_TTL_MS)}"
+        )
     return int(ms)
 
 
-def duration(ms: int) -> str:
+def format_duration(ms: int) -> str:
     """Format a duration as Go does, for example `1h30m0s`."""
     minutes, seconds = divmod(ms / 1000, 60)
     hours, minutes = divmod(int(minutes), 60)

@@ -21,7 +21,7 @@ from secure_store.api.operations import submit_write
 from secure_store.api.request import RequestContext, Response
 from secure_store.api.schemas import read_json, validate_key
 from secure_store.core.plan import OperationFailedError, SetOp
-from secure_store.vault.dialect import NO_CONTENT, answer
+from secure_store.vault.dialect import NO_CONTENT, envelope
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 ROOT_MOUNT = "secret"
@@ -120,14 +120,14 @@ async def _visible_mounts(request: RequestContext) -> dict[str, dict[str, object
 
 async def list_mounts(request: RequestContext) -> Response:
     """Handle `GET sys/mounts`."""
-    return answer(request, _encode(await _visible_mounts(request)))
+    return envelope(request, _encode(await _visible_mounts(request)))
 
 
 async def list_ui_mounts(request: RequestContext) -> Response:
     """Handle `GET sys/internal/ui/mounts`, which also lists the authentication methods."""
     token = {"type": "token", "description": "tokens of this store", "options": None}
     data = {"secret": await _visible_mounts(request), "auth": {"token/": token}}
-    return answer(request, _encode(data))
+    return envelope(request, _encode(data))
 
 
 async def read_mount(request: RequestContext) -> Response:
@@ -137,7 +137,7 @@ async def read_mount(request: RequestContext) -> Response:
     mount = next((mount for mount in (ROOT_MOUNT, *enabled) if _contains(mount, path)), None)
     if mount is None:
         mount = _implicit_mount(path, request.headers.get("User-Agent", ""))
-    return answer(request, _encode({**_describe(mount), "path": f"{mount}/"}))
+    return envelope(request, _encode({**_describe(mount), "path": f"{mount}/"}))
 
 
 def _implicit_mount(path: str, user_agent: str) -> str:

@@ -43,40 +43,42 @@ from secure_store.core.plan import (
 from secure_store.core.policy import Verb
 from secure_store.vault.dialect import (
     NO_CONTENT,
-    answer,
-    duration,
-    read_duration,
-    timestamp,
+    envelope,
+    format_duration,
+    format_timestamp,
+    parse_duration,
 )
 from secure_store.vault.mounts import key_prefix
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import run_offloaded
 
-MISMATCH = "check-and-set parameter did not match the current version"
-NO_CAS = "check-and-set parameter required for this call"
-PAGE, MAX_PAGES = 1000, 100
-PATCH_TRIES = 16
-LAST = "/\U0010ffff"  # Sorts after every key in a folder, because no key contains this character.
+CAS_MISMATCH = "check-and-set parameter did not match the current version"
+CAS_REQUIRED = "check-and-set parameter required for this call"
+PAGE_SIZE, MAX_PAGES = 1000, 100
+MAX_PATCH_ATTEMPTS = 16
+END_OF_FOLDER = (
+    "/\U0010ffff"  # Sorts after every key in a folder, because no key contains this character.
+)
 # Vault's limits for custom_metadata.
-MAX_NOTES, MAX_NOTE_NAME, MAX_NOTE = 64, 128, 512
+MAX_METADATA_ENTRIES, MAX_METADATA_NAME_BYTES, MAX_METADATA_VALUE_BYTES = 64, 128, 512
 _encode = msgspec.json.Encoder().encode
-Numbers = tuple[int | str, ...]
+VersionNumbers = tuple[int | str, ...]
 
 
 class _Options(msgspec.Struct, frozen=True):
     cas: int | str | None = None
 
 
-class _Write(msgspec.Struct, frozen=True):
+class _WriteBody(msgspec.Struct, frozen=True):
     data: msgspec.Raw = msgspec.Raw(b"null")
     options: _Options | None = None
 
 
-class _Versions(msgspec.Struct, frozen=True):
-    versions: Numbers | int | str = ()  # `vault write ... versions=1,2` sends a string.
+class _VersionsBody(msgspec.Struct, frozen=True):
+    versions: VersionNumbers | int | str = ()  # `vault write ... versions=1,2` sends a string.
 
 
-class _Metadata(msgspec.Struct, frozen=True):
+class _MetadataBody(msgspec.Struct, frozen=True):
     max_versions: int | None = None
     cas_required: bool | None = None
     delete_version_after: str | int | None = None
@@ -89,45 +91,45 @@ class _Query(msgspec.Struct, frozen=True):
     list: str = ""
 
 
-_versions = msgspec.json.Decoder(_Versions)
+_versions_decoder = msgspec.json.Decoder(_VersionsBody)
 # `vault write` sends every value as a string.
-_metadata = msgspec.json.Decoder(_Metadata, strict=False)
-_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_metadata_decoder = msgspec.json.Decoder(_MetadataBody, strict=False)
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def _begin(asked: RequestContext, verb: Verb) -> str:
+def _authorized_key(request: RequestContext, verb: Verb) -> str:
     """Return the key that the request names, after checking that the caller may apply `verb`.
 
     Raises:
         ApiError: The key is invalid (400), access is denied (403) or the mount is reserved (404).
     """
-    plain_only(asked)
-    mount, path = asked.path_params["mount"], asked.path_params["path"]
+    reject_unsupported_headers(request)
+    mount, path = request.path_params["mount"], request.path_params["path"]
     if path:
         key = key_prefix(mount) + path
     else:
         # A mount with several segments may itself be the path of a secret (see mounts.py).
         key = key_prefix(mount).removesuffix("/") if "/" in mount else ""
-    key = asked.key = validate_key(key, "path")
-    access.require(asked, verb, key)
+    key = request.key = validate_key(key, "path")
+    access.require(request, verb, key)
     return key
 
 
-def plain_only(asked: RequestContext) -> None:
+def reject_unsupported_headers(request: RequestContext) -> None:
     """Raise ApiError 400 if the request uses a Vault feature that would be unsafe to ignore."""
-    for name, what in (
+    for name, feature in (
         ("X-Vault-Wrap-TTL", "response wrapping"),
         ("X-Vault-Namespace", "namespaces"),
     ):
-        if asked.headers.get(name, "").strip("/ ") not in ("", "root", "0"):
-            raise ApiError(400, f"this store has no {what}: remove the {name} header")
+        if request.headers.get(name, "").strip("/ ") not in ("", "root", "0"):
+            raise ApiError(400, f"this store has no {feature}: remove the {name} header")
 
 
-async def _state(asked: RequestContext, key: str) -> KeyState:
+async def _key_state(request: RequestContext, key: str) -> KeyState:
     """Return a key's versions and settings. Raise ApiError 404 if the key does not exist."""
-    access.check_read_from(asked)
-    await asked.service.wait_until_decided(key)
-    state = asked.service.key_state(key)
+    access.check_read_from(request)
+    await request.service.wait_until_decided(key)
+    state = request.service.key_state(key)
     if state is None:
         raise not_found()
     return state
@@ -136,101 +138,103 @@ async def _state(asked: RequestContext, key: str) -> KeyState:
 # --- Reading
 
 
-async def read(asked: RequestContext) -> Response:
+async def read(request: RequestContext) -> Response:
     """Return one version of a secret, by default the newest."""
-    return await _read(asked, b'{"data":%s,"metadata":%s}')
+    return await _read(request, b'{"data":%s,"metadata":%s}')
 
 
-async def subkeys(asked: RequestContext) -> Response:
+async def subkeys(request: RequestContext) -> Response:
     """Return the field names of a secret, without their values."""
-    return await _read(asked, b'{"subkeys":%s,"metadata":%s}', names_only=True)
+    return await _read(request, b'{"subkeys":%s,"metadata":%s}', names_only=True)
 
 
 def _subkeys(text: bytes, depth: int) -> bytes:
-    return _encode(_names(msgspec.json.decode(text), depth))
+    return _encode(_field_names(msgspec.json.decode(text), depth))
 
 
-async def _read(asked: RequestContext, form: bytes, *, names_only: bool = False) -> Response:
-    key = _begin(asked, "read")
-    query = read_query(asked, _Query)
-    state = await _state(asked, key)
-    asked.service.metrics.gets += 1
+async def _read(request: RequestContext, template: bytes, *, names_only: bool = False) -> Response:
+    key = _authorized_key(request, "read")
+    query = read_query(request, _Query)
+    state = await _key_state(request, key)
+    request.service.metrics.gets += 1
     version = state.find(query.version) if query.version else state.newest
     if version is None or not version.number:
         raise not_found()
-    metadata = _encode({**_version(version), "custom_metadata": _notes(state)})
-    found = asked.service.read(key, query.version or None)
-    if found is None:  # For a deleted version, Vault returns the metadata with status 404.
-        return answer(asked, form % (b"null", metadata), 404, asked.read_headers())
-    text = _secret(found[1])
+    metadata = _encode({**_version_metadata(version), "custom_metadata": _custom_metadata(state)})
+    stored = request.service.read(key, query.version or None)
+    if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
+        return envelope(request, template % (b"null", metadata), 404, request.read_headers())
+    text = _as_object(stored[1])
     if names_only:
         text = await run_offloaded(_subkeys, text, query.depth)
-    return answer(asked, form % (text, metadata), headers=asked.read_headers())
+    return envelope(request, template % (text, metadata), headers=request.read_headers())
 
 
-def _secret(text: bytes) -> bytes:
+def _as_object(text: bytes) -> bytes:
     """Return a stored value as a JSON object, wrapping it if it has another type."""
     return text if text.startswith(b"{") else b'{"value":%s}' % text
 
 
-def _version(version: Version) -> dict[str, object]:
+def _version_metadata(version: Version) -> dict[str, object]:
     return {
         "version": version.number,
-        "created_time": timestamp(version.created_ms),
-        "deletion_time": timestamp(version.deleted_ms or version.expires_ms),
+        "created_time": format_timestamp(version.created_ms),
+        "deletion_time": format_timestamp(version.deleted_ms or version.expires_ms),
         "destroyed": version.destroyed,
     }
 
 
-def _notes(state: KeyState) -> dict[str, str] | None:
+def _custom_metadata(state: KeyState) -> dict[str, str] | None:
     return (state.settings or DEFAULT_SETTINGS).notes or None
 
 
-def _names(value: dict[str, Any], depth: int) -> dict[str, Any]:
+def _field_names(value: dict[str, Any], depth: int) -> dict[str, Any]:
     """Replace an object's values with None, down to `depth` levels. 0 means no limit."""
     return {
-        name: _names(inner, depth - 1) if isinstance(inner, dict) and inner and depth != 1 else None
+        name: _field_names(inner, depth - 1)
+        if isinstance(inner, dict) and inner and depth != 1
+        else None
         for name, inner in value.items()
     }
 
 
-async def read_metadata(asked: RequestContext) -> Response:
+async def read_metadata(request: RequestContext) -> Response:
     """Return a secret's versions and settings, or list a folder if the request is a LIST."""
-    is_mount_root = not asked.path_params["path"] and "/" not in asked.path_params["mount"]
-    if is_mount_root or read_query(asked, _Query).list.lower() in ("true", "t", "1"):
-        asked.action = "vault/list"
-        return await list_secrets(asked)
-    state = await _state(asked, _begin(asked, "read"))
+    is_mount_root = not request.path_params["path"] and "/" not in request.path_params["mount"]
+    if is_mount_root or read_query(request, _Query).list.lower() in ("true", "t", "1"):
+        request.action = "vault/list"
+        return await list_secrets(request)
+    state = await _key_state(request, _authorized_key(request, "read"))
     settings = state.settings or DEFAULT_SETTINGS
     versions = [v for v in state.versions if v.number]
-    shown = {str(v.number): _version(v) for v in versions}
-    for each in shown.values():
-        del each["version"]
+    versions_by_number = {str(v.number): _version_metadata(v) for v in versions}
+    for entry in versions_by_number.values():
+        del entry["version"]
     data = {
-        "versions": shown,
+        "versions": versions_by_number,
         "current_version": state.newest.number,
         "oldest_version": versions[0].number if versions else 0,
-        "created_time": timestamp(state.versions[0].created_ms),
-        "updated_time": timestamp(max(v.deleted_ms or v.created_ms for v in state.versions)),
+        "created_time": format_timestamp(state.versions[0].created_ms),
+        "updated_time": format_timestamp(max(v.deleted_ms or v.created_ms for v in state.versions)),
         "max_versions": settings.max_versions,
         "cas_required": settings.must_expect,
-        "delete_version_after": duration(settings.ttl_ms),
-        "custom_metadata": _notes(state),
+        "delete_version_after": format_duration(settings.ttl_ms),
+        "custom_metadata": _custom_metadata(state),
     }
-    return answer(asked, _encode(data), headers=asked.read_headers())
+    return envelope(request, _encode(data), headers=request.read_headers())
 
 
-async def list_secrets(asked: RequestContext) -> Response:
+async def list_secrets(request: RequestContext) -> Response:
     """List the secrets and subfolders of a folder, as far as the caller has `list` permission."""
-    plain_only(asked)
-    path = asked.path_params.get("path", "").strip("/")
-    prefix = key_prefix(asked.path_params["mount"]) + (f"{path}/" if path else "")
-    asked.key = validate_prefix(prefix, "path")
-    service, names, after = asked.service, dict[str, None](), ""
-    access.check_read_from(asked)
+    reject_unsupported_headers(request)
+    path = request.path_params.get("path", "").strip("/")
+    prefix = key_prefix(request.path_params["mount"]) + (f"{path}/" if path else "")
+    request.key = validate_prefix(prefix, "path")
+    service, names, after = request.service, dict[str, None](), ""
+    access.check_read_from(request)
     await service.wait_until_decided(prefix, prefix=True)
     for _ in range(MAX_PAGES):
-        page = service.list_keys(asked.principal, prefix, after, PAGE, deleted=True)
+        page = service.list_keys(request.principal, prefix, after, PAGE_SIZE, deleted=True)
         for key in page.keys:
             name, slash, _ = key[len(prefix) :].partition("/")
             names[name + slash] = None
@@ -240,125 +244,125 @@ async def list_secrets(asked: RequestContext) -> Response:
         name, slash, _ = after[len(prefix) :].partition("/")
         # Skip the remaining keys of a subfolder that is already listed.
         if slash and name + slash in names:
-            after = f"{prefix}{name}{LAST}"
+            after = f"{prefix}{name}{END_OF_FOLDER}"
         await asyncio.sleep(0)
     else:
         raise ApiError(400, "too many names for one response: use GET /list, which is paginated")
     if not names:
         raise not_found()
-    return answer(asked, _encode({"keys": sorted(names)}), headers=asked.read_headers())
+    return envelope(request, _encode({"keys": sorted(names)}), headers=request.read_headers())
 
 
 # --- Writing
 
 
-async def write(asked: RequestContext) -> Response:
+async def write(request: RequestContext) -> Response:
     """Store a new version of a secret."""
-    key, data, cas = await _asked_write(asked)
-    return await _set(asked, key, await run_offloaded(compact, data, "data"), cas)
+    key, data, cas = await _parse_write(request)
+    return await _set(request, key, await run_offloaded(compact, data, "data"), cas)
 
 
-async def _asked_write(asked: RequestContext) -> tuple[str, bytes, int | None]:
+async def _parse_write(request: RequestContext) -> tuple[str, bytes, int | None]:
     """Return the key, the data and the `cas` option of a write. Raise ApiError 400 or 403."""
-    body = await read_large_json(asked, _Write)
-    key = _begin(asked, "write")
+    body = await read_large_json(request, _WriteBody)
+    key = _authorized_key(request, "write")
     if bytes(body.data) == b"null":
         raise ApiError(400, "no data provided")
     if not bytes(body.data).startswith(b"{"):
         raise ApiError(400, "data must be an object")
     cas = body.options.cas if body.options is not None else None
-    return key, bytes(body.data), None if cas is None else _number(cas)
+    return key, bytes(body.data), None if cas is None else _parse_version_number(cas)
 
 
-def _number(given: int | str) -> int:
+def _parse_version_number(value: int | str) -> int:
     try:
-        return int(given)
+        return int(value)
     except ValueError:
-        raise ApiError(400, f"not a version number: {given!r}") from None
+        raise ApiError(400, f"not a version number: {value!r}") from None
 
 
-async def _set(asked: RequestContext, key: str, text: bytes, cas: int | None) -> Response:
+async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) -> Response:
     try:
-        written, headers = await submit_write(asked, (SetOp(key, text, newest=cas),), key=key)
+        written, headers = await submit_write(request, (SetOp(key, text, newest=cas),), key=key)
     except OperationFailedError:
-        raise ApiError(400, NO_CAS if cas is None else MISMATCH) from None
-    state = asked.service.key_state(key)
+        raise ApiError(400, CAS_REQUIRED if cas is None else CAS_MISMATCH) from None
+    state = request.service.key_state(key)
     version = state.find(written.version) if state is not None else None
     # This is a retry, and the version that it wrote has since been discarded.
     if state is None or version is None:
-        return answer(asked, _encode({"version": written.version}), headers=headers)
-    data = {**_version(version), "custom_metadata": _notes(state)}
-    return answer(asked, _encode(data), headers=headers)
+        return envelope(request, _encode({"version": written.version}), headers=headers)
+    data = {**_version_metadata(version), "custom_metadata": _custom_metadata(state)}
+    return envelope(request, _encode(data), headers=headers)
 
 
-async def patch(asked: RequestContext) -> Response:
+async def patch(request: RequestContext) -> Response:
     """Apply a JSON merge patch (RFC 7396) to the newest version of a secret."""
-    key, data, cas = await _asked_write(asked)
-    access.require_primary(asked.service)
-    for _ in range(PATCH_TRIES):
-        state = await _state(asked, key)
-        found = asked.service.read(key, None)
-        if found is None:
+    key, data, cas = await _parse_write(request)
+    access.require_primary(request.service)
+    for _ in range(MAX_PATCH_ATTEMPTS):
+        state = await _key_state(request, key)
+        stored = request.service.read(key, None)
+        if stored is None:
             raise not_found()
         if cas is None and (state.settings or DEFAULT_SETTINGS).must_expect:
-            raise ApiError(400, NO_CAS)
-        if cas not in (None, found[0]):
-            raise ApiError(400, MISMATCH)
-        merged = await run_offloaded(_patched, b"[%s,%s]" % (_secret(found[1]), data))
+            raise ApiError(400, CAS_REQUIRED)
+        if cas not in (None, stored[0]):
+            raise ApiError(400, CAS_MISMATCH)
+        merged = await run_offloaded(_apply_patch, b"[%s,%s]" % (_as_object(stored[1]), data))
         try:
-            return await _set(asked, key, merged, found[0])
-        except ApiError as e:
-            if e.error != MISMATCH or cas is not None:
+            return await _set(request, key, merged, stored[0])
+        except ApiError as error:
+            if error.error != CAS_MISMATCH or cas is not None:
                 raise
     raise ApiError(503, "the secret changes too often to be patched", definite=True)
 
 
-def _patched(both: bytes) -> bytes:
+def _apply_patch(secret_and_patch: bytes) -> bytes:
     """Return the result of merging the JSON array `[secret, patch]`.
 
     The two are passed as one text because `run_offloaded` decides by the size of its first
     argument, and either of them may be large.
     """
-    secret, patch = msgspec.json.decode(both, type=list[msgspec.Raw])
-    return compact(_merged(bytes(secret), bytes(patch)), "data")
+    secret, patch = msgspec.json.decode(secret_and_patch, type=list[msgspec.Raw])
+    return compact(_merge(bytes(secret), bytes(patch)), "data")
 
 
-def _merged(into: bytes, patch: bytes) -> bytes:
+def _merge(target: bytes, patch: bytes) -> bytes:
     """Merge two JSON objects according to RFC 7396, preserving the exact text of numbers."""
-    found = _fields(into)
-    for name, new in _fields(patch).items():
+    merged = _decode_fields(target)
+    for name, new in _decode_fields(patch).items():
         raw = bytes(new)
         if raw == b"null":
-            found.pop(name, None)
+            merged.pop(name, None)
         elif raw.startswith(b"{"):
-            old = bytes(found.get(name, b""))
-            found[name] = msgspec.Raw(_merged(old if old.startswith(b"{") else b"{}", raw))
+            old = bytes(merged.get(name, b""))
+            merged[name] = msgspec.Raw(_merge(old if old.startswith(b"{") else b"{}", raw))
         else:
-            found[name] = new
-    return _encode(found)
+            merged[name] = new
+    return _encode(merged)
 
 
-async def delete(asked: RequestContext) -> Response:
+async def delete(request: RequestContext) -> Response:
     """Mark the current version of a secret as deleted."""
-    key = _begin(asked, "delete")
-    return await _done(asked, key, (DeleteOp(key),))
+    key = _authorized_key(request, "delete")
+    return await _commit(request, key, (DeleteOp(key),))
 
 
-async def _done(asked: RequestContext, key: str, ops: tuple[Op, ...]) -> Response:
+async def _commit(request: RequestContext, key: str, ops: tuple[Op, ...]) -> Response:
     """Commit `ops` and return 204. As in Vault, operations on missing versions are ignored."""
-    _, headers = await submit_write(asked, ops, key=key, ignore_missing=True)
+    _, headers = await submit_write(request, ops, key=key, ignore_missing=True)
     return Response(NO_CONTENT.body, NO_CONTENT.status, headers)
 
 
-async def delete_versions(asked: RequestContext) -> Response:
+async def delete_versions(request: RequestContext) -> Response:
     """Mark the listed versions as deleted."""
-    key, versions = await _asked_versions(asked)
-    return await _done(asked, key, tuple(DeleteOp(key, version=v.number) for v in versions))
+    key, versions = await _requested_versions(request)
+    return await _commit(request, key, tuple(DeleteOp(key, version=v.number) for v in versions))
 
 
-async def undelete_versions(asked: RequestContext) -> Response:
+async def undelete_versions(request: RequestContext) -> Response:
     """Restore the listed versions, if they are deleted but neither destroyed nor expired."""
-    key, versions = await _asked_versions(asked)
+    key, versions = await _requested_versions(request)
     now_ms = time.time_ns() // 1_000_000
     for version in versions:
         if 0 < version.expires_ms <= now_ms:
@@ -367,81 +371,85 @@ async def undelete_versions(asked: RequestContext) -> Response:
                 f"version {version.number} has expired and cannot be undeleted: this store "
                 "destroys expired values",
             )
-    return await _done(asked, key, tuple(UndeleteOp(key, v.number) for v in versions))
+    return await _commit(request, key, tuple(UndeleteOp(key, v.number) for v in versions))
 
 
-async def destroy_versions(asked: RequestContext) -> Response:
+async def destroy_versions(request: RequestContext) -> Response:
     """Permanently remove the values of the listed versions."""
-    key, versions = await _asked_versions(asked)
-    return await _done(asked, key, tuple(DestroyOp(key, v.number) for v in versions))
+    key, versions = await _requested_versions(request)
+    return await _commit(request, key, tuple(DestroyOp(key, v.number) for v in versions))
 
 
-async def _asked_versions(asked: RequestContext) -> tuple[str, list[Version]]:
+async def _requested_versions(request: RequestContext) -> tuple[str, list[Version]]:
     """Return the key, and the versions listed in the body that exist."""
-    named = read_json(asked, _versions).versions
-    numbers = set(map(_number, named if isinstance(named, tuple) else str(named).split(",")))
+    listed = read_json(request, _versions_decoder).versions
+    numbers = set(
+        map(_parse_version_number, listed if isinstance(listed, tuple) else str(listed).split(","))
+    )
     if not numbers:
         raise ApiError(400, "No version number provided")
-    key = _begin(asked, "delete")
-    access.require_primary(asked.service)
-    await asked.service.wait_until_decided(key)
-    state = asked.service.key_state(key)
+    key = _authorized_key(request, "delete")
+    access.require_primary(request.service)
+    await request.service.wait_until_decided(key)
+    state = request.service.key_state(key)
     versions = () if state is None else state.versions
     return key, [v for v in versions if v.number in numbers and v.number]
 
 
-async def delete_metadata(asked: RequestContext) -> Response:
+async def delete_metadata(request: RequestContext) -> Response:
     """Permanently remove a key with all its versions and settings."""
-    key = _begin(asked, "delete")
-    return await _done(asked, key, (DestroyOp(key, None),))
+    key = _authorized_key(request, "delete")
+    return await _commit(request, key, (DestroyOp(key, None),))
 
 
 # --- Settings
 
 
-async def write_metadata(asked: RequestContext) -> Response:
+async def write_metadata(request: RequestContext) -> Response:
     """Update a key's settings. `custom_metadata`, if given, replaces the existing entries."""
-    key = _begin(asked, "write")
-    asks = read_json(asked, _metadata)
-    fields: dict[str, object] = dict(_held(asks))
-    if asks.custom_metadata is not None:
-        fields["notes"] = _checked_notes(asks.custom_metadata)
+    key = _authorized_key(request, "write")
+    body = read_json(request, _metadata_decoder)
+    fields: dict[str, object] = dict(_requested_settings(body))
+    if body.custom_metadata is not None:
+        fields["notes"] = _validate_custom_metadata(body.custom_metadata)
     if not fields:
         return NO_CONTENT
-    return await _settle(asked, key, lambda old: msgspec.structs.replace(old, **fields))
+    return await _update_settings(request, key, lambda old: msgspec.structs.replace(old, **fields))
 
 
-async def patch_metadata(asked: RequestContext) -> Response:
+async def patch_metadata(request: RequestContext) -> Response:
     """Update a key's settings. `custom_metadata` is merged with the existing entries."""
-    key = _begin(asked, "write")
-    asks = read_json(asked, _metadata)
-    fields: dict[str, object] = dict(_held(asks))
-    given = asks.custom_metadata or {}
-    new = _checked_notes({name: note for name, note in given.items() if note is not None})
+    key = _authorized_key(request, "write")
+    body = read_json(request, _metadata_decoder)
+    fields: dict[str, object] = dict(_requested_settings(body))
+    entries = body.custom_metadata or {}
+    new = _validate_custom_metadata(
+        {name: note for name, note in entries.items() if note is not None}
+    )
 
     def change(old: KeySettings) -> KeySettings:
-        notes = {name: note for name, note in old.notes.items() if name not in given}
+        notes = {name: note for name, note in old.notes.items() if name not in entries}
         return msgspec.structs.replace(old, **fields, notes={**notes, **new})
 
-    access.require_primary(asked.service)
-    await _state(asked, key)
-    return await _settle(asked, key, change)
+    access.require_primary(request.service)
+    await _key_state(request, key)
+    return await _update_settings(request, key, change)
 
 
-async def _settle(
-    asked: RequestContext, key: str, change: Callable[[KeySettings], KeySettings]
+async def _update_settings(
+    request: RequestContext, key: str, change: Callable[[KeySettings], KeySettings]
 ) -> Response:
     """Change a key's settings. A change that endangers its values needs the `delete` permission."""
-    may_delete = asked.service.allows(asked.principal, "delete", key)
+    may_delete = request.service.allows(request.principal, "delete", key)
 
     # The comparison runs when the write is planned, so a concurrent change cannot invalidate it.
     def checked_change(old: KeySettings) -> KeySettings:
         new = change(old)
         if not may_delete and _endangers_values(old, new):
-            access.require(asked, "delete", key)
+            access.require(request, "delete", key)
         return new
 
-    return await _done(asked, key, (SettingsOp(key, checked_change),))
+    return await _commit(request, key, (SettingsOp(key, checked_change),))
 
 
 def _endangers_values(old: KeySettings, new: KeySettings) -> bool:
@@ -453,61 +461,61 @@ def _endangers_values(old: KeySettings, new: KeySettings) -> bool:
     return keeps_fewer or expires_sooner or (old.must_expect and not new.must_expect)
 
 
-def _held(asks: _Metadata) -> Iterator[tuple[str, object]]:
+def _requested_settings(body: _MetadataBody) -> Iterator[tuple[str, object]]:
     """Yield the settings in a request as (field, value) pairs. Raise ApiError 400 if invalid."""
-    if asks.max_versions is not None:
-        if not 0 <= asks.max_versions <= DEFAULT_MAX_VERSIONS:
+    if body.max_versions is not None:
+        if not 0 <= body.max_versions <= DEFAULT_MAX_VERSIONS:
             raise ApiError(
                 400, f"max_versions: this store keeps at most {DEFAULT_MAX_VERSIONS} versions"
             )
-        yield "max_versions", asks.max_versions
-    if asks.cas_required is not None:
-        yield "must_expect", asks.cas_required
-    if asks.delete_version_after is not None:
-        yield "ttl_ms", read_duration(asks.delete_version_after)
+        yield "max_versions", body.max_versions
+    if body.cas_required is not None:
+        yield "must_expect", body.cas_required
+    if body.delete_version_after is not None:
+        yield "ttl_ms", parse_duration(body.delete_version_after)
 
 
-def _checked_notes(given: dict[str, Any]) -> dict[str, str]:
+def _validate_custom_metadata(entries: dict[str, Any]) -> dict[str, str]:
     """Return `custom_metadata` with string values. Raise ApiError 400 if it exceeds the limits."""
     notes = {
         name: note if isinstance(note, str) else _encode(note).decode()
-        for name, note in given.items()
+        for name, note in entries.items()
     }
-    fits = len(notes) <= MAX_NOTES and all(
-        0 < len(name.encode()) <= MAX_NOTE_NAME
-        and 0 < len(note.encode()) <= MAX_NOTE
+    is_valid = len(notes) <= MAX_METADATA_ENTRIES and all(
+        0 < len(name.encode()) <= MAX_METADATA_NAME_BYTES
+        and 0 < len(note.encode()) <= MAX_METADATA_VALUE_BYTES
         and name.isprintable()
         and note.isprintable()
         for name, note in notes.items()
     )
-    if not fits:
+    if not is_valid:
         raise ApiError(
             400,
-            f"custom_metadata validation failed: at most {MAX_NOTES} printable names of "
-            f"{MAX_NOTE_NAME} bytes with values of 1 to {MAX_NOTE}",
+            f"custom_metadata validation failed: at most {MAX_METADATA_ENTRIES} printable names of "
+            f"{MAX_METADATA_NAME_BYTES} bytes with values of 1 to {MAX_METADATA_VALUE_BYTES}",
         )
     return notes
 
 
-async def read_config(asked: RequestContext) -> Response:
+async def read_config(request: RequestContext) -> Response:
     """Return the mount's settings, which are the same for all mounts and cannot be changed."""
-    plain_only(asked)
-    key_prefix(asked.path_params["mount"])
+    reject_unsupported_headers(request)
+    key_prefix(request.path_params["mount"])
     data = {
         "max_versions": DEFAULT_MAX_VERSIONS,
         "cas_required": False,
         "delete_version_after": "0s",
     }
-    return answer(asked, _encode(data))
+    return envelope(request, _encode(data))
 
 
-async def write_config(asked: RequestContext) -> Response:
+async def write_config(request: RequestContext) -> Response:
     """Accept a mount configuration only if it matches the fixed settings."""
-    key_prefix(asked.path_params["mount"])
-    access.require(asked, "admin", "admin")
-    asks = read_json(asked, _metadata)
-    later = read_duration(asks.delete_version_after or 0)
-    if asks.max_versions not in (None, 0, DEFAULT_MAX_VERSIONS) or asks.cas_required or later:
+    key_prefix(request.path_params["mount"])
+    access.require(request, "admin", "admin")
+    body = read_json(request, _metadata_decoder)
+    ttl_ms = parse_duration(body.delete_version_after or 0)
+    if body.max_versions not in (None, 0, DEFAULT_MAX_VERSIONS) or body.cas_required or ttl_ms:
         raise ApiError(
             400,
             f"this store keeps {DEFAULT_MAX_VERSIONS} versions of every key and has no settings "

@@ -18,7 +18,7 @@ from testkit.cluster import Cluster
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 ADMIN, USER = "token-admin-123", "token-user-ABC"
-Refused, Denied, Missing = (
+InvalidRequest, Forbidden, InvalidPath = (
     hvac.exceptions.InvalidRequest,
     hvac.exceptions.Forbidden,
     hvac.exceptions.InvalidPath,
@@ -35,70 +35,72 @@ def client(pair: Cluster, index: int = 0, token: str = ADMIN) -> Any:
     return hvac.Client(pair.url(index), token, verify=str(pair.root / "server.crt"))
 
 
-def ask(pair: Cluster, method: str, path: str, body: Any = None, **more: Any) -> requests.Response:
+def send(
+    pair: Cluster, method: str, path: str, body: Any = None, **options: Any
+) -> requests.Response:
     """Send a raw HTTP request to the primary, by default with the admin token."""
     data = None if body is None else json.dumps(body)
-    more.setdefault("headers", {"Authorization": f"Bearer {ADMIN}"})
+    options.setdefault("headers", {"Authorization": f"Bearer {ADMIN}"})
     with requests.Session() as session:
         session.trust_env = False  # Otherwise REQUESTS_CA_BUNDLE would override `verify`.
         session.verify = str(pair.root / "server.crt")
-        return session.request(method, pair.url(0) + path, data=data, **more)
+        return session.request(method, pair.url(0) + path, data=data, **options)
 
 
-def test_what_one_api_writes_the_other_reads(pair: Cluster) -> None:
+def test_vault_and_native_api_share_their_data(pair: Cluster) -> None:
     kv = client(pair).secrets.kv.v2
     kv.create_or_update_secret("both/secret", {"user": "ana", "pin": 1})
-    assert ask(pair, "GET", "/get?key=both/secret").json()["value"] == {"user": "ana", "pin": 1}
-    ask(pair, "POST", "/set", {"key": "both/plain", "value": "berhasil"})
+    assert send(pair, "GET", "/get?key=both/secret").json()["value"] == {"user": "ana", "pin": 1}
+    send(pair, "POST", "/set", {"key": "both/plain", "value": "berhasil"})
     read = kv.read_secret_version("both/plain", raise_on_deleted_version=True)["data"]
     assert (read["data"], read["metadata"]["version"]) == ({"value": "berhasil"}, 1)
-    ask(pair, "POST", "/delete", {"key": "both/plain"})
-    gone = kv.read_secret_version("both/plain", raise_on_deleted_version=False)["data"]
-    assert gone["data"] is None
-    assert gone["metadata"]["deletion_time"]
+    send(pair, "POST", "/delete", {"key": "both/plain"})
+    deleted = kv.read_secret_version("both/plain", raise_on_deleted_version=False)["data"]
+    assert deleted["data"] is None
+    assert deleted["metadata"]["deletion_time"]
     assert kv.list_secrets("both")["data"]["keys"] == ["plain", "secret"], "deleted keys are listed"
     assert kv.list_secrets("")["data"]["keys"] == ["both/"]
 
 
-def test_check_and_set_means_the_newest_version_and_binds_every_writer(pair: Cluster) -> None:
+def test_cas_refers_to_the_newest_version_and_applies_to_both_apis(pair: Cluster) -> None:
     kv = client(pair).secrets.kv.v2
     kv.update_metadata("cas", cas_required=True, custom_metadata={"owner": "ops"}, max_versions=2)
-    with pytest.raises(Refused, match="required"):
+    with pytest.raises(InvalidRequest, match="required"):
         kv.create_or_update_secret("cas", {"n": 0})
     written = kv.create_or_update_secret("cas", {"n": 1}, cas=0)["data"]
     assert (written["version"], written["custom_metadata"]) == (1, {"owner": "ops"})
     kv.delete_latest_version_of_secret("cas")
-    with pytest.raises(Refused, match="did not match"):
+    with pytest.raises(InvalidRequest, match="did not match"):
         kv.create_or_update_secret("cas", {"n": 2}, cas=0)
     kv.create_or_update_secret("cas", {"n": 2}, cas=1)
-    assert ask(pair, "POST", "/set", {"key": "cas", "value": 3}).status_code == 409
-    named = {"key": "cas", "value": {"n": 3}, "expected_version": 2}
-    assert ask(pair, "POST", "/set", named).status_code == 200
-    found = kv.read_secret_metadata("cas")["data"]
-    assert (list(found["versions"]), found["oldest_version"]) == (["2", "3"], 2)
+    assert send(pair, "POST", "/set", {"key": "cas", "value": 3}).status_code == 409
+    conditional_write = {"key": "cas", "value": {"n": 3}, "expected_version": 2}
+    assert send(pair, "POST", "/set", conditional_write).status_code == 200
+    data = kv.read_secret_metadata("cas")["data"]
+    assert (list(data["versions"]), data["oldest_version"]) == (["2", "3"], 2)
 
 
-def test_another_mount_is_a_folder(pair: Cluster) -> None:
+def test_other_mounts_are_key_prefixes(pair: Cluster) -> None:
     kv = client(pair).secrets.kv.v2
     kv.create_or_update_secret("db/main", {"n": 1}, mount_point="apps")
-    assert ask(pair, "GET", "/get?key=apps/db/main").json()["value"] == {"n": 1}
+    assert send(pair, "GET", "/get?key=apps/db/main").json()["value"] == {"n": 1}
     assert kv.list_secrets("", mount_point="apps")["data"]["keys"] == ["db/"]
     assert kv.list_secrets("apps/db")["data"]["keys"] == ["main"]
-    seen = ask(pair, "GET", "/v1/sys/internal/ui/mounts/apps/db/main").json()["data"]
-    assert (seen["path"], seen["options"]) == ("apps/", {"version": "2"})
+    mount = send(pair, "GET", "/v1/sys/internal/ui/mounts/apps/db/main").json()["data"]
+    assert (mount["path"], mount["options"]) == ("apps/", {"version": "2"})
     for path in ("sys/data/a", "auth/metadata?list=true", "sys/config"):
-        assert ask(pair, "GET", f"/v1/{path}").status_code == 404
+        assert send(pair, "GET", f"/v1/{path}").status_code == 404
 
 
-def test_a_patch_merges_and_keeps_what_it_does_not_name(pair: Cluster) -> None:
-    ask(pair, "POST", "/set", {"key": "patched", "value": {"a": 1, "b": {"c": 2, "d": [3]}}})
+def test_patch_merges_and_keeps_other_fields(pair: Cluster) -> None:
+    send(pair, "POST", "/set", {"key": "patched", "value": {"a": 1, "b": {"c": 2, "d": [3]}}})
     change = {"data": {"a": None, "b": {"c": {"e": 1.5}}}}
-    assert ask(pair, "PATCH", "/v1/secret/data/patched", change).json()["data"]["version"] == 2
-    value = ask(pair, "GET", "/get?key=patched").json()["value"]
+    assert send(pair, "PATCH", "/v1/secret/data/patched", change).json()["data"]["version"] == 2
+    value = send(pair, "GET", "/get?key=patched").json()["value"]
     assert value == {"b": {"c": {"e": 1.5}, "d": [3]}}
-    names = ask(pair, "GET", "/v1/secret/subkeys/patched?depth=2").json()["data"]["subkeys"]
+    names = send(pair, "GET", "/v1/secret/subkeys/patched?depth=2").json()["data"]["subkeys"]
     assert names == {"b": {"c": None, "d": None}}
-    assert ask(pair, "PATCH", "/v1/secret/data/nothing", change).json() == {"errors": []}
+    assert send(pair, "PATCH", "/v1/secret/data/nothing", change).json() == {"errors": []}
 
 
 def test_versions_are_deleted_undeleted_and_destroyed_one_by_one(pair: Cluster) -> None:
@@ -108,9 +110,9 @@ def test_versions_are_deleted_undeleted_and_destroyed_one_by_one(pair: Cluster) 
     kv.delete_secret_versions("versions", [1, 2, 9])
     kv.undelete_secret_versions("versions", [2])
     kv.destroy_secret_versions("versions", [3])
-    found = kv.read_secret_metadata("versions")["data"]["versions"]
-    assert [bool(found[n]["deletion_time"]) for n in "123"] == [True, False, False]
-    assert [found[n]["destroyed"] for n in "123"] == [False, False, True]
+    data = kv.read_secret_metadata("versions")["data"]["versions"]
+    assert [bool(data[n]["deletion_time"]) for n in "123"] == [True, False, False]
+    assert [data[n]["destroyed"] for n in "123"] == [False, False, True]
     read = kv.read_secret_version("versions", version=2, raise_on_deleted_version=True)
     assert read["data"]["data"] == {"n": 2}
 
@@ -120,13 +122,13 @@ def test_expired_version_cannot_be_undeleted(pair: Cluster) -> None:
     kv.update_metadata("brief", delete_version_after="10ms")
     kv.create_or_update_secret("brief", {"n": 1})
     until = time.monotonic() + DEADLINE_S
-    while ask(pair, "GET", "/get?key=brief").status_code == 200:
+    while send(pair, "GET", "/get?key=brief").status_code == 200:
         assert time.monotonic() < until
-    with pytest.raises(Refused, match="cannot be undeleted"):
+    with pytest.raises(InvalidRequest, match="cannot be undeleted"):
         kv.undelete_secret_versions("brief", [1])
 
 
-def test_a_replica_reads_and_leads_writers_to_the_primary(pair: Cluster) -> None:
+def test_replica_serves_reads_and_redirects_writes(pair: Cluster) -> None:
     replica = client(pair, 1)
     assert replica.sys.read_health_status(method="HEAD").status_code == 429
     written = replica.secrets.kv.v2.create_or_update_secret("led", {"n": 1})
@@ -138,42 +140,44 @@ def test_a_replica_reads_and_leads_writers_to_the_primary(pair: Cluster) -> None
     assert read["data"]["data"] == {"n": 1}
 
 
-def test_policies_are_the_stores_and_nobody_learns_why(pair: Cluster) -> None:
+def test_tokens_follow_the_stores_policies_and_denials_give_no_reason(pair: Cluster) -> None:
     assert not client(pair, token="made-up").is_authenticated()
     user = client(pair, token=USER)
     assert user.lookup_token()["data"]["policies"] == ["user"]
     assert user.auth.token.renew_self()["auth"]["renewable"] is False
-    made = ask(pair, "POST", "/tokens", {"roles": ["user"], "ttl_ms": 60_000, "name": "ci"}).json()
-    brief = client(pair, token=made["token"])
-    found = brief.lookup_token()["data"]
-    assert (found["accessor"], found["display_name"]) == (made["accessor"], "ci")
-    assert 0 < found["ttl"] <= 60 == found["creation_ttl"]
-    with pytest.raises(Refused, match="not renewable"):
-        brief.auth.token.renew_self()
-    with pytest.raises(Denied, match="permission denied"):
+    created = send(
+        pair, "POST", "/tokens", {"roles": ["user"], "ttl_ms": 60_000, "name": "ci"}
+    ).json()
+    short_lived = client(pair, token=created["token"])
+    data = short_lived.lookup_token()["data"]
+    assert (data["accessor"], data["display_name"]) == (created["accessor"], "ci")
+    assert 0 < data["ttl"] <= 60 == data["creation_ttl"]
+    with pytest.raises(InvalidRequest, match="not renewable"):
+        short_lived.auth.token.renew_self()
+    with pytest.raises(Forbidden, match="permission denied"):
         user.secrets.kv.v2.create_or_update_secret("led", {"n": 2})
     for method, path in (("GET", "/v1/secret/data/a"), ("PATCH", "/v1/sys/x"), ("POST", "/v1/x")):
-        answer = ask(pair, method, path, headers={})
-        assert (answer.status_code, answer.json()) == (403, {"errors": ["permission denied"]})
-    with pytest.raises(Missing, match="no handler for route"):
+        response = send(pair, method, path, headers={})
+        assert (response.status_code, response.json()) == (403, {"errors": ["permission denied"]})
+    with pytest.raises(InvalidPath, match="no handler for route"):
         client(pair).sys.list_auth_methods()
     wrapped = {"X-Vault-Token": ADMIN, "X-Vault-Wrap-TTL": "60"}
-    assert ask(pair, "GET", "/v1/secret/data/led", headers=wrapped).status_code == 400
+    assert send(pair, "GET", "/v1/secret/data/led", headers=wrapped).status_code == 400
 
 
-def test_what_vaults_own_command_sends(pair: Cluster) -> None:
+def test_requests_of_the_vault_command(pair: Cluster) -> None:
     """`vault status` sends no token, and `vault write` sends every value as a string."""
-    leader = ask(pair, "GET", "/v1/sys/leader", headers={}).json()
+    leader = send(pair, "GET", "/v1/sys/leader", headers={}).json()
     assert (leader["is_self"], leader["leader_address"]) == (True, "")
-    assert ask(pair, "GET", "/v1/sys/leader").json()["leader_address"] == pair.url(0)
-    assert ask(pair, "GET", "/v1/sys/leader", headers={"X-Vault-Token": "no"}).status_code == 403
+    assert send(pair, "GET", "/v1/sys/leader").json()["leader_address"] == pair.url(0)
+    assert send(pair, "GET", "/v1/sys/leader", headers={"X-Vault-Token": "no"}).status_code == 403
     for n in range(3):
-        ask(pair, "PUT", "/v1/secret/data/cli", {"data": {"n": n}})
-    ask(pair, "PUT", "/v1/secret/metadata/cli", {"max_versions": "5", "cas_required": "true"})
-    ask(pair, "PUT", "/v1/secret/destroy/cli", {"versions": "1,3"})
-    found = ask(pair, "GET", "/v1/secret/metadata/cli").json()["data"]
-    assert (found["max_versions"], found["cas_required"]) == (5, True)
-    assert [each["destroyed"] for each in found["versions"].values()] == [True, False, True]
+        send(pair, "PUT", "/v1/secret/data/cli", {"data": {"n": n}})
+    send(pair, "PUT", "/v1/secret/metadata/cli", {"max_versions": "5", "cas_required": "true"})
+    send(pair, "PUT", "/v1/secret/destroy/cli", {"versions": "1,3"})
+    data = send(pair, "GET", "/v1/secret/metadata/cli").json()["data"]
+    assert (data["max_versions"], data["cas_required"]) == (5, True)
+    assert [version["destroyed"] for version in data["versions"].values()] == [True, False, True]
 
 
 def test_mounts_with_several_segments_are_separate(pair: Cluster) -> None:
@@ -181,7 +185,7 @@ def test_mounts_with_several_segments_are_separate(pair: Cluster) -> None:
     for mount in ("shop/prod", "shop/staging", "shop/eu/prod", "shop/config"):
         kv.create_or_update_secret("data/db", {"mount": mount}, mount_point=mount)
     for mount in ("shop/prod", "shop/staging", "shop/eu/prod", "shop/config"):
-        assert ask(pair, "GET", f"/get?key={mount}/data/db").json()["value"] == {"mount": mount}
+        assert send(pair, "GET", f"/get?key={mount}/data/db").json()["value"] == {"mount": mount}
         assert kv.list_secrets("", mount_point=mount)["data"]["keys"] == ["data/"]
         assert kv.read_configuration(mount_point=mount)["data"]["max_versions"] == 20
 
@@ -200,35 +204,35 @@ def test_mounts_with_several_segments_are_separate(pair: Cluster) -> None:
 def test_vault_command_writes_the_key_that_its_arguments_name(pair, mount_flag, path) -> None:
     """Build the request from the reported mount, as `vault kv put [-mount=...] PATH` does."""
     headers = {"X-Vault-Token": ADMIN, "User-Agent": "Go-http-client/1.1"}
-    lookup = ask(pair, "GET", f"/v1/sys/internal/ui/mounts/{mount_flag or path}", headers=headers)
+    lookup = send(pair, "GET", f"/v1/sys/internal/ui/mounts/{mount_flag or path}", headers=headers)
     mount = lookup.json()["data"]["path"]
     secret = path if mount_flag else f"{path}/".removeprefix(mount)
     key = f"{mount_flag}/{path}".lstrip("/")
-    ask(pair, "PUT", f"/v1/{mount}data/{secret}".rstrip("/"), {"data": {"key": key}})
-    assert ask(pair, "GET", f"/get?key={key}").json()["value"] == {"key": key}
-    metadata = ask(pair, "GET", f"/v1/{mount}metadata/{secret}".rstrip("/"))
+    send(pair, "PUT", f"/v1/{mount}data/{secret}".rstrip("/"), {"data": {"key": key}})
+    assert send(pair, "GET", f"/get?key={key}").json()["value"] == {"key": key}
+    metadata = send(pair, "GET", f"/v1/{mount}metadata/{secret}".rstrip("/"))
     assert metadata.json()["data"]["current_version"] == 1
 
 
 def test_enabled_mount_is_listed_and_may_contain_an_endpoint_name(pair: Cluster) -> None:
     admin = client(pair)
-    with pytest.raises(Denied):
+    with pytest.raises(Forbidden):
         client(pair, token=USER).sys.enable_secrets_engine("kv-v2", path="team/data")
-    with pytest.raises(Refused, match="only KV version 2"):
+    with pytest.raises(InvalidRequest, match="only KV version 2"):
         admin.sys.enable_secrets_engine("kv", path="team/data")
     admin.sys.enable_secrets_engine("kv", path="team/data", options={"version": "2"})
     for taken in ("team", "team/data", "team/data/eu", "secret/team", "sys"):
-        with pytest.raises(Refused, match="already in use"):
+        with pytest.raises(InvalidRequest, match="already in use"):
             admin.sys.enable_secrets_engine("kv-v2", path=taken)
     for node in (0, 1):
         listed = client(pair, node).sys.list_mounted_secrets_engines()["data"]
         assert list(listed) == ["secret/", "team/data/"]
-    lookup = ask(pair, "GET", "/v1/sys/internal/ui/mounts/team/data/db")
+    lookup = send(pair, "GET", "/v1/sys/internal/ui/mounts/team/data/db")
     assert lookup.json()["data"]["path"] == "team/data/"
 
     admin.secrets.kv.v2.create_or_update_secret("db", {"n": 1}, mount_point="team/data")
-    assert ask(pair, "GET", "/get?key=team/data/db").json()["value"] == {"n": 1}
-    with pytest.raises(Refused, match="destroy its secrets first"):
+    assert send(pair, "GET", "/get?key=team/data/db").json()["value"] == {"n": 1}
+    with pytest.raises(InvalidRequest, match="destroy its secrets first"):
         admin.sys.disable_secrets_engine("team/data")
     admin.secrets.kv.v2.delete_metadata_and_all_versions("db", mount_point="team/data")
     admin.sys.disable_secrets_engine("team/data")
@@ -237,15 +241,15 @@ def test_enabled_mount_is_listed_and_may_contain_an_endpoint_name(pair: Cluster)
 
 @pytest.mark.parametrize("method", ["POST", "PATCH"])
 def test_settings_that_endanger_values_need_the_delete_permission(pair, method) -> None:
-    ask(pair, "PUT", "/policies/writer", {"rules": [{"pattern": "app/*", "verbs": ["write"]}]})
-    writer = {"X-Vault-Token": ask(pair, "POST", "/tokens", {"roles": ["writer"]}).json()["token"]}
+    send(pair, "PUT", "/policies/writer", {"rules": [{"pattern": "app/*", "verbs": ["write"]}]})
+    writer = {"X-Vault-Token": send(pair, "POST", "/tokens", {"roles": ["writer"]}).json()["token"]}
     path = f"/v1/secret/metadata/app/{method}"
     settings = {"max_versions": 5, "delete_version_after": "1h0m0s", "cas_required": True}
-    assert ask(pair, "POST", path, settings).status_code == 204
+    assert send(pair, "POST", path, settings).status_code == 204
 
     for change in ({"max_versions": 1}, {"delete_version_after": "1s"}, {"cas_required": False}):
-        assert ask(pair, method, path, change, headers=writer).status_code == 403
-    assert settings.items() <= ask(pair, "GET", path).json()["data"].items()
+        assert send(pair, method, path, change, headers=writer).status_code == 403
+    assert settings.items() <= send(pair, "GET", path).json()["data"].items()
     for change in (settings, {"max_versions": 6}, {"custom_metadata": {"owner": "ci"}}):
-        assert ask(pair, method, path, change, headers=writer).status_code == 204
-    assert ask(pair, method, path, {"max_versions": 1}).status_code == 204
+        assert send(pair, method, path, change, headers=writer).status_code == 204
+    assert send(pair, method, path, {"max_versions": 1}).status_code == 204

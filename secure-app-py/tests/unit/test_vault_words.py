@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from secure_store.vault.dialect import duration, read_duration, timestamp
-from secure_store.vault.secrets import _merged
+from secure_store.vault.dialect import format_duration, format_timestamp, parse_duration
+from secure_store.vault.secrets import _merge
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 OBJECTS = st.recursive(
@@ -20,38 +20,38 @@ OBJECTS = st.recursive(
 ).filter(lambda value: isinstance(value, dict))
 
 
-def test_durations_are_read_and_written_as_go_does() -> None:
+def test_durations_use_go_syntax() -> None:
     for text, ms in (("0s", 0), ("30s", 30_000), ("30m0s", 1_800_000), ("26h0m1.5s", 93_601_500)):
-        assert (read_duration(text), duration(ms)) == (ms, text)
-    assert read_duration(90) == read_duration("1m30s") == 90_000
-    for wrong in ("", "-1s", "1x", "s", "1 m", "0.0001s", "99999999h", "9" * 25, "9" * 400):
+        assert (parse_duration(text), format_duration(ms)) == (ms, text)
+    assert parse_duration(90) == parse_duration("1m30s") == 90_000
+    for invalid in ("", "-1s", "1x", "s", "1 m", "0.0001s", "99999999h", "9" * 25, "9" * 400):
         with pytest.raises(ApiError):
-            read_duration(wrong)
+            parse_duration(invalid)
 
 
-def test_times_have_a_zone_and_never_is_empty() -> None:
-    assert (timestamp(0), timestamp(1_500)) == ("", "1970-01-01T00:00:01.500Z")
+def test_timestamps_are_utc_and_zero_is_empty() -> None:
+    assert (format_timestamp(0), format_timestamp(1_500)) == ("", "1970-01-01T00:00:01.500Z")
 
 
-def merged(into: Any, patch: Any) -> Any:
+def reference_merge(target: Any, patch: Any) -> Any:
     """Implement the pseudocode of RFC 7396, section 2."""
     if not isinstance(patch, dict):
         return patch
-    into = dict(into) if isinstance(into, dict) else {}
+    target = dict(target) if isinstance(target, dict) else {}
     for name, value in patch.items():
         if value is None:
-            into.pop(name, None)
+            target.pop(name, None)
         else:
-            into[name] = merged(into.get(name), value)
-    return into
+            target[name] = reference_merge(target.get(name), value)
+    return target
 
 
 @settings(max_examples=60)
 @given(OBJECTS, OBJECTS)
-def test_a_merge_patch_is_that_of_the_rfc(into: Any, patch: Any) -> None:
-    found = _merged(json.dumps(into).encode(), json.dumps(patch).encode())
-    assert json.loads(found) == merged(into, patch)
+def test_merge_patch_matches_the_rfc(target: Any, patch: Any) -> None:
+    result = _merge(json.dumps(target).encode(), json.dumps(patch).encode())
+    assert json.loads(result) == reference_merge(target, patch)
 
 
-def test_numbers_are_merged_as_they_were_written() -> None:
-    assert _merged(b'{"a":1.10}', b'{"b":{"c":1e2}}') == b'{"a":1.10,"b":{"c":1e2}}'
+def test_merge_preserves_the_text_of_numbers() -> None:
+    assert _merge(b'{"a":1.10}', b'{"b":{"c":1e2}}') == b'{"a":1.10,"b":{"c":1e2}}'
