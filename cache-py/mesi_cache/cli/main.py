@@ -1,4 +1,4 @@
-"""`mesi-cache`: the service from a shell."""
+"""The `mesi-cache` command: `get`, `set`, `watch` and the subcommands of every service."""
 
 from __future__ import annotations
 
@@ -19,21 +19,22 @@ from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal
 T = TypeVar("T")
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
-    every = [f"http://{dev_cluster.HOST}:{port + place}" for place in range(count)]
-    names = [f"node{'ABCDEFG'[place]}" for place in range(count)]
+def _plan(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
+    """Describe a local development cluster of `count` nodes on consecutive ports."""
+    urls = [f"http://{dev_cluster.HOST}:{port + index}" for index in range(count)]
+    names = [f"node{'ABCDEFG'[index]}" for index in range(count)]
     return [
         dev_cluster.NodeSpec(
             name,
-            (port + place,),
+            (port + index,),
             (
                 f"--id={name}",
-                f"--addr={dev_cluster.HOST}:{port + place}",
-                f"--peers={','.join(url for url in every if url != every[place])}",
-                f"--data_dir={folder / name}",
+                f"--addr={dev_cluster.HOST}:{port + index}",
+                f"--peers={','.join(url for url in urls if url != urls[index])}",
+                f"--data_dir={directory / name}",
             ),
         )
-        for place, name in enumerate(names)
+        for index, name in enumerate(names)
     ]
 
 
@@ -43,7 +44,7 @@ main = commands.create_program(
         plan=_plan,
         example_command="mesi-cache set city Balikpapan && mesi-cache get city",
     ),
-    "A cache that several nodes share and that is never stale.",
+    "A distributed cache that never returns stale values.",
 )
 
 
@@ -53,8 +54,8 @@ main = commands.create_program(
 @commands.as_json
 @click.argument("key")
 def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> None:
-    """Print the value of KEY. Exit code 1 if there is none."""
-    row = _ask(url, token, lambda cache: cache.rows((key,)))[key]
+    """Print the value of KEY. Exit with status 1 if the key does not exist."""
+    row = _run_with_client(url, token, lambda cache: cache.rows((key,)))[key]
     if row.definite is not None:
         commands.fail(f"{key}: {row.reason}", commands.EXIT_UNAVAILABLE)
     if not row.value:
@@ -66,7 +67,9 @@ def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> Non
 @commands.url_option(main)
 @commands.auth_options(main)
 @commands.as_json
-@click.option("--ttl", "ttl_s", type=click.FloatRange(0.001), help="Seconds until it is forgotten.")
+@click.option(
+    "--ttl", "ttl_s", type=click.FloatRange(0.001), help="Seconds until the value expires."
+)
 @click.argument("key")
 @click.argument("value", required=False)
 def set_(
@@ -77,14 +80,17 @@ def set_(
     key: str,
     value: str | None,
 ) -> None:
-    """Write VALUE (or the standard input) to KEY. Afterwards no node shows the old one.
+    """Write VALUE to KEY. Without VALUE, read it from standard input.
 
     \b
     mesi-cache set city Balikpapan
-    mesi-cache set limits --json '{"requests": 100}' --ttl 60"""
-    given = commands.parse_value(commands.argument_or_stdin(value, "VALUE"), as_json)
+    mesi-cache set limits --json '{"requests": 100}' --ttl 60
+    """  # noqa: D301 - click's \b marker needs a regular string
+    parsed = commands.parse_value(commands.argument_or_stdin(value, "VALUE"), as_json)
     once = secrets.token_hex(16)
-    version = _ask(url, token, lambda cache: cache.set(key, given, ttl=ttl_s, once=once))
+    version = _run_with_client(
+        url, token, lambda cache: cache.set(key, parsed, ttl=ttl_s, once=once)
+    )
     if as_json:
         terminal.print_value({"key": key, "version": version}, always_json=True)
 
@@ -99,46 +105,50 @@ def set_(
     type=click.FloatRange(0.05),
     default=0.5,
     show_default=True,
-    help="Seconds between two looks.",
+    help="Polling interval in seconds.",
 )
 @click.argument("keys", nargs=-1, required=True)
 def watch(
     url: tuple[str, ...], token: str | None, as_json: bool, every_s: float, keys: tuple[str, ...]
 ) -> None:
-    """Print the values of KEYS, and again whenever they have changed, until Ctrl-C.
+    """Print the values of KEYS, and print them again whenever they change, until Ctrl-C.
 
-    A look at what the node holds costs it next to nothing. Changes between two looks are one."""
-    seen: dict[str, int] = {}
+    The command polls a node, which is cheap while the keys are cached there. If a key changes
+    several times between two polls, only the last value is printed.
+    """
+    versions: dict[str, int] = {}
 
-    async def look(cache: CacheClient) -> None:
+    async def poll(cache: CacheClient) -> None:
         while True:
             for key, row in (await cache.rows(keys)).items():
-                if row.version != seen.get(key) and row.definite is None:
-                    seen[key] = row.version
+                if row.version != versions.get(key) and row.definite is None:
+                    versions[key] = row.version
                     line = f"{key}\t{row.version or '-'}\t{_as_text(row)}"
                     terminal.print_value(_as_json(row) if as_json else line)
                     sys.stdout.flush()
             await asyncio.sleep(every_s)
 
     try:
-        _ask(url, token, look)
+        _run_with_client(url, token, poll)
     except KeyboardInterrupt:
         sys.exit(130)
 
 
-def _ask(
-    urls: tuple[str, ...], token: str | None, work: Callable[[CacheClient], Awaitable[T]]
+def _run_with_client(
+    urls: tuple[str, ...], token: str | None, action: Callable[[CacheClient], Awaitable[T]]
 ) -> T:
-    async def ask() -> T:
+    """Run `action` with a connected client, and exit with a message if it fails."""
+
+    async def run() -> T:
         async with CacheClient(urls, token=token, tls=commands.tls_context()) as cache:
-            return await work(cache)
+            return await action(cache)
 
     try:
-        return asyncio.run(ask())
+        return asyncio.run(run())
     except CacheUnavailable as e:
-        commands.fail(f"no node answers: {e}", commands.EXIT_UNAVAILABLE)
+        commands.fail(f"no node is available: {e}", commands.EXIT_UNAVAILABLE)
     except (CacheError, ValueError) as e:
-        commands.fail(f"refused: {e}", 1)
+        commands.fail(f"request rejected: {e}", 1)
 
 
 def _as_json(row: Row) -> str:
@@ -146,6 +156,6 @@ def _as_json(row: Row) -> str:
 
 
 def _as_text(row: Row) -> str:
-    """A string is itself, everything else JSON."""
+    """Return a string value without quotes, and any other value as JSON."""
     text = bytes(row.value).decode() or "(no value)"
     return msgspec.json.decode(text, type=str) if text.startswith('"') else text

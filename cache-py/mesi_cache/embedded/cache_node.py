@@ -47,7 +47,7 @@ from mesi_cache.core.records import (
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.errors import CacheUnavailable, Entry, KeyReused, NotAnInteger, VersionMismatch
-from mesi_cache.memoize import Memoized, MemoizeState, memoize
+from mesi_cache.memoize import Memoized, Shared, memoize
 from mesi_cache.validation import MAX_KEY_BYTES, check_key, decode, encode, ttl_to_ms
 
 log = logging.getLogger(__name__)
@@ -131,7 +131,7 @@ class CacheNode:
         slots = [config_for(each) for each in addrs]
         if len(addrs) > 1 and (id is not None or data_dir is not None):
             raise ConfigError("id and data_dir cannot be used with several addresses: omit them")
-        self.memoized = MemoizeState()
+        self.memoized = Shared()
         shared = None if isinstance(addr, str) else config_for
         self._member = EmbeddedMember(slots, shared, self._update_hit_path)
         self._hit_path: _HitPath = _NO_HIT_PATH

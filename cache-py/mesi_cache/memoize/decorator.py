@@ -70,7 +70,7 @@ _encode = msgspec.json.Encoder().encode
 class Cache(GuardedCache, Protocol):
     """The part of `CacheNode` that `memoize` uses."""
 
-    memoized: MemoizeState
+    memoized: Shared
 
     def held(self, key: str) -> Found | None:
         """Return a local hit without waiting, or None."""
@@ -110,7 +110,7 @@ class Memoized(Protocol[P, T_co]):
         """Bind a method to an instance."""
 
 
-class MemoizeState:
+class Shared:
     """The state that all memoized functions of one node share."""
 
     def __init__(self) -> None:

@@ -81,7 +81,7 @@ class Load:
     ) -> Reply | None:
         recorder, key = self.recorder, self._choose_key(rng)
         match rng.choices(
-            ("read", "write", "incr", "cas", "delete", "again"), (60, 20, 10, 6, 2, 3)
+            ("read", "write", "incr", "cas", "delete", "replay"), (60, 20, 10, 6, 2, 3)
         ):
             case ["read"]:
                 key = rng.choice(self._keys + self._retired)
@@ -91,7 +91,7 @@ class Load:
                 return reply
             case ["write"]:
                 return await recorder.write(http, client_id, key, timeout_s)
-            case ["again"]:
+            case ["replay"]:
                 return await self._replay_write(http, rng, timeout_s)
             case ["cas"]:
                 body = {"key": key, "expected_version": self._versions.get(key, 0)}

@@ -12,7 +12,7 @@ from mesi_cache.core.step import LogEntry, Response, Step, Transition
 LEASE_MS = 1_000
 
 
-class LittleNet:
+class ManualNetwork:
     """Machines connected by queues.
 
     `in_flight[a, b]` holds the undelivered messages from a to b, oldest first. Messages to self and
@@ -31,9 +31,9 @@ class LittleNet:
         self.machines: dict[str, Machine] = {}
         self.memory: dict[str, dict[str, Record]] = {name: {} for name in names}
         self.log: dict[str, list[LogEntry]] = {name: [] for name in names}
-        self.wires: dict[tuple[str, str], list[Message]] = {}
-        self.answers: dict[tuple[str, int], Response] = {}
-        self.notes: dict[str, list[Transition]] = {name: [] for name in names}
+        self.in_flight: dict[tuple[str, str], list[Message]] = {}
+        self.responses: dict[tuple[str, int], Response] = {}
+        self.transitions: dict[str, list[Transition]] = {name: [] for name in names}
         self.store_error = ""  # If set, loads fail with this reason.
         for name in names:
             self.start(name, 1)
@@ -64,7 +64,7 @@ class LittleNet:
             grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
         )
         self.machines[name] = machine
-        self.answers = {call: a for call, a in self.answers.items() if call[0] != name}
+        self.responses = {call: a for call, a in self.responses.items() if call[0] != name}
         return machine
 
     def share_epochs(self) -> None:
@@ -73,7 +73,7 @@ class LittleNet:
             for name, other in self.machines.items():
                 machine.incarnations[name] = other.epoch
 
-    def key_of(self, home: str, number: int = 0) -> str:
+    def key_with_home(self, home: str, number: int = 0) -> str:
         """Return the key at index `number` among those whose home is `home`."""
         placement = self.machines[self.names[0]].placement
         keys = (f"k{i}" for i in range(10_000))
@@ -84,7 +84,7 @@ class LittleNet:
     def step(self) -> Step:
         return Step(self.now_ms, self.wall_ms)
 
-    def ask(
+    def submit(
         self, name: str, key: str, operation: Operation | None = None, once: str = ""
     ) -> tuple[str, int]:
         """Start a client call. Return the key under which `responses` will hold its response."""
@@ -102,17 +102,17 @@ class LittleNet:
             self.log[name].append(logged)
             if logged.record is not None:
                 self.memory[name][logged.key] = logged.record
-        self.notes[name] += step.transitions
+        self.transitions[name] += step.transitions
         for target, message in step.send:
             if target == name:
                 after = self.step()
                 self.machines[name].receive(after, name, self.machines[name].epoch, message)
                 self.execute(name, after)
             else:
-                self.wires.setdefault((name, target), []).append(message)
+                self.in_flight.setdefault((name, target), []).append(message)
         for token, response in step.responses:
-            assert (name, token) not in self.answers, "duplicate response"
-            self.answers[name, token] = response
+            assert (name, token) not in self.responses, "duplicate response"
+            self.responses[name, token] = response
         for key in step.load:
             after = self.step()
             if self.store_error:
@@ -123,9 +123,9 @@ class LittleNet:
 
     def deliver(self, source: str, target: str, kind: type | None = None) -> Message:
         """Deliver and return the oldest message in flight, or the oldest of type `kind`."""
-        wire = self.wires[source, target]
-        index = next(i for i, m in enumerate(wire) if kind is None or isinstance(m, kind))
-        message = wire.pop(index)
+        queue = self.in_flight[source, target]
+        index = next(i for i, m in enumerate(queue) if kind is None or isinstance(m, kind))
+        message = queue.pop(index)
         self.receive(source, target, message)
         return message
 
@@ -134,17 +134,17 @@ class LittleNet:
         self.machines[target].receive(step, source, self.machines[source].epoch, message)
         self.execute(target, step)
 
-    def flow(self) -> None:
+    def deliver_all(self) -> None:
         """Deliver messages until none is in flight."""
-        while any(self.wires.values()):
-            for (source, target), wire in list(self.wires.items()):
-                if wire:
+        while any(self.in_flight.values()):
+            for (source, target), queue in list(self.in_flight.items()):
+                if queue:
                     self.deliver(source, target)
 
-    def lose_all(self) -> None:
-        self.wires.clear()
+    def drop_all(self) -> None:
+        self.in_flight.clear()
 
-    def pass_time(self, ms: float) -> None:
+    def advance(self, ms: float) -> None:
         """Advance the clocks and run all timers, without delivering any message."""
         end_ms = self.now_ms + ms
         while self.now_ms < end_ms:

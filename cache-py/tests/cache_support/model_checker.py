@@ -184,7 +184,7 @@ class World:
         """Return a private copy of a machine, which this move may modify."""
         packed = self.packed.pop(name, None)
         if packed is not None:
-            self.machines[name] = pickle.loads(packed)  # noqa: S301 - our own bytes
+            self.machines[name] = pickle.loads(packed)  # noqa: S301 - trusted data
         return self.machines[name]
 
     # --- Moves ---
@@ -193,12 +193,12 @@ class World:
         """Return all moves that are possible in this world."""
         budget = self.budget
         moves: list[Move] = [
-            ("ask", name)
+            ("submit", name)
             for name, script in self.case.scripts.items()
             if self.script_position[name] < len(script) and self._serves(name)
         ]
         if self.membership_requests and not self.members[self._coordinator()].previous:
-            moves.append(("wish", self.membership_requests[0]))
+            moves.append(("membership", self.membership_requests[0]))
         seen: set[str] = set()
         for index, envelope in enumerate(self.in_flight):
             text = repr(envelope)
@@ -209,7 +209,7 @@ class World:
             if budget.drop:
                 moves.append(("drop", index))
             if budget.duplicate:
-                moves.append(("repeat", index))
+                moves.append(("duplicate", index))
         if budget.crash:
             moves += [("crash", name) for name in self.case.scripts]
         if budget.evict:
@@ -230,11 +230,11 @@ class World:
         kind, subject = move
         budget = self.budget
         match kind:
-            case "ask":
+            case "submit":
                 key, operation = self.case.scripts[subject][self.script_position[subject]]
                 self.script_position[subject] += 1
                 self._submit(subject, key, operation)
-            case "wish":
+            case "membership":
                 self.membership_requests = self.membership_requests[1:]
                 coordinator, step = self._coordinator(), self._step()
                 membership = self._mutable_machine(coordinator).membership
@@ -248,7 +248,7 @@ class World:
             case "drop":
                 self.in_flight.pop(subject)
                 self.budget = replace(budget, drop=budget.drop - 1)
-            case "repeat":
+            case "duplicate":
                 self.in_flight.append(self.in_flight[subject])
                 self.budget = replace(budget, duplicate=budget.duplicate - 1)
             case "crash":
@@ -374,7 +374,7 @@ class World:
         )
 
     def _take_over(self, name: str, source: str, page: PageResponse) -> None:
-        for key, record in pickle.loads(page.rows):  # noqa: S301 - our own bytes
+        for key, record in pickle.loads(page.rows):  # noqa: S301 - trusted data
             self.memory[name].setdefault(key, record)  # A local record is newer.
         if page.next is None:
             self.received_from[name] = (*self.received_from[name], source)

@@ -128,8 +128,8 @@ async def record_call(
         world.coverage["definite" if e.definite else "unknown"] += 1
         (history.fail if e.definite else history.unknown)(operation, info=str(e))
     except TimeoutError:
-        world.coverage["given up"] += 1
+        world.coverage["timed out"] += 1
         history.unknown(operation)
     else:
-        world.coverage["answered"] += 1
+        world.coverage["completed"] += 1
         history.ok(operation, result)

@@ -86,7 +86,7 @@ async def test_soak(tmp_path: Path) -> None:
                     await inject(cluster, load, [fault(cluster, node) for fault, node in targets])
                     if rng.random() < 0.2:
                         await kill_and_restart_all(cluster)
-                        fault_counts["all_killed"] += 1
+                        fault_counts["kill_all"] += 1
             history = load.recorder.history
             calls += len(history)
             kinds = dict(Counter(str(operation.status) for operation in history))

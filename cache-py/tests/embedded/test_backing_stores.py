@@ -147,8 +147,8 @@ async def test_log_is_recovered_after_switch_to_back_unsafe(
     async with nodes(1, tmp_path / "n", lease_ms=200) as (a,):
         config = a._member.config
         assert a._member.node is not None
-        store_ = a._member.node._memory._store
-        store_.save = _fail_save  # type: ignore[method-assign]  # keep it in the log
+        store = a._member.node._memory._store
+        store.save = _fail_save  # type: ignore[method-assign]  # keep it in the log
         await a.set("k", "logged")
     unsafe = CacheNode(
         addr=str(config.addr),
@@ -166,6 +166,7 @@ async def _fail_save(_: object) -> None:
     raise StoreUnavailableError("simulated outage")
 
 
+@pytest.mark.full
 @needs_redis
 async def test_redis_read_through_and_write_back(tmp_path: Path) -> None:
     async with redis_server(tmp_path) as port:
@@ -198,6 +199,7 @@ async def test_redis_read_through_and_write_back(tmp_path: Path) -> None:
             assert await a.get("n") == 42
 
 
+@pytest.mark.full
 @needs_redis
 async def test_redis_outage_causes_no_stale_read_or_lost_write(
     tmp_path: Path, short_timeout: None

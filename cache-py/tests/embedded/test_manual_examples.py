@@ -18,15 +18,17 @@ from aiohttp import web
 
 from cache_support.embedded_nodes import free_ports, nodes, until
 
+pytestmark = pytest.mark.full
+
 MANUAL = Path(__file__).resolve().parents[2] / "docs" / "python.md"
 
 
 def load_example(name: str, ports: list[int]) -> ModuleType:
     """Execute an example as a module, with the ports 9000 and 9001 replaced by `ports`."""
     text = MANUAL.read_text(encoding="utf-8")
-    match_ = re.search(rf"<!-- example: {name} -->\n```python\n(.*?)```", text, re.DOTALL)
-    assert match_ is not None
-    source = match_[1].replace(":9000", f":{ports[0]}").replace(":9001", f":{ports[1]}")
+    match = re.search(rf"<!-- example: {name} -->\n```python\n(.*?)```", text, re.DOTALL)
+    assert match is not None
+    source = match[1].replace(":9000", f":{ports[0]}").replace(":9001", f":{ports[1]}")
     module = ModuleType(f"example_{name}")
     exec(compile(source, f"python.md {name}", "exec"), module.__dict__)  # noqa: S102 - trusted source
     return module

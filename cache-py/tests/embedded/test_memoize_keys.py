@@ -179,9 +179,9 @@ ANNOTATIONS: list[Any] = [
     Query,
     Pair,
     UUID | None,
-    Optional[dt.date],
+    Optional[dt.date],  # noqa: UP045
     UUID | str,
-    dt.date | dt.datetime,  # noqa: UP045
+    dt.date | dt.datetime,
     Annotated[UUID, "user ID"],
     Annotated[int, {}],
     list,

@@ -97,7 +97,7 @@ def test_history_is_linearizable(
 
         return workers.run(main, seed)
 
-    required = ("_kill", "_pause", "_close", "_silence", "definite", "given up")
+    required = ("_kill", "_pause", "_close", "_silence", "definite", "timed out")
     seed_range = seeds(4)
     for seed in range(seed_range.start, seed_range.stop + 30):
         if seed >= seed_range.stop and all(coverage[event] for event in required):
@@ -107,4 +107,4 @@ def test_history_is_linearizable(
         shutil.rmtree(tmp_path / str(seed))
     for event in required:
         assert coverage[event], f"no seed covered {event}"
-    assert coverage["answered"] > 100 * len(seed_range)
+    assert coverage["completed"] > 100 * len(seed_range)

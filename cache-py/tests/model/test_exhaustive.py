@@ -84,4 +84,4 @@ def test_mutation_is_found_with_trace(mutation: str, monkeypatch: pytest.MonkeyP
         monkeypatch.setitem(requester._ACTION_HANDLERS, Action.MARK_DEAD, replacement)
     with pytest.raises(AssertionError) as raised:
         explore(case, max_worlds=20_000)
-    assert "\nask " in str(raised.value)
+    assert "\nsubmit " in str(raised.value)

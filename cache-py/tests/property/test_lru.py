@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from cache_support.manual_network import LittleNet
+from cache_support.manual_network import ManualNetwork
 from mesi_cache.core.invariants import check_machine
 from mesi_cache.core.records import Delete, Incr, Operation, Write
 
@@ -19,7 +19,7 @@ CALLS = st.lists(st.tuples(st.sampled_from(["read", "write", "incr", "delete"]),
 def test_lru_matches_reference_model(
     capacity: int, capacity_bytes: int, calls: list[tuple[str, int]]
 ) -> None:
-    net = LittleNet("a", "b", capacity=capacity, capacity_bytes=capacity_bytes)
+    net = ManualNetwork("a", "b", capacity=capacity, capacity_bytes=capacity_bytes)
     cache = net.machines["b"].cache
     model: list[int] = []  # Least recently used first.
     values: dict[int, bytes] = {}
@@ -37,8 +37,8 @@ def test_lru_matches_reference_model(
                 operation = Delete()
                 values.pop(key, None)
         if operation is not None or cache.lookup(name, net.now_ms) is None:
-            net.ask("b", name, operation)
-            net.flow()
+            net.submit("b", name, operation)
+            net.deliver_all()
         if key in model:
             model.remove(key)
         if key in values:

@@ -8,7 +8,7 @@ from itertools import accumulate
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cache_support.manual_network import LittleNet
+from cache_support.manual_network import ManualNetwork
 from mesi_cache.core.cache.line import Line, Session
 from mesi_cache.core.cache.slots import Policy, S3Fifo, create_slots
 from mesi_cache.core.invariants import check_machine
@@ -106,17 +106,19 @@ def test_s3fifo_matches_reference_model(capacity: int, seed: int, keys: int) -> 
 @given(capacity=st.integers(1, 12), keys=st.lists(st.integers(0, 15), max_size=60))
 @settings(max_examples=25, deadline=None)
 def test_cache_with_s3fifo_matches_reference_model(capacity: int, keys: list[int]) -> None:
-    net = LittleNet("a", "b", capacity=capacity, policy="s3fifo")
+    net = ManualNetwork("a", "b", capacity=capacity, policy="s3fifo")
     cache, model = net.machines["b"].cache, ReferenceS3Fifo(capacity)
     for number, each in enumerate(keys):
         key = f"k{each}"
         if number % 7 == 6:
-            net.ask("a", key, Delete() if number % 2 else Write(b"0"))  # Written by another node.
-            net.flow()
+            net.submit(
+                "a", key, Delete() if number % 2 else Write(b"0")
+            )  # Written by another node.
+            net.deliver_all()
             model.invalidate(key)
         if cache.lookup(key, net.now_ms) is None:
-            net.ask("b", key, Write(b"%d" % number))
-            net.flow()
+            net.submit("b", key, Write(b"%d" % number))
+            net.deliver_all()
         model.use(key)
         assert [line.key for line in cache.lines.in_order()] == model.cached_keys()
         check_machine(net.machines["b"])

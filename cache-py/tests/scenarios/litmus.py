@@ -96,9 +96,7 @@ def _check(path: str, test: Any) -> None:
     if not isinstance(forbidden, dict) or not all(map(_is_value, forbidden.values())):
         raise InvalidFileError(f"{location}: forbidden must map names to integers")
     if unknown := forbidden.keys() - keys - registers:
-        raise InvalidFileError(
-            f"{location}: unknown registers or keys in forbidden: {sorted(unknown)}"
-        )
+        raise InvalidFileError(f"{location}: unknown names in forbidden: {sorted(unknown)}")
     if ambiguous := forbidden.keys() & keys & registers:
         raise InvalidFileError(
             f"{location}: used both as a key and as a register: {sorted(ambiguous)}"

@@ -19,7 +19,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # mesi_cache
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
 
-from cache_support.manual_network import LittleNet
+from cache_support.manual_network import ManualNetwork
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.records import Cas, Delete, Incr, Operation, Write
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
@@ -38,12 +38,12 @@ class Player:
     A failed expectation raises AssertionError.
     """
 
-    def __init__(self, scenario: Scenario, net: type[LittleNet] = LittleNet) -> None:
+    def __init__(self, scenario: Scenario, net: type[ManualNetwork] = ManualNetwork) -> None:
         config = scenario.get("config", {})
         self._net = net(*config.get("nodes", "abc"), capacity=config.get("capacity", 4))
         self._keys: dict[str, str] = {}
         for number, (name, home) in enumerate(scenario.get("keys", {"x": "a"}).items()):
-            self._keys[name] = self._net.key_of(home, number)
+            self._keys[name] = self._net.key_with_home(home, number)
         self._calls: dict[str, tuple[str, int]] = {}
         self._epochs = dict.fromkeys(self._net.names, 1)
 
@@ -61,23 +61,23 @@ class Player:
     # --- Client operations ---
 
     def _read(self, node: str, key: str, call: str) -> None:
-        self._ask(node, key, None, call)
+        self._submit(node, key, None, call)
 
     def _write(self, node: str, key: str, value: Any, call: str, ttl_ms: int = 0) -> None:
-        self._ask(node, key, Write(json.dumps(value).encode(), ttl_ms), call)
+        self._submit(node, key, Write(json.dumps(value).encode(), ttl_ms), call)
 
     def _cas(self, node: str, key: str, version: int, value: Any, call: str) -> None:
-        self._ask(node, key, Cas(version, json.dumps(value).encode()), call)
+        self._submit(node, key, Cas(version, json.dumps(value).encode()), call)
 
     def _incr(self, node: str, key: str, by: int, call: str) -> None:
-        self._ask(node, key, Incr(by), call)
+        self._submit(node, key, Incr(by), call)
 
     def _delete(self, node: str, key: str, call: str) -> None:
-        self._ask(node, key, Delete(), call)
+        self._submit(node, key, Delete(), call)
 
-    def _ask(self, node: str, key: str, operation: Operation | None, call: str) -> None:
+    def _submit(self, node: str, key: str, operation: Operation | None, call: str) -> None:
         assert call not in self._calls, f"the call label {call} is already in use"
-        self._calls[call] = self._net.ask(node, self._keys[key], operation)
+        self._calls[call] = self._net.submit(node, self._keys[key], operation)
 
     # --- Network and node events ---
 
@@ -89,13 +89,13 @@ class Player:
 
     def _duplicate(self, source: str, target: str, kind: str = "") -> None:
         message = self._take(source, target, kind)
-        self._net.wires[source, target][:0] = [message, message]
+        self._net.in_flight[source, target][:0] = [message, message]
 
     def _flow(self) -> None:
-        self._net.flow()
+        self._net.deliver_all()
 
     def _pass(self, ms: float) -> None:
-        self._net.pass_time(ms)
+        self._net.advance(ms)
 
     def _evict(self, node: str) -> None:
         step = self._net.step()
@@ -105,14 +105,16 @@ class Player:
     def _restart(self, node: str) -> None:
         # Calls to the old incarnation never complete, and the new one reuses their tokens.
         self._calls = {call: handle for call, handle in self._calls.items() if handle[0] != node}
-        self._net.answers = {
-            handle: response for handle, response in self._net.answers.items() if handle[0] != node
+        self._net.responses = {
+            handle: response
+            for handle, response in self._net.responses.items()
+            if handle[0] != node
         }
         self._epochs[node] += 1
         self._net.start(node, self._epochs[node])
 
     def _take(self, source: str, target: str, kind: str) -> Any:
-        queue = self._net.wires.get((source, target), [])
+        queue = self._net.in_flight.get((source, target), [])
         for index, message in enumerate(queue):
             if kind in ("", type(message).__name__):
                 return queue.pop(index)
@@ -127,9 +129,9 @@ class Player:
                 assert actual == state, f"{key} is {actual} on {node}, not {state}"
 
     def _answered(self, call: str, expected: dict[str, Any]) -> None:
-        response = self._net.answers.get(self._calls[call])
+        response = self._net.responses.get(self._calls[call])
         assert response is not None, f"{call} has no response yet"
-        actual = in_words(response)
+        actual = response_fields(response)
         mismatches = {
             name: actual.get(name) for name in expected if actual.get(name) != expected[name]
         }
@@ -137,11 +139,11 @@ class Player:
 
     def _waiting(self, *calls: str) -> None:
         for call in calls:
-            response = self._net.answers.get(self._calls[call])
+            response = self._net.responses.get(self._calls[call])
             assert response is None, f"{call} already returned {response}"
 
     def _on_its_way(self, source: str, target: str, *kinds: str) -> None:
-        queue = [type(m).__name__ for m in self._net.wires.get((source, target), [])]
+        queue = [type(m).__name__ for m in self._net.in_flight.get((source, target), [])]
         assert queue == list(kinds), f"from {source} to {target}: {queue}"
 
     def _logged(self, home: str, key: str, *values: Any) -> None:
@@ -152,7 +154,7 @@ class Player:
         assert logged == list(values), f"{home} has logged {logged}"
 
 
-def in_words(response: Any) -> dict[str, Any]:
+def response_fields(response: Any) -> dict[str, Any]:
     """Convert a response to the fields that an `answered` step can check."""
     match response:
         case Found(value=value, version=version, state=state, hit=hit):
@@ -182,7 +184,7 @@ def load(path: str) -> list[Scenario]:
         if not isinstance(scenario, dict) or not {"id", "steps"} <= scenario.keys():
             raise InvalidFileError(f"{path}: a scenario needs id and steps")
         for step in scenario["steps"]:
-            if not isinstance(step, list) or not step or step[0] not in VERBS - {"ask", "take"}:
+            if not isinstance(step, list) or not step or step[0] not in VERBS - {"submit", "take"}:
                 raise InvalidFileError(f"{path}: {scenario['id']}: no such step: {step!r}")
     return scenarios
 

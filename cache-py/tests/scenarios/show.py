@@ -32,7 +32,7 @@ EVENTS = {
 }
 
 
-class ObservedNetwork(runner.LittleNet):
+class ObservedNetwork(runner.ManualNetwork):
     """A network that calls `received` after each delivery."""
 
     received: Callable[[str, str, Any], None]
@@ -70,19 +70,19 @@ class RecordedPlayer(runner.Player):
 
     def frame(self, event: str, *, minor: bool = False) -> None:
         net = self._net
-        for node, transitions in net.notes.items():
+        for node, transitions in net.transitions.items():
             for transition in transitions:
                 renamed = msgspec.structs.replace(transition, key=self.key_labels[transition.key])
                 if line := explain.transition(renamed):
                     self.recording.note(f"{node}: {line}")
             transitions.clear()
         for call, handle in self._calls.items():
-            if handle in net.answers and call not in self.reported_calls:
+            if handle in net.responses and call not in self.reported_calls:
                 self.reported_calls.add(call)
-                fields = runner.in_words(net.answers[handle])
+                fields = runner.response_fields(net.responses[handle])
                 text = json.dumps({name: x for name, x in fields.items() if x is not None})
                 self.recording.note(f"{handle[0]} responds to its client: {text}")
-        in_flight = [(*link, message) for link, queue in net.wires.items() for message in queue]
+        in_flight = [(*link, message) for link, queue in net.in_flight.items() for message in queue]
         self.recording.in_flight(
             {(b, Identity(m)): self.describe(a, b, m) for a, b, m in in_flight}
         )

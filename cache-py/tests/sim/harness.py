@@ -197,7 +197,7 @@ class SimNode:
         assert self.machine is not None
         self.machine.directory.write_block_reason = reason
 
-    def ask(
+    def submit(
         self, key: str, operation: Operation | None, reply: Any, once: IdempotencyKey | None = None
     ) -> None:
         """Handle a client call as the HTTP handlers do."""
@@ -428,7 +428,7 @@ class CacheHarness(Harness[SimNode]):
                 if once is None or isinstance(response, WriteResult) or self._is_winding_down():
                     break
                 # A retry with the same idempotency key on any node must be applied at most once.
-                world.coverage.hit("asked_again")
+                world.coverage.hit("retried")
                 failed_definitely = isinstance(response, Unavailable) and response.definite
                 retry = await self._call(rng.choice(self.names), key, operation, once)
                 if failed_definitely or isinstance(retry, WriteResult):
@@ -448,7 +448,7 @@ class CacheHarness(Harness[SimNode]):
         # After a restart, idempotency keys expire by the wall clock, which may have jumped.
         if isinstance(replay, WriteResult) and not (self.uses_ttl and self.world.coverage["kills"]):
             assert replay.outcome == first, f"{once.name}: {first}, and then {replay.outcome}"
-            self.world.coverage.hit(f"same_answer_{first.status}")
+            self.world.coverage.hit(f"replayed_{first.status}")
 
     def _is_winding_down(self) -> bool:
         return self.world.clock.now_ms > LAST_CALL_MS
@@ -457,7 +457,7 @@ class CacheHarness(Harness[SimNode]):
         self, target: str, key: str, operation: Operation | None, once: IdempotencyKey | None
     ) -> Any:
         reply = self.world.promise(timeout_ms=2_300)
-        self.world.submit(target, lambda node: node.ask(key, operation, reply, once))
+        self.world.submit(target, lambda node: node.submit(key, operation, reply, once))
         return await reply
 
     def _random_operation(
@@ -515,7 +515,7 @@ class CacheHarness(Harness[SimNode]):
                         history.ok(call)
             case Unavailable(definite, reason):
                 self.world.coverage.hit(
-                    "refused_for_room" if reason == DISK_FULL else "unavailable"
+                    "rejected_disk_full" if reason == DISK_FULL else "unavailable"
                 )
                 (history.fail if definite else history.unknown)(call)
             case _ if response is TIMED_OUT:

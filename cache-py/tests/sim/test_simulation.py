@@ -59,10 +59,10 @@ def test_no_stale_reads_under_partitions_pauses_and_kills() -> None:
         "fault_one_way",
         "hits",
         "line M ask_home",  # An owner sends an idempotent write to the home.
-        "asked_again",  # An idempotent write is retried on another node.
-        "same_answer_done",
-        "same_answer_mismatch",  # An outcome without effect is replayed too.
-        "same_answer_absent",
+        "retried",  # An idempotent write is retried on another node.
+        "replayed_done",
+        "replayed_mismatch",  # An outcome without effect is replayed too.
+        "replayed_absent",
         "loads_failed",
         "net_reordered",
         "net_duplicated",
@@ -90,13 +90,13 @@ def test_membership_changes_preserve_consistency() -> None:
         "kills",
         "fault_pause",
         "fault_isolate",
-        "same_answer_done",  # Outcomes move to the new home with their key.
+        "replayed_done",  # Outcomes move to the new home with their key.
     ):
         coverage.require(event, 3)
 
 
 def test_write_rejected_for_full_disk_has_no_effect() -> None:
-    run_many(harness.FULL_DISKS, seeds(15)).require("refused_for_room", 10)
+    run_many(harness.FULL_DISKS, seeds(15)).require("rejected_disk_full", 10)
 
 
 def test_invariants_hold_with_ttls_and_clock_jumps() -> None:

@@ -16,7 +16,7 @@ from mesi_cache.storage.redis_origin import RedisOrigin
 from mesi_cache.storage.sqlite_store import SqliteFile
 from mesi_cache.storage.store import EXPIRY_GRACE_MS, LoadResult, SaveBatch, StoreUnavailableError
 
-pytestmark = needs_redis
+pytestmark = [needs_redis, pytest.mark.full]
 
 
 @pytest.fixture

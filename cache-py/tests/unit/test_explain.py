@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from cache_support.manual_network import LEASE_MS, LittleNet
+from cache_support.manual_network import LEASE_MS, ManualNetwork
 from mesi_cache import explain
 from mesi_cache.core.records import Write
 from mesi_cache.core.step import Transition
@@ -14,40 +14,40 @@ from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.vendor.nodekit.observability.logs import LECTURE
 
 
-def explanations(net: LittleNet, name: str) -> list[str]:
-    transitions, net.notes[name] = net.notes[name], []
+def explanations(net: ManualNetwork, name: str) -> list[str]:
+    transitions, net.transitions[name] = net.transitions[name], []
     return [
         text for transition in transitions if (text := explain.transition(transition)) is not None
     ]
 
 
 def test_transitions_are_explained_with_mesi_letters() -> None:
-    net = LittleNet("nodeA", "nodeB", "nodeC")
+    net = ManualNetwork("nodeA", "nodeB", "nodeC")
     for machine in net.machines.values():
         machine.names.update({name: name for name in net.names})
-    key = net.key_of("nodeC")
-    net.ask("nodeA", key, Write(b"Balikpapan"))
-    net.flow()
+    key = net.key_with_home("nodeC")
+    net.submit("nodeA", key, Write(b"Balikpapan"))
+    net.deliver_all()
     assert explanations(net, "nodeA") == [f"{key}: I -> M, written locally"]
-    net.ask("nodeB", key)
-    net.flow()
+    net.submit("nodeB", key)
+    net.deliver_all()
     assert explanations(net, "nodeA") == [f"{key}: M -> S, nodeB reads"]
     assert explanations(net, "nodeB") == [
         f"{key}: I -> S, read locally, and other nodes may share it"
     ]
-    net.ask("nodeA", key, Write(b"Samarinda"))
-    net.flow()
+    net.submit("nodeA", key, Write(b"Samarinda"))
+    net.deliver_all()
     assert explanations(net, "nodeB") == [f"{key}: S -> I, nodeA writes"]
     assert explanations(net, "nodeA") == [f"{key}: S -> M, written locally"]
     step = net.step()
     net.machines["nodeA"].cache.evict_lines(step, 1)
     net.execute("nodeA", step)
-    net.flow()
+    net.deliver_all()
     assert explanations(net, "nodeA") == [f"{key}: M -> I, evicted to free a slot or at shutdown"]
-    net.ask("nodeB", key)
-    net.flow()
-    net.ask("nodeB", key, Write(b"Bontang"))
-    net.flow()
+    net.submit("nodeB", key)
+    net.deliver_all()
+    net.submit("nodeB", key, Write(b"Bontang"))
+    net.deliver_all()
     assert explanations(net, "nodeB") == [
         f"{key}: I -> E, read locally, and no other node has a copy",
         f"{key}: E -> M, written locally",
@@ -55,13 +55,13 @@ def test_transitions_are_explained_with_mesi_letters() -> None:
 
 
 def test_lease_expiry_is_explained() -> None:
-    net = LittleNet("nodeA", "nodeB")
-    key = net.key_of("nodeA")
-    net.ask("nodeB", key, Write(b"1"))
-    net.flow()
-    net.ask("nodeA", key, Write(b"2"))
-    net.pass_time(LEASE_MS + 100)
-    last = net.wires["nodeA", "nodeB"][-1]
+    net = ManualNetwork("nodeA", "nodeB")
+    key = net.key_with_home("nodeA")
+    net.submit("nodeB", key, Write(b"1"))
+    net.deliver_all()
+    net.submit("nodeA", key, Write(b"2"))
+    net.advance(LEASE_MS + 100)
+    last = net.in_flight["nodeA", "nodeB"][-1]
     sentence = explain.message("nodeB", last, str)
     assert (
         sentence

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cache_support.manual_network import LEASE_MS, LittleNet
+from cache_support.manual_network import LEASE_MS, ManualNetwork
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (
@@ -20,26 +20,26 @@ from mesi_cache.core.records import Incr, Outcome
 from mesi_cache.core.step import LogEntry, Step
 
 
-def _with_new_member(net: LittleNet, newcomer: str) -> Members:
+def _with_new_member(net: ManualNetwork, newcomer: str) -> Members:
     return net.machines["a"].membership.members.with_member(newcomer, newcomer)
 
 
-def _receive(net: LittleNet, name: str, source: str, message: Message) -> Step:
+def _receive(net: ManualNetwork, name: str, source: str, message: Message) -> Step:
     step = net.step()
     net.machines[name].receive(step, source, net.machines[source].epoch, message)
     return step
 
 
-def _adopt(net: LittleNet, name: str, members: Members) -> None:
+def _adopt(net: ManualNetwork, name: str, members: Members) -> None:
     step, machine = net.step(), net.machines[name]
     machine.adopt(step, members, machine.epoch + 1)
 
 
 def test_handover_waits_for_new_list_and_lease_expiry() -> None:
-    net = LittleNet("a", "b")
-    key = net.key_of("a")
-    net.ask("b", key, Incr(1))
-    net.flow()
+    net = ManualNetwork("a", "b")
+    key = net.key_with_home("a")
+    net.submit("b", key, Incr(1))
+    net.deliver_all()
     members = _with_new_member(net, "c")
 
     def hands_over() -> bool:
@@ -58,9 +58,9 @@ def test_handover_waits_for_new_list_and_lease_expiry() -> None:
 
 
 def test_recall_ends_lease_wait_only_for_current_epoch() -> None:
-    net = LittleNet("a", "b")
-    net.ask("b", net.key_of("a"), Incr(1))
-    net.flow()
+    net = ManualNetwork("a", "b")
+    net.submit("b", net.key_with_home("a"), Incr(1))
+    net.deliver_all()
     members = _with_new_member(net, "c")
     _adopt(net, "a", members)
     home = net.machines["a"]
@@ -72,7 +72,7 @@ def test_recall_ends_lease_wait_only_for_current_epoch() -> None:
 
 
 def test_new_home_deduplicates_operation_of_old_home() -> None:
-    net = LittleNet("a", "b")
+    net = ManualNetwork("a", "b")
     machine = net.machines["b"]
     members = Members(2, (("a", "a"), ("b", "b")), ("a",))  # b is joining a.
     _adopt(net, "b", members)

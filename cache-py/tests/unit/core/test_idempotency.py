@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cache_support.manual_network import LEASE_MS, LittleNet
+from cache_support.manual_network import LEASE_MS, ManualNetwork
 from mesi_cache.core.directory.idempotency import RETENTION_MS, IdempotencyTable
 from mesi_cache.core.messages import GetM, Grant
 from mesi_cache.core.records import (
@@ -20,77 +20,77 @@ from mesi_cache.core.records import (
 from mesi_cache.core.step import WriteResult
 
 
-def outcome(net: LittleNet, call: tuple[str, int]) -> Outcome:
-    response = net.answers[call]
+def outcome(net: ManualNetwork, call: tuple[str, int]) -> Outcome:
+    response = net.responses[call]
     assert isinstance(response, WriteResult), response
     return response.outcome
 
 
 @pytest.mark.parametrize("owner", [None, "a", "b", "c"])
 def test_retry_on_any_node_is_applied_once(owner: str | None) -> None:
-    net = LittleNet("a", "b", "c")
-    key = net.key_of("a")
+    net = ManualNetwork("a", "b", "c")
+    key = net.key_with_home("a")
     if owner is not None:  # Give this node the line in state M.
-        net.ask(owner, key, Incr(100))
-        net.flow()
+        net.submit(owner, key, Incr(100))
+        net.deliver_all()
     calls = []
     for name in ("b", "c", "b", "a"):
-        calls.append(net.ask(name, key, Incr(1), once="mine"))
-        net.flow()
+        calls.append(net.submit(name, key, Incr(1), once="mine"))
+        net.deliver_all()
     assert len({outcome(net, call) for call in calls}) == 1
     assert outcome(net, calls[0]).value == (b"101" if owner else b"1")
 
 
 def test_owner_commits_pending_writes_before_idempotent_write() -> None:
-    net = LittleNet("a", "b")
-    key = net.key_of("a")
-    net.ask("b", key, Incr(1))
-    net.flow()
-    first = net.ask("b", key, Incr(10))  # Its Backup is now in flight.
-    second = net.ask("b", key, Incr(100), once="mine")
-    retry = net.ask("b", key, Incr(100), once="mine")
-    net.flow()
+    net = ManualNetwork("a", "b")
+    key = net.key_with_home("a")
+    net.submit("b", key, Incr(1))
+    net.deliver_all()
+    first = net.submit("b", key, Incr(10))  # Its Backup is now in flight.
+    second = net.submit("b", key, Incr(100), once="mine")
+    retry = net.submit("b", key, Incr(100), once="mine")
+    net.deliver_all()
     assert outcome(net, first).value == b"11"
     assert outcome(net, second) == outcome(net, retry) == Outcome("done", 3, b"111")
 
 
 def test_outcome_survives_home_restart() -> None:
-    net = LittleNet("a", "b", "c")
-    key = net.key_of("a")
-    net.ask("b", key, Incr(1), once="mine")
+    net = ManualNetwork("a", "b", "c")
+    key = net.key_with_home("a")
+    net.submit("b", key, Incr(1), once="mine")
     net.deliver("b", "a", GetM)
-    net.lose_all()  # Drop the grant.
+    net.drop_all()  # Drop the grant.
     net.start("a", 2)
-    net.pass_time(LEASE_MS + 100)
-    net.flow()
-    net.pass_time(100)
-    retry = net.ask("c", key, Incr(1), once="mine")
-    net.flow()
-    net.pass_time(300)
-    net.flow()
+    net.advance(LEASE_MS + 100)
+    net.deliver_all()
+    net.advance(100)
+    retry = net.submit("c", key, Incr(1), once="mine")
+    net.deliver_all()
+    net.advance(300)
+    net.deliver_all()
     assert outcome(net, retry) == Outcome("done", 1, b"1")
 
 
 def test_reuse_for_different_write_has_no_effect() -> None:
-    net = LittleNet("a", "b", "c")
-    key = net.key_of("a")
-    net.ask("b", key, Incr(1), once="mine")
-    net.flow()
+    net = ManualNetwork("a", "b", "c")
+    key = net.key_with_home("a")
+    net.submit("b", key, Incr(1), once="mine")
+    net.deliver_all()
     others: list[Operation] = [Incr(2), Write(b"1"), Cas(1, b"7")]
     for operation in others:
-        other = net.ask("c", key, operation, once="mine")
-        net.flow()
+        other = net.submit("c", key, operation, once="mine")
+        net.deliver_all()
         assert outcome(net, other).status == "reused"
     assert net.memory["a"][key].value == b"1"
 
 
 def test_outcome_without_effect_is_replayed() -> None:
-    net = LittleNet("a", "b")
-    key = net.key_of("a")
-    first = net.ask("b", key, Cas(5, b"x"), once="mine")
-    net.flow()
-    retry = net.ask("a", key, Cas(5, b"x"), once="mine")
-    net.flow()
+    net = ManualNetwork("a", "b")
+    key = net.key_with_home("a")
+    first = net.submit("b", key, Cas(5, b"x"), once="mine")
+    net.deliver_all()
+    retry = net.submit("a", key, Cas(5, b"x"), once="mine")
+    net.deliver_all()
     assert outcome(net, first) == outcome(net, retry) == Outcome("mismatch", 0)
 
 
@@ -105,24 +105,24 @@ NO_EFFECT: list[tuple[Operation, Outcome]] = [
 def test_outcome_without_effect_survives_restart_of_all_nodes(
     operation: Operation, first: Outcome
 ) -> None:
-    net = LittleNet("a", "b", "c")
-    key = net.key_of("a")
+    net = ManualNetwork("a", "b", "c")
+    key = net.key_with_home("a")
     if first.version:
-        net.ask("b", key, Write(b'"text"'))
-        net.flow()
-    original = net.ask("b", key, operation, once="mine")
-    net.flow()
+        net.submit("b", key, Write(b'"text"'))
+        net.deliver_all()
+    original = net.submit("b", key, operation, once="mine")
+    net.deliver_all()
     assert outcome(net, original) == first
     for number in range(5):  # After these writes, the operation would have an effect.
-        net.ask("c", key, Write(b"%d" % number))
-        net.flow()
+        net.submit("c", key, Write(b"%d" % number))
+        net.deliver_all()
     for name in net.names:
         net.start(name, 2)
     net.share_epochs()
-    net.pass_time(LEASE_MS + 100)
+    net.advance(LEASE_MS + 100)
     before = net.memory["a"][key]
-    retry = net.ask("c", key, operation, once="mine")
-    net.flow()
+    retry = net.submit("c", key, operation, once="mine")
+    net.deliver_all()
     assert outcome(net, retry) == first
     assert net.memory["a"][key] == before
 
@@ -161,12 +161,12 @@ def test_full_table_rejects_new_keys_and_keeps_old_ones() -> None:
 
 
 def test_first_claim_wins_and_leaves_no_copy() -> None:
-    net = LittleNet("a", "b", "c")
-    key = net.key_of("a")
-    first = net.ask("b", key, Claim(b"B", 60_000))
-    net.flow()
-    second = net.ask("c", key, Claim(b"C", 60_000))
-    net.flow()
+    net = ManualNetwork("a", "b", "c")
+    key = net.key_with_home("a")
+    first = net.submit("b", key, Claim(b"B", 60_000))
+    net.deliver_all()
+    second = net.submit("c", key, Claim(b"C", 60_000))
+    net.deliver_all()
     assert outcome(net, first) == Outcome("done", 1, b"B")
     assert outcome(net, second) == Outcome("taken", 1, b"B")
     assert [net.state(name, key) for name in net.names] == ["I", "I", "I"]
@@ -174,9 +174,9 @@ def test_first_claim_wins_and_leaves_no_copy() -> None:
 
 
 def test_idempotent_write_grants_ownership() -> None:
-    net = LittleNet("a", "b")
-    key = net.key_of("a")
-    net.ask("b", key, Write(b"1"), once="mine")
+    net = ManualNetwork("a", "b")
+    key = net.key_with_home("a")
+    net.submit("b", key, Write(b"1"), once="mine")
     net.deliver("b", "a", GetM)
     grant = net.deliver("a", "b", Grant)
     assert isinstance(grant, Grant)
