@@ -187,7 +187,7 @@ class Operator:
                     cluster.start(machine)
 
     async def repair_all(self) -> None:
-        """Repair all faults, and wait until the current change is complete and all members serve."""
+        """Repair all faults, and wait until the ring is stable and all members are ready."""
         self.cluster.heal()
         deadline_s = time.monotonic() + CHANGE_TIMEOUT_S
         while True:

@@ -25,17 +25,22 @@ def fake_id(partition: int, seq: int) -> str:
     return message_id(partition, lsn(seq))
 
 
-def get(path: bytes, headers: bytes = HEADERS) -> bytes:
-    return b"GET %s HTTP/1.1\r\n%s\r\n" % (path, headers)
+def get(path: bytes, header_lines: bytes = HEADERS) -> bytes:
+    return b"GET %s HTTP/1.1\r\n%s\r\n" % (path, header_lines)
 
 
-def post(path: bytes, body: object, headers: bytes = HEADERS) -> bytes:
+def post(path: bytes, body: object, header_lines: bytes = HEADERS) -> bytes:
     text = body if isinstance(body, bytes) else msgspec.json.encode(body)
-    return b"POST %s HTTP/1.1\r\n%sContent-Length: %d\r\n\r\n%s" % (path, headers, len(text), text)
+    return b"POST %s HTTP/1.1\r\n%sContent-Length: %d\r\n\r\n%s" % (
+        path,
+        header_lines,
+        len(text),
+        text,
+    )
 
 
-def produce(queue: str, headers: bytes = HEADERS, **fields: object) -> bytes:
-    return post(b"/produce", {"queue": queue, "body": [1, "ü"], **fields}, headers)
+def produce(queue: str, header_lines: bytes = HEADERS, **fields: object) -> bytes:
+    return post(b"/produce", {"queue": queue, "body": [1, "ü"], **fields}, header_lines)
 
 
 def ack(*targets: tuple[int, int], **fields: object) -> bytes:

@@ -37,14 +37,14 @@ def test_batch_waits_only_while_it_grows() -> None:
 class FakeMachine:
     """A delivery machine that only counts its pending operations."""
 
-    epoch, assigned, batched, batched_bytes = 64, 0, 0, 0
+    epoch, last_seq, batched, batched_bytes = 64, 0, 0, 0
 
     def take_batch(self, _: int) -> tuple[tuple[object, ...], list[object]]:
         taken, self.batched = self.batched, 0
         return (object(),) * taken, [object()] * taken
 
     def proposed(self, batched: list[object], first: int, _: int) -> None:
-        self.assigned = first + len(batched) - 1
+        self.last_seq = first + len(batched) - 1
 
 
 class FakeCore:
