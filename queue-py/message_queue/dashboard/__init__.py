@@ -1,1 +1,1 @@
-"""The page at /: its own files (nodekit/page has what all services share)."""
+"""Static files of the queue's dashboard. The files shared by all services are in nodekit."""
