@@ -1,4 +1,4 @@
-"""`message-queue`: the service from a shell."""
+"""The `message-queue` command and its subcommands."""
 
 from __future__ import annotations
 
@@ -59,48 +59,65 @@ main = command.create_program(
         plan=_plan,
         example_command="message-queue send jobs hello && message-queue receive jobs",
     ),
-    "A queue that loses no message.",
+    "A replicated, durable message queue.",
 )
 
 
 def _ask(work: Coroutine[Any, Any, int]) -> int:
-    """The exit code of `work`, or the end with a reason."""
+    """Run `coroutine` and return its exit code. On a client error, print it and exit."""
     try:
         return asyncio.run(work)
     except Unavailable as e:
-        command.fail(f"no node answers: {e}", command.EXIT_UNAVAILABLE)
+        command.fail(f"the cluster is unavailable: {e}", command.EXIT_UNAVAILABLE)
     except OutcomeUnknown as e:
-        command.fail(f"it may have been done or not: {e}", command.EXIT_UNAVAILABLE)
+        command.fail(f"the outcome is unknown: {e}", command.EXIT_UNAVAILABLE)
     except Refused as e:
-        command.fail(f"refused: {e}", 1)
-    except ValueError as e:  # the client names the argument
+        command.fail(f"the request was rejected: {e}", 1)
+    except ValueError as e:  # The message names the invalid argument.
         command.fail(str(e), 2)
 
 
-@main.command(short_help="Put a message into a queue.")
+@main.command(short_help="Send a message to a queue.")
 @command.url_option(main)
 @command.auth_options(main)
 @command.as_json
-@click.option("--lines", is_flag=True, help="A message of each input line that is not empty.")
-@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Many times.")
+@click.option(
+    "--lines",
+    is_flag=True,
+    help="Send each non-empty line of standard input as a separate message.",
+)
+@click.option(
+    "--header",
+    "headers",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Add a header to the message. Can be repeated.",
+)
 @click.option(
     "--delay",
     "delay_s",
     type=click.FloatRange(0),
     default=0.0,
-    help="Seconds until it is delivered.",
+    help="Seconds to wait before the message is delivered.",
 )
 @click.option(
     "--ttl",
     "ttl_s",
     type=click.FloatRange(0.001),
-    help="Seconds after which nobody wants it any more.",
+    help="Seconds after which the message expires.",
 )
-@click.option("--priority", type=click.IntRange(0, 9), default=0, help="9 comes first.")
-@click.option("--group", help="Messages of one group are worked on one at a time, in order.")
+@click.option(
+    "--priority",
+    type=click.IntRange(0, 9),
+    default=0,
+    help="Messages with a higher priority are delivered first.",
+)
+@click.option(
+    "--group", help="Group ID. Messages in a group are delivered one at a time, in order."
+)
 @click.option(
     "--dedupe-id",
-    help="The same message again within 5 minutes, with the same id, is not stored twice.",
+    help="Deduplication ID. A message that repeats it within 5 minutes is not stored.",
 )
 @click.argument("queue")
 @click.argument("body", required=False)
@@ -118,16 +135,17 @@ def send(
     queue: str,
     body: str | None,
 ) -> None:
-    """Put BODY (or the standard input) into QUEUE; prints the message's id.
+    """Send BODY, or standard input, to QUEUE and print the message ID.
 
     \b
     message-queue send jobs 'resize cat.png'
     message-queue send jobs --json '{"resize": "cat.png"}'
-    find . -name '*.png' | message-queue send jobs --lines"""
+    find . -name '*.png' | message-queue send jobs --lines
+    """
     if not all("=" in header for header in headers):
-        raise click.UsageError("--header takes NAME=VALUE")
+        raise click.UsageError("--header must have the form NAME=VALUE")
     if not isfinite(delay_s + (ttl_s or 0)):
-        raise click.UsageError("--delay and --ttl take a number of seconds")
+        raise click.UsageError("--delay and --ttl must be finite numbers")
     named = dict(header.partition("=")[::2] for header in headers)
     how: dict[str, Any] = {
         "headers": named,
@@ -137,7 +155,7 @@ def send(
         "group_id": group,
     }
     if lines and (body is not None or dedupe_id is not None):
-        raise click.UsageError("--lines takes the bodies from the standard input, without ids")
+        raise click.UsageError("--lines cannot be combined with BODY or --dedupe-id")
     text = command.argument_or_stdin(body, "BODY")
     texts = filter(None, text.replace("\r\n", "\n").split("\n")) if lines else [text]
     bodies = [command.parse_value(each, as_json) for each in texts]
@@ -150,7 +168,9 @@ def send(
         async with QueueClient(url, token=token, tls=command.tls_context()) as q:
             if not lines:
                 tell([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **how)])
-            else:  # told batch by batch: after a refusal the ids show how far it came
+            else:
+                # Print the IDs after each batch, so that the progress is known if a later one
+                # fails.
                 for batch in _batches(bodies):
                     tell(await q.produce_many(queue, batch, **how))
         return 0
@@ -159,7 +179,7 @@ def send(
 
 
 def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
-    """As many as a node takes in one request."""
+    """Split `bodies` into batches that fit in one request."""
     batch: list[Any] = []
     batch_bytes = 0
     for body in bodies:
@@ -173,12 +193,17 @@ def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
         yield batch
 
 
-@main.command(short_help="Take messages out of a queue and print them.")
+@main.command(short_help="Receive messages from a queue and print them.")
 @command.url_option(main)
 @command.auth_options(main)
 @command.as_json
 @click.option(
-    "--max", "count", type=click.IntRange(1), default=1, show_default=True, help="How many at most."
+    "--max",
+    "count",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    help="Maximum number of messages to receive.",
 )
 @click.option(
     "--wait",
@@ -186,15 +211,17 @@ def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
     type=click.FloatRange(0.1),
     default=1.0,
     show_default=True,
-    help="Seconds to wait for the next one.",
+    help="Seconds to wait for each message.",
 )
 @click.argument("queue")
 def receive(
     url: tuple[str, ...], token: str | None, as_json: bool, count: int, wait_s: float, queue: str
 ) -> None:
-    """Take messages out of QUEUE and print their bodies. A message is gone when it is printed.
+    """Receive messages from QUEUE and print their bodies.
 
-    Exit code 1 if there was none."""
+    Each message is acknowledged after it is printed, which removes it from the queue. The exit code
+    is 1 if no message arrived.
+    """
 
     async def consume() -> int:
         taken = 0
@@ -231,11 +258,11 @@ def _print(message: Message, as_json: bool) -> None:
         terminal.print_value({**row, "body": msgspec.Raw(message.text.encode())}, always_json=True)
     else:
         terminal.print_value(_text(message))
-    sys.stdout.flush()  # before it is gone
+    sys.stdout.flush()  # Flush before the ack removes the message.
 
 
 def _text(message: Message) -> str:
-    """A text as it is, other bodies as the JSON that was sent."""
+    """Return a string body without quotes, or any other body as its original JSON text."""
     text = message.text
     return str(message.body) if text.startswith('"') else text
 
@@ -244,7 +271,11 @@ def _text(message: Message) -> str:
 @command.url_option(main)
 @command.auth_options(main)
 @click.option(
-    "--jobs", type=click.IntRange(1, 1000), default=1, show_default=True, help="How many at once."
+    "--jobs",
+    type=click.IntRange(1, 1000),
+    default=1,
+    show_default=True,
+    help="Number of messages to process concurrently.",
 )
 @click.option(
     "--retry",
@@ -252,13 +283,13 @@ def _text(message: Message) -> str:
     type=click.FloatRange(0),
     default=1.0,
     show_default=True,
-    help="Seconds until what failed comes again; then twice as long.",
+    help="Seconds before a failed message is retried. Doubles with each attempt.",
 )
 @click.option(
     "--idle",
     "idle_s",
     type=click.FloatRange(0.1),
-    help="End when nothing came for so many seconds.",
+    help="Exit after this many seconds without a message.",
 )
 @click.argument("queue")
 @click.argument(
@@ -273,15 +304,21 @@ def work(
     queue: str,
     words: tuple[str, ...],
 ) -> None:
-    """Run COMMAND for each message of QUEUE: its body is the standard input.
+    """Run COMMAND for each message in QUEUE, with the body as its standard input.
 
     \b
     message-queue work jobs --jobs 4 -- ./resize.sh
 
-    Exit code 0: the message is done. Any other: it comes again, and after the queue's
-    max_deliveries (5) it goes to QUEUE.dead. COMMAND finds MESSAGE_ID, MESSAGE_QUEUE,
-    MESSAGE_ATTEMPT and MESSAGE_HEADERS (JSON) in its environment. When this is told to stop, what
-    runs gets the signal as well; what it does not finish goes back."""
+    Options must come before COMMAND. Everything after the first word of COMMAND is passed to it
+    unchanged. Its environment contains MESSAGE_ID, MESSAGE_QUEUE, MESSAGE_ATTEMPT and
+    MESSAGE_HEADERS (as JSON).
+
+    If COMMAND exits with 0, the message is acknowledged. Otherwise, it is retried. After the
+    queue's max_deliveries (5 by default), it moves to QUEUE.dead.
+
+    A stop signal is forwarded to the running commands. Messages that they do not finish return to
+    the queue.
+    """
 
     async def serve(commands: subprocesses.CommandRunner) -> int:
         worker = _Worker(commands, words, retry_s)
@@ -293,7 +330,8 @@ def work(
                     raise
             if not (q.connections or commands.last_signal):
                 command.fail(
-                    f"no node answers: no connection within {idle_s} s", command.EXIT_UNAVAILABLE
+                    f"the cluster is unavailable: no connection within {idle_s} s",
+                    command.EXIT_UNAVAILABLE,
                 )
         return 0
 
@@ -313,7 +351,7 @@ def _first(error: BaseException) -> BaseException:
 
 
 class _Worker:
-    """Runs `words` for messages, several at once."""
+    """A worker that runs a command for each message, concurrently."""
 
     def __init__(
         self, commands: subprocesses.CommandRunner, words: tuple[str, ...], retry_s: float
@@ -323,7 +361,7 @@ class _Worker:
         self._retry_s = retry_s
 
     async def work(self, messages: AsyncGenerator[Message, None], idle_s: float | None) -> None:
-        """Until a signal comes, or no message for `idle_s`."""
+        """Process messages until a signal arrives, or until none has arrived for `idle_s`."""
         async with asyncio.TaskGroup() as group:
             taking = group.create_task(self._take(messages, idle_s, group.create_task))
             stopping = asyncio.create_task(self._commands.signaled.wait())
@@ -351,7 +389,8 @@ class _Worker:
             code = await self._commands.run(self._words, variables, _text(message).encode())
             if not code:
                 return
-            if self._commands.last_signal:  # it did not fail
+            # The command was interrupted, so this is not a failed attempt.
+            if self._commands.last_signal:
                 await message.give_back()
                 return
             pause_s = min(self._retry_s * 2 ** (message.attempt - 1), LONGEST_PAUSE_S)
@@ -359,28 +398,30 @@ class _Worker:
             await message.nack(round(pause_s * 1000))
 
 
-@main.command(short_help="What each queue holds.")
+@main.command(short_help="List the queues and their message counts.")
 @command.url_option(main)
 @command.auth_options(main)
 @command.as_json
 def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
-    """What each queue holds."""
+    """List the queues and their message counts."""
     found = command.run_or_exit(admin_client.list_all(url, "queues", token, command.tls_context()))
     terminal.print_table(
         ("queue", "ready", "in_flight", "delayed", "dead", "owner"), found, always_json=as_json
     )
 
 
-@main.command(short_help="Send dead letters back to their queue.")
+@main.command(short_help="Move dead letters back to their queue.")
 @command.url_option(main)
 @command.auth_options(main)
 @command.as_json
 @click.argument("queue")
 def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) -> None:
-    """Send the dead letters of QUEUE back to it; prints how many remain in its dead letter queue.
+    """Move the dead letters of QUEUE back to it, and print how many remain.
 
-    It watches until that is empty or has not shrunk for 5 s: letters of other queues stay there.
-    The cluster goes on without this command."""
+    The command waits until the dead-letter queue is empty or has not shrunk for 5 seconds. Dead
+    letters from other queues stay where they are. The redrive continues in the cluster even if this
+    command exits.
+    """
 
     def ask(method: str, name: str, rest: str = "") -> Any:
         path = f"/queues/{quote(name, safe='')}{rest}"
@@ -406,7 +447,9 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
 
 
 def _add_ring_change(name: str, help: str) -> None:
-    @main.command(name, help=f"{help} Waits until its partitions have moved; prints the members.")
+    @main.command(
+        name, help=f"{help} Wait until its partitions have moved, then print the members."
+    )
     @command.url_option(main)
     @command.auth_options(main)
     @command.as_json
@@ -426,4 +469,4 @@ def _add_ring_change(name: str, help: str) -> None:
 
 
 _add_ring_change("join", "Add the node at ADDR to the ring.")
-_add_ring_change("leave", "Take the node at ADDR out of the ring.")
+_add_ring_change("leave", "Remove the node at ADDR from the ring.")
