@@ -28,45 +28,45 @@ from message_queue.vendor.nodekit.cli import dev_cluster, progress, subprocesses
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.formats.json_codec import to_json
 
-MOST_AT_ONCE = 100
-BYTES_AT_ONCE = 256 * 1024
-LONGEST_PAUSE_S = 3_600
-POLL_S = 0.2
-STILL_S = 5.0
+MAX_BATCH_MESSAGES = 100
+MAX_BATCH_BYTES = 256 * 1024
+MAX_RETRY_DELAY_S = 3_600
+POLL_INTERVAL_S = 0.2
+REDRIVE_STALL_S = 5.0
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
-    every = [f"{dev_cluster.HOST}:{port + place}" for place in range(count)]
-    names = [f"node{'ABCDEFG'[place]}" for place in range(count)]
+def _dev_cluster_nodes(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
+    addresses = [f"{dev_cluster.HOST}:{port + index}" for index in range(count)]
+    names = [f"node{'ABCDEFG'[index]}" for index in range(count)]
     return [
         dev_cluster.NodeSpec(
             name,
-            (port + place,),
+            (port + index,),
             (
                 f"--id={name}",
-                f"--addr={every[place]}",
-                f"--peers={','.join(every)}",
-                f"--dataDir={folder / name}",
+                f"--addr={addresses[index]}",
+                f"--peers={','.join(addresses)}",
+                f"--dataDir={directory / name}",
             ),
         )
-        for place, name in enumerate(names)
+        for index, name in enumerate(names)
     ]
 
 
 main = command.create_program(
     dev_cluster.ClusterSpec(
         package="message_queue",
-        plan=_plan,
+        plan=_dev_cluster_nodes,
         example_command="message-queue send jobs hello && message-queue receive jobs",
     ),
     "A replicated, durable message queue.",
 )
 
 
-def _ask(work: Coroutine[Any, Any, int]) -> int:
+def _run_client(coroutine: Coroutine[Any, Any, int]) -> int:
     """Run `coroutine` and return its exit code. On a client error, print it and exit."""
     try:
-        return asyncio.run(work)
+        return asyncio.run(coroutine)
     except Unavailable as e:
         command.fail(f"the cluster is unavailable: {e}", command.EXIT_UNAVAILABLE)
     except OutcomeUnknown as e:
@@ -146,9 +146,9 @@ def send(
         raise click.UsageError("--header must have the form NAME=VALUE")
     if not isfinite(delay_s + (ttl_s or 0)):
         raise click.UsageError("--delay and --ttl must be finite numbers")
-    named = dict(header.partition("=")[::2] for header in headers)
-    how: dict[str, Any] = {
-        "headers": named,
+    header_values = dict(header.partition("=")[::2] for header in headers)
+    options: dict[str, Any] = {
+        "headers": header_values,
         "delay_ms": round(delay_s * 1000),
         "priority": priority,
         "ttl_ms": None if ttl_s is None else round(ttl_s * 1000),
@@ -158,24 +158,24 @@ def send(
         raise click.UsageError("--lines cannot be combined with BODY or --dedupe-id")
     text = command.argument_or_stdin(body, "BODY")
     texts = filter(None, text.replace("\r\n", "\n").split("\n")) if lines else [text]
-    bodies = [command.parse_value(each, as_json) for each in texts]
+    bodies = [command.parse_value(item, as_json) for item in texts]
 
-    def tell(ids: Iterable[str]) -> None:
+    def print_ids(ids: Iterable[str]) -> None:
         for message_id in map(str, ids):
             terminal.print_value({"id": message_id} if as_json else message_id, always_json=as_json)
 
     async def produce() -> int:
         async with QueueClient(url, token=token, tls=command.tls_context()) as q:
             if not lines:
-                tell([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **how)])
+                print_ids([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **options)])
             else:
                 # Print the IDs after each batch, so that the progress is known if a later one
                 # fails.
                 for batch in _batches(bodies):
-                    tell(await q.produce_many(queue, batch, **how))
+                    print_ids(await q.produce_many(queue, batch, **options))
         return 0
 
-    sys.exit(_ask(produce()))
+    sys.exit(_run_client(produce()))
 
 
 def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
@@ -184,7 +184,7 @@ def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
     batch_bytes = 0
     for body in bodies:
         size = len(to_json(body, "body"))
-        if batch and (len(batch) == MOST_AT_ONCE or batch_bytes + size > BYTES_AT_ONCE):
+        if batch and (len(batch) == MAX_BATCH_MESSAGES or batch_bytes + size > MAX_BATCH_BYTES):
             yield batch
             batch, batch_bytes = [], 0
         batch.append(body)
@@ -224,21 +224,23 @@ def receive(
     """
 
     async def consume() -> int:
-        taken = 0
+        received = 0
         async with QueueClient(url, token=token, tls=command.tls_context()) as q:
-            messages = q.consume(queue, prefetch=min(count, MOST_AT_ONCE))
-            while taken < count and (message := await _next(messages, wait_s)) is not None:
+            messages = q.consume(queue, prefetch=min(count, MAX_BATCH_MESSAGES))
+            while (
+                received < count and (message := await _next_message(messages, wait_s)) is not None
+            ):
                 async with message:
-                    _print(message, as_json)
-                taken += 1
+                    _print_message(message, as_json)
+                received += 1
             if not q.connections:
                 raise Unavailable(f"no connection within {wait_s:g} s")
-        return 0 if taken else 1
+        return 0 if received else 1
 
-    sys.exit(_ask(consume()))
+    sys.exit(_run_client(consume()))
 
 
-async def _next(messages: AsyncGenerator[Message, None], wait_s: float) -> Message | None:
+async def _next_message(messages: AsyncGenerator[Message, None], wait_s: float) -> Message | None:
     try:
         async with asyncio.timeout(wait_s):
             return await anext(messages)
@@ -246,7 +248,7 @@ async def _next(messages: AsyncGenerator[Message, None], wait_s: float) -> Messa
         return None
 
 
-def _print(message: Message, as_json: bool) -> None:
+def _print_message(message: Message, as_json: bool) -> None:
     if as_json:
         row = {
             "id": message.id,
@@ -257,11 +259,11 @@ def _print(message: Message, as_json: bool) -> None:
         }
         terminal.print_value({**row, "body": msgspec.Raw(message.text.encode())}, always_json=True)
     else:
-        terminal.print_value(_text(message))
+        terminal.print_value(_body_text(message))
     sys.stdout.flush()  # Flush before the ack removes the message.
 
 
-def _text(message: Message) -> str:
+def _body_text(message: Message) -> str:
     """Return a string body without quotes, or any other body as its original JSON text."""
     text = message.text
     return str(message.body) if text.startswith('"') else text
@@ -320,65 +322,65 @@ def work(
     the queue.
     """
 
-    async def serve(commands: subprocesses.CommandRunner) -> int:
-        worker = _Worker(commands, words, retry_s)
+    async def serve(runner: subprocesses.CommandRunner) -> int:
+        worker = _Worker(runner, words, retry_s)
         async with QueueClient(url, token=token, tls=command.tls_context()) as q:
             try:
                 await worker.work(q.consume(queue, prefetch=jobs), idle_s)
             except asyncio.CancelledError:
-                if not commands.last_signal:
+                if not runner.last_signal:
                     raise
-            if not (q.connections or commands.last_signal):
+            if not (q.connections or runner.last_signal):
                 command.fail(
                     f"the cluster is unavailable: no connection within {idle_s} s",
                     command.EXIT_UNAVAILABLE,
                 )
         return 0
 
-    troubles: list[BaseException] = []
+    errors: list[BaseException] = []
     code = 1
     try:
         code = subprocesses.run(serve)
     except* QueueError as group:
-        troubles += group.exceptions
-    for trouble in troubles:
-        command.fail(str(_first(trouble)), 1)
+        errors += group.exceptions
+    for error in errors:
+        command.fail(str(_first_leaf(error)), 1)
     sys.exit(code)
 
 
-def _first(error: BaseException) -> BaseException:
-    return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+def _first_leaf(error: BaseException) -> BaseException:
+    return _first_leaf(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
 class _Worker:
     """A worker that runs a command for each message, concurrently."""
 
     def __init__(
-        self, commands: subprocesses.CommandRunner, words: tuple[str, ...], retry_s: float
+        self, runner: subprocesses.CommandRunner, argv: tuple[str, ...], retry_s: float
     ) -> None:
-        self._commands = commands
-        self._words = words
+        self._runner = runner
+        self._argv = argv
         self._retry_s = retry_s
 
     async def work(self, messages: AsyncGenerator[Message, None], idle_s: float | None) -> None:
         """Process messages until a signal arrives, or until none has arrived for `idle_s`."""
         async with asyncio.TaskGroup() as group:
-            taking = group.create_task(self._take(messages, idle_s, group.create_task))
-            stopping = asyncio.create_task(self._commands.signaled.wait())
-            await asyncio.wait((taking, stopping), return_when=asyncio.FIRST_COMPLETED)
-            taking.cancel()
+            consuming = group.create_task(self._dispatch(messages, idle_s, group.create_task))
+            stopping = asyncio.create_task(self._runner.signaled.wait())
+            await asyncio.wait((consuming, stopping), return_when=asyncio.FIRST_COMPLETED)
+            consuming.cancel()
             stopping.cancel()
 
-    async def _take(
+    async def _dispatch(
         self,
         messages: AsyncGenerator[Message, None],
         idle_s: float | None,
-        begin: Callable[[Coroutine[Any, Any, None]], object],
+        start_task: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
-        while (message := await _next(messages, idle_s or 1e9)) is not None:
-            begin(self._one(message))
+        while (message := await _next_message(messages, idle_s or 1e9)) is not None:
+            start_task(self._process(message))
 
-    async def _one(self, message: Message) -> None:
+    async def _process(self, message: Message) -> None:
         variables = {
             "MESSAGE_ID": message.id,
             "MESSAGE_QUEUE": message.queue,
@@ -386,14 +388,14 @@ class _Worker:
             "MESSAGE_HEADERS": terminal.as_json(message.headers),
         }
         async with message:
-            code = await self._commands.run(self._words, variables, _text(message).encode())
+            code = await self._runner.run(self._argv, variables, _body_text(message).encode())
             if not code:
                 return
             # The command was interrupted, so this is not a failed attempt.
-            if self._commands.last_signal:
+            if self._runner.last_signal:
                 await message.give_back()
                 return
-            pause_s = min(self._retry_s * 2 ** (message.attempt - 1), LONGEST_PAUSE_S)
+            pause_s = min(self._retry_s * 2 ** (message.attempt - 1), MAX_RETRY_DELAY_S)
             terminal.echo(f"{message.id}: exit code {code}, attempt {message.attempt}", error=True)
             await message.nack(round(pause_s * 1000))
 
@@ -404,9 +406,9 @@ class _Worker:
 @command.as_json
 def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """List the queues and their message counts."""
-    found = command.run_or_exit(admin_client.list_all(url, "queues", token, command.tls_context()))
+    rows = command.run_or_exit(admin_client.list_all(url, "queues", token, command.tls_context()))
     terminal.print_table(
-        ("queue", "ready", "in_flight", "delayed", "dead", "owner"), found, always_json=as_json
+        ("queue", "ready", "in_flight", "delayed", "dead", "owner"), rows, always_json=as_json
     )
 
 
@@ -423,26 +425,28 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
     command exits.
     """
 
-    def ask(method: str, name: str, rest: str = "") -> Any:
+    def request(method: str, name: str, rest: str = "") -> Any:
         path = f"/queues/{quote(name, safe='')}{rest}"
         return command.run_or_exit(
             admin_client.request(url, method, path, token=token, tls=command.tls_context())
         )
 
-    begun = ask("POST", queue, "/redrive")
-    remaining, total = begun["remaining"], begun["remaining"] + begun["messages"]
-    shrunk_s = time.monotonic()
-    with progress.bar("Redriving") as reach:
+    response = request("POST", queue, "/redrive")
+    remaining, total = response["remaining"], response["remaining"] + response["messages"]
+    last_progress_s = time.monotonic()
+    with progress.bar("Redriving") as update_progress:
         while (
-            begun["status"] == "redriving" and remaining and time.monotonic() < shrunk_s + STILL_S
+            response["status"] == "redriving"
+            and remaining
+            and time.monotonic() < last_progress_s + REDRIVE_STALL_S
         ):
-            reach(total - remaining, total)
-            time.sleep(POLL_S)
-            shown = ask("GET", begun["queue"])
-            before, remaining = remaining, shown["ready"] + shown["in_flight"] + shown["delayed"]
+            update_progress(total - remaining, total)
+            time.sleep(POLL_INTERVAL_S)
+            stats = request("GET", response["queue"])
+            before, remaining = remaining, stats["ready"] + stats["in_flight"] + stats["delayed"]
             if remaining < before:
-                shrunk_s = time.monotonic()
-    row = {"queue": begun["queue"], "remaining": remaining}
+                last_progress_s = time.monotonic()
+    row = {"queue": response["queue"], "remaining": remaining}
     terminal.print_table(tuple(row), [row], always_json=as_json)
 
 
@@ -455,16 +459,16 @@ def _add_ring_change(name: str, help: str) -> None:
     @command.as_json
     @click.argument("addr")
     def change(url: tuple[str, ...], token: str | None, as_json: bool, addr: str) -> None:
-        ask = partial(admin_client.request, url, token=token, tls=command.tls_context())
-        begun = command.run_or_exit(ask("POST", f"/admin/{name}", body={"addr": addr}))
-        with progress.bar("Moving partitions") as reach:
+        request = partial(admin_client.request, url, token=token, tls=command.tls_context())
+        response = command.run_or_exit(request("POST", f"/admin/{name}", body={"addr": addr}))
+        with progress.bar("Moving partitions") as update_progress:
             while True:
-                ring = command.run_or_exit(ask("GET", "/ring"))
+                ring = command.run_or_exit(request("GET", "/ring"))
                 if ring["change"] is not None:
-                    reach(ring["change"]["moved"], ring["change"]["partitions"])
-                elif ring["version"] >= begun.get("version", 0):
+                    update_progress(ring["change"]["moved"], ring["change"]["partitions"])
+                elif ring["version"] >= response.get("version", 0):
                     break
-                time.sleep(POLL_S)
+                time.sleep(POLL_INTERVAL_S)
         terminal.print_table(("position", "addr", "owned"), ring["nodes"], always_json=as_json)
 
 
