@@ -23,8 +23,7 @@ from message_queue.client import (
     Refused,
     Unavailable,
 )
-from message_queue.vendor.nodekit.cli import commands as command
-from message_queue.vendor.nodekit.cli import dev_cluster, progress, subprocesses, terminal
+from message_queue.vendor.nodekit.cli import commands, dev_cluster, progress, subprocesses, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.formats.json_codec import to_json
 
@@ -53,7 +52,7 @@ def _dev_cluster_nodes(port: int, count: int, directory: Path) -> list[dev_clust
     ]
 
 
-main = command.create_program(
+main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="message_queue",
         plan=_dev_cluster_nodes,
@@ -68,19 +67,19 @@ def _run_client(coroutine: Coroutine[Any, Any, int]) -> int:
     try:
         return asyncio.run(coroutine)
     except Unavailable as e:
-        command.fail(f"the cluster is unavailable: {e}", command.EXIT_UNAVAILABLE)
+        commands.fail(f"the cluster is unavailable: {e}", commands.EXIT_UNAVAILABLE)
     except OutcomeUnknown as e:
-        command.fail(f"the outcome is unknown: {e}", command.EXIT_UNAVAILABLE)
+        commands.fail(f"the outcome is unknown: {e}", commands.EXIT_UNAVAILABLE)
     except Refused as e:
-        command.fail(f"the request was rejected: {e}", 1)
+        commands.fail(f"the request was rejected: {e}", 1)
     except ValueError as e:  # The message names the invalid argument.
-        command.fail(str(e), 2)
+        commands.fail(str(e), 2)
 
 
 @main.command(short_help="Send a message to a queue.")
-@command.url_option(main)
-@command.auth_options(main)
-@command.as_json
+@commands.url_option(main)
+@commands.auth_options(main)
+@commands.as_json
 @click.option(
     "--lines",
     is_flag=True,
@@ -156,16 +155,16 @@ def send(
     }
     if lines and (body is not None or dedupe_id is not None):
         raise click.UsageError("--lines cannot be combined with BODY or --dedupe-id")
-    text = command.argument_or_stdin(body, "BODY")
+    text = commands.argument_or_stdin(body, "BODY")
     texts = filter(None, text.replace("\r\n", "\n").split("\n")) if lines else [text]
-    bodies = [command.parse_value(item, as_json) for item in texts]
+    bodies = [commands.parse_value(item, as_json) for item in texts]
 
     def print_ids(ids: Iterable[str]) -> None:
         for message_id in map(str, ids):
             terminal.print_value({"id": message_id} if as_json else message_id, always_json=as_json)
 
     async def produce() -> int:
-        async with QueueClient(url, token=token, tls=command.tls_context()) as q:
+        async with QueueClient(url, token=token, tls=commands.tls_context()) as q:
             if not lines:
                 print_ids([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **options)])
             else:
@@ -194,9 +193,9 @@ def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 @main.command(short_help="Receive messages from a queue and print them.")
-@command.url_option(main)
-@command.auth_options(main)
-@command.as_json
+@commands.url_option(main)
+@commands.auth_options(main)
+@commands.as_json
 @click.option(
     "--max",
     "count",
@@ -225,7 +224,7 @@ def receive(
 
     async def consume() -> int:
         received = 0
-        async with QueueClient(url, token=token, tls=command.tls_context()) as q:
+        async with QueueClient(url, token=token, tls=commands.tls_context()) as q:
             messages = q.consume(queue, prefetch=min(count, MAX_BATCH_MESSAGES))
             while (
                 received < count and (message := await _next_message(messages, wait_s)) is not None
@@ -269,9 +268,9 @@ def _body_text(message: Message) -> str:
     return str(message.body) if text.startswith('"') else text
 
 
-@main.command(cls=command.WrapperCommand, short_help="Run a command for each message of a queue.")
-@command.url_option(main)
-@command.auth_options(main)
+@main.command(cls=commands.WrapperCommand, short_help="Run a command for each message of a queue.")
+@commands.url_option(main)
+@commands.auth_options(main)
 @click.option(
     "--jobs",
     type=click.IntRange(1, 1000),
@@ -324,16 +323,16 @@ def work(
 
     async def serve(runner: subprocesses.CommandRunner) -> int:
         worker = _Worker(runner, words, retry_s)
-        async with QueueClient(url, token=token, tls=command.tls_context()) as q:
+        async with QueueClient(url, token=token, tls=commands.tls_context()) as q:
             try:
                 await worker.work(q.consume(queue, prefetch=jobs), idle_s)
             except asyncio.CancelledError:
                 if not runner.last_signal:
                     raise
             if not (q.connections or runner.last_signal):
-                command.fail(
+                commands.fail(
                     f"the cluster is unavailable: no connection within {idle_s} s",
-                    command.EXIT_UNAVAILABLE,
+                    commands.EXIT_UNAVAILABLE,
                 )
         return 0
 
@@ -344,7 +343,7 @@ def work(
     except* QueueError as group:
         errors += group.exceptions
     for error in errors:
-        command.fail(str(_first_leaf(error)), 1)
+        commands.fail(str(_first_leaf(error)), 1)
     sys.exit(code)
 
 
@@ -401,21 +400,21 @@ class _Worker:
 
 
 @main.command(short_help="List the queues and their message counts.")
-@command.url_option(main)
-@command.auth_options(main)
-@command.as_json
+@commands.url_option(main)
+@commands.auth_options(main)
+@commands.as_json
 def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """List the queues and their message counts."""
-    rows = command.run_or_exit(admin_client.list_all(url, "queues", token, command.tls_context()))
+    rows = commands.run_or_exit(admin_client.list_all(url, "queues", token, commands.tls_context()))
     terminal.print_table(
         ("queue", "ready", "in_flight", "delayed", "dead", "owner"), rows, always_json=as_json
     )
 
 
 @main.command(short_help="Move dead letters back to their queue.")
-@command.url_option(main)
-@command.auth_options(main)
-@command.as_json
+@commands.url_option(main)
+@commands.auth_options(main)
+@commands.as_json
 @click.argument("queue")
 def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) -> None:
     """Move the dead letters of QUEUE back to it, and print how many remain.
@@ -427,8 +426,8 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
 
     def request(method: str, name: str, rest: str = "") -> Any:
         path = f"/queues/{quote(name, safe='')}{rest}"
-        return command.run_or_exit(
-            admin_client.request(url, method, path, token=token, tls=command.tls_context())
+        return commands.run_or_exit(
+            admin_client.request(url, method, path, token=token, tls=commands.tls_context())
         )
 
     response = request("POST", queue, "/redrive")
@@ -454,16 +453,16 @@ def _add_ring_change(name: str, help: str) -> None:
     @main.command(
         name, help=f"{help} Wait until its partitions have moved, then print the members."
     )
-    @command.url_option(main)
-    @command.auth_options(main)
-    @command.as_json
+    @commands.url_option(main)
+    @commands.auth_options(main)
+    @commands.as_json
     @click.argument("addr")
     def change(url: tuple[str, ...], token: str | None, as_json: bool, addr: str) -> None:
-        request = partial(admin_client.request, url, token=token, tls=command.tls_context())
-        response = command.run_or_exit(request("POST", f"/admin/{name}", body={"addr": addr}))
+        request = partial(admin_client.request, url, token=token, tls=commands.tls_context())
+        response = commands.run_or_exit(request("POST", f"/admin/{name}", body={"addr": addr}))
         with progress.bar("Moving partitions") as update_progress:
             while True:
-                ring = command.run_or_exit(request("GET", "/ring"))
+                ring = commands.run_or_exit(request("GET", "/ring"))
                 if ring["change"] is not None:
                     update_progress(ring["change"]["moved"], ring["change"]["partitions"])
                 elif ring["version"] >= response.get("version", 0):
