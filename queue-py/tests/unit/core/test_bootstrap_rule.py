@@ -6,7 +6,7 @@ from message_queue.core.messages import Heartbeat
 from message_queue.core.placement.membership import initial_ring
 from message_queue.core.replication import ReplicationConfig, Replicator
 from message_queue.core.replication.election import BootstrapRule
-from message_queue.core.replication.election import current_bootstrap_rule as may_found
+from message_queue.core.replication.election import current_bootstrap_rule
 
 INCARNATION = 10
 
@@ -22,14 +22,14 @@ def test_bootstrap_needs_all_initial_nodes_on_first_ring() -> None:
     config = ReplicationConfig(node=0, nodes=4, incarnation=INCARNATION, membership=ring, seed=1)
     core = Replicator(config, {}, 0, 0)
     step = core._step
-    assert may_found(step) is BootstrapRule.NEVER
+    assert current_bootstrap_rule(step) is BootstrapRule.NEVER
     core.receive_all(1, 5, heartbeat(1), 0)
     core.receive_all(2, 5, heartbeat(1), 0)
     # The fourth node is first missing, then unaware of this node, then on a later ring.
-    assert may_found(step) is BootstrapRule.NEVER
+    assert current_bootstrap_rule(step) is BootstrapRule.NEVER
     core.receive_all(3, 5, heartbeat(1, peer_incarnation=0), 0)
-    assert may_found(step) is BootstrapRule.NEVER
+    assert current_bootstrap_rule(step) is BootstrapRule.NEVER
     core.receive_all(3, 5, heartbeat(2, ring=2), 0)
-    assert may_found(step) is BootstrapRule.NEVER
+    assert current_bootstrap_rule(step) is BootstrapRule.NEVER
     core.receive_all(3, 5, heartbeat(3), 0)
-    assert may_found(step) is BootstrapRule.ALL
+    assert current_bootstrap_rule(step) is BootstrapRule.ALL

@@ -32,7 +32,7 @@ def test_nodes_lose_nothing_and_keep_stream_order(tmp_path: Path) -> None:
         total.update(simulate(seed, tmp_path / str(seed), SECONDS, moves=seed % 2 == 0))
     for name in ("produce_ok", "ack_ok", "ordered_sessions", "delivered_together"):
         total.require(name, 10 * SEEDS)
-    for name in ("two_batches_under_way", "waiting_batches", "retries_waiting", "letters"):
+    for name in ("two_batches_in_flight", "waiting_batches", "retries_waiting", "dead_letters"):
         total.require(name, SEEDS)
     if SEEDS >= 10:
         for name in (
@@ -46,7 +46,7 @@ def test_nodes_lose_nothing_and_keep_stream_order(tmp_path: Path) -> None:
             "fault_power",
             "fault_stop",
             "fault_pause",
-            "fault_swallow",
+            "fault_stall",
             "fault_wipe",
             "join",
             "leave",
