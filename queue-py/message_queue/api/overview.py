@@ -115,6 +115,7 @@ class OverviewHandler:
             responses={200: "OK", 400: "Invalid request"},
         )
 
+    # The method's name is this route's operation ID in /openapi.json.
     async def answer(self, request: Request) -> None:
         """Rank the local queues, merge in those of the other nodes, and respond."""
         query = read_query(request.target, OverviewQuery)

@@ -211,7 +211,8 @@ def accept_key(headers: Mapping[str, str]) -> str:
 class MessageCallback(Protocol):
     """A callback that receives each text or binary message as soon as it is parsed."""
 
-    def __call__(self, opcode: int, payload: bytes, /) -> None: ...
+    def __call__(self, opcode: int, payload: bytes, /) -> None:
+        """Handle one message."""
 
 
 class WebSocket(asyncio.Protocol):

@@ -140,7 +140,7 @@ def send(
     message-queue send jobs 'resize cat.png'
     message-queue send jobs --json '{"resize": "cat.png"}'
     find . -name '*.png' | message-queue send jobs --lines
-    """
+    """  # noqa: D301 - click's \b marker needs a regular string
     if not all("=" in header for header in headers):
         raise click.UsageError("--header must have the form NAME=VALUE")
     if not isfinite(delay_s + (ttl_s or 0)):
@@ -294,7 +294,7 @@ def _body_text(message: Message) -> str:
 )
 @click.argument("queue")
 @click.argument(
-    "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
+    "argv", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
 )
 def work(
     url: tuple[str, ...],
@@ -303,7 +303,7 @@ def work(
     retry_s: float,
     idle_s: float | None,
     queue: str,
-    words: tuple[str, ...],
+    argv: tuple[str, ...],
 ) -> None:
     """Run COMMAND for each message in QUEUE, with the body as its standard input.
 
@@ -319,10 +319,10 @@ def work(
 
     A stop signal is forwarded to the running commands. Messages that they do not finish return to
     the queue.
-    """
+    """  # noqa: D301 - click's \b marker needs a regular string
 
     async def serve(runner: subprocesses.CommandRunner) -> int:
-        worker = _Worker(runner, words, retry_s)
+        worker = _Worker(runner, argv, retry_s)
         async with QueueClient(url, token=token, tls=commands.tls_context()) as q:
             try:
                 await worker.work(q.consume(queue, prefetch=jobs), idle_s)

@@ -47,7 +47,7 @@ _fork_count = 0
 
 
 def fork_count() -> int:
-    """Return how many forks lie between the original process and this one.
+    """Return the number of forks that separate this process from the original one.
 
     An object that was opened at a lower count belongs to a parent process. It must not be used,
     because its sockets and its event loop's selector are shared with that process.
@@ -93,7 +93,7 @@ class Reply(msgspec.Struct, frozen=True):
 
     @property
     def definite(self) -> bool:
-        """For an error, whether the request definitely had no effect."""
+        """Whether this error response guarantees that the request had no effect."""
         return self.body.get("definite") is not False
 
 

@@ -30,7 +30,7 @@ class QueueError(Exception):
 
 
 class Refused(QueueError):
-    """The cluster rejected a request.
+    """Raised when the cluster rejects a request.
 
     Attributes:
         status: The HTTP status code.
@@ -45,18 +45,18 @@ class Refused(QueueError):
 
 
 class Unavailable(QueueError):
-    """No node could be reached before the timeout. The request had no effect."""
+    """Raised when no node could be reached before the timeout. The request had no effect."""
 
 
 class OutcomeUnknown(QueueError):
-    """No definite response arrived before the timeout, so the request may have taken effect.
+    """Raised when no definite response arrived in time. The request may have taken effect.
 
     It is safe to retry an ack, or a produce with the same `dedupe_id`.
     """
 
 
 class LeaseLost(QueueError):
-    """The lease on a message has expired, so the message was or will be delivered again.
+    """Raised when a message's lease has expired, so that it was or will be delivered again.
 
     Attributes:
         message_id: The ID of the message.
@@ -97,7 +97,7 @@ class Client(Protocol):
         """Settle a message from the lease thread, which does not depend on this event loop."""
 
     def handle_cancellation(self, message: Message) -> None:
-        """Return a message whose processing was canceled."""
+        """Give a message back to its queue after its processing was canceled."""
 
     async def wait_until_idle(self, within_s: float) -> None:
         """Wait until no message is being processed, or until the timeout expires."""

@@ -38,7 +38,7 @@ MAX_POLL_INTERVAL_S = 1.0
 """The thread checks at least this often whether the client's event loop has been closed."""
 SETTLE_TIMEOUT_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
-"""How long to wait for messages to be returned at shutdown."""
+"""How long to wait for messages to be released at shutdown."""
 
 
 class LeasedMessage(Protocol):
@@ -115,7 +115,7 @@ class LeaseKeeper:
         self._wake_thread()
 
     async def stop(self) -> None:
-        """Return all held messages and stop the thread.
+        """Release all held messages and stop the thread.
 
         This takes about `SHUTDOWN_TIMEOUT_S` at most.
         """
@@ -136,7 +136,7 @@ class LeaseKeeper:
 
     @staticmethod
     def stop_all() -> None:
-        """Return all clients' messages at process exit, instead of letting the leases expire."""
+        """Release all clients' messages at process exit, instead of letting the leases expire."""
         for keeper in list(_active_keepers):
             keeper._request_stop()
         for keeper in list(_active_keepers):
@@ -245,7 +245,7 @@ if hasattr(os, "register_at_fork"):  # Not available on Windows.
 
 
 def install_sigterm_handler() -> None:
-    """Arrange for held messages to be returned when SIGTERM terminates the process.
+    """Arrange for held messages to be released when SIGTERM terminates the process.
 
     This does nothing if the application has its own handler, or outside the main thread.
     """
@@ -255,7 +255,7 @@ def install_sigterm_handler() -> None:
 
 
 def _on_sigterm(signal_number: int, _: object) -> None:
-    """Return all held messages, then let the signal terminate the process as usual."""
+    """Release all held messages, then let the signal terminate the process as usual."""
     LeaseKeeper.stop_all()
     signal.signal(signal_number, signal.SIG_DFL)
     signal.raise_signal(signal_number)

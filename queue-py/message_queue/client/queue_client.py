@@ -428,7 +428,7 @@ class QueueClient:
         self.mark_finished(message)
 
     def handle_cancellation(self, message: Message) -> None:
-        """Return a message whose processing was canceled.
+        """Give a message back to its queue after its processing was canceled.
 
         The first cancellation does not count as an attempt, because the application is probably
         shutting down. A second one in the same client does count, because it suggests that this

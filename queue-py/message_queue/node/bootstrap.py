@@ -1,4 +1,4 @@
-"""How a starting node determines its position in the ring.
+"""Assignment of a ring position to a starting node.
 
 A node that finds `ring.json` in its data directory uses the stored ring, which overrides `--peers`
 and `--join`.
@@ -217,18 +217,18 @@ def route(
     `admit` adds the node to the ring and returns its assignment, or returns an error response.
     """
 
-    async def join(call: Request) -> None:
-        presented_secret = call.headers.get(SECRET_HEADER, "").encode("latin-1", "replace")
+    async def join(request: Request) -> None:
+        presented_secret = request.headers.get(SECRET_HEADER, "").encode("latin-1", "replace")
         if secret is not None and not hmac.compare_digest(presented_secret, secret):
             raise ApiError(403, "Cluster secret required")
         try:
-            join_request = _request_decoder.decode(call.body)
+            join_request = _request_decoder.decode(request.body)
         except msgspec.MsgspecError as e:
             raise ApiError(400, str(e)) from None
         result = await admit(join_request)
         if isinstance(result, RingAssignment):
-            call.respond(msgspec.json.encode(result))
+            request.respond(msgspec.json.encode(result))
         else:
-            call.respond(result.body, result.status)
+            request.respond(result.body, result.status)
 
     return Route("POST", JOIN_PATH, join, "Admit a node to the ring", None)

@@ -86,7 +86,7 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
     source: str | None
     upto: int
     """LSN of the last message to move. Messages that are dead-lettered during the redrive stay."""
-    most: int | None
+    limit: int | None
     """Maximum number of messages to move. The count restarts after a failover."""
 
 
@@ -293,7 +293,7 @@ class DeadLetterMover:
     ) -> None:
         leader = self._leader
         skipped: set[int] = set()
-        while not leader.ended and (task.most is None or progress.moved < task.most):
+        while not leader.ended and (task.limit is None or progress.moved < task.limit):
             moved = await self._redrive_batch(queue, task, progress, skipped)
             if moved is None:
                 break
@@ -321,8 +321,8 @@ class DeadLetterMover:
         queues = leader.machine.queues
         limit = (
             _MAX_BATCH_MESSAGES
-            if task.most is None
-            else min(_MAX_BATCH_MESSAGES, task.most - progress.moved)
+            if task.limit is None
+            else min(_MAX_BATCH_MESSAGES, task.limit - progress.moved)
         )
         ready = queues.browse(queue, len(skipped) + limit)
         candidates = [e for e in ready if e.lsn not in skipped and e.lsn <= task.upto]

@@ -95,7 +95,7 @@ STABLE_LEADER_CHECK_MS = 1_000
 MAJORITY_BOOTSTRAP_DELAY_MS = 3_000
 MAX_BATCH_BYTES = 4 << 20
 MAX_BATCHES_IN_FLIGHT = 2
-"""Limit per partition. With two, the next batch is replicated while the first is being synced."""
+"""Limit per partition. A second batch can be replicated while the first is being synced."""
 
 
 class QueueNode:
@@ -143,7 +143,7 @@ class QueueNode:
         self.links: PeerTransport[AnyMessage]
         self._proposing: list[PartitionLeader] = []
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
-        """For each partition that had no leader at the last check, the loop time since when."""
+        """The loop time at which each leaderless partition was first seen without a leader."""
         self._timer_added = asyncio.Event()
         self._leaders_with_timers: set[PartitionLeader] = set()
         """Only these leaders are ticked, so an idle node does no work per partition."""
@@ -326,9 +326,9 @@ class QueueNode:
             self._speed_up_ticks()
             for lost in effects.lost:
                 self._on_leadership_lost(lost)
-            for gained in effects.acquired:
-                if gained.partition != RING_PARTITION:  # The ring's partition holds no queues.
-                    self.spawn(self._on_leadership_acquired(gained))
+            for acquired in effects.acquired:
+                if acquired.partition != RING_PARTITION:  # The ring's partition holds no queues.
+                    self.spawn(self._on_leadership_acquired(acquired))
         for committed in effects.committed:
             if self.explainer.enabled:
                 self.explainer.explain_commit(committed)
@@ -356,13 +356,13 @@ class QueueNode:
             leader.end(lost.clean)
         self.notify_change()
 
-    async def _on_leadership_acquired(self, gained: LeadershipAcquired) -> None:
+    async def _on_leadership_acquired(self, acquired: LeadershipAcquired) -> None:
         """Rebuild the delivery machine of a partition that this node now leads, and start serving.
 
         Some committed records may still be queued for the local disk, in which case this waits for
         them.
         """
-        partition, epoch = gained.partition, gained.epoch
+        partition, epoch = acquired.partition, acquired.epoch
         state = self.replicator.state(partition)
         context = state.records.context
         index_view = self.store.index_view(partition)
@@ -399,7 +399,7 @@ class QueueNode:
             return
         if state.sealed != epoch or not self.leads(partition):
             return  # Leadership was lost. The check above does not run for an empty partition.
-        machine.restore_leases(gained.leases, self.cluster_ms())
+        machine.restore_leases(acquired.leases, self.cluster_ms())
         for description in unreadable:
             log.error("partition %d: cannot decode %s", partition, description)
         leader = PartitionLeader(machine, self.store, self, self.metrics)

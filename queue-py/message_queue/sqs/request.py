@@ -68,9 +68,7 @@ class SqsRequest:
             self.reject(SqsError("InternalFailure", "Internal error", 500))
 
     def queue_name(self, url: str) -> str:
-        """Return the last segment of a queue URL, or the queue in the request's path if it is
-        empty.
-        """
+        """Return the queue name from `url`, or from the request's path if `url` is empty."""
         name = url.rpartition("/")[2] if url else self.http_request.path_params.get("queue", "")
         if not name:
             raise missing("QueueUrl")
