@@ -1,4 +1,4 @@
-"""These tests need testkit/, which a copy of this folder alone lacks."""
+"""Fail with a clear message if this directory was copied without the repository's testkit."""
 
 from importlib.util import find_spec
 
@@ -6,6 +6,6 @@ import pytest
 
 if find_spec("testkit") is None:
     raise pytest.UsageError(
-        "these tests need testkit/ and pyproject.toml of the whole repository:"
-        " run them in a clone of it, with ./scripts/test.sh"
+        "these tests need testkit/ and the top-level pyproject.toml: run ./scripts/test.sh in a "
+        "clone of the whole repository"
     )

@@ -1,4 +1,4 @@
-"""The common contract of all four services, checked on this one's real main.py."""
+"""Tests of the contract that all four services share, run against the real `main.py`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,11 @@
-"""Everything at once on real nodes: kills, pauses, cuts in any direction, partitions, power cuts,
-while clients take locks of all kinds; judged by exclusion, fencing and linearizability.
+"""A chaos test that injects faults into real nodes while clients use all types of locks.
 
-Ten seconds by default; `SOAK=5` goes on for five minutes, `CHAOS_SEED` draws other faults. Their
-interleaving with the clients is the machine's: a failure leaves `chaos.jsonl` in pytest's folder.
+The faults are kills, pauses, one-way and two-way partitions, and power failures. The history is
+checked for mutual exclusion, fencing and linearizability.
+
+The test takes about ten seconds. Set `SOAK=5` to run it for five minutes, and `CHAOS_SEED` to fix
+the sequence of faults. The timing of the clients is not reproducible, so the history is saved as
+`chaos.jsonl` in pytest's temporary directory.
 """
 
 from __future__ import annotations
@@ -29,14 +32,14 @@ PATIENCE_S = 60.0
 
 
 class Chaos:
-    """Breaks one thing after the other, and mends it."""
+    """A fault injector that applies one fault at a time and then heals it."""
 
     def __init__(self, cluster: LockCluster, seed: int, history: History) -> None:
         self.cluster = cluster
         self.history = history
         self.rng = random.Random(seed)
         self.met: Counter[str] = Counter()
-        # Each once, in any order, then whatever comes.
+        # Inject each of these once, in random order, before choosing faults at random.
         self.first = ["kill the leader", "pause", "one way", "partition", "power cut", "isolate"]
         self.rng.shuffle(self.first)
 
@@ -84,8 +87,11 @@ class Chaos:
         await asyncio.sleep(rng.uniform(0.1, 0.6))
 
     async def go_on_for(self, seconds: float) -> None:
-        """Strikes once or twice, then lets the clients get somewhere, however slow the machine is:
-        what never works shows nothing."""
+        """Inject faults for at least `seconds`, and wait for progress after most of them.
+
+        Without the waits, clients on a slow machine might never succeed, and the test would prove
+        nothing.
+        """
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline or self.first:
             await self.strike()
@@ -137,7 +143,7 @@ async def test_whatever_breaks_nobody_shares_what_is_exclusive_and_reads_tell_th
 
 
 async def all_nodes_agree(cluster: LockCluster) -> None:
-    """Once all have applied the same, all know the same holders."""
+    """Wait until all nodes have applied the same entries and report the same holders."""
 
     async def agreed() -> bool:
         states = [await cluster.status(index) for index in sorted(ALL)]

@@ -1,4 +1,4 @@
-"""A cluster in slow motion works, and can be followed in its log."""
+"""Test that a cluster started with `--classroom` works and logs each step."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ async def test_an_election_in_class_is_told_step_by_step(tmp_path: Path) -> None
         second = await cluster.leader(others)
 
         def told() -> bool:
-            return ": on node" in cluster.nodes[second].output().partition("WON election")[2]
+            return ": stored on node" in cluster.nodes[second].output().partition("WON election")[2]
 
         await until(told)
-        await cluster.nodes[second].wait_log("a (exclusive): klien-A has it, fencing token 1")
+        await cluster.nodes[second].wait_log("a (exclusive): granted to klien-A, fencing token 1")
         lines = cluster.nodes[second].output()
     assert f"no heartbeat from node{first + 1}: election in 1 s" in lines
     assert "would vote for me: 2 of 3" in lines

@@ -1,4 +1,4 @@
-"""LockClient against a real cluster, also while its leader is killed under it."""
+"""Tests of `LockClient` against a real cluster, including leader failure."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ async def _hold_and_fail(cluster: LockCluster, ann: LockClient, bob: LockClient)
         with pytest.raises(LockTimeout):
             async with bob.lock("a", wait_ms=100):
                 pass
-        with pytest.raises(LockHeld):  # another task of the same client
+        with pytest.raises(LockHeld):  # A second acquire by the same client.
             async with ann.lock("a", wait_ms=0):
                 pass
-        time.sleep(2.1)  # noqa: ASYNC251 - over two leases in which this loop does nothing
+        time.sleep(2.1)  # noqa: ASYNC251 - block the loop for more than two leases
         assert not held.lost
         assert await holders(cluster, "a") == ["ann"]
     async with bob.locks(["a", {"lock_name": "b", "lock_type": "shared"}], ttl_ms=None) as both:
@@ -86,7 +86,7 @@ async def _take(client: LockClient, name: str, **more: int) -> int:
 
 
 async def _lose(cluster: LockCluster, ann: LockClient) -> None:
-    """An operator takes the lock away: the body is cancelled, and only the body."""
+    """Check that a forced release cancels the block but not the surrounding task."""
     bodies = []
 
     async def hold() -> None:
@@ -99,11 +99,11 @@ async def _lose(cluster: LockCluster, ann: LockClient) -> None:
     with pytest.raises(LeaseLost):
         await hold()
     assert bodies[0].lost
-    await asyncio.sleep(0)  # this task itself is not cancelled
+    await asyncio.sleep(0)  # This would raise if the task were still canceled.
 
 
 async def _other_loops_and_processes(cluster: LockCluster) -> None:
-    """One client, made once for the whole program."""
+    """Check that one client works from several event loops and in a forked child."""
     client = LockClient(cluster.urls)
 
     async def hold() -> int:
@@ -117,7 +117,8 @@ async def _other_loops_and_processes(cluster: LockCluster) -> None:
     async with client, client.lock("o", ttl_ms=1_000) as held:
         fork = multiprocessing.get_context("fork")
         answers = fork.SimpleQueue()
-        for opened in (client, nullcontext()):  # anew, or still in its parent's block
+        # The child either reopens the client or inherits it open.
+        for opened in (client, nullcontext()):
             child = fork.Process(target=_try_in_child, args=(client, opened, answers))
             child.start()
             assert await asyncio.to_thread(answers.get) == (True, "LockHeld")
@@ -131,7 +132,7 @@ def _try_in_child(client: LockClient, opened: Any, answers: Any) -> None:
         async with opened:
             return await _take(client, "o", wait_ms=0)
 
-    copied = not SOCKETS  # of the parent's connections none is open here
+    copied = not SOCKETS  # The child must have closed its copies of the parent's sockets.
     try:
         answers.put((copied, asyncio.run(hold())))
     except (LockHeld, RuntimeError) as error:
@@ -156,7 +157,7 @@ async def _survive_a_killed_leader(cluster: LockCluster, ann: LockClient, bob: L
 
 
 async def _no_majority(cluster: LockCluster, ann: LockClient) -> None:
-    """The lease cannot be kept: the holder learns of it in time, by its own clock."""
+    """Check that a holder detects the expiry by its own clock when the cluster is down."""
 
     async def hold() -> None:
         async with ann.lock("m", ttl_ms=1_500):

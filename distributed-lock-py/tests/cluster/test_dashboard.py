@@ -1,4 +1,4 @@
-"""What people see at `/`, in a real browser: a follower's page, in a cluster that wants tokens."""
+"""Browser tests of the dashboard, as served by a follower in a cluster that requires tokens."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Loc
 
 
 async def look(visitor: Visitor, cluster: LockCluster, **how: Any) -> tuple[Page, int]:
-    """The page of a node that follows; the leader's index."""
+    """Open the dashboard of a follower, and return the page and the leader's index."""
     from playwright.async_api import expect
 
     leader = await cluster.leader()
@@ -67,7 +67,7 @@ async def test_it_shows_nodes_locks_and_waits_and_lights_up_a_refused_deadlock(
     row = page.get_by_role("row", name="orders")
     await expect(row).to_contain_text("ann")
     await expect(row).to_contain_text("10 min left")
-    await expect(row).to_contain_text("<b>bob</b>")  # a name is text, whatever is in it
+    await expect(row).to_contain_text("<b>bob</b>")  # HTML in a name is escaped.
     waits_for = page.get_by_role("listitem").filter(has_text="waits for")
     await expect(waits_for).to_have_text("<b>bob</b> waits for ann (orders)")
 
@@ -80,7 +80,7 @@ async def test_it_shows_nodes_locks_and_waits_and_lights_up_a_refused_deadlock(
     await cluster.ask(leader, "/release_all", {"client_id": "ann"})
     await waits
 
-    # The two change places: what was refused is drawn apart from who waits now.
+    # Reverse the wait. The old deadlock must now be drawn separately from the current waits.
     waits = asyncio.create_task(acquire(cluster, leader, "ann", "orders", wait_ms=60_000))
     await expect(waits_for).to_have_text("ann waits for <b>bob</b> (orders)")
     await expect(page.locator("svg.waits")).to_have_count(2)
@@ -100,7 +100,7 @@ async def test_a_lock_is_freed_by_hand_with_the_keyboard_and_the_log_says_why(
     await page.get_by_role("button", name="backup").press("Enter")
     await page.get_by_role("button", name="Release…").press("Enter")
     dialog = page.get_by_role("dialog", name="Force-release backup?")
-    await page.keyboard.press("Escape")  # on second thoughts …
+    await page.keyboard.press("Escape")  # Cancel the dialog once.
     await expect(dialog).to_be_hidden()
     await page.get_by_role("button", name="Release…").press("Enter")
     await page.keyboard.type("its host burnt down")
@@ -130,12 +130,13 @@ async def test_the_first_hundred_are_shown_and_others_are_found_on_a_phone_as_we
     free = await page.get_by_role("button", name="Release…").bounding_box()
     assert free is not None
     assert free["x"] + free["width"] <= PHONE[0]
-    await expect(page.locator("body")).to_have_css("background-color", "rgb(19, 21, 24)")  # dark
+    await expect(page.locator("body")).to_have_css("background-color", "rgb(19, 21, 24)")
     await page.get_by_role("button", name="shelf/3/59").click()
     await page.get_by_role("searchbox", name="Search locks").fill("clerk2")
     await expect(rows).to_have_count(60)
 
-    # More pairs wait than are drawn, whatever is searched for; then one with wide names deadlocks.
+    # Create more waits than the graph can show, and then a deadlock with a long name. The graph
+    # ignores the search.
     held = [{"lock_name": name} for name in ("..", WIDE)]
     await cluster.ask(leader, "/acquire", {"client_id": WIDE, "locks": held})
     await asyncio.gather(*(acquire(cluster, leader, f"has{n}", f"desk{n}") for n in range(41)))
@@ -149,7 +150,8 @@ async def test_the_first_hundred_are_shown_and_others_are_found_on_a_phone_as_we
     await expect(page.locator("svg .client.lit")).to_have_count(2)
     assert await page.locator("svg .client.lit").evaluate_all(NAMES_FIT)
     await page.get_by_role("searchbox", name="Search locks").fill("..")
-    await page.get_by_role("button", name="..", exact=True).click()  # no path can name it
+    # A URL path cannot contain this name.
+    await page.get_by_role("button", name="..", exact=True).click()
     await expect(page.get_by_role("table", name="holders")).to_contain_text(WIDE)
     assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
     for each in waits:
@@ -179,7 +181,7 @@ async def test_an_election_is_seen_as_it_happens_and_a_lost_connection_comes_bac
     cluster.kill(shown)
     await expect(page.get_by_text("Connection lost")).to_be_visible()
     await cluster.start_all()
-    await expect(page.get_by_text("Live", exact=True)).to_be_visible()  # with the token it had
+    await expect(page.get_by_text("Live", exact=True)).to_be_visible()  # It reuses the token.
     await until(lambda: cluster.nodes[shown].running)
 
 

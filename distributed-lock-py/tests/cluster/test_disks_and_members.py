@@ -1,4 +1,4 @@
-"""Disks that are lost, damaged or full, with real processes."""
+"""Tests of lost, corrupt and full disks with real node processes."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ LOCK = {"lock_name": "kept", "client_id": "keeper"}
 
 
 async def acquired(cluster: LockCluster, body: dict[str, object], among: tuple[int, ...]) -> bool:
-    """Whether some node grants it now; `wait_ms` is the node's business, the client's patience
-    short."""
+    """Return whether any of the given nodes grants the lock within a second."""
     for index in among:
         async with cluster.client(index) as client:
             match await client.post("/acquire", body, timeout_s=1.0):
@@ -41,14 +40,14 @@ async def test_a_node_that_lost_its_disk_counts_for_nothing_until_it_was_added_a
         shutil.rmtree(cluster.views[wiped].data_dir)
         cluster.start(wiped)
         await until(lambda: "its disk was lost" in cluster.nodes[wiped].output())
-        # Leader and wiped node would be two of three: but nobody may count on the wiped one.
+        # The leader and the wiped node are two of three, but must not form a majority.
         cluster.kill(other)
         await until(lambda: leads_no_more(cluster, leader))
         assert not await acquired(cluster, {"lock_name": "x", "client_id": "c"}, (leader, wiped))
         cluster.start(other)
         leader = await cluster.leader((leader, other))
         assert await acquired(cluster, {"lock_name": "x", "client_id": "c"}, (leader,))
-        # Removed and added again it catches up and is a full member.
+        # After it is removed and added again, the node catches up and becomes a voter.
         name, view = f"node{wiped + 1}", cluster.views[wiped]
         members = "/admin/members"
         removed = await cluster.ask(leader, members, {"action": "remove", "id": name})
@@ -65,7 +64,7 @@ async def test_a_node_that_lost_its_disk_counts_for_nothing_until_it_was_added_a
         leader = await cluster.leader((leader, wiped))
         kept = (await cluster.ask(leader, "/locks/kept")).json
         assert [holder["fencing_token"] for holder in kept["holders"]] == [token]
-        for index in (other, leader):  # a leader that removes itself answers before it stops
+        for index in (other, leader):  # A leader that removes itself must respond before it stops.
             gone = await cluster.ask(
                 leader, members, {"action": "remove", "id": f"node{index + 1}"}
             )
@@ -81,7 +80,7 @@ async def test_a_damaged_store_stops_its_node_in_one_line_and_nobody_else(tmp_pa
         wal = store.with_name(store.name + "-wal")
         cluster.kill(victim)
         sound = {path: path.read_bytes() for path in (store, wal)}
-        used = len(sound[wal].rstrip(b"\0"))  # the rest is kept ready for what comes
+        used = len(sound[wal].rstrip(b"\0"))  # Ignore the zero padding at the end.
         for damage in (
             lambda: cut_tail(wal, len(sound[wal]) - used * 2 // 3),
             lambda: wal.write_bytes(b""),
@@ -112,22 +111,23 @@ async def test_a_full_disk_stops_nobody_and_is_over_when_there_is_room(tmp_path:
         full = await cluster.leader()
         others = tuple(index for index in range(3) if index != full)
         token = (await cluster.ask(full, "/acquire", LOCK)).json["fencing_token"]
-        limit_file_size(cluster.nodes[full].pid, 16_000)  # its own log still fits
+        limit_file_size(cluster.nodes[full].pid, 16_000)  # Leave enough for the node's log output.
         attempt = {"lock_name": "more", "client_id": "c", "request_id": "r"}
         await until(lambda: acquired(cluster, attempt, (full, *others)))
-        await until(lambda: "is full: no new locks" in cluster.nodes[full].output())
-        assert await cluster.leader(others) in others  # who has room leads
+        await until(lambda: "is full: rejecting new locks" in cluster.nodes[full].output())
+        assert await cluster.leader(others) in others  # Leadership moves to a node with free space.
         limit_file_size(cluster.nodes[full].pid, None)
-        await until(lambda: "room on the disk again" in cluster.nodes[full].output())
+        await until(lambda: "disk space is available again" in cluster.nodes[full].output())
         leader = await cluster.leader()
-        cluster.kill(next(index for index in others if index != leader))  # it is needed again
+        # The majority now depends on the recovered node.
+        cluster.kill(next(index for index in others if index != leader))
         attempt["lock_name"], attempt["request_id"] = "again", "r2"
         await until(lambda: acquired(cluster, attempt, (full, *others)))
         kept = (await cluster.ask(await cluster.leader(), "/locks/kept")).json
         assert [holder["fencing_token"] for holder in kept["holders"]] == [token]
 
 
-# ---------------------------------------------------------------------------------------- watching
+# Conditions
 
 
 async def leads_no_more(cluster: LockCluster, index: int) -> bool:
@@ -140,7 +140,7 @@ async def is_voter(cluster: LockCluster, leader: int, index: int) -> bool:
 
 
 async def knows_its_members(cluster: LockCluster, leader: int) -> bool:
-    """All nodes have met, and what they are called is committed everywhere."""
+    """Return whether all nodes are connected and have committed the leader's whole log."""
     states = [await cluster.status(index) for index in range(cluster.size)]
     return all(
         state.get("commit_index", 0) == states[leader].get("last_index") for state in states

@@ -1,4 +1,4 @@
-"""Real processes that are killed, stopped and cut off while clients work."""
+"""Tests that kill, pause and partition real nodes while clients are active."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.cluster
 
 
 async def work(client: Client, stop: asyncio.Event, names: tuple[str, ...]) -> int:
-    """Take and give back locks in turn until told to stop; how often that worked."""
+    """Acquire and release locks until `stop` is set, and return the number of releases."""
     done = 0
     while not stop.is_set():
         for name in names:
@@ -70,7 +70,7 @@ async def test_a_power_cut_loses_no_holder_no_token_and_no_lease_time(tmp_path: 
         await until(lambda: _waiters(cluster, leader, 1))
         second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
         await until(lambda: _waiters(cluster, leader, 2))
-        # Long enough for the idle leader to log the time of its own accord.
+        # Wait until the idle leader has written the cluster time to the log.
         await until(lambda: asyncio.get_running_loop().time() > leased_at + 1.6)
         before_ms = (await cluster.ask(leader, "/locks/b")).json["holders"][0]["expires_in_ms"]
         cluster.power_cut()
@@ -82,9 +82,10 @@ async def test_a_power_cut_loses_no_holder_no_token_and_no_lease_time(tmp_path: 
         assert [w["client_id"] for w in shown["waiters"]] == ["dan", "eve"]
         lease = (await cluster.ask(leader, "/locks/b")).json["holders"][0]
         assert lease["fencing_token"] == leased.json["fencing_token"]
-        # The remainder is kept to a second: time is in the log, and stands still without a leader.
+        # The remaining time is preserved to within a second, because cluster time is in the log and
+        # does not advance without a leader.
         assert 40_000 < lease["expires_in_ms"] <= before_ms + 1_000
-        # Who retries rejoins at its place, also if it comes later than the one behind it.
+        # A waiter that retries keeps its position, even if the one behind it retries first.
         second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
         first = asyncio.create_task(_post(cluster, leader, _body("a", "dan", request_id="r1")))
         await cluster.ask(leader, "/release", {"lock_name": "a", "client_id": "ann"})
@@ -199,6 +200,7 @@ async def test_idle_strangers_on_the_peers_port_leave_descriptors_for_clients(
             idle.enter_context(closing(writer))
             writer.write(b"GET /healthz HTTP/1.1\r\nHost: node\r\n\r\n")
             with suppress(ConnectionError):
-                await reader.readline()  # served or shown out: the node has met it
+                # Wait until the node has responded or closed the connection.
+                await reader.readline()
         reply = await cluster.ask(0, "/acquire", {"lock_name": "a", "client_id": "ann"})
         assert reply.status == 200

@@ -1,5 +1,4 @@
-"""Each row of the HTTP table on a real cluster, what the walkthrough does not show: conversions,
-semaphores and several locks in deadlocks, retries, operators, the stream of events, wrong input."""
+"""Tests of the HTTP API on a real cluster, for the cases that the walkthrough does not cover."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ pytestmark = pytest.mark.cluster
 
 
 class Talk:
-    """Short words for requests to the leader."""
+    """A concise interface for sending requests to one node, normally the leader."""
 
     def __init__(self, cluster: LockCluster, leader: int) -> None:
         self.cluster = cluster
@@ -33,7 +32,7 @@ class Talk:
         return reply.json
 
     async def acquire(self, client: str, *locks: str, **more: Any) -> Reply:
-        """`a` exclusive, `a:s` shared, `a:2/3` two of three permits; several: all or none."""
+        """Acquire locks: `a` is exclusive, `a:s` shared, and `a:2/3` two of three permits."""
         asks = [self._ask(lock) for lock in locks]
         body = asks[0] if len(asks) == 1 else {"locks": asks}
         return await self.post("/acquire", client_id=client, **body, **more)
@@ -59,7 +58,7 @@ class Talk:
         return reply.json
 
     async def waits(self, client: str, *locks: str, **more: Any) -> asyncio.Task[Reply]:
-        """An acquire that stands in its queues by the time this returns."""
+        """Start an acquire, and return its task once it is queued for all its locks."""
         task = asyncio.create_task(self.acquire(client, *locks, **more))
         await until(lambda: self._stands(client, locks))
         return task
@@ -93,18 +92,18 @@ async def test_deadlocks_conversions_retries_and_operators(tmp_path) -> None:
 
 
 async def _deadlocks(talk: Talk) -> None:
-    # Over a semaphore: nobody can go on, though permits are free.
+    # A deadlock through a semaphore that has a free permit, but not enough of them.
     await talk.token("ann", "s:2/3")
     await talk.token("bob", "x")
     first = await talk.waits("ann", "x")
     cycle = await talk.refused(409, "Deadlock detected", await talk.acquire("bob", "s:2/3"))
     assert (cycle["status"], cycle["cycle"]) == ("deadlock", ["bob", "ann"])
-    # With one permit it is none.
+    # A request for one permit fits, so there is no deadlock.
     await talk.token("bob", "s:1/3")
     await talk.free("bob")
     assert (await first).status == 200
     await talk.free("ann", "bob")
-    # Over several locks at once, with a third client in between.
+    # A deadlock through multi-lock requests and a third client.
     await talk.token("ann", "a")
     await talk.token("bob", "b")
     await talk.token("cyd", "c")
@@ -129,7 +128,7 @@ async def _conversions(talk: Talk) -> None:
     assert await talk.token("ann", "a:s") == shared
     assert await talk.token("bob", "a:s") > shared
     behind = await talk.waits("eve", "a")
-    upgrade = await talk.waits("ann", "a")  # before eve, who only waits
+    upgrade = await talk.waits("ann", "a")  # An upgrade is queued ahead of eve.
     positions = [w["client_id"] for w in (await talk.get("/locks/a"))["waiters"]]
     assert positions == ["ann", "eve"]
     second = await talk.acquire("bob", "a")
@@ -141,7 +140,7 @@ async def _conversions(talk: Talk) -> None:
     assert not behind.done()
     down = (await talk.acquire("ann", "a:s")).json
     assert (down["lock_type"], down["fencing_token"]) == ("shared", upgraded["fencing_token"])
-    # A downgrade lets sharers in at once, but none past eve.
+    # Even after a downgrade, a new shared request does not overtake eve.
     assert (await talk.acquire("bob", "a:s", wait_ms=0)).json["status"] == "held"
     await talk.free("ann")
     assert (await behind).status == 200
@@ -158,20 +157,20 @@ async def _retries(talk: Talk) -> None:
     )
     other = await talk.post("/release", lock_name="r", client_id="ann", request_id="1")
     await talk.refused(422, "Request id reused with another body", other)
-    # An id is the client's own.
+    # Request IDs are scoped to a client.
     failed = await talk.acquire("bob", "r", request_id="1", wait_ms=0)
     assert failed.json["status"] == "held"
     release = {"lock_name": "r", "client_id": "ann", "request_id": "2"}
     released = await talk.post("/release", **release)
     assert released.json == {"status": "released", "lock_name": "r", "client_id": "ann"}
     again = await talk.acquire("bob", "r", request_id="1", wait_ms=0)
-    assert again.json["status"] == "held", "a try that failed stays a failure"
+    assert again.json["status"] == "held", "the retry of a failed acquire must fail too"
     await talk.token("bob", "r")
     assert (await talk.post("/release", **release)).json == released.json
     assert [h["client_id"] for h in (await talk.get("/locks/r"))["holders"]] == ["bob"]
     lost = await talk.refused(409, "Lease lost", await talk.acquire("ann", "r", request_id="1"))
     assert (lost["status"], lost["lost"]) == ("lost", ["r"])
-    # Two requests of one client for one lock are one wait, and both are answered.
+    # Two identical requests from one client share a queue entry, and both get the grant.
     two = [await talk.waits("ann", "r", request_id=f"w{i}") for i in range(2)]
     assert len((await talk.get("/locks/r"))["waiters"]) == 1
     await talk.refused(
@@ -204,7 +203,7 @@ async def _keepalive(talk: Talk) -> None:
     await talk.token("ann", "k1", ttl_ms=60_000)
     await talk.token("ann", "k2")
     longer = await talk.post("/keepalive", client_id="ann", ttl_ms=120_000)
-    assert longer.json == {"status": "renewed", "locks": 1}  # k2 has no lease, and gets none
+    assert longer.json == {"status": "renewed", "locks": 1}  # k2 has no lease and does not get one.
     (lease,) = (await talk.get("/locks/k1"))["holders"]
     assert 100_000 < lease["expires_in_ms"] <= 120_000
     (held,) = (await talk.get("/locks/k2"))["holders"]
@@ -213,9 +212,9 @@ async def _keepalive(talk: Talk) -> None:
     assert freed.json == {"status": "released", "count": 1}
     lost = await talk.refused(409, "Lease lost", await talk.post("/keepalive", client_id="ann"))
     assert lost["lost"] == ["k1"]
-    k3 = await talk.token("ann", "k3")  # whoever acquires again knows
+    k3 = await talk.token("ann", "k3")  # An acquire clears the record of lost locks.
     assert (await talk.post("/keepalive", client_id="ann")).status == 200
-    believed = {"k1": 1, "k3": k3}  # unless it says what it believes to hold
+    believed = {"k1": 1, "k3": k3}  # A keepalive that lists tokens still reports the loss.
     reply = await talk.post("/keepalive", client_id="ann", fencing_tokens=believed)
     lost = await talk.refused(409, "Lease lost", reply)
     assert lost["lost"] == ["k1"]
@@ -321,7 +320,7 @@ async def test_events_tell_of_grants_waits_releases_expiries_and_deadlocks_after
             await talk.token("ann", "e", ttl_ms=150)
             behind = await talk.waits("bob", "e")
             await until(lambda: any(kind == "expired" for kind, _ in seen))
-            # The lease is over, and the lock stays free for a while: for a try as for a waiter.
+            # During the lock delay, neither the waiter nor a new request gets the lock.
             free = await talk.acquire("cyd", "e", wait_ms=0)
             assert (free.json["status"], free.json["holders"]) == ("held", [])
             assert (await behind).status == 200
@@ -352,7 +351,7 @@ async def test_events_tell_of_grants_waits_releases_expiries_and_deadlocks_after
 
 
 async def _heard(talk: Talk, seen: list[Any]) -> bool:
-    """Whether the stream is open: what happens now is told."""
+    """Trigger an event, and return whether the stream has delivered any yet."""
     await talk.free("nobody")
     return bool(seen)
 

@@ -1,7 +1,8 @@
-"""The operating manual, played: its commands as they stand there, on the nodes of the README.
+"""A test that runs the commands of docs/operating.md against the README's cluster.
 
-The nodes begin with the data directories that the first format left (see
-unit/storage/test_formats.py), at other addresses than they had: all of them moved at once.
+The nodes start from data directories in the first storage format (see
+`unit/storage/test_formats.py`). Those were written at other addresses, so the test also covers all
+nodes moving at once.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ pytestmark = pytest.mark.cluster
 
 FOLDER = Path(__file__).resolve().parents[2]
 FIXTURE = FOLDER / "tests" / "fixtures" / "first-format.zip"
-_ADDRESS = re.compile(r"127\.0\.0\.1:[78]0\d\d\b")  # no free port has four digits
+_ADDRESS = re.compile(r"127\.0\.0\.1:[78]0\d\d\b")  # Real test ports have five digits.
 
 
 def commands(page: Path) -> Iterator[tuple[str, str, str]]:
-    """(heading, command, the answer that stands below it) of a manual's page."""
+    """Yield `(heading, command, expected output)` for each command on a page."""
     heading, lines = "", [*page.read_text(encoding="utf-8").splitlines(), ""]
     for line, after in pairwise(lines):
         if line.startswith("## "):
@@ -40,7 +41,7 @@ def commands(page: Path) -> Iterator[tuple[str, str, str]]:
 
 
 class Machines:
-    """What the manuals call 127.0.0.1:7000 and so on, at ports that are free."""
+    """A set of nodes, with the addresses in the manuals mapped to free ports."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -48,7 +49,7 @@ class Machines:
         self._ports: dict[str, Reservation] = {}
 
     def real(self, text: str) -> str:
-        """`text` with the addresses that the manual's stand for."""
+        """Replace the manual's addresses in `text` with the real ones."""
 
         def port(match: re.Match[str]) -> str:
             if match[0] not in self._ports:
@@ -72,7 +73,7 @@ class Machines:
             shutil.rmtree(self.root / "data" / name)
 
     async def ask(self, url: str, body: str | None = None) -> Any:
-        """As `curl -L` does it; a node that does not answer is an error like others."""
+        """Send a request and follow redirects like `curl -L`. Return no response as an error."""
         url = self.real(url)
         while True:
             host, _, path = url.removeprefix("http://").partition("/")
@@ -98,7 +99,7 @@ class Machines:
         words = [word for word in shlex.split(self.real(command)) if word not in ("curl", "-L")]
         url, body = words[0], words[2] if words[1:2] == ["-d"] else None
 
-        async def accepted() -> Any:  # an earlier change may be settling
+        async def accepted() -> Any:  # Retry while an earlier change is in progress.
             told = await self.ask(url, body)
             return None if "error" in told else told
 
@@ -127,7 +128,7 @@ async def test_the_manual_keeps_the_cluster_and_its_locks_alive(machines: Machin
         manual.setdefault(heading, []).append((command, answer))
 
     async def members() -> dict[str, dict[str, Any]]:
-        """As the leader sees them."""
+        """Return the members from the leader's status, by name."""
         status = await machines.ask(f"{first}/status")
         leader = status.get("leader")
         seen = await machines.ask(f"{leader}/status") if leader else status
@@ -185,10 +186,10 @@ async def test_the_manual_keeps_the_cluster_and_its_locks_alive(machines: Machin
     assert await until(tokens) == kept
     await machines.play(*replace[1])
     await until(lambda: full_member("node3"))
-    assert not manual, "these sections were not played"
+    assert not manual, "these sections of the manual were not run"
 
 
 def starts() -> list[tuple[str, str, str]]:
-    """The README's three nodes."""
+    """Return the README's commands that start the three nodes."""
     page = commands(FOLDER / "README.md")
     return [one for one in page if one[1].startswith("python main.py --id")]

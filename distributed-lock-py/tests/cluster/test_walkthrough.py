@@ -1,4 +1,4 @@
-"""The seed's walkthrough and the rows of the HTTP table, on one healthy cluster."""
+"""An end-to-end test of the README's walkthrough and the main endpoints on a healthy cluster."""
 
 from __future__ import annotations
 

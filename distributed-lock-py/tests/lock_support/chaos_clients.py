@@ -1,5 +1,8 @@
-"""Clients for the chaos test: each does a little of everything, knows the outcome of each step
-before the next, and asserts at once what no checker of whole histories can see."""
+"""Clients for the chaos test.
+
+Each client performs a random mix of operations and learns the outcome of each before it starts the
+next. It also asserts properties that a history checker cannot see.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ from lock_support.cluster import Client, LockCluster
 from testkit.cluster import NoReply, Reply
 from testkit.history import History
 
-# Judged by a search over all orders: nothing but acquire, release and read changes them.
+# These locks have no lease, so only acquire and release change them. That allows a full
+# linearizability check.
 FOREVER = ("x0", "x1")
 SEMAPHORE = "s"
 LEASED = ("l0", "l1")
@@ -24,7 +28,7 @@ LIMIT = 3
 
 
 class ChaosClient(Client):
-    """Retries with the same ids for as long as it takes: no outcome stays unknown."""
+    """A client that retries each request with the same ID until its outcome is known."""
 
     patience_s = 120.0
     answer_within_s = 3.0
@@ -44,7 +48,7 @@ class ChaosClient(Client):
             await asyncio.sleep(self.rng.uniform(0, 0.03))
         self.close()
 
-    # -------------------------------------------------------------------------------- the turns
+    # Actions
 
     async def plain(self) -> None:
         name = self.rng.choice(FOREVER)
@@ -52,14 +56,14 @@ class ChaosClient(Client):
         token = await self.take([{"lock_name": name, "lock_type": kind}])
         if token is None:
             return
-        # It has no lease: nobody but this client can end it.
+        # The lock has no lease, so only this client can release it.
         assert await self.is_valid(name, token)
         await asyncio.sleep(self.rng.uniform(0, 0.02))
         await self.give_back(name)
         assert not await self.is_valid(name, token)
 
     async def several(self) -> None:
-        """Both or none; taken one after the other they would often be a deadlock."""
+        """Acquire two locks, either atomically or one at a time, which often causes a deadlock."""
         asks = [{"lock_name": name, "lock_type": "exclusive"} for name in FOREVER]
         if self.rng.random() < 0.5:
             if await self.take(asks) is not None:
@@ -109,14 +113,14 @@ class ChaosClient(Client):
             else:
                 self.history.unknown(operation)
         valid = await self.is_valid(name, token)
-        # By the client's own count of its lease; the cluster's is never shorter.
+        # The lease must last at least as long as the client's own clock indicates.
         assert valid or time.monotonic() - began_s > TTL_MS / 1000 - 0.005
         if self.rng.random() < 0.8:
             await self.give_back(name)
         else:
             self.cover("left to expire")
 
-    # ---------------------------------------------------------------------------- the single steps
+    # Requests
 
     async def take(
         self, asks: list[dict[str, Any]], *, wait_ms: int | None = None, ttl_ms: int | None = None
@@ -135,7 +139,7 @@ class ChaosClient(Client):
             name = ask["lock_name"]
             operations.append(self.history.invoke(self.name, "acquire", name, argument))
         reply = await self._persist("/acquire", body)
-        assert reply is not None, "no definite answer, though the cluster was healed"
+        assert reply is not None, "no definite response, although the cluster has recovered"
         answer = reply.json
         if reply.status == 200:
             self.cover(" and ".join(ask["lock_type"] for ask in asks))
@@ -145,7 +149,7 @@ class ChaosClient(Client):
         assert reply.status == 409, reply
         self.cover(answer["status"])
         for operation in operations:
-            if answer["status"] == "lost":  # it was granted, and taken back before we heard of it
+            if answer["status"] == "lost":  # The grant was revoked before its response arrived.
                 self.history.unknown(operation)
                 self.history.invoke(self.name, "release", operation.key)
             else:
@@ -165,7 +169,7 @@ class ChaosClient(Client):
         return bool(reply.json["valid"])
 
     async def look(self, path: str) -> Reply:
-        """A linearizable GET, asked until it is answered."""
+        """Send a linearizable GET request, and retry it until it succeeds."""
         deadline = time.monotonic() + self.patience_s
         while True:
             outcome = await self._clients[self._at].get(path, timeout_s=self.answer_within_s)
@@ -175,7 +179,7 @@ class ChaosClient(Client):
             await self._go_elsewhere(outcome)
 
     async def watch(self, stop: asyncio.Event) -> None:
-        """Reads, and nothing else."""
+        """Read the holders of random locks until `stop` is set."""
         while not stop.is_set():
             name = self.rng.choice(FOREVER)
             operation = self.history.invoke(self.name, "read", name)
@@ -212,8 +216,11 @@ class ChaosClient(Client):
 async def use_lock_client(
     cluster: LockCluster, name: str, history: History, stop: asyncio.Event, met: dict[str, int]
 ) -> None:
-    """The library against everything: while a body runs and its lease counts, nobody else has the
-    lock. The lease's end is the library's own reckoning, which a slow loop here cannot falsify."""
+    """Acquire a lock repeatedly through `LockClient`, and record each block as a hold.
+
+    The recorded lease ends when the library considers it ended, so a slow event loop in the test
+    cannot cause a false violation.
+    """
     async with LockClient(cluster.urls, client_id=name) as client:
         while not stop.is_set():
             operation = history.invoke(name, "acquire", "k")
@@ -226,7 +233,8 @@ async def use_lock_client(
                         left_s = held._lease.expires_s - lease_time() + time.monotonic()
                         left_ms = left_s * 1e3 - operation.invoked_us / 1e3
                         operation.argument = {"ttl_ms": max(0.0, left_ms)}
-                        history.invoke(name, "release", "k")  # it does not say how that ended
+                        # The library does not expose the result.
+                        history.invoke(name, "release", "k")
                 met["bodies"] = met.get("bodies", 0) + 1
             except LeaseLost:
                 met["LeaseLost"] = met.get("LeaseLost", 0) + 1

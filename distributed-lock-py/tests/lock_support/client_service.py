@@ -1,8 +1,8 @@
-"""A lock service as its clients see it, on the virtual loop: nodes that speak HTTP, one of which
-leads, around the real lock machine, its HTTP words and its pending proposals.
+"""A simulated lock service for testing the Python client on a virtual event loop.
 
-What Raft does is played: a batch takes a moment to be committed; a leader that is dead, stopped or
-cut off is followed by another one, which finds what was under way in the log, or not.
+The nodes speak HTTP and use the real lock state machine, response encoding and `Proposals`. Raft is
+replaced by a simple model: a batch commits after a short delay, and a leader that is dead, paused
+or unreachable is replaced. The new leader may or may not commit the batch that was in flight.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ COMMANDS: dict[str, Callable[[bytes], Command]] = {
 
 
 class Service:
-    """`advertised`: what nodes say about where a node is to be reached (host, by its number)."""
+    """A three-node cluster. `advertised` maps a node number to the address that nodes report."""
 
     def __init__(
         self, loop: StreamLoop, rng: Random, advertised: Callable[[int], str] | None = None
@@ -66,9 +66,9 @@ class Service:
         self.advertised = advertised or (lambda number: f"10.0.0.{number}:8000")
         self.coverage = Coverage()
         self.token = ""
-        """What clients must show, if anything."""
+        """The `Authorization` header that clients must send, if any."""
         self.asked: list[Command] = []
-        """What the leader was asked, in order."""
+        """The commands that leaders have received, in order."""
         self.machine = LockMachine()
         self.index = 0
         self.term = 1
@@ -97,14 +97,14 @@ class Service:
         return [place.waiter.client_id for place in lock.queue_entries()] if lock else []
 
     def force_release(self, name: str) -> None:
-        """An operator does it."""
+        """Release a lock as an operator would."""
         self.apply(self.machine.now_ms, [ForceRelease(name, "test")])
 
     def restart(self, number: int) -> None:
         self.nodes[number] = SimulatedNode(self, number)
 
     async def _watch(self) -> None:
-        """Elections: when the leader was of no use for a while, somebody else leads."""
+        """Elect a new leader whenever the current one has been unhealthy for a while."""
         while True:
             await asyncio.sleep(TICK_S)
             if self.leader is not None and self.leader.well:
@@ -132,7 +132,7 @@ class Service:
 
 
 class SimulatedNode:
-    """One life of a node."""
+    """One incarnation of a simulated node."""
 
     def __init__(self, service: Service, number: int) -> None:
         self.service = service
@@ -150,7 +150,7 @@ class SimulatedNode:
 
     @property
     def well(self) -> bool:
-        """As the other nodes see it."""
+        """Whether the other nodes can reach this node and it is responsive."""
         silent = self.address in self.service.loop.net.silent
         return self.process.alive and not self.process.paused and not silent
 
@@ -162,7 +162,7 @@ class SimulatedNode:
         self._clock.start_leading(self.service.machine.now_ms, self.process.now_ms())
 
     def step_down(self) -> None:
-        """It learns that another one leads."""
+        """Fail all pending requests, because another node has become the leader."""
         if self.under_way is not None:
             for pending in self.under_way[0]:
                 pending.fail(leadership_lost_error(definite=False))
@@ -170,7 +170,7 @@ class SimulatedNode:
         self._proposals.on_leadership_lost()
         self._proposals.reject_unproposed(self._elsewhere())
 
-    # ------------------------------------------------------------------------------------- HTTP
+    # HTTP
 
     async def _serve(self) -> None:
         server = web.Server(self._answer, handler_cancellation=True, access_log=None)
@@ -222,7 +222,7 @@ class SimulatedNode:
             self._follow_up(self._proposals.abandon(pending))
             raise
 
-    # --------------------------------------------------------------------------------- the log
+    # Replication
 
     def _propose(self) -> None:
         if self.under_way is None and self.leads:
@@ -247,7 +247,7 @@ class SimulatedNode:
             self._propose()
 
     def _tick(self) -> None:
-        """Time passes while it leads."""
+        """Propose an empty batch if this node is the leader and a deadline is due."""
         self.process.later(TICK_S, self._tick)
         if self.leads:
             due_ms = self.service.machine.next_due_ms()
@@ -265,8 +265,10 @@ def _json(body: object, status: int = 200) -> web.Response:
 
 
 class Balancer:
-    """One address for all nodes: each connection goes to the next of them. A request that is not
-    answered for `patience_s` gets a 504 of the balancer's own."""
+    """A round-robin TCP load balancer in front of all nodes.
+
+    It responds with its own 504 if a node sends nothing for `timeout_s`.
+    """
 
     URL = "http://10.0.9.9:80"
 

@@ -1,4 +1,4 @@
-"""A real three-node cluster, and clients that find the leader, retry and record a history."""
+"""A launcher for real lock clusters, and a test client that records a history."""
 
 from __future__ import annotations
 
@@ -26,6 +26,11 @@ def make_cluster(
     token: str = "",
     open_files: int = 0,
 ):
+    """Create a cluster of real node processes, to be started with `async with`.
+
+    `open_files` limits the file descriptors of each node. `proxied` routes peer traffic through
+    proxies so that tests can partition the network.
+    """
     limited = ["sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh"] if open_files else []
 
     def argv(view: NodeView) -> list[str]:
@@ -53,8 +58,10 @@ def make_cluster(
 
 
 class LockCluster(Cluster):
+    """A cluster of lock manager processes."""
+
     async def status(self, index: int) -> dict[str, Any]:
-        """A node's /status; empty if it does not answer."""
+        """Return a node's `/status`, or an empty dict if it does not respond."""
         async with self.client(index) as client:
             match await client.get("/status", timeout_s=1.0):
                 case Reply(status=200) as reply:
@@ -62,7 +69,10 @@ class LockCluster(Cluster):
         return {}
 
     async def leader(self, among: tuple[int, ...] | None = None) -> int:
-        """The index of the node that leads (of those named) with the highest term; waits for it."""
+        """Wait for a leader, and return the index of the one with the highest term.
+
+        `among` restricts the search to the given nodes.
+        """
         indices = among if among is not None else tuple(range(self.size))
 
         async def find() -> int | None:
@@ -73,7 +83,7 @@ class LockCluster(Cluster):
         return await until(find)
 
     async def ask(self, index: int, path: str, body: dict[str, Any] | None = None) -> Reply:
-        """One request to one node, which must answer."""
+        """Send one request to one node, and assert that it responds."""
         async with self.client(index) as client:
             reply = await (client.get(path) if body is None else client.post(path, body))
         assert isinstance(reply, Reply), reply
@@ -81,7 +91,7 @@ class LockCluster(Cluster):
 
 
 async def until(condition: Callable[[], Any], timeout_s: float = DEADLINE_S) -> Any:
-    """Poll until `condition()` gives something that is not None or False; that is returned."""
+    """Poll `condition` until it returns a value other than `None` or `False`, and return it."""
     deadline = time.monotonic() + timeout_s
     while True:
         found = condition()
@@ -89,14 +99,16 @@ async def until(condition: Callable[[], Any], timeout_s: float = DEADLINE_S) -> 
             found = await found
         if found is not None and found is not False:
             return found
-        assert time.monotonic() < deadline, f"not within {timeout_s} s"
+        assert time.monotonic() < deadline, (
+            f"the condition did not become true within {timeout_s} s"
+        )
         await asyncio.sleep(0.02)
 
 
 class Client:
-    """One client: finds the leader, retries with the same request id, records what happened.
+    """A client that finds the leader, retries with the same request ID and records a history.
 
-    A request id makes every retry harmless, so an operation is unknown only if the time is over.
+    Retries are idempotent, so an outcome is unknown only if the deadline passes.
     """
 
     def __init__(self, cluster: LockCluster, name: str, history: History) -> None:
@@ -115,7 +127,7 @@ class Client:
         ttl_ms: int | None = None,
         type: str = "exclusive",
     ) -> int | None:
-        """The fencing token; None if it was refused or nothing is known."""
+        """Return the fencing token, or `None` if the acquire failed or its outcome is unknown."""
         body: dict[str, Any] = {"lock_name": lock, "lock_type": type, "wait_ms": wait_ms}
         argument: dict[str, Any] = {"type": type}
         if ttl_ms is not None:
@@ -141,7 +153,7 @@ class Client:
         return reply.status == 200
 
     async def _persist(self, path: str, body: dict[str, Any]) -> Reply | None:
-        """The definite answer to one request, however often it must be sent."""
+        """Send a request until it gets a definite response, or return `None` at the deadline."""
         self._requests += 1
         body = {**body, "client_id": self.name, "request_id": f"r{self._requests}"}
         deadline = time.monotonic() + DEADLINE_S

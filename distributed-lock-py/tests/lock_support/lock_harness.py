@@ -1,9 +1,8 @@
-"""The lock service without HTTP: Raft, the lock machine, cluster time and proposals, under every
-fault.
+"""A deterministic simulation of the lock service without its HTTP layer.
 
-`LockNode` does what node/node.py does, with the same `Proposals`, on the simulator's clock, disk and
-network. Clients retry with the same ids until they know; their histories are judged by the clock
-of the simulation.
+`SimulatedLockNode` mirrors `node/node.py`. It runs the real Raft core, lock state machine, cluster
+clock and `Proposals` on the simulator's clock, disk and network. Clients retry with the same
+request ID until they know the outcome. Their histories are checked against simulated time.
 """
 
 from __future__ import annotations
@@ -61,13 +60,13 @@ from testkit.sim import TIMED_OUT, Faults, Harness, Host, World
 BATCHES_UNDER_WAY = 2
 STAMP_EVERY_MS = 1_000
 LOCKS = ("a", "b", "c")
-# A leader's clock may run fast by the drift of the faults: its leases are that much shorter.
+# Clock drift can make a leader's clock run fast, which shortens its leases by up to this much.
 SLACK_MS = 10.0
 ENDS_AT_ONCE = machine.MAX_EXPIRATIONS_PER_BATCH
 
 
 class Answer:
-    """One client's connection with a request on it: the future that `Proposals` answers."""
+    """A client connection with one request on it, which acts as the `Listener` for `Proposals`."""
 
     def __init__(self, promise: Any) -> None:
         self.pending: PendingRequest | None = None
@@ -87,25 +86,26 @@ class Answer:
 
 
 class MachineOnTheLog:
-    """The lock machine as RaftNode's machine: snapshots only, for batches are applied by
-    LockNode."""
+    """An adapter that lets `RaftNode` snapshot and restore the lock state machine."""
 
     def __init__(self) -> None:
         self.locks = LockMachine()
 
     def apply(self, entry: LogEntry) -> Any:
-        raise AssertionError("LockNode applies")
+        raise AssertionError("SimulatedLockNode applies batches itself")
 
     def snapshot(self) -> bytes:
         return snapshot.encode(self.locks)
 
     def restore(self, data: bytes) -> None:
         self.locks = snapshot.restore(data)
-        assert snapshot.encode(self.locks) == data, "a snapshot does not restore to itself"
+        assert snapshot.encode(self.locks) == data, (
+            "restoring and re-encoding a snapshot changed it"
+        )
 
 
 class LockNode(RaftNode):
-    """RaftNode with the lock service's turn of the loop around it."""
+    """A `RaftNode` that proposes and applies lock commands as the real node does."""
 
     machine: MachineOnTheLog
 
@@ -122,7 +122,7 @@ class LockNode(RaftNode):
     def leads(self) -> bool:
         return self.core.role is Role.LEADER
 
-    # ------------------------------------------------------------------------------------ requests
+    # Requests
 
     def ask(self, command: Command, answer: Answer) -> None:
         if not self.leads:
@@ -132,14 +132,14 @@ class LockNode(RaftNode):
         self._flush()
 
     def hang_up(self, answer: Answer) -> None:
-        """The client's connection closed."""
+        """Handle the closing of a client's connection."""
         if answer.pending is not None:
             for command in self.proposals.abandon(answer.pending):
                 self.proposals.submit(command, None)
             self.host.cover("hung up")
             self._flush()
 
-    # ------------------------------------------------------------------------------------ the loop
+    # Flushing
 
     def _flush(self) -> None:
         self._propose()
@@ -204,7 +204,7 @@ class LockNode(RaftNode):
         return False
 
     def _apply(self, entry: LogEntry) -> None:
-        assert entry.index == self._applied + 1, "entries are applied in order, each once"
+        assert entry.index == self._applied + 1, "entries must be applied in order, exactly once"
         self._applied = entry.index
         own = self.proposals.take_proposed(entry.index, entry.term)
         locks = self.machine.locks
@@ -238,14 +238,14 @@ class LockNode(RaftNode):
 
 
 class LockHarness(Harness[LockNode]):
-    """Clients that take and free a few locks on three nodes."""
+    """A three-node cluster with clients that acquire and release a few locks."""
 
     voters = (1, 2, 3)
 
     def __init__(self, world: World[LockNode]) -> None:
         super().__init__(world)
-        # One entry ends one lease, as if masses of them ended together; until `finish`, for the
-        # tests of the machine may run in this process, too.
+        # Expire only one lease per entry, to simulate a mass expiry. finish() restores the limit,
+        # because other tests may run in this process.
         machine.MAX_EXPIRATIONS_PER_BATCH = 1
         self.checker = RaftChecker()
         self.members = Configuration(tuple(Member(node_id=node) for node in self.voters))
@@ -263,18 +263,17 @@ class LockHarness(Harness[LockNode]):
         for client in range(4):
             self.world.spawn(self.client(f"c{client}"))
 
-    # ------------------------------------------------------------------------------------- clients
+    # Clients
 
     async def client(self, me: str) -> None:
-        """Takes a lock, perhaps a second one, holds, renews, frees; knows each outcome before it
-        goes on."""
+        """Repeatedly acquire one or two locks, hold them, perhaps renew them, and release them."""
         world = self.world
         rng = world.rng
-        ttl_ms = rng.choice([0, 400, 1_200])  # for all its life: a lease never becomes none
+        ttl_ms = rng.choice([0, 400, 1_200])  # Fixed per client, because a lease cannot be removed.
         for turn in range(12):
             names = rng.sample(LOCKS, rng.choice([1, 1, 1, 2]))
             tokens: dict[str, int] = {}
-            for name in names:  # in any order: deadlocks happen, and are found
+            for name in names:  # The order is random, so deadlocks occur.
                 token = await self.acquire(me, f"{me}-{turn}-{name}", name, ttl_ms)
                 if token is None:
                     break
@@ -292,7 +291,8 @@ class LockHarness(Harness[LockNode]):
 
     async def acquire(self, me: str, request_id: str, name: str, ttl_ms: int) -> int | None:
         rng, history = self.world.rng, self.world.history
-        # Each client always wants a lock in the same way: conversions would blur the history.
+        # A client always uses the same type for a given lock, because conversions would make the
+        # history ambiguous.
         shared = (int(me[1:]) + LOCKS.index(name)) % 3 == 0
         ask = LockRequest(name, LockType.SHARED if shared else LockType.EXCLUSIVE)
         command = Acquire(me, (ask,), rng.choice([0, 100, 2_000]), ttl_ms, request_id)
@@ -312,7 +312,7 @@ class LockHarness(Harness[LockNode]):
             case None:
                 history.unknown(operation)
             case _:
-                raise AssertionError(f"acquire answered {reply}")
+                raise AssertionError(f"unexpected reply to acquire: {reply}")
         return None
 
     async def release(self, me: str, request_id: str, name: str, token: int) -> None:
@@ -328,7 +328,7 @@ class LockHarness(Harness[LockNode]):
             case None:
                 history.unknown(operation)
             case _:
-                raise AssertionError(f"release answered {reply}")
+                raise AssertionError(f"unexpected reply to release: {reply}")
 
     async def keepalive(self, me: str, ttl_ms: int) -> None:
         history = self.world.history
@@ -339,14 +339,14 @@ class LockHarness(Harness[LockNode]):
                 history.ok(operation)
                 self.world.coverage.hit("renewals")
             case Renewed():
-                history.unknown(operation)  # some of its locks are gone, it does not matter which
+                history.unknown(operation)  # Some of the leases were lost.
             case None:
                 history.unknown(operation)
             case _:
-                raise AssertionError(f"keepalive answered {reply}")
+                raise AssertionError(f"unexpected reply to keepalive: {reply}")
 
     async def until_known(self, command: Acquire | Release | Keepalive) -> Reply | None:
-        """Retries with the same ids, at any node, until there is an answer; None: gave up."""
+        """Retry a command on any node until it gets a reply. Return `None` after 200 attempts."""
         world = self.world
         if not isinstance(command, Keepalive):
             command = type(command)(
@@ -377,22 +377,24 @@ class LockHarness(Harness[LockNode]):
             return self.world.rng.choice(leaders)
         return self.world.rng.choice(self.world.names)
 
-    # --------------------------------------------------------------------------------------- judge
+    # Final checks
 
     def finish(self) -> None:
         machine.MAX_EXPIRATIONS_PER_BATCH = ENDS_AT_ONCE
         locks.check(self.world.history, slack_ms=SLACK_MS).require()
         nodes = list(self.world.nodes.values())
         leaders = [node for node in nodes if node.leads]
-        assert leaders, "nobody leads though all is well"
+        assert leaders, "there is no leader although all faults have healed"
         most = max(node._applied for node in nodes)
         images = {node.machine.snapshot() for node in nodes if node._applied == most}
         assert len(images) == 1, "machines that applied the same log differ"
 
 
 class SilentAnswer(Answer):
-    """A connection to a machine that is gone: what is written into it never arrives, and nobody
-    says so but the system, after a while."""
+    """A connection to a client whose host has vanished.
+
+    Responses never arrive, and the leader finds out only when TCP times out.
+    """
 
     def __init__(self, harness: VanishingHarness, client: str) -> None:
         super().__init__(harness.world.promise())
@@ -405,14 +407,16 @@ class SilentAnswer(Answer):
         self._harness.world.spawn(self._harness.give_up(self, self._client, reply))
 
     def set_exception(self, error: Exception) -> None:
-        """The outcome is unknown: it may be a grant that the next leader takes for told."""
+        """Stop tracking the client, because the next leader may count its grant as delivered."""
         self._done = True
         self._harness.gone.discard(self._client)
 
 
 class VanishingHarness(LockHarness):
-    """Clients whose machines vanish while they wait, without leases: whatever was granted to them
-    is free again in the end."""
+    """A cluster with clients that vanish while they wait for locks without a lease.
+
+    Every lock that is granted to such a client must eventually be reclaimed.
+    """
 
     def __init__(self, world: World[LockNode]) -> None:
         super().__init__(world)
@@ -436,8 +440,10 @@ class VanishingHarness(LockHarness):
         self.gone.add(me)
 
     async def give_up(self, answer: SilentAnswer, me: str, reply: Reply) -> None:
-        """The system closes the connection of the leader that wrote the answer. If that leads no
-        more, the answer counts as told (DESIGN.md, "Who was told?")."""
+        """Close the connection after the TCP timeout, if the node is still the leader.
+
+        Otherwise the grant counts as delivered (see "Undelivered grants" in DESIGN.md).
+        """
         world, node = self.world, answer.node
         world.coverage.hit(f"never heard: {type(reply).__name__}")
         await world.sleep_ms(DELIVERY_TIMEOUT_S * 1_000)
@@ -451,7 +457,7 @@ class VanishingHarness(LockHarness):
         for node in self.world.nodes.values():
             table = node.machine.locks.table
             held = {me for me in self.gone if me in table.clients and table.clients[me].holds}
-            assert not held, f"held by machines that are gone: {held}"
+            assert not held, f"locks are still held by vanished clients: {held}"
 
 
 LOCK = scenario(

@@ -1,9 +1,14 @@
-"""`LockClient` as programs use it, against a service that fails in every way, on virtual time.
+"""A simulation of applications that use `LockClient` against a failing service.
 
-Each client is a process of its own with several tasks. A body that blocks its event loop is a
-paused process: the client's thread, here a process beside it, goes on. What is judged: never two
-bodies inside one lock that exclude each other, nor more than a semaphore's limit, unless one was
-told of its loss; tokens grow; and when all is over nothing is held and nobody waits.
+Each application is a simulated process with several tasks. Blocking the event loop is modeled by
+pausing that process. The client's background thread is a second process, which keeps running.
+
+The simulation checks that:
+
+* Conflicting blocks never run at the same time, and semaphore limits hold, unless one of the blocks
+  could already know that its lock was lost.
+* Fencing tokens increase.
+* No lock is held or awaited at the end.
 """
 
 from __future__ import annotations
@@ -47,8 +52,11 @@ THREADS: dict[Process, list[Process]] = {}
 
 
 class Thread:
-    """Stands for the client's background thread: a process that goes on while the program's is
-    blocked. `THREADS` has those of each program."""
+    """A replacement for the client's background thread.
+
+    It runs as a separate simulated process, so it continues while the application is blocked.
+    `THREADS` maps each application to its threads.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -73,7 +81,7 @@ class Thread:
 
 
 class Lease(session.Lease):
-    """One that remembers when it was lost by somebody's word."""
+    """A lease that records when it was marked as lost."""
 
     lost_s = float("inf")
 
@@ -84,7 +92,7 @@ class Lease(session.Lease):
 
 @contextmanager
 def threads_are_processes() -> Iterator[None]:
-    """For every LockClient that is opened meanwhile."""
+    """Make every `LockClient` opened in this context use a `SimulatedThread`."""
     with (
         mock.patch.object(locks, "BackgroundLoop", Thread),
         mock.patch.object(session, "Lease", Lease),
@@ -93,7 +101,7 @@ def threads_are_processes() -> Iterator[None]:
 
 
 class World:
-    """One run."""
+    """One run of the client simulation."""
 
     def __init__(self, loop: StreamLoop, rng: Random) -> None:
         self.loop = loop
@@ -106,10 +114,10 @@ class World:
         self.inside: dict[str, tuple[list[Operation], Any]] = {}
         self.sessions: list[session.Session] = []
 
-    # --------------------------------------------------------------------------------- programs
+    # Applications
 
     async def program(self, client: LockClient, leased: bool = False) -> None:
-        """Several tasks share one client, which is closed and opened again now and then."""
+        """Run several tasks on one client, which is closed and reopened from time to time."""
         while not self.stopped:
             async with client:
                 assert client._session is not None
@@ -123,7 +131,7 @@ class World:
             await asyncio.gather(*tasks)
 
     async def mortal(self) -> None:
-        """A program that is stopped and killed, all of it, and started again."""
+        """Repeatedly start an application, pause and resume all its threads, and then kill it."""
         while not self.stopped:
             process = self.loop.process("mortal")
             client = LockClient(self.service.urls, client_id=f"mortal{self.turns}")
@@ -181,8 +189,8 @@ class World:
                     finally:
                         self.leaves(who)
             self.coverage.hit("bodies")
-        except (LockHeld, LockTimeout, LeaseLost, Unavailable) as error:  # never a deadlock: a
-            # task holds nothing while it waits
+        except (LockHeld, LockTimeout, LeaseLost, Unavailable) as error:
+            # DeadlockDetected is not expected, because a task holds no lock while it waits.
             self.coverage.hit(type(error).__name__)
         except TimeoutError:
             self.coverage.hit("timed out by the program")
@@ -195,7 +203,7 @@ class World:
                 self.history.fail(operation)
 
     def leaves(self, who: str) -> None:
-        """The body ends now. The lock was its own until then, or until it could know of a loss."""
+        """Record the end of a block. Its hold lasts until now or until its loss was detectable."""
         operations, lease = self.inside.pop(who)
         ended_us = min(lease.lost_s, lease.expires_s, 1e9) * 1e6
         for operation in operations:
@@ -218,7 +226,7 @@ class World:
         else:
             await asyncio.sleep(rng.uniform(0, 0.2))
 
-    # ----------------------------------------------------------------------------------- faults
+    # Faults
 
     async def trouble(self) -> None:
         net, rng = self.loop.net, self.rng
@@ -250,8 +258,8 @@ class World:
 
     async def play(self) -> None:
         shared = LockClient(self.service.urls[:2], persist_s=3)
-        # What a forked process has: a copy. It must be another client.
-        copied = pickle.loads(pickle.dumps(shared))  # noqa: S301 - our own
+        # A copy, like the one in a forked process, must act as a separate client.
+        copied = pickle.loads(pickle.dumps(shared))  # noqa: S301 - the data is trusted
         programs = [
             self.loop.process(f"program{number}").spawn(self.program(client))
             for number, client in enumerate((shared, copied, LockClient(self.service.urls[2:])))
@@ -263,13 +271,14 @@ class World:
         await trouble
         net = self.loop.net
         net.break_chance, net.idle_limit_s = 0.0, None
-        await asyncio.sleep(5)  # whoever was paused or silenced goes on
+        await asyncio.sleep(5)  # Let paused and unreachable processes recover.
         async with asyncio.timeout(60):
             await asyncio.gather(*programs, mortal)
         await asyncio.sleep(15)
         judge.check(self.history).require()
         left = {name: self.service.holders(name) for name in self.service.machine.table.locks}
-        # A client that is closed while no node answers gives up, and says so. Leases end anyway.
+        # A client that is closed while no node responds abandons its locks. Those without a lease
+        # may stay held.
         given_up = {
             (name, claim.actor.client_id)
             for each in self.sessions
@@ -281,11 +290,11 @@ class World:
             if holders and all((name, holder) in given_up for holder in holders):
                 assert not self.service.waiters(name)
                 del left[name]
-        assert not left, f"still held, or waited for: {left}"
+        assert not left, f"locks are still held or awaited: {left}"
 
 
 def play(seed: int) -> Coverage:
-    """One run; AssertionError with the seed that replays it."""
+    """Run the simulation and return its coverage. A failure's message includes the seed."""
     rng = Random(seed)
     worlds: list[World] = []
 
@@ -302,5 +311,5 @@ def play(seed: int) -> Coverage:
     return worlds[0].coverage
 
 
-if __name__ == "__main__":  # lock_programs.py SEED
+if __name__ == "__main__":  # Usage: lock_programs.py SEED
     print(play(int(sys.argv[1])).table())

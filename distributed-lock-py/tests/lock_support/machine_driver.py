@@ -1,4 +1,4 @@
-"""A machine driven by short words, one batch a command, its invariants checked after each."""
+"""A concise interface for driving the lock state machine in unit tests."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply
 
 
 def ask(text: str) -> LockRequest:
-    """`a` exclusive, `a:s` shared, `a:2/3` two of three permits."""
+    """Parse `a` as exclusive, `a:s` as shared, and `a:2/3` as two of three permits."""
     name, _, kind = text.partition(":")
     if not kind:
         return LockRequest(name)
@@ -41,12 +41,14 @@ def ask(text: str) -> LockRequest:
 
 
 class Driver:
+    """A lock state machine that runs each command in its own batch and then checks invariants."""
+
     def __init__(self) -> None:
         self.machine = LockMachine()
         self.index = 0
         self.now = 0
         self.delay_ms = 0
-        self.late: dict[int, Reply] = {}  # answers to tickets
+        self.late: dict[int, Reply] = {}  # Replies to requests that had to wait, by ticket.
         self.outcomes = Outcomes([], [], [])
 
     def apply(self, *commands: Command) -> list[Any]:
@@ -73,7 +75,7 @@ class Driver:
         return self.apply(ReleaseAll(client))[0]
 
     def keepalive(self, client: str, ttl: int = 0, **tokens: int) -> Any:
-        """`tokens`: those that the client names, by lock."""
+        """Renew leases. `tokens` lists fencing tokens by lock name."""
         return self.apply(Keepalive(client, ttl, tokens))[0]
 
     def cancel(self, ticket: int) -> Any:
@@ -93,16 +95,16 @@ class Driver:
         self.now += ms
         self.apply()
 
-    # ---- what a test asks
+    # Assertions and queries
 
     def token(self, client: str, *locks: str, **more: Any) -> int:
-        """Acquire, which must succeed at once; its token."""
+        """Acquire locks, assert that they are granted immediately, and return the token."""
         reply = self.acquire(client, *locks, **more)
         assert isinstance(reply, Acquired), reply
         return reply.fencing_token
 
     def ticket(self, client: str, *locks: str, **more: Any) -> int:
-        """Acquire, which must wait; its ticket."""
+        """Acquire locks, assert that the request has to wait, and return its ticket."""
         reply = self.acquire(client, *locks, **more)
         assert isinstance(reply, Queued), reply
         return reply.ticket

@@ -1,8 +1,9 @@
-"""Nodes whose addresses change, one after the other or all at once, while all else goes on failing.
+"""A simulation of nodes that change their addresses, one at a time or all at once.
 
-A message arrives only if its sender looks for the receiver where that is now: by its flags, by the
-configuration, or by what the other said in a greeting (the very `Directory` that dials). Flags are
-those of a node's own last start, and may have the others where they were on the first day.
+A message arrives only if the receiver's current address is among those that the sender's
+`MemberDirectory` would try. Those come from the sender's flags, the configuration and the
+receiver's handshake. A node's flags date from its last start, and may still list the original
+addresses of the other nodes.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ _decode = msgspec.msgpack.Decoder(Signed).decode
 
 
 class MovingNode(IdentifiedNode):
+    """A node whose messages are dropped unless it knows the receiver's current address."""
+
     def __init__(self, host: Host, harness: MovingHarness, *arguments: Any, **more: Any) -> None:
         super().__init__(host, harness.lives, *arguments, **more)
         self._harness = harness
@@ -50,6 +53,8 @@ class MovingNode(IdentifiedNode):
 
 
 class MovingHarness(RegisterHarness):
+    """A register cluster with an operator who moves nodes while other faults occur."""
+
     operator_every_ms = 60.0
 
     def __init__(self, world: World[Any]) -> None:
@@ -57,7 +62,7 @@ class MovingHarness(RegisterHarness):
         self.lives = dict.fromkeys(self.voters, 0)
         self.at = {node: f"10.0.{node}.0:7000" for node in self.voters}
         self.first = dict(self.at)
-        self.homes: dict[int, str] = {}  # where each was when it was started last
+        self.homes: dict[int, str] = {}  # The address of each node at its last start.
         self.moved: set[int] = set()
         self.flags = {node: self.flags_for(node, self.at) for node in self.voters}
 
@@ -98,13 +103,16 @@ class MovingHarness(RegisterHarness):
                 world.coverage.hit("one moved")
 
     async def may_move(self) -> bool:
-        """When the last move is known to all; False if the cluster could not settle afterwards."""
+        """Wait until all nodes know of the last move.
+
+        Return false if it is too late for another.
+        """
         while not self.everybody_is_told():
             await self.world.sleep_ms(30)
         return self.world.clock.now_ms < MOVING.duration_ms
 
     def everybody_is_told(self) -> bool:
-        """Every node runs, and has on its disk where the moved ones are."""
+        """Return whether every node is running and has durably stored the new addresses."""
         nodes = list(self.world.nodes.values())
         return len(nodes) == len(self.voters) and all(map(self.is_told, nodes))
 

@@ -1,7 +1,7 @@
-"""A Raft core in the simulator, driven as node/node.py drives it: step, persist, send, apply, answer.
+"""A Raft node for the simulator, which drives the core in the same way as `node/node.py`.
 
-The replicated machine is a parameter; the disk holds what the real store holds, one transaction a
-write.
+The replicated state machine is a parameter. The simulated disk holds the same data as the real
+store, and its transactions are atomic.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from lock_manager.core.raft import (
 from testkit.sim import Disk, Host
 
 NOT_LEADER = "not leader"
-LOST = "lost"  # definitely: another entry took the index
+LOST = "lost"  # Another entry was committed at the proposal's index.
 UNKNOWN = "unknown"
 
 
 class Machine(Protocol):
-    """What is replicated."""
+    """A replicated state machine."""
 
     def apply(self, entry: LogEntry) -> Any: ...
     def snapshot(self) -> bytes: ...
@@ -47,12 +47,15 @@ class Machine(Protocol):
 
 
 def number(name: str) -> int:
+    """Return the Raft ID of the simulated host with this name."""
     return int(name.removeprefix("n"))
 
 
 class RaftNode:
-    """One incarnation of a node. `answer` callbacks get the machine's reply or NOT_LEADER, LOST,
-    UNKNOWN."""
+    """One incarnation of a simulated node.
+
+    A request's callback receives the machine's reply, `NOT_LEADER`, `LOST` or `UNKNOWN`.
+    """
 
     def __init__(
         self,
@@ -73,17 +76,19 @@ class RaftNode:
         self._me = config.node_id
         self._snapshot_every = snapshot_every
         self._keep_entries = keep_entries
-        self._first_index = 1  # of the log on disk
-        self._queued: list[Persist] = []  # as in the store: one transaction at a time
+        self._first_index = 1  # The first index of the log on disk.
+        # As in the real store, only one transaction runs at a time.
+        self._queued: list[Persist] = []
         self._writing: list[Persist] = []
         self._waiting: dict[int, tuple[int, Callable[[Any], None]]] = {}
         self._reads: dict[int, tuple[Callable[[], Any], Callable[[Any], None]]] = {}
-        self._blocked: list[tuple[int, int]] = []  # (index, read id): confirmed, not applied yet
+        # Confirmed reads whose index is not applied yet, as (index, read ID).
+        self._blocked: list[tuple[int, int]] = []
         self._next_read = 0
         self._applied = 0
         self._deadline: int | None = None
 
-    # ----------------------------------------------------------------------------- simulator's side
+    # Simulator callbacks
 
     def start(self, disk: Disk) -> None:
         entries = tuple(disk.log("entries"))
@@ -100,7 +105,7 @@ class RaftNode:
         self._flush()
 
     def _prepare(self, restored: RestoredState) -> None:
-        """For nodes that do more: the disk was read, the core is about to be made."""
+        """Let a subclass act after the disk is read and before the core is created."""
 
     def on_message(self, source: str, message: Message) -> None:
         assert message.sender == number(source)
@@ -128,14 +133,14 @@ class RaftNode:
         self._flush()
 
     def on_stop(self) -> None:
-        """SIGTERM: hand leadership to whoever is furthest."""
+        """Handle SIGTERM by transferring leadership to the most up-to-date voter."""
         peers = [peer for peer in self.core.progress() if peer.voter]
         if peers:
             best = max(peers, key=lambda peer: peer.match_index)
             self.core.transfer(best.node_id, self.host.now_ms())
             self._flush()
 
-    # --------------------------------------------------------------------------------- requests
+    # Requests
 
     def propose(self, payload: bytes, answer: Callable[[Any], None]) -> None:
         match self.core.propose([payload]):
@@ -154,10 +159,10 @@ class RaftNode:
         self._flush()
 
     def flush(self) -> None:
-        """After a request that was made to the core itself (membership, transfer)."""
+        """Carry out the effects of a direct call to the core, such as a membership change."""
         self._flush()
 
-    # --------------------------------------------------------------------------------- the loop
+    # Flushing
 
     def _flush(self) -> None:
         core = self.core
@@ -190,11 +195,13 @@ class RaftNode:
             self.host.set_timer("raft", max(0, self._deadline - self.host.now_ms()))
 
     def _after_commit(self) -> None:
-        """For nodes that do more: something new was applied."""
+        """Let a subclass act after new entries were applied."""
 
     def _write_queued(self) -> None:
-        """Group commit: all that waits becomes one transaction, once the one before is synced.
-        After a failed sync there is no next one."""
+        """Commit all queued writes as one transaction, once the previous one is synced.
+
+        If a sync fails, no further transaction starts.
+        """
         if self._queued and not self._writing:
             self._writing, self._queued = self._queued, []
             for write in self._writing:
@@ -218,7 +225,7 @@ class RaftNode:
             disk.append(entry, "entries")
 
     def _apply(self, entry: LogEntry) -> None:
-        assert entry.index == self._applied + 1, "entries are applied in order, each once"
+        assert entry.index == self._applied + 1, "entries must be applied in order, exactly once"
         self._applied = entry.index
         reply = self.machine.apply(entry) if entry.kind is EntryKind.COMMAND else None
         term, answer = self._waiting.pop(entry.index, (0, None))
@@ -261,13 +268,15 @@ class RaftNode:
             case TransferAborted():
                 cover("transfers given up")
             case InvalidMessage(sender=sender, problem=what):
-                raise AssertionError(f"n{self._me} suspects n{sender}: it {what}")
+                raise AssertionError(
+                    f"n{self._me} received an invalid message from n{sender}: it {what}"
+                )
             case _:
                 pass
 
 
 def small_limits(host: Host, members: Configuration) -> RaftConfig:
-    """Limits so small that flow control, chunking and batching are at work all the time."""
+    """Return a config with limits small enough to exercise flow control and chunking."""
     rng = host.rng
     return RaftConfig(
         node_id=number(host.name),

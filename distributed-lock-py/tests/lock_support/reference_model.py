@@ -1,8 +1,8 @@
-"""The lock service as one would explain it at a whiteboard: lists, loops, no index, no weights.
+"""A simple reference model of the lock service, using plain lists and loops.
 
-Written against docs/guarantees.md and not against the machine's code; the property test drives
-both with the same commands and compares. It predicts everything but the numbers of tokens and
-tickets, and which cycle of several is named.
+The model was written from docs/guarantees.md, not from the state machine's code. A property test
+sends the same commands to both and compares the results. The model predicts everything except the
+values of tokens and tickets, and which of several deadlock cycles is reported.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 RETAIN, GRACE = 600_000, 10_000
 
-Ask = tuple[str, str, int, int]  # lock name, type, permits, limit
+Ask = tuple[str, str, int, int]  # (lock name, type, permits, limit)
 
 
 @dataclass
@@ -22,7 +22,7 @@ class Holding:
     type: str
     permits: int
     limit: int
-    born: int  # counts grants; conversions keep it
+    born: int  # A serial number that conversions do not change.
     deliveries: int = 1
     ttl: int = 0
     expires: int = 0
@@ -34,25 +34,27 @@ class Wait:
     client: str
     lock_requests: tuple[Ask, ...]
     ttl: int
-    converts: set[str]  # locks that the client held when it came
-    tickets: list[Any] = field(default_factory=list)  # [number, request key, deadline, epoch]
+    converts: set[str]  # The locks that the client already held when it started to wait.
+    tickets: list[Any] = field(default_factory=list)  # [number, request ID, deadline, epoch]
 
 
 class NaiveLocks:
+    """The reference implementation. Replies are tuples whose first element is their kind."""
+
     def __init__(self) -> None:
         self.now = 0
         self.epoch = 0
         self.births = 0
-        self.holdings: list[Holding] = []  # in order of first grant
-        self.waits: list[Wait] = []  # in order of arrival
+        self.holdings: list[Holding] = []  # In grant order.
+        self.waits: list[Wait] = []  # In arrival order.
         self.delays: dict[str, int] = {}
         self.lost: dict[tuple[str, str], int] = {}
-        self.answers: dict[tuple[str, str], Any] = {}  # [body, answer or None, forget at]
+        self.answers: dict[tuple[str, str], Any] = {}  # [body, reply or None, expiry time]
         self.sweeps: list[tuple[int, int]] = []
-        self.resolved: list[tuple[Any, Any]] = []  # (ticket number, answer)
+        self.resolved: list[tuple[Any, Any]] = []  # (ticket number, reply)
         self.ended: list[tuple[str, str, bool]] = []  # (lock, client, reaped)
 
-    # ------------------------------------------------------------------------------ looking up
+    # Lookups
 
     def held(self, lock: str, client: str) -> Holding | None:
         found = [h for h in self.holdings if (h.lock, h.client) == (lock, client)]
@@ -69,7 +71,10 @@ class NaiveLocks:
         return next(a for a in wait.lock_requests if a[0] == lock)
 
     def compatible(self, claims: list[tuple[str, str, int]], limit: int) -> bool:
-        """claims: (client, type, permits); several of one client count as its largest."""
+        """Return whether `(client, type, permits)` claims can be held together.
+
+        If a client has several claims, only its largest one counts.
+        """
         most: dict[str, tuple[str, int]] = {}
         for client, type_, permits in claims:
             old = most.get(client, ("", 0))
@@ -118,10 +123,10 @@ class NaiveLocks:
                 return False
         return True
 
-    # ------------------------------------------------------------------------------- deadlocks
+    # Deadlocks
 
     def stuck(self) -> set[str]:
-        """Clients that remain when whoever can go on has been taken away."""
+        """Return the clients that remain after removing every client that can make progress."""
         without: set[str] = set()
         everybody = {h.client for h in self.holdings} | {w.client for w in self.waits}
         while True:
@@ -153,13 +158,12 @@ class NaiveLocks:
                         return True
         return False
 
-    # -------------------------------------------------------------------------------- commands
+    # Commands
 
     def acquire(
         self, client: str, asks: tuple[Ask, ...], wait: int, ttl: int, request: str, ticket: int
     ) -> Any:
-        """`ticket`: the number to use if it has to wait. Answers are tuples, told apart by their
-        first element."""
+        """Run an acquire command. `ticket` is the number to use if the request has to wait."""
         body = (asks, wait, ttl)
         if request and (client, request) in self.answers:
             return self.retry(client, request, body)
@@ -284,7 +288,7 @@ class NaiveLocks:
         self.holdings.remove(hold)
 
     def release(self, client: str, lock: str, token: int, current: bool, request: str) -> Any:
-        """`token` 0: any; `current`: whether that token is of the client's present hold."""
+        """Release a lock. `token` may be 0, and `current` is whether it matches the hold."""
         body = ("release", lock, token)
         if request and (client, request) in self.answers:
             known = self.answers[client, request]
@@ -314,7 +318,7 @@ class NaiveLocks:
         return ("renewed", len(leased), {lock for c, lock in self.lost if c == client})
 
     def keep_named(self, client: str, ttl: int, named: dict[str, bool]) -> Any:
-        """`named`: lock name -> whether the token that the client names is of its present hold."""
+        """Renew listed holds. `listed` maps each lock name to whether its token is current."""
         kept = [h for h in self.holdings if h.client == client and named.get(h.lock)]
         for hold in kept:
             if hold.ttl:
@@ -344,7 +348,7 @@ class NaiveLocks:
                 hold.reap = 0 if hold.deliveries else self.now + GRACE
 
     def end_tickets(self, ended: Any, answer: Any) -> None:
-        """Take away the tickets for which `ended(ticket)`; without an answer they are forgotten."""
+        """Remove the tickets that match `should_end`. Without a reply, forget their requests."""
         for wait in list(self.waits):
             for ticket in list(wait.tickets):
                 if ended(ticket):

@@ -1,7 +1,7 @@
-"""Raft alone under every fault: a replicated register that clients write, swap and read.
+"""A simulation of Raft alone, replicating a register that clients write, swap and read.
 
-The smallest machine that shows every lie of the log below it: a lost or doubled or reordered
-entry, a stale read. The lock machine has its own harness beside this one.
+A register is the simplest state machine that exposes lost, duplicated or reordered entries and
+stale reads. The lock state machine is simulated in `lock_harness`.
 """
 
 from __future__ import annotations
@@ -33,11 +33,15 @@ _decode = msgspec.msgpack.Decoder(Message).decode
 
 
 def through_the_wire(message: Message) -> Message:
+    """Encode and decode a message, as the real transport does."""
     return _decode(_encode(message))
 
 
 class RegisterMachine:
-    """Keys with integer values: ("write", key, value) or ("cas", key, (expected, value))."""
+    """A map from keys to integers.
+
+    Commands are `("write", key, value)` and `("cas", key, (expected, value))`.
+    """
 
     def __init__(self) -> None:
         self.values: dict[str, int] = {}
@@ -61,14 +65,15 @@ class RegisterMachine:
 
 
 class RegisterHarness(Harness[RaftNode]):
-    """Clients on a cluster whose every node, disk and link may fail."""
+    """A cluster with register clients, in which any node, disk or link may fail."""
 
     voters = (1, 2, 3)
-    operator_every_ms = 0.0  # membership changes and transfers, when positive
+    operator_every_ms = 0.0  # If positive, the interval between membership changes and transfers.
 
     def __init__(self, world: World[RaftNode]) -> None:
         super().__init__(world)
-        self.outcasts: set[int] = set()  # members that nobody listens to
+        # Members that their peers reject, and that are not checked.
+        self.outcasts: set[int] = set()
         self.checker = RaftChecker()
         self.members = Configuration(tuple(Member(node_id=node) for node in self.voters))
 
@@ -89,7 +94,7 @@ class RegisterHarness(Harness[RaftNode]):
         if self.operator_every_ms:
             self.world.spawn(self.operator())
 
-    # ------------------------------------------------------------------------------------- clients
+    # Clients
 
     async def client(self, me: str) -> None:
         world = self.world
@@ -135,7 +140,7 @@ class RegisterHarness(Harness[RaftNode]):
             await world.sleep_ms(rng.uniform(0, 25))
 
     def probable_leader(self) -> str | None:
-        """One of those who believe that they lead (there may be several, and they may be wrong)."""
+        """Return a random node that considers itself the leader, or `None`."""
         leaders = [
             name
             for name in sorted(self.world.nodes)
@@ -144,7 +149,7 @@ class RegisterHarness(Harness[RaftNode]):
         return self.world.rng.choice(leaders) if leaders else None
 
     async def operator(self) -> None:
-        """Transfers leadership, adds and removes nodes, at any moment."""
+        """Transfer leadership, add nodes and remove nodes at random times."""
         world = self.world
         rng = world.rng
         for _ in range(30):
@@ -170,19 +175,21 @@ class RegisterHarness(Harness[RaftNode]):
         self.world.coverage.hit(f"{action}: {getattr(refused, 'reason', 'taken')}")
         node.flush()
 
-    # --------------------------------------------------------------------------------------- judge
+    # Final checks
 
     def finish(self) -> None:
         nodes = self.world.nodes
         check_logs_match({number(name): node.core for name, node in nodes.items()})
         leaders = [node for node in nodes.values() if node.core.role is Role.LEADER]
-        assert leaders, "nobody leads though all is well"
+        assert leaders, "there is no leader although all faults have healed"
         leader = max(leaders, key=lambda node: node.core.term)
         for member in leader.core.configuration.members:
             if member.node_id in self.outcasts:
                 continue
             node = nodes[f"n{member.node_id}"]
-            assert node.core.leader_id == leader.core.leader_id, f"n{member.node_id} strays"
+            assert node.core.leader_id == leader.core.leader_id, (
+                f"n{member.node_id} follows a different leader"
+            )
             assert node.core.commit_index == leader.core.commit_index, (
                 f"n{member.node_id} lags behind: {node.core.commit_index}"
             )
@@ -191,14 +198,13 @@ class RegisterHarness(Harness[RaftNode]):
 
 
 class MembershipHarness(RegisterHarness):
-    """Five nodes, three of them members at first; an operator who does not wait."""
+    """Five nodes, three of them initial members, with frequent membership changes."""
 
     operator_every_ms = 150.0
 
 
 def scenario(name: str, harness: type[Harness[Any]], faults: Faults, **more: Any) -> Scenario:
-    """On three nodes unless `more` says so; the links of all kinds, a disk of whole
-    transactions."""
+    """Build a scenario with all link types and atomic disks. It has three nodes by default."""
     return Scenario(
         name,
         harness=harness,

@@ -1,8 +1,7 @@
-"""A cluster of Raft cores in one thread whose every delivery and tick is scripted.
+"""A single-threaded cluster of Raft cores in which a script controls every message and tick.
 
-Each node is driven as node/node.py drives it, except that the disk is instant: `settle` drains a node
-and syncs what it wants written until it wants nothing more, so a step ends with everything
-persisted.
+Each core is driven as in `node/node.py`, except that writes complete instantly. `settle` drains a
+node until it has no more effects, so everything is persisted at the end of each step.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 
-# of one `stabilize`; a cluster that is still busy then will never be quiet
+# The limit for one call to stabilize(). A cluster that exceeds it is assumed to be in a loop.
 MAX_DELIVERIES = 100_000
 
 
 class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """A scenario's "config"."""
+    """The `config` object of a scenario."""
 
     nodes: list[int]
     election_ticks: int = 10
@@ -44,7 +43,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class InitialState(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's entry in a scenario's "init": what is on its disk, and how far it is applied."""
+    """A node's entry in a scenario's `init` object: its stored state and commit index."""
 
     term: int = 0
     vote: int | None = None
@@ -55,8 +54,10 @@ class InitialState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScriptedNode:
-    """One core, its disk, its clock (one millisecond a tick) and a machine that lists what it
-    applied."""
+    """A core with its disk, its clock and the list of payloads that it has applied.
+
+    One tick is one millisecond.
+    """
 
     def __init__(self, node_id: int, disk: DiskImage) -> None:
         self.node_id = node_id
@@ -68,7 +69,7 @@ class ScriptedNode:
 
 
 class ScriptedCluster:
-    """The nodes and what is in flight between them."""
+    """A set of nodes and the messages in flight between them."""
 
     def __init__(self, settings: ClusterSettings, init: dict[int, InitialState]) -> None:
         self.settings = settings
@@ -78,7 +79,7 @@ class ScriptedCluster:
         self.cuts: set[frozenset[int]] = set()
         self.isolated: set[int] = set()
         self.reads: dict[int, int | None] = {}
-        self.notifications: list[tuple[int, Notification]] = []  # who noted what
+        self.notifications: list[tuple[int, Notification]] = []  # (node ID, notification)
         self.nodes: dict[int, ScriptedNode] = {}
         for node_id in (*settings.nodes, *sorted(set(init) - set(settings.nodes))):
             state = init.get(node_id, InitialState())
@@ -86,7 +87,7 @@ class ScriptedCluster:
             self._boot(node_id, self._bootstrap(node_id), commit=state.commit)
 
     def _bootstrap(self, node_id: int) -> Configuration:
-        """What a node's flags name: the members, or nobody for one that is to be added."""
+        """Return the configuration in a node's flags, which is empty for a node that is joining."""
         return self.members if node_id in self.settings.nodes else Configuration()
 
     def _initial_disk(self, state: InitialState) -> DiskImage:
@@ -97,7 +98,7 @@ class ScriptedCluster:
             LogEntry(index, term, EntryKind.COMMAND, b"")
             for index, term in enumerate(state.log_terms, state.snapshot_index + 1)
         )
-        # Nobody has an entry of a term that it has not reached.
+        # A node's term is at least the term of its last entry.
         term = max(state.term, state.snapshot_term, *state.log_terms, 0)
         hard_state = HardState(term, state.vote if term == state.term else None)
         return DiskImage(RestoredState(hard_state=hard_state, snapshot=snapshot, entries=entries))
@@ -112,10 +113,10 @@ class ScriptedCluster:
             heartbeat_ms=settings.heartbeat_ticks,
             pre_vote=settings.pre_vote,
             check_quorum=settings.check_quorum,
-            # A broken connection shows that the leader is not there, but only time starts
-            # elections.
+            # A broken connection ends a follower's trust in its leader, but only a timeout starts
+            # an election.
             reset_campaign_ms=None,
-            eager_commit=True,  # `stabilize` is quiet only when everybody knows
+            eager_commit=True,  # After stabilize(), every node knows the commit index.
             max_read_rounds=1_000,
             max_message_entries=settings.max_message_entries,
             explain=True,
@@ -132,11 +133,10 @@ class ScriptedCluster:
         self.checker.on_start(node_id, node.disk)
         self.settle(node_id)
 
-    # ------------------------------------------------------------------------------------- driving
+    # Driving the cluster
 
     def settle(self, node_id: int) -> None:
-        """Carries out a node's effects, in the order that effects.py prescribes, until there are
-        none."""
+        """Carry out a node's effects in the required order until there are none left."""
         node = self.nodes[node_id]
         core = node.core
         while core.has_effects:
@@ -157,7 +157,7 @@ class ScriptedCluster:
                 core.persisted(effects.persist.seq, node.clock)
 
     def check(self) -> None:
-        """The invariants that are about the cluster as it stands."""
+        """Check the invariants that concern the current state of the whole cluster."""
         self.checker.check_durable()
         check_logs_match({node_id: node.core for node_id, node in self.nodes.items()})
 
@@ -175,7 +175,7 @@ class ScriptedCluster:
         return self.links.setdefault((source, target), deque())
 
     def hand_over(self, message: Message) -> None:
-        """Delivers a message now, whatever the network looks like."""
+        """Deliver a message immediately, even if its link is cut."""
         receiver = self.nodes.get(message.to)
         if receiver is None or not receiver.running:
             return
@@ -183,20 +183,20 @@ class ScriptedCluster:
         self.settle(message.to)
 
     def deliver(self, source: int, target: int) -> None:
-        """Everything that is in flight on the link now, oldest first."""
+        """Deliver the messages that are currently in flight on a link, oldest first."""
         for _ in range(len(self.link(source, target))):
             if self.link(source, target):
                 self.hand_over(self.link(source, target).popleft())
 
     def stabilize(self) -> None:
-        """Delivers everything, and what that causes, until nothing is in flight."""
+        """Deliver messages, including any that they trigger, until none is in flight."""
         deliveries = 0
         while busy := sorted(link for link, queue in self.links.items() if queue):
             for link in busy:
                 deliveries += len(self.links[link])
                 self.deliver(*link)
             if deliveries > MAX_DELIVERIES:
-                raise ValueError(f"not quiet after {MAX_DELIVERIES} deliveries")
+                raise ValueError(f"the cluster did not stabilize after {MAX_DELIVERIES} deliveries")
 
     def tick(self, node_id: int, ticks: int) -> None:
         node = self.nodes[node_id]
@@ -206,17 +206,20 @@ class ScriptedCluster:
                 node.core.tick(node.clock)
                 self.settle(node_id)
 
-    # -------------------------------------------------------------------------------------- faults
+    # Faults
 
     def disconnect(self, one: int, other: int) -> None:
-        """What is in flight is lost. A follower sees its connection break, as it would with TCP."""
+        """Drop the messages between two nodes and report the broken connection, as TCP would."""
         for source, target in ((one, other), (other, one)):
             self.link(source, target).clear()
             self._notice(source, target)
 
     def _notice(self, node_id: int, gone: int) -> None:
-        """A connection broke: a follower no longer protects its leader, a leader counts no longer
-        on its follower. (What it sent may have arrived all the same.)"""
+        """Tell a node that its connection to a peer broke.
+
+        A follower stops denying votes on its leader's behalf. A leader marks the peer as
+        disconnected but does not resend, because its earlier messages may still have arrived.
+        """
         node = self.nodes.get(node_id)
         if node is None or not node.running or node_id == gone:
             return
@@ -235,7 +238,7 @@ class ScriptedCluster:
         self.cuts.discard(frozenset((one, other)))
 
     def isolate(self, node_id: int) -> None:
-        self.isolated.add(node_id)  # also from nodes that are yet to come
+        self.isolated.add(node_id)  # This also applies to nodes that are added later.
         for other in sorted(self.nodes):
             if other != node_id:
                 self.cut(node_id, other)
@@ -245,8 +248,10 @@ class ScriptedCluster:
         self.isolated.clear()
 
     def crash(self, node_id: int) -> None:
-        """The process dies: its memory goes, its disk stays, what is on the way to it vanishes.
-        What it sent before is still on its way."""
+        """Kill a node, keeping its disk and dropping the messages in flight to it.
+
+        Messages that it has already sent stay in flight.
+        """
         node = self.nodes[node_id]
         node.running = False
         for source, target in list(self.links):
@@ -262,15 +267,14 @@ class ScriptedCluster:
         self._boot(node_id, self._bootstrap(node_id))
 
     def compact(self, node_id: int) -> None:
-        """A snapshot at the applied index; the log up to it goes."""
+        """Take a snapshot at the applied index and discard the log up to that index."""
         node = self.nodes[node_id]
         data = msgspec.msgpack.encode(node.applied)
         node.core.snapshot_taken(node.core.delivered_index, data)
         self.settle(node_id)
 
     def add(self, leader: int, member: int) -> None:
-        """Starts the new node with an empty disk, if there is none yet, and asks the leader to add
-        it."""
+        """Start a node with an empty disk if it does not exist, and have the leader add it."""
         if member not in self.nodes:
             self.nodes[member] = ScriptedNode(member, DiskImage())
             self.cuts |= {frozenset((member, other)) for other in self.isolated}

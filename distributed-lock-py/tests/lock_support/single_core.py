@@ -1,4 +1,4 @@
-"""One core of three, whose peers a test plays itself."""
+"""Helpers for testing one core of a three-node cluster, with the test acting as its peers."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ MEMBERS = Configuration(tuple(Member(node_id=node) for node in (1, 2, 3)))
 
 
 def make(node: int = 1, restored: RestoredState | None = None, **changes: object) -> RaftCore:
+    """Create a core. `changes` overrides fields of its `RaftConfig`."""
     config = RaftConfig(node_id=node, bootstrap=MEMBERS, **changes)  # type: ignore[arg-type]
     return RaftCore(config, restored or RestoredState(), random.Random(7).randrange, 0)
 
 
 def settle(core: RaftCore) -> list[Effects]:
-    """Drains and syncs until nothing is left."""
+    """Drain the core and complete its writes until it is idle, and return all its effects."""
     drained = []
     while core.has_effects:
         effects = core.drain()
@@ -36,7 +37,7 @@ def settle(core: RaftCore) -> list[Effects]:
 
 
 def leader(**changes: object) -> RaftCore:
-    """Node 1, elected by node 2, its no-op committed by node 2."""
+    """Return node 1 as the leader, elected by node 2 and with its no-op committed."""
     core = make(**changes)
     core.campaign(0)
     settle(core)

@@ -1,4 +1,4 @@
-"""Who owns the stores under test, and what is written to them."""
+"""Sample data for the storage tests."""
 
 from __future__ import annotations
 
@@ -10,4 +10,5 @@ MEMBERS = Configuration((Member(node_id=1), Member(node_id=2)))
 
 
 def entry(index: int, term: int, size: int = 40) -> LogEntry:
+    """Return a log entry with a payload of `size` bytes."""
     return LogEntry(index, term, EntryKind.COMMAND, bytes([index % 251]) * size)

@@ -1,8 +1,8 @@
-"""Disks that are lost: a node that comes back empty is nobody until it was removed and added again.
+"""A simulation of lost disks (guarantee 10).
 
-Messages carry their sender's store id, and each node judges them by its `PeerBook`, as links do
-when they greet. The operator wipes a disk, then removes and adds its node, while everything else
-goes on failing.
+Every message carries its sender's store ID, and the receiver validates it with a `PeerRegistry`, as
+the real transport does during the handshake. While other faults occur, the operator wipes a disk
+and then removes its node and adds it again.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from testkit.sim import Faults, Host, World
 
 
 class Signed(msgspec.Struct, frozen=True):
-    """A message on a link whose greeting gave this store id, and this address if the node moved."""
+    """A message with the store ID, and any new address, from its sender's handshake."""
 
     store_id: str
     message: Message
@@ -39,7 +39,7 @@ _decode = msgspec.msgpack.Decoder(Signed).decode
 
 
 class IdentifiedNode(RaftNode):
-    """A node that knows its peers by name and store."""
+    """A node that identifies its peers by name and store ID."""
 
     def __init__(self, host: Host, lives: dict[int, int], *arguments: Any, **settings: Any) -> None:
         super().__init__(host, *arguments, **settings)
@@ -96,7 +96,7 @@ class IdentifiedNode(RaftNode):
 
     @property
     def knows_everybody(self) -> bool:
-        """Every member's store is in the configuration, and that is committed."""
+        """Whether the committed configuration contains the store ID of every member."""
         core = self.core
         return core.commit_index >= core.configuration_index and all(
             member.store_id for member in core.configuration.members
@@ -104,6 +104,7 @@ class IdentifiedNode(RaftNode):
 
 
 def hello_of(position: int, life: int) -> Hello:
+    """Return the handshake of a node that has lost its disk `generation` times."""
     return Hello(
         protocol=PROTOCOL,
         position=position,
@@ -113,7 +114,7 @@ def hello_of(position: int, life: int) -> Hello:
 
 
 class WipeHarness(RegisterHarness):
-    """One disk is lost, at any moment after the nodes have met."""
+    """A cluster that loses one disk at a time, after all nodes have recorded each other."""
 
     operator_every_ms = 60.0
 
@@ -161,8 +162,7 @@ class WipeHarness(RegisterHarness):
         await world.sleep_ms(world.rng.uniform(0, 600))
 
     def replace(self, node: IdentifiedNode) -> None:
-        """Removes the node whose disk is lost; once that is committed, adds it with its new
-        store."""
+        """Remove the wiped node and, once that is committed, add it again with its new store."""
         core, other = node.core, self.to_replace
         if other is None or core.role is not Role.LEADER:
             return
@@ -183,19 +183,21 @@ class WipeHarness(RegisterHarness):
         node.flush()
 
     def finish(self) -> None:
-        # Whoever is not added again yet is refused everywhere, and is not judged.
+        # A wiped node that has not been added again is rejected by its peers, so do not check it.
         self.outcasts = {self.to_replace} if self.to_replace is not None else set()
         super().finish()
 
 
 class EmptiedHarness(WipeHarness):
-    """Two disks of three are lost, one after the other or at once, at any moment: nobody takes them
-    for a new cluster unless the third node knows nothing of an old one."""
+    """A cluster that loses two of its three disks, together or one after the other.
+
+    The wiped nodes must not form a new cluster if the third node remembers the old one.
+    """
 
     def __init__(self, world: World[Any]) -> None:
         super().__init__(world)
         self.survivor = ""
-        self.elections = 0  # until the second disk was lost
+        self.elections = 0  # The number of elections won before the second disk was lost.
 
     async def operator(self) -> None:
         world = self.world
@@ -209,15 +211,16 @@ class EmptiedHarness(WipeHarness):
         for name in world.rng.sample([first, second], 2):
             await world.sleep_ms(world.rng.uniform(0, 300))
             world.start(name)
-        await world.sleep_ms(300)  # votes may have been on their way
+        await world.sleep_ms(300)  # Votes may still be in flight.
         self.elections = len(self.checker.leaders)
 
     def lose(self, name: str) -> None:
-        """Also of a node that stored nothing yet: its next store is another one."""
+        """Wipe a node's disk. It gets a new store ID even if it had not stored anything yet."""
         self.world.wipe(name)
         self.lives[number(name)] += 1
         if not self.checker.leaders:
-            self.checker.entries.clear()  # a founding that not all had may be followed by another
+            # An incomplete bootstrap may legitimately be followed by a different one.
+            self.checker.entries.clear()
 
     def finish(self) -> None:
         members = self.world.nodes[self.survivor].core.configuration.members
@@ -228,10 +231,10 @@ class EmptiedHarness(WipeHarness):
         leads = any(node.core.role is Role.LEADER for node in self.world.nodes.values())
         self.world.coverage.hit(f"disks that the survivor misses: {lost}")
         if lost == 2:
-            assert not leads, "emptied disks were taken for a new cluster"
+            assert not leads, "the wiped nodes formed a new cluster"
             assert len(self.checker.leaders) == self.elections
-        elif lost == 0:  # what was lost was lost before there was a cluster
-            assert leads, "nobody remembers anything, and yet no cluster begins"
+        elif lost == 0:  # The disks were lost before the cluster was bootstrapped.
+            assert leads, "no node remembers a cluster, but no new one was bootstrapped"
 
 
 WIPE = scenario(

@@ -1,11 +1,14 @@
 #!/usr/bin/env python3
-"""Replays scenario files against the Raft core: python tests/scenarios/run.py PATH…
+"""Run scenario files against the Raft core.
 
-A PATH is a file or a folder of *.json; a file holds one scenario or an array of them. The format
-is described in FORMAT.md beside this file. Prints `ID ok` or `ID FAILED at step N: why` (steps are
-counted from 1; 0 is the set-up) and the totals; exits 0 only if every scenario passed.
+Usage: python tests/scenarios/run.py PATH...
 
-`--step` or `--html FILE` shows each message and what every node knows; `--only ID` picks one.
+Each PATH is a JSON file or a directory of them. FORMAT.md describes the format. The runner prints
+`ID ok` or `ID FAILED at step N: reason` for each scenario, followed by the totals. Steps are
+numbered from 1, and step 0 is the setup. The exit status is 0 only if every scenario passed.
+
+Use `--step` or `--html FILE` to see each message and the state of every node, and `--only ID` to
+select one scenario.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent.parent / "src"), str(HERE.parent)]
 
-import msgspec  # noqa: E402 - the paths come first
+import msgspec  # noqa: E402 - sys.path must be set first
 
 from lock_manager.core.invariants import InvariantError  # noqa: E402
 from lock_manager.core.raft import (  # noqa: E402
@@ -35,11 +38,11 @@ from lock_support.scripted_cluster import ClusterSettings, InitialState, Scripte
 
 
 class ScenarioError(Exception):
-    """The scenario does not hold, or is not one."""
+    """A scenario is invalid, or one of its expectations failed."""
 
 
 class Scenario(msgspec.Struct, frozen=True):
-    """One scenario; fields that the format does not name (notes, titles) are let be."""
+    """One scenario. Unknown fields, such as `title` and `source`, are ignored."""
 
     id: str
     config: ClusterSettings
@@ -48,7 +51,7 @@ class Scenario(msgspec.Struct, frozen=True):
 
 
 class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
-    """A `send` step's message; what is left out is 0, false or empty."""
+    """The message of a `send` step. Omitted fields default to 0, false or empty."""
 
     type: str
     sender: int = msgspec.field(name="from", default=0)
@@ -102,7 +105,7 @@ class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Player:
-    """Plays one scenario's steps against a cluster."""
+    """An interpreter that runs the steps of one scenario against a cluster."""
 
     def __init__(
         self, scenario: Scenario, cluster: Callable[..., ScriptedCluster] = ScriptedCluster
@@ -111,10 +114,10 @@ class Player:
         self.cluster = cluster(scenario.config, init)
         self.read_ids: dict[str, int] = {}
 
-    # --------------------------------------------------------------------------------------- steps
+    # Steps
 
     def play(self, step: list[Any]) -> None:
-        """Carries out one step; raises whatever shows that the scenario does not hold."""
+        """Run one step and check the invariants. Raise an exception if either fails."""
         if not step or step[0] not in STEPS:
             raise ScenarioError(f"unknown step {json.dumps(step)}")
         name, *arguments = step
@@ -200,7 +203,7 @@ class Player:
         self._running(message.to)
         self.cluster.hand_over(message.as_message())
 
-    # -------------------------------------------------------------------------------- expectations
+    # Expectations
 
     def expect(self, expected: dict[str, Any]) -> None:
         for key, value in expected.items():
@@ -285,7 +288,7 @@ STEPS: dict[str, tuple[Callable[..., None], tuple[type, ...]]] = {
 
 
 def verdict(raw: Any, player_of: Callable[[Scenario], Player] = Player) -> str | None:
-    """None if the scenario passes, else `at step N: why`."""
+    """Run a scenario. Return `None` if it passes, or else `at step N: reason`."""
     step = 0
     try:
         scenario = msgspec.convert(raw, Scenario)
@@ -295,12 +298,13 @@ def verdict(raw: Any, player_of: Callable[[Scenario], Player] = Player) -> str |
             player.play(action)
     except (ScenarioError, InvariantError) as error:
         return f"at step {step}: {error}"
-    except Exception as error:  # noqa: BLE001 - a crash fails its scenario, not the others
+    except Exception as error:  # noqa: BLE001 - a crash must not stop the other scenarios
         return f"at step {step}: {type(error).__name__}: {error}"
     return None
 
 
 def files(paths: list[str]) -> Iterator[Path]:
+    """Yield the given files and the JSON files in the given directories."""
     for name in paths:
         path = Path(name)
         if path.is_dir():
@@ -310,7 +314,7 @@ def files(paths: list[str]) -> Iterator[Path]:
 
 
 def scenarios(path: Path) -> list[tuple[str, Any]]:
-    """(id, scenario) of everything in a file; a broken file counts as one scenario that fails."""
+    """Return the `(id, scenario)` pairs in a file. An unreadable file is one failing scenario."""
     try:
         raw = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
@@ -322,7 +326,7 @@ def scenarios(path: Path) -> list[tuple[str, Any]]:
 
 
 def show(argv: list[str]) -> int:
-    """`--step` and `--html FILE`; only they need the test kit."""
+    """Handle `--step` and `--html FILE`, the only options that need testkit."""
     sys.path.append(str(HERE.parents[2]))
     from testkit.visualize.scenarios import main as show_main
 
@@ -330,6 +334,7 @@ def show(argv: list[str]) -> int:
 
 
 def main(paths: list[str]) -> int:
+    """Run the scenarios at `paths`, print the results and return the exit status."""
     if not paths or paths[0] in ("-h", "--help"):
         print(__doc__, file=sys.stderr)
         return 2

@@ -1,4 +1,4 @@
-"""Records a scenario for `--step` and `--html` (testkit/show)."""
+"""Recording of a scenario for `--step` and `--html`. See `testkit.visualize`."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
 name = "node{}".format
 
-# The other steps deliver, and each message tells of itself.
+# Captions for steps. Steps that deliver messages are described by the messages instead.
 EVENTS = {
     "campaign": "node{}'s election timer fires",
     "tick": "node{}'s clock advances by {}",
-    "propose": "a client gives node{} the command {!r}",
-    "drop": "the network loses what node{} sent to node{}",
-    "duplicate": "the network doubles a message from node{} to node{}",
+    "propose": "a client sends node{} the command {!r}",
+    "drop": "the network drops the messages from node{} to node{}",
+    "duplicate": "the network duplicates a message from node{} to node{}",
     "cut": "the link between node{} and node{} is cut",
-    "heal": "the link between node{} and node{} is back",
-    "isolate": "node{} is cut off",
-    "heal_all": "the network is whole again",
+    "heal": "the link between node{} and node{} is restored",
+    "isolate": "node{} is isolated",
+    "heal_all": "all links are restored",
     "crash": "node{} crashes",
     "restart": "node{} restarts from its disk",
-    "compact": "node{} replaces its log by a snapshot",
-    "read": "a client asks node{} for the read {!r}",
-    "transfer": "node{} is asked to hand over to node{}",
+    "compact": "node{} replaces its log with a snapshot",
+    "read": "a client sends node{} the read {!r}",
+    "transfer": "node{} is asked to transfer leadership to node{}",
     "add": "node{} is asked to add node{}",
     "remove": "node{} is asked to remove node{}",
 }
@@ -42,12 +42,14 @@ def shown(message: raft.Message) -> Message:
 
 
 class RecordedCluster(ScriptedCluster):
+    """A scripted cluster that records each message and the resulting state of the nodes."""
+
     def __init__(self, recording: Recording, *arguments: Any) -> None:
         self.recording = recording
         super().__init__(*arguments)
 
     def _post(self, message: raft.Message) -> None:
-        # Lost, unless `frame` finds it on a link.
+        # The message counts as lost unless frame() finds it on a link.
         self.recording.sent(Identity(message), shown(message))
         super()._post(message)
 
@@ -80,6 +82,8 @@ class RecordedCluster(ScriptedCluster):
 
 
 class RecordedPlayer(runner.Player):
+    """A player that records a frame for each step."""
+
     def __init__(self, scenario: Any, recording: Recording) -> None:
         super().__init__(scenario, lambda *arguments: RecordedCluster(recording, *arguments))
         self.recording = recording
@@ -97,9 +101,10 @@ class RecordedPlayer(runner.Player):
             index = self.cluster.reads[read_id]
             if index is not None and read not in self.answered:
                 self.answered.add(read)
-                self.cluster.frame(f"the read {read!r} is answered, as of entry {index}")
+                self.cluster.frame(f"the read {read!r} completes at entry {index}")
 
 
 def record(scenario: Any, recording: Recording) -> str | None:
+    """Run a scenario into `recording`. Return `None` if it passes, or else the failure."""
     recording.legend = view.LEGEND
     return runner.verdict(scenario, lambda parsed: RecordedPlayer(parsed, recording))

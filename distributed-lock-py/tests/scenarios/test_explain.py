@@ -1,4 +1,4 @@
-"""What a node's log says of elections and entries: the paper's words, with the reason."""
+"""Tests of the log lines that explain elections and replication."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lock_support.scripted_cluster import ClusterSettings, InitialState, Scripte
 
 
 def said(cluster: ScriptedCluster, node_id: int) -> list[str]:
-    """The lines of one node since the last look at it."""
+    """Return a node's log lines since the previous call for that node."""
     lines = [
         explain.describe_notification(note, "node{}".format)
         for node, note in cluster.notifications
@@ -22,7 +22,7 @@ def said(cluster: ScriptedCluster, node_id: int) -> list[str]:
 
 
 def cluster_of(**config: bool) -> ScriptedCluster:
-    """Node 3 was away while entry 2 was written."""
+    """Return a cluster in which node 3 lacks entry 2."""
     logs = {1: [1, 1], 2: [1, 1], 3: [1]}
     init = {node: InitialState(term=1, log_terms=terms) for node, terms in logs.items()}
     return ScriptedCluster(ClusterSettings(nodes=[1, 2, 3], **config), init)
@@ -38,18 +38,20 @@ def test_votes_are_told_with_their_reason() -> None:
     cluster = cluster_of(pre_vote=False)
     stand(cluster, 3)
     cluster.deliver(3, 1)
-    assert said(cluster, 1) == ["term 2: refused node3: its log (1, 1) is older than mine (1, 2)"]
+    assert said(cluster, 1) == [
+        "term 2: denied vote to node3: its log (1, 1) is older than mine (1, 2)"
+    ]
     cluster.tick(2, 1)
     stand(cluster, 2)
     cluster.link(3, 2).clear()
     said(cluster, 3)
     cluster.deliver(2, 3)
-    assert said(cluster, 3) == ["term 2: refused node2: already voted for node3"]
+    assert said(cluster, 3) == ["term 2: denied vote to node2: already voted for node3"]
     cluster.deliver(2, 1)
-    assert said(cluster, 1) == ["term 2: voted for node2, its log (1, 2) is as new as mine"]
+    assert said(cluster, 1) == ["term 2: voted for node2, its log (1, 2) is as up to date as mine"]
     cluster.deliver(1, 2)
     assert said(cluster, 2) == [
-        "asking for votes in term 2",
+        "requesting votes for term 2",
         "term 2: node2 votes for itself: 1 of 3",
         "term 2: node1 votes for me: 2 of 3",
         "term 2: following node2",
@@ -61,22 +63,22 @@ def test_entries_are_told_where_they_are() -> None:
     cluster = cluster_of()
     stand(cluster, 1)
     cluster.stabilize()
-    assert said(cluster, 1)[-1] == "commit 3: on node1 and node2"
+    assert said(cluster, 1)[-1] == "commit 3: stored on node1 and node2"
     assert said(cluster, 3) == [
         "term 2: would vote for node1, its log (1, 2) is newer than mine (1, 1)",
         "term 2: voted for node1, its log (1, 2) is newer than mine (1, 1)",
         "term 2: following node1",
-        "log: refused node1's entries: (1, 2), before them, is not here",
-        "log: refused node1's entries: (1, 2), before them, is not here",
-        "log: entries 2 to 3 from node1, after (1, 1) as in its log",
-        "commit 3: the leader says so",
+        "log: rejected entries from node1: no match for the previous entry (1, 2)",
+        "log: rejected entries from node1: no match for the previous entry (1, 2)",
+        "log: appended entries 2 to 3 from node1 after matching entry (1, 1)",
+        "commit 3: reported by the leader",
     ]
     said(cluster, 2)
     cluster.isolate(1)
     cluster.tick(2, 20)
     cluster.stabilize()
     assert said(cluster, 2)[1:3] == [
-        "asking for pre-votes in term 3: the connection with node1 broke",
+        "requesting pre-votes for term 3: the connection to node1 broke",
         "term 3: node3 would vote for me: 2 of 3",
     ]
 
@@ -91,7 +93,7 @@ def test_a_countdown_speaks_only_of_a_leader_that_is_late() -> None:
     for now_ms in range(0, 6_500, 250):
         countdown.poll(now_ms)
     assert lines == [
-        "heartbeat from node1: the election timer starts anew at 7 s",
+        "heartbeat from node1: election timer reset to 7 s",
         *(f"no heartbeat from node1: election in {left} s" for left in (4, 3, 2, 1)),
     ]
 
@@ -100,5 +102,5 @@ def test_a_planned_election_does_not_blame_silence() -> None:
     note = ElectionStarted(3, False, leader_id=1, silent_ms=16, transfer=True)
     assert (
         explain.describe_notification(note, "node{}".format)
-        == "asking for votes in term 3: node1 hands over"
+        == "requesting votes for term 3: node1 is transferring leadership"
     )

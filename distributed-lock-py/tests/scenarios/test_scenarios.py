@@ -1,4 +1,4 @@
-"""Every scenario file here passes, and the runner says no when a scenario does not hold."""
+"""Tests that all scenario files pass and that the runner reports failures."""
 
 from __future__ import annotations
 

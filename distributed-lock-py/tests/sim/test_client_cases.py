@@ -1,4 +1,4 @@
-"""What a program may expect of `LockClient`, on virtual time: its turns, its leases, its ways."""
+"""Tests of `LockClient` against a simulated service, on virtual time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Play = Callable[[Service], Coroutine[Any, Any, None]]
 
 
 def play(main: Play, advertised: Callable[[int], str] | None = None) -> None:
-    """Run it as a program of its own."""
+    """Run `main` as a simulated application against a new service."""
 
     async def begin(loop: StreamLoop) -> None:
         service = Service(loop, Random(7), advertised)
@@ -45,6 +45,7 @@ def play(main: Play, advertised: Callable[[int], str] | None = None) -> None:
 
 
 async def take(client: LockClient, name: str, hold_s: float = 0.0, **more: Any) -> int:
+    """Hold a lock for `hold_s` and return its fencing token."""
     async with client.lock(name, **more) as held:
         await asyncio.sleep(hold_s)
         return held.fencing_token
@@ -61,7 +62,7 @@ def test_a_name_that_is_no_text_is_refused_and_not_waited_for(name: Any) -> None
     play(main)
 
 
-# ---- turns
+# Tasks that share a client
 
 
 def test_tasks_that_share_a_client_take_turns_whoever_comes_during_a_hand_over() -> None:
@@ -138,7 +139,7 @@ def test_a_client_that_opens_while_it_still_closes_keeps_its_lock_from_the_late_
 
         first = asyncio.create_task(request())
         await asyncio.sleep(0.4)
-        net.delay_ms = (600, 600)  # the release is on its way for long
+        net.delay_ms = (600, 600)  # Delay the release.
         await asyncio.sleep(0.2)
         first.cancel()
         net.delay_ms = (0.05, 1)
@@ -174,7 +175,7 @@ def test_a_release_that_is_late_frees_nobody_else() -> None:
             first = asyncio.create_task(take(client, "a", 0.5))
             await asyncio.sleep(0.4)
             assert service.leader is not None
-            loop.net.delay_ms = (300, 900)  # the release is on its way for long
+            loop.net.delay_ms = (300, 900)  # Delay the release.
             await asyncio.sleep(0.3)
             first.cancel()
             await asyncio.sleep(0.01)
@@ -236,7 +237,7 @@ def test_what_is_left_of_a_grant_that_was_never_heard_of_is_given_back() -> None
             await asyncio.sleep(0.15)
             assert service.holders("a") == [client.client_id]
             service.force_release("a")
-            net.reset()  # the answer was on its way
+            net.reset()  # Drop the response while it is in flight.
             net.delay_ms = (0.05, 1)
             with pytest.raises(LeaseLost):
                 await both
@@ -257,7 +258,8 @@ def test_tasks_that_only_wait_are_in_no_deadlock_and_those_that_hold_are() -> No
                 await asyncio.sleep(0.1)
                 waits = asyncio.create_task(take(bob, "a"))
                 await asyncio.sleep(0.1)
-                # To the cluster ann waits for bob and bob for ann. But bob's holder waits for none.
+                # To the cluster, ann and bob wait for each other. It is not a real deadlock,
+                # because the task of bob that holds "b" is not waiting.
                 apart = asyncio.create_task(take(ann, "b"), context=Context())
                 assert await apart > await inside
                 async with LockClient(service.urls) as cyd, cyd.lock("c"):
@@ -271,7 +273,7 @@ def test_tasks_that_only_wait_are_in_no_deadlock_and_those_that_hold_are() -> No
     play(main)
 
 
-# ---- leases
+# Leases
 
 
 def test_a_holder_is_told_of_its_loss_whatever_it_acquired_since() -> None:
@@ -326,7 +328,7 @@ def test_a_lease_outlives_a_body_that_blocks_the_loop() -> None:
             assert not held.lost
             assert service.holders("a") == [client.client_id]
         await asyncio.sleep(30)
-        assert not held.lost  # it was given back
+        assert not held.lost  # A released lock is not lost.
 
     play(main)
 
@@ -346,7 +348,7 @@ def test_a_holder_that_hears_nothing_knows_when_its_time_is_over() -> None:
     async def main(service: Service) -> None:
         async with LockClient(service.urls) as client:
             await take(client, "a")
-            service.loop.net.delay_ms = (100, 150)  # counted is from when the request left
+            service.loop.net.delay_ms = (100, 150)  # The lease must count from the request.
             before_s = service.loop.time()
             with pytest.raises(LeaseLost):
                 await hold(service, client)
@@ -383,7 +385,7 @@ def test_who_is_inside_when_the_client_is_closed_is_told() -> None:
     play(main)
 
 
-# ---- ways to the cluster
+# Reaching the cluster
 
 
 def test_a_client_keeps_to_urls_that_work_when_advertised_addresses_do_not() -> None:
@@ -407,7 +409,7 @@ def test_a_client_keeps_to_urls_that_work_when_advertised_addresses_do_not() -> 
 def test_a_loopback_address_that_another_machine_names_is_not_followed_to_this_one() -> None:
     async def main(service: Service) -> None:
         async def grant(_: web.BaseRequest) -> web.Response:
-            """Somebody else's cluster, which runs here."""
+            """Act as an unrelated cluster on the client's machine."""
             token = {"lock_name": "a", "fencing_token": 1, "expires_in_ms": 10_000}
             return web.json_response({"status": "acquired", **token})
 
@@ -421,7 +423,7 @@ def test_a_loopback_address_that_another_machine_names_is_not_followed_to_this_o
 
 
 def test_a_wait_behind_a_balancer_keeps_its_place_and_its_own_time() -> None:
-    """It knows one URL; each connection leads to another node, and is cut when it is idle."""
+    """The balancer sends each connection to a different node and closes idle ones."""
 
     async def main(service: Service) -> None:
         Balancer(service, patience_s=2)
@@ -478,10 +480,10 @@ def test_a_cluster_that_cannot_be_reached_is_unavailable_and_says_why() -> None:
         async with LockClient(["http://10.9.9.9:8000"], persist_s=2) as client:
             before_s = service.loop.time()
             with pytest.raises(
-                Unavailable, match=r"no node answers /acquire .*10\.9\.9\.9"
+                Unavailable, match=r"no node responded to /acquire .*10\.9\.9\.9"
             ) as none:
                 await take(client, "a", wait_ms=0)
-            assert none.value.definite  # nothing ever left
+            assert none.value.definite  # The request was never sent.
             assert service.loop.time() - before_s < 2.1
 
     play(main)

@@ -1,4 +1,4 @@
-"""What a client's connection makes of whatever answers: nodes, gateways, and things that break."""
+"""Tests of the client's connection pool against valid, unusual and broken HTTP responses."""
 
 from __future__ import annotations
 
@@ -20,14 +20,16 @@ WHOLE = b"HTTP/1.1 200 OK\r\nServer: lock_manager\r\n" + LENGTH + b"\r\n" + GRAN
 
 
 class Peer:
-    """Says `answers`, one after each request, in two pieces; then nothing any more. `hasty`: it
-    ends the connection after each."""
+    """A server that sends one of `responses` after each request, split into two writes.
+
+    It stops responding when the list is empty.
+    """
 
     def __init__(self, *answers: bytes, hasty: bool = False) -> None:
         self.answers = list(answers)
         self.hasty = hasty
-        self.requests: list[bytes] = []  # what came, by connection
-        self.ended: list[int] = []  # connections whose client has gone
+        self.requests: list[bytes] = []  # The bytes received on each connection.
+        self.ended: list[int] = []  # The connections that the client has closed.
 
     async def __call__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         number = len(self.requests)
@@ -71,7 +73,7 @@ async def ask(pool: ConnectionPool) -> Response | None:
             False,
         ),
     ],
-    ids=["with its length", "announced", "in chunks"],
+    ids=["content-length", "100-continue", "chunked"],
 )
 def test_an_answer_is_read_to_its_end_and_the_connection_is_used_again(
     answer: bytes, own: bool
@@ -83,7 +85,7 @@ def test_an_answer_is_read_to_its_end_and_the_connection_is_used_again(
             assert await ask(pool) == Response(200, {"status": "acquired"}, own)
         assert len(peer.requests) == 1
         await asyncio.sleep(2 * IDLE_TIMEOUT_S + 1)
-        assert peer.ended == [0]  # not for ever
+        assert peer.ended == [0]  # The idle connection was closed.
 
     play(peer, main)
 
@@ -124,7 +126,7 @@ def test_who_stops_waiting_hangs_up() -> None:
 
     async def main(pool: ConnectionPool) -> None:
         exchange = await pool.send("POST", "/acquire")
-        assert await exchange.wait_for_response(1) is None  # not yet
+        assert await exchange.wait_for_response(1) is None  # A timeout leaves the connection open.
         waits = asyncio.create_task(exchange.wait_for_response(60))
         await asyncio.sleep(1)
         assert peer.ended == []

@@ -1,4 +1,4 @@
-"""`LockClient` among failing nodes, cancelled tasks, blocked loops, copies and dead programs."""
+"""Randomized simulation of `LockClient` with failing nodes and misbehaving applications."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The whole service but HTTP in simulation: exclusion, fencing and leases judged from outside."""
+"""Randomized simulation of the lock service that checks exclusion, fencing and leases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes at changing addresses find each other again."""
+"""Randomized simulation of nodes that change their addresses."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""Raft in simulation: every invariant after every event, linearizable histories, and faults that
-did occur."""
+"""Randomized simulation of Raft.
+
+Invariants are checked after every event, and histories must be linearizable. The coverage
+requirements confirm that the faults actually occurred.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lost disks in simulation: committed entries survive, for nobody counts on an empty node."""
+"""Randomized simulation of lost disks (guarantee 10)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Raft's nodes and messages as `--step` and `--html` show them (testkit/show)."""
+"""Display of Raft nodes and messages for `--step` and `--html`. See `testkit.visualize`."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from lock_manager.core.raft import AppendEntries, AppendReply, RaftCore, Request
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
-    "A log shows the term of each entry, as in the paper; an entry is settled once its node knows"
-    " it to be committed. A pair is (term, index)."
+    "As in the paper, a log shows the term of each entry. An entry is drawn as settled once its "
+    "node knows that it is committed. Pairs are (term, index)."
 )
 ENTRIES_SHOWN = 12
 TONES = {"leader": 3, "candidate": 2, "pre_candidate": 6}
 
 
 def row(core: RaftCore, prefix: str) -> Row:
-    """Nodes are called `prefix` and their number."""
+    """Describe the state of a core. Node names are `prefix` followed by the node's ID."""
     hidden = max(core.snapshot_index, core.last_index - ENTRIES_SHOWN)
     before = "snapshot" if hidden == core.snapshot_index else "entries"
     log = [Box(f"{before} 1-{hidden}", 0, hidden <= core.commit_index)] if hidden else []
@@ -34,11 +34,13 @@ def row(core: RaftCore, prefix: str) -> Row:
 
 
 def knows(node: Any) -> Row:
+    """Describe the state of a simulated node."""
     return row(node.core, "n")
 
 
 def message(source: str, target: str, sent: Any) -> Message:
-    sent = getattr(sent, "message", sent)  # wipe_harness.py wraps it
+    """Describe a Raft message."""
+    sent = getattr(sent, "message", sent)  # Unwrap an Envelope from wipe_harness.
     kind = type(sent).__name__
     match sent:
         case RequestVote():
@@ -46,15 +48,15 @@ def message(source: str, target: str, sent: Any) -> Message:
             detail = f"my log ends at ({sent.last_term}, {sent.last_index})"
         case VoteReply():
             kind = "PreVoteReply" if sent.pre_vote else kind
-            detail = "granted" if sent.granted else "refused"
+            detail = "granted" if sent.granted else "denied"
         case AppendEntries():
             entries = " ".join(f"({each.term}, {each.index})" for each in sent.entries[:3])
             if len(sent.entries) > 3:
                 entries += f" and {len(sent.entries) - 3} more"
             after = f"({sent.prev_term}, {sent.prev_index})"
-            detail = f"{entries or 'nothing'} after {after}, commit {sent.commit}"
+            detail = f"{entries or 'no entries'} after {after}, commit {sent.commit}"
         case AppendReply():
-            detail = f"matches up to {sent.match_index}" if sent.success else "refused"
+            detail = f"matches up to {sent.match_index}" if sent.success else "rejected"
         case _:
             detail = format_fields(
                 sent, "sender", "to", "term", "data", "configuration", "stamp_ms"
