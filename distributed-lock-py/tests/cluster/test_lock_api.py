@@ -332,7 +332,7 @@ async def test_events_tell_of_grants_waits_releases_expiries_and_deadlocks_after
             await until(lambda: seen and seen[-1][0] == "granted")
         finally:
             listening.cancel()
-        told = [kind for kind, _ in seen if kind != "granted" or _["lock_name"] in "eg"]
+        told = [kind for kind, data in seen if kind != "granted" or data["lock_name"] in "eg"]
         assert told[1:] == [
             "granted",
             "waiting",

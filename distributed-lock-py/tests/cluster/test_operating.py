@@ -23,7 +23,7 @@ from lock_support.cluster import MAIN, until
 from testkit.cluster import HttpClient, NodeProcess, NoReply, Reply
 from testkit.cluster.ports import Reservation
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 FOLDER = Path(__file__).resolve().parents[2]
 FIXTURE = FOLDER / "tests" / "fixtures" / "first-format.zip"

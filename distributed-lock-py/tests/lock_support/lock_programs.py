@@ -34,7 +34,7 @@ from lock_manager.client import (
 )
 from lock_manager.client.background import CallbackQueue
 from lock_support.client_service import Service
-from testkit.checkers import locks as judge
+from testkit.checkers import locks as lock_checker
 from testkit.history import History, Operation
 from testkit.sim.coverage import Coverage
 from testkit.sim.streams import StreamLoop, run_streaming
@@ -85,7 +85,7 @@ class Lease(session.Lease):
 
     lost_s = float("inf")
 
-    def lose(self) -> None:
+    def mark_lost(self) -> None:
         self.lost_s = min(self.lost_s, asyncio.get_running_loop().time())
         super().mark_lost()
 
@@ -275,7 +275,7 @@ class World:
         async with asyncio.timeout(60):
             await asyncio.gather(*programs, mortal)
         await asyncio.sleep(15)
-        judge.check(self.history).require()
+        lock_checker.check(self.history).require()
         left = {name: self.service.holders(name) for name in self.service.machine.table.locks}
         # A client that is closed while no node responds abandons its locks. Those without a lease
         # may stay held.

@@ -107,4 +107,4 @@ class RecordedPlayer(runner.Player):
 def record(scenario: Any, recording: Recording) -> str | None:
     """Run a scenario into `recording`. Return `None` if it passes, or else the failure."""
     recording.legend = view.LEGEND
-    return runner.verdict(scenario, lambda parsed: RecordedPlayer(parsed, recording))
+    return runner.run_scenario(scenario, lambda parsed: RecordedPlayer(parsed, recording))
