@@ -1,0 +1,1 @@
+"""The cluster and the step interpreter that replay the files in ``tests/scenarios``."""

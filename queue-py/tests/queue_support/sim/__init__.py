@@ -1,0 +1,1 @@
+"""Simulated clusters, workloads and checkers for the tests in ``tests/sim``."""
