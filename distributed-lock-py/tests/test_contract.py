@@ -9,7 +9,7 @@ import pytest
 from testkit import contract
 from testkit.cluster import NodeView
 
-FOLDER = Path(__file__).resolve().parents[1]
+SERVICE_DIR = Path(__file__).resolve().parents[1]
 
 
 def flags(view: NodeView) -> list[str]:
@@ -25,7 +25,7 @@ def flags(view: NodeView) -> list[str]:
 
 SERVICE = contract.Service(
     name="lock",
-    directory=FOLDER,
+    directory=SERVICE_DIR,
     main="src/main.py",
     flags=flags,
     channels=("http", "raft"),
@@ -47,7 +47,7 @@ def target(tmp_path_factory):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("check", contract.CHECKS, ids=contract.name)
-async def test_the_common_contract(check, target):
+async def test_common_contract(check, target):
     await check(target)
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from lock_support.chaos_clients import FOREVER, SEMAPHORE, ChaosClient, use_lock_client
+from lock_support.chaos_clients import SEMAPHORE, UNLEASED, ChaosClient, use_lock_client
 from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.checkers import linearizable, locks
 from testkit.cluster.waiting import TIMEOUT_SCALE
@@ -27,135 +27,155 @@ from testkit.history import History
 
 SOAK_S = 60 * float(os.environ.get("SOAK", "0")) or 8.0
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240 * TIMEOUT_SCALE + 2 * SOAK_S)]
-ALL = frozenset(range(3))
-PATIENCE_S = 60.0
+ALL_NODES = frozenset(range(3))
+PROGRESS_TIMEOUT_S = 60.0
 
 
-class Chaos:
+class FaultInjector:
     """A fault injector that applies one fault at a time and then heals it."""
 
     def __init__(self, cluster: LockCluster, seed: int, history: History) -> None:
         self.cluster = cluster
         self.history = history
         self.rng = random.Random(seed)
-        self.met: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
         # Inject each of these once, in random order, before choosing faults at random.
-        self.first = ["kill the leader", "pause", "one way", "partition", "power cut", "isolate"]
-        self.rng.shuffle(self.first)
+        self.required_faults = [
+            "kill the leader",
+            "pause",
+            "one way",
+            "partition",
+            "power cut",
+            "isolate",
+        ]
+        self.rng.shuffle(self.required_faults)
 
-    async def strike(self) -> None:
+    async def inject(self) -> None:
         rng, cluster = self.rng, self.cluster
-        kind = self.first.pop() if self.first else rng.choice(KINDS)
-        self.met[kind] += 1
-        victim, other = rng.sample(sorted(ALL), 2)
-        for_s = rng.uniform(0.2, 1.2)
+        kind = self.required_faults.pop() if self.required_faults else rng.choice(FAULT_KINDS)
+        self.counts[kind] += 1
+        victim, other = rng.sample(sorted(ALL_NODES), 2)
+        duration_s = rng.uniform(0.2, 1.2)
         if kind in ("kill the leader", "pause", "isolate", "one way") and rng.random() < 0.8:
-            found = [i for i in sorted(ALL) if (await cluster.status(i)).get("state") == "LEADER"]
-            victim = found[0] if found else victim
-            other = rng.choice(sorted(ALL - {victim}))
+            leaders = [
+                i for i in sorted(ALL_NODES) if (await cluster.status(i)).get("state") == "LEADER"
+            ]
+            victim = leaders[0] if leaders else victim
+            other = rng.choice(sorted(ALL_NODES - {victim}))
         match kind:
             case "kill the leader":
                 cluster.kill(victim)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.start(victim)
             case "pause":
                 cluster.pause(victim)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.resume(victim)
             case "one way":
                 cluster.blackhole(victim, other, one_way=True)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.heal()
             case "partition":
                 cluster.cut(victim, other)
-                await asyncio.sleep(for_s)
+                await asyncio.sleep(duration_s)
                 cluster.heal()
             case "isolate":
-                cluster.partition({victim}, ALL - {victim}, silent=rng.random() < 0.5)
-                await asyncio.sleep(for_s)
+                cluster.partition({victim}, ALL_NODES - {victim}, silent=rng.random() < 0.5)
+                await asyncio.sleep(duration_s)
                 cluster.heal()
             case "power cut":
                 cluster.power_cut()
-                for index in sorted(ALL):
+                for index in sorted(ALL_NODES):
                     cluster.start(index)
             case "two at once":
                 cluster.pause(victim)
                 cluster.kill(other)
-                await asyncio.sleep(for_s / 2)
+                await asyncio.sleep(duration_s / 2)
                 cluster.resume(victim)
                 cluster.start(other)
         await asyncio.sleep(rng.uniform(0.1, 0.6))
 
-    async def go_on_for(self, seconds: float) -> None:
+    async def run_for(self, seconds: float) -> None:
         """Inject faults for at least `seconds`, and wait for progress after most of them.
 
         Without the waits, clients on a slow machine might never succeed, and the test would prove
         nothing.
         """
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline or self.first:
-            await self.strike()
+        while time.monotonic() < deadline or self.required_faults:
+            await self.inject()
             if self.rng.random() < 0.7:
-                done = len(self.history)
-                await until(lambda done=done: len(self.history) > done + 10, PATIENCE_S)
-        for index in sorted(ALL):
+                history_size = len(self.history)
+                await until(
+                    lambda history_size=history_size: len(self.history) > history_size + 10,
+                    PROGRESS_TIMEOUT_S,
+                )
+        for index in sorted(ALL_NODES):
             await self.cluster.ready(index)
 
 
-KINDS = ("kill the leader", "pause", "one way", "partition", "isolate", "power cut", "two at once")
+FAULT_KINDS = (
+    "kill the leader",
+    "pause",
+    "one way",
+    "partition",
+    "isolate",
+    "power cut",
+    "two at once",
+)
 
 
-async def test_whatever_breaks_nobody_shares_what_is_exclusive_and_reads_tell_the_truth(
+async def test_exclusion_and_linearizability_hold_under_chaos(
     tmp_path: Path,
 ) -> None:
     seed = int(os.environ.get("CHAOS_SEED", str(random.randrange(1 << 32))))
     history = History()
-    met: Counter[str] = Counter()
-    more = ("--snapshot_entries=150",)
-    async with make_cluster(tmp_path, proxied=True, more=more) as cluster:
+    counts: Counter[str] = Counter()
+    flags = ("--snapshot_entries=150",)
+    async with make_cluster(tmp_path, proxied=True, extra_flags=flags) as cluster:
         stop = asyncio.Event()
         clients = [ChaosClient(cluster, f"c{i}", history, seed) for i in range(5)]
-        watcher = ChaosClient(cluster, "watcher", history, seed)
-        chaos = Chaos(cluster, seed, history)
+        reader = ChaosClient(cluster, "watcher", history, seed)
+        chaos = FaultInjector(cluster, seed, history)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for client in clients:
                     tasks.create_task(client.work(stop))
-                tasks.create_task(watcher.watch(stop))
+                tasks.create_task(reader.read_repeatedly(stop))
                 for name in ("ann", "bob"):
-                    tasks.create_task(use_lock_client(cluster, name, history, stop, met))
-                await until(lambda: len(history) > 100, PATIENCE_S)
-                await chaos.go_on_for(SOAK_S)
-                done = len(history)
-                await until(lambda: len(history) > done + 100, PATIENCE_S)
+                    tasks.create_task(use_lock_client(cluster, name, history, stop, counts))
+                await until(lambda: len(history) > 100, PROGRESS_TIMEOUT_S)
+                await chaos.run_for(SOAK_S)
+                history_size = len(history)
+                await until(lambda: len(history) > history_size + 100, PROGRESS_TIMEOUT_S)
                 stop.set()
-            for client in (*clients, watcher):
-                met.update(client.met)
-            await all_nodes_agree(cluster)
+            for client in (*clients, reader):
+                counts.update(client.counts)
+            await wait_until_nodes_agree(cluster)
         finally:
             history.save(tmp_path / "chaos.jsonl")
-            print(f"seed {seed}: {len(history)} operations, {dict(chaos.met)}, {dict(met)}")
+            print(f"seed {seed}: {len(history)} operations, {dict(chaos.counts)}, {dict(counts)}")
     locks.check(history, slack_ms=2).require()
-    searched = [o for o in history if o.key in (*FOREVER, SEMAPHORE)]
-    linearizable.check(searched, linearizable.Lock()).require()
-    wanted = ("exclusive", "shared", "semaphore", "exclusive and exclusive", "retries", "reads")
-    assert all(met[what] for what in (*wanted, "renewals", "bodies")), met
+    checked = [operation for operation in history if operation.key in (*UNLEASED, SEMAPHORE)]
+    linearizable.check(checked, linearizable.Lock()).require()
+    required = ("exclusive", "shared", "semaphore", "exclusive and exclusive", "retries", "reads")
+    assert all(counts[label] for label in (*required, "renewals", "bodies")), counts
 
 
-async def all_nodes_agree(cluster: LockCluster) -> None:
+async def wait_until_nodes_agree(cluster: LockCluster) -> None:
     """Wait until all nodes have applied the same entries and report the same holders."""
 
     async def agreed() -> bool:
-        states = [await cluster.status(index) for index in sorted(ALL)]
+        states = [await cluster.status(index) for index in sorted(ALL_NODES)]
         if len({state.get("applied_index") for state in states}) != 1 or not states[0]:
             return False
         held = []
-        for index in sorted(ALL):
-            shown = (await cluster.ask(index, "/locks?consistency=stale")).json["locks"]
+        for index in sorted(ALL_NODES):
+            lock_views = (await cluster.ask(index, "/locks?consistency=stale")).json["locks"]
             held.append(
                 {
                     (lock["lock_name"], hold["client_id"], hold["fencing_token"])
-                    for lock in shown
+                    for lock in lock_views
                     for hold in lock["holders"]
                 }
             )

@@ -11,9 +11,9 @@ from lock_support.cluster import make_cluster, until
 pytestmark = pytest.mark.cluster
 
 
-async def test_an_election_in_class_is_told_step_by_step(tmp_path: Path) -> None:
-    hurry = ("--classroom", "--heartbeat_ms=200", "--election_timeout_ms=1500")
-    async with make_cluster(tmp_path, more=hurry) as cluster:
+async def test_classroom_mode_logs_election_steps(tmp_path: Path) -> None:
+    flags = ("--classroom", "--heartbeat_ms=200", "--election_timeout_ms=1500")
+    async with make_cluster(tmp_path, extra_flags=flags) as cluster:
         first = await cluster.leader()
         reply = await cluster.ask(first, "/acquire", {"lock_name": "a", "client_id": "klien-A"})
         assert reply.status == 200
@@ -21,10 +21,10 @@ async def test_an_election_in_class_is_told_step_by_step(tmp_path: Path) -> None
         others = tuple(index for index in range(3) if index != first)
         second = await cluster.leader(others)
 
-        def told() -> bool:
+        def commit_is_logged() -> bool:
             return ": stored on node" in cluster.nodes[second].output().partition("WON election")[2]
 
-        await until(told)
+        await until(commit_is_logged)
         await cluster.nodes[second].wait_log("a (exclusive): granted to klien-A, fencing token 1")
         lines = cluster.nodes[second].output()
     assert f"no heartbeat from node{first + 1}: election in 1 s" in lines

@@ -30,26 +30,28 @@ async def holders(cluster: LockCluster, name: str) -> list[str]:
     return [holder["client_id"] for holder in reply.json["holders"]]
 
 
-async def test_locks_are_held_for_the_block_and_kept_alive(tmp_path: Path) -> None:
+async def test_client_against_real_cluster(tmp_path: Path) -> None:
     async with (
         make_cluster(tmp_path) as cluster,
         LockClient(cluster.urls, client_id="ann") as ann,
         LockClient(cluster.urls[:1], client_id="bob") as bob,
     ):
-        await _hold_and_fail(cluster, ann, bob)
-        await _lose(cluster, ann)
-        await _other_loops_and_processes(cluster)
-        await _survive_a_killed_leader(cluster, ann, bob)
-        await _no_majority(cluster, ann)
+        await _check_contention_and_renewal(cluster, ann, bob)
+        await _check_forced_release(cluster, ann)
+        await _check_other_loops_and_processes(cluster)
+        await _check_leader_failure(cluster, ann, bob)
+        await _check_cluster_outage(cluster, ann)
 
 
-async def _hold_and_fail(cluster: LockCluster, ann: LockClient, bob: LockClient) -> None:
+async def _check_contention_and_renewal(
+    cluster: LockCluster, ann: LockClient, bob: LockClient
+) -> None:
     async with ann.lock("a", ttl_ms=1_000) as held:
         assert await holders(cluster, "a") == ["ann"]
-        with pytest.raises(LockHeld) as taken:
+        with pytest.raises(LockHeld) as raised:
             async with bob.lock("a", wait_ms=0):
                 pass
-        assert taken.value.holders[0]["fencing_token"] == held.fencing_token
+        assert raised.value.holders[0]["fencing_token"] == held.fencing_token
         with pytest.raises(LockTimeout):
             async with bob.lock("a", wait_ms=100):
                 pass
@@ -62,12 +64,12 @@ async def _hold_and_fail(cluster: LockCluster, ann: LockClient, bob: LockClient)
     async with bob.locks(["a", {"lock_name": "b", "lock_type": "shared"}], ttl_ms=None) as both:
         assert both.fencing_token > held.fencing_token
         async with ann.lock("c"):
-            waiting = asyncio.create_task(_take(ann, "a"))
-            reply = f"/locks/{'a'}"
+            waiting = asyncio.create_task(_use_lock(ann, "a"))
+            path = f"/locks/{'a'}"
             leader = await cluster.leader()
 
             async def queued() -> bool:
-                return bool((await cluster.ask(leader, reply)).json["waiters"])
+                return bool((await cluster.ask(leader, path)).json["waiters"])
 
             await until(queued)
             with pytest.raises(DeadlockDetected) as deadlock:
@@ -80,35 +82,35 @@ async def _hold_and_fail(cluster: LockCluster, ann: LockClient, bob: LockClient)
     assert await holders(cluster, "a") == []
 
 
-async def _take(client: LockClient, name: str, **more: int) -> int:
-    async with client.lock(name, **more) as held:
+async def _use_lock(client: LockClient, name: str, **options: int) -> int:
+    async with client.lock(name, **options) as held:
         return held.fencing_token
 
 
-async def _lose(cluster: LockCluster, ann: LockClient) -> None:
+async def _check_forced_release(cluster: LockCluster, ann: LockClient) -> None:
     """Check that a forced release cancels the block but not the surrounding task."""
-    bodies = []
+    handles = []
 
     async def hold() -> None:
         async with ann.lock("l", ttl_ms=600) as held:
-            bodies.append(held)
-            freed = {"lock_name": "l", "reason": "test"}
-            await cluster.ask(await cluster.leader(), "/admin/force_release", freed)
+            handles.append(held)
+            body = {"lock_name": "l", "reason": "test"}
+            await cluster.ask(await cluster.leader(), "/admin/force_release", body)
             await asyncio.Event().wait()
 
     with pytest.raises(LeaseLost):
         await hold()
-    assert bodies[0].lost
+    assert handles[0].lost
     await asyncio.sleep(0)  # This would raise if the task were still canceled.
 
 
-async def _other_loops_and_processes(cluster: LockCluster) -> None:
+async def _check_other_loops_and_processes(cluster: LockCluster) -> None:
     """Check that one client works from several event loops and in a forked child."""
     client = LockClient(cluster.urls)
 
     async def hold() -> int:
         async with client:
-            return await _take(client, "o", wait_ms=0)
+            return await _use_lock(client, "o", wait_ms=0)
 
     first = await asyncio.to_thread(asyncio.run, hold())
     assert await asyncio.to_thread(asyncio.run, hold()) > first
@@ -116,32 +118,32 @@ async def _other_loops_and_processes(cluster: LockCluster) -> None:
         return
     async with client, client.lock("o", ttl_ms=1_000) as held:
         fork = multiprocessing.get_context("fork")
-        answers = fork.SimpleQueue()
+        results = fork.SimpleQueue()
         # The child either reopens the client or inherits it open.
-        for opened in (client, nullcontext()):
-            child = fork.Process(target=_try_in_child, args=(client, opened, answers))
+        for context in (client, nullcontext()):
+            child = fork.Process(target=_try_in_child, args=(client, context, results))
             child.start()
-            assert await asyncio.to_thread(answers.get) == (True, "LockHeld")
+            assert await asyncio.to_thread(results.get) == (True, "LockHeld")
             child.join()
         assert await holders(cluster, "o") == [client.client_id]
         assert not held.lost
 
 
-def _try_in_child(client: LockClient, opened: Any, answers: Any) -> None:
+def _try_in_child(client: LockClient, context: Any, results: Any) -> None:
     async def hold() -> int:
-        async with opened:
-            return await _take(client, "o", wait_ms=0)
+        async with context:
+            return await _use_lock(client, "o", wait_ms=0)
 
-    copied = not SOCKETS  # The child must have closed its copies of the parent's sockets.
+    sockets_closed = not SOCKETS  # The child must have closed its copies of the parent's sockets.
     try:
-        answers.put((copied, asyncio.run(hold())))
+        results.put((sockets_closed, asyncio.run(hold())))
     except (LockHeld, RuntimeError) as error:
-        answers.put((copied, type(error).__name__))
+        results.put((sockets_closed, type(error).__name__))
 
 
-async def _survive_a_killed_leader(cluster: LockCluster, ann: LockClient, bob: LockClient) -> None:
+async def _check_leader_failure(cluster: LockCluster, ann: LockClient, bob: LockClient) -> None:
     async with ann.lock("k", ttl_ms=20_000) as held:
-        waiting = asyncio.create_task(_take(bob, "k", wait_ms=20_000))
+        waiting = asyncio.create_task(_use_lock(bob, "k", wait_ms=20_000))
         leader = await cluster.leader()
 
         async def queued() -> bool:
@@ -156,7 +158,7 @@ async def _survive_a_killed_leader(cluster: LockCluster, ann: LockClient, bob: L
     await cluster.ready(leader)
 
 
-async def _no_majority(cluster: LockCluster, ann: LockClient) -> None:
+async def _check_cluster_outage(cluster: LockCluster, ann: LockClient) -> None:
     """Check that a holder detects the expiry by its own clock when the cluster is down."""
 
     async def hold() -> None:
@@ -166,6 +168,6 @@ async def _no_majority(cluster: LockCluster, ann: LockClient) -> None:
 
     with pytest.raises(LeaseLost):
         await asyncio.wait_for(hold(), 15)
-    async with LockClient(cluster.urls, persist_s=0.3) as alone:
+    async with LockClient(cluster.urls, persist_s=0.3) as impatient:
         with pytest.raises(Unavailable):
-            await _take(alone, "m", wait_ms=0)
+            await _use_lock(impatient, "m", wait_ms=0)

@@ -20,82 +20,84 @@ pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
 
 TOKEN = "an-operator"
-WIDE = "W" * 100
-NAMES_FIT = """clients => clients.every((client) =>
+LONG_NAME = "W" * 100
+NAMES_FIT_JS = """clients => clients.every((client) =>
     client.querySelector("text").getBBox().width < client.querySelector("rect").getBBox().width)"""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LockCluster]:
-    folder = tmp_path_factory.mktemp("locks")
-    tokens = tokens_file(folder, **{TOKEN: "admin"})
-    async with make_cluster(folder, more=(tokens,), token=TOKEN) as started:
+    directory = tmp_path_factory.mktemp("locks")
+    tokens = tokens_file(directory, **{TOKEN: "admin"})
+    async with make_cluster(directory, extra_flags=(tokens,), token=TOKEN) as started:
         yield started
 
 
-async def look(visitor: Visitor, cluster: LockCluster, **how: Any) -> tuple[Page, int]:
+async def open_dashboard(
+    visitor: Visitor, cluster: LockCluster, **options: Any
+) -> tuple[Page, int]:
     """Open the dashboard of a follower, and return the page and the leader's index."""
     from playwright.async_api import expect
 
     leader = await cluster.leader()
-    page = await visitor.open(cluster.url((leader + 1) % cluster.size, "/"), **how)
+    page = await visitor.open(cluster.url((leader + 1) % cluster.size, "/"), **options)
     await visitor.enter_token(page, TOKEN)
     await expect(page.get_by_text("Live", exact=True)).to_be_visible()
     return page, leader
 
 
-async def acquire(cluster: LockCluster, leader: int, client: str, lock: str, **more: Any) -> Reply:
-    body = {"client_id": client, "lock_name": lock, "ttl_ms": 600_000, **more}
+async def acquire(
+    cluster: LockCluster, leader: int, client: str, lock: str, **fields: Any
+) -> Reply:
+    body = {"client_id": client, "lock_name": lock, "ttl_ms": 600_000, **fields}
     return await cluster.ask(leader, "/acquire", body)
 
 
-async def test_it_shows_nodes_locks_and_waits_and_lights_up_a_refused_deadlock(
-    visitor: Visitor, cluster: LockCluster
-) -> None:
+async def test_shows_nodes_locks_waits_and_deadlock(visitor: Visitor, cluster: LockCluster) -> None:
     from playwright.async_api import expect
 
-    page, leader = await look(visitor, cluster)
+    page, leader = await open_dashboard(visitor, cluster)
     nodes = page.get_by_role("table", name="nodes").locator("tbody tr")
     await expect(nodes).to_have_count(3)
-    leading = nodes.filter(has_text=f"node{leader + 1}")
-    await expect(leading).to_contain_text("Leader")
-    await expect(leading).to_contain_text("up to date")
+    leader_row = nodes.filter(has_text=f"node{leader + 1}")
+    await expect(leader_row).to_contain_text("Leader")
+    await expect(leader_row).to_contain_text("up to date")
 
     await acquire(cluster, leader, "ann", "orders")
     await acquire(cluster, leader, "<b>bob</b>", "customers")
-    waits = asyncio.create_task(acquire(cluster, leader, "<b>bob</b>", "orders", wait_ms=60_000))
+    waiting = asyncio.create_task(acquire(cluster, leader, "<b>bob</b>", "orders", wait_ms=60_000))
     row = page.get_by_role("row", name="orders")
     await expect(row).to_contain_text("ann")
     await expect(row).to_contain_text("10 min left")
     await expect(row).to_contain_text("<b>bob</b>")  # HTML in a name is escaped.
-    waits_for = page.get_by_role("listitem").filter(has_text="waits for")
-    await expect(waits_for).to_have_text("<b>bob</b> waits for ann (orders)")
+    edge_list = page.get_by_role("listitem").filter(has_text="waits for")
+    await expect(edge_list).to_have_text("<b>bob</b> waits for ann (orders)")
 
-    refused = await acquire(cluster, leader, "ann", "customers", wait_ms=60_000)
-    assert refused.json["status"] == "deadlock"
+    rejected = await acquire(cluster, leader, "ann", "customers", wait_ms=60_000)
+    assert rejected.json["status"] == "deadlock"
     await expect(page.get_by_role("alert")).to_contain_text("ann requested customers")
     await expect(page.locator("svg .client.lit")).to_have_count(2)
     await page.get_by_role("button", name="orders").click()
     await expect(page.get_by_role("table", name="waiters")).to_contain_text("<b>bob</b>")
     await cluster.ask(leader, "/release_all", {"client_id": "ann"})
-    await waits
+    await waiting
 
     # Reverse the wait. The old deadlock must now be drawn separately from the current waits.
-    waits = asyncio.create_task(acquire(cluster, leader, "ann", "orders", wait_ms=60_000))
-    await expect(waits_for).to_have_text("ann waits for <b>bob</b> (orders)")
+    waiting = asyncio.create_task(acquire(cluster, leader, "ann", "orders", wait_ms=60_000))
+    await expect(edge_list).to_have_text("ann waits for <b>bob</b> (orders)")
     await expect(page.locator("svg.waits")).to_have_count(2)
     await cluster.ask(leader, "/release_all", {"client_id": "<b>bob</b>"})
-    await waits
+    await waiting
 
 
-async def test_a_lock_is_freed_by_hand_with_the_keyboard_and_the_log_says_why(
+async def test_force_release_by_keyboard_logs_reason(
     visitor: Visitor, cluster: LockCluster
 ) -> None:
     from playwright.async_api import expect
 
-    page, leader = await look(visitor, cluster)
+    page, leader = await open_dashboard(visitor, cluster)
     await acquire(cluster, leader, "a-dead-host", "backup")
-    next_one = asyncio.create_task(acquire(cluster, leader, "cat", "backup", wait_ms=60_000))
+    next_acquire = asyncio.create_task(acquire(cluster, leader, "cat", "backup", wait_ms=60_000))
     await expect(page.get_by_role("row", name="backup")).to_contain_text("cat")
     await page.get_by_role("button", name="backup").press("Enter")
     await page.get_by_role("button", name="Release…").press("Enter")
@@ -105,18 +107,16 @@ async def test_a_lock_is_freed_by_hand_with_the_keyboard_and_the_log_says_why(
     await page.get_by_role("button", name="Release…").press("Enter")
     await page.keyboard.type("its host burnt down")
     await page.keyboard.press("Enter")
-    assert (await next_one).status == 200
+    assert (await next_acquire).status == 200
     await expect(page.get_by_text("Released backup from a-dead-host", exact=True)).to_be_visible()
     await expect(page.get_by_role("row", name="backup")).to_contain_text("cat")
     assert "its host burnt down" in cluster.nodes[leader].log.read_text("utf-8")
 
 
-async def test_the_first_hundred_are_shown_and_others_are_found_on_a_phone_as_well(
-    visitor: Visitor, cluster: LockCluster
-) -> None:
+async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockCluster) -> None:
     from playwright.async_api import expect
 
-    page, leader = await look(visitor, cluster, phone=True, dark=True)
+    page, leader = await open_dashboard(visitor, cluster, phone=True, dark=True)
     for batch in range(4):
         locks = [{"lock_name": f"shelf/{batch}/{i:02}"} for i in range(60)]
         await cluster.ask(leader, "/acquire", {"client_id": f"clerk{batch}", "locks": locks})
@@ -127,9 +127,9 @@ async def test_the_first_hundred_are_shown_and_others_are_found_on_a_phone_as_we
     await expect(rows).to_have_count(1)
     await expect(rows).to_contain_text("clerk3")
     await rows.get_by_role("button").click()
-    free = await page.get_by_role("button", name="Release…").bounding_box()
-    assert free is not None
-    assert free["x"] + free["width"] <= PHONE[0]
+    button_box = await page.get_by_role("button", name="Release…").bounding_box()
+    assert button_box is not None
+    assert button_box["x"] + button_box["width"] <= PHONE[0]
     await expect(page.locator("body")).to_have_css("background-color", "rgb(19, 21, 24)")
     await page.get_by_role("button", name="shelf/3/59").click()
     await page.get_by_role("searchbox", name="Search locks").fill("clerk2")
@@ -137,55 +137,56 @@ async def test_the_first_hundred_are_shown_and_others_are_found_on_a_phone_as_we
 
     # Create more waits than the graph can show, and then a deadlock with a long name. The graph
     # ignores the search.
-    held = [{"lock_name": name} for name in ("..", WIDE)]
-    await cluster.ask(leader, "/acquire", {"client_id": WIDE, "locks": held})
+    held = [{"lock_name": name} for name in ("..", LONG_NAME)]
+    await cluster.ask(leader, "/acquire", {"client_id": LONG_NAME, "locks": held})
     await asyncio.gather(*(acquire(cluster, leader, f"has{n}", f"desk{n}") for n in range(41)))
-    waits = [
+    waiting = [
         asyncio.create_task(acquire(cluster, leader, client, lock, wait_ms=60_000))
-        for client, lock in [*((f"wants{n}", f"desk{n}") for n in range(41)), (WIDE, "shelf/0/00")]
+        for client, lock in [
+            *((f"wants{n}", f"desk{n}") for n in range(41)),
+            (LONG_NAME, "shelf/0/00"),
+        ]
     ]
     await expect(page.get_by_text("And 44 more clients.")).to_be_visible()
     await expect(page.locator("svg .edge")).to_have_count(20)
-    assert (await acquire(cluster, leader, "clerk0", WIDE, wait_ms=60_000)).status == 409
+    assert (await acquire(cluster, leader, "clerk0", LONG_NAME, wait_ms=60_000)).status == 409
     await expect(page.locator("svg .client.lit")).to_have_count(2)
-    assert await page.locator("svg .client.lit").evaluate_all(NAMES_FIT)
+    assert await page.locator("svg .client.lit").evaluate_all(NAMES_FIT_JS)
     await page.get_by_role("searchbox", name="Search locks").fill("..")
     # A URL path cannot contain this name.
     await page.get_by_role("button", name="..", exact=True).click()
-    await expect(page.get_by_role("table", name="holders")).to_contain_text(WIDE)
+    await expect(page.get_by_role("table", name="holders")).to_contain_text(LONG_NAME)
     assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
-    for each in waits:
-        each.cancel()
-    await asyncio.gather(*waits, return_exceptions=True)
+    for task in waiting:
+        task.cancel()
+    await asyncio.gather(*waiting, return_exceptions=True)
 
 
-async def test_an_election_is_seen_as_it_happens_and_a_lost_connection_comes_back(
-    visitor: Visitor, cluster: LockCluster
-) -> None:
+async def test_shows_election_and_reconnects(visitor: Visitor, cluster: LockCluster) -> None:
     from playwright.async_api import expect
 
-    page, leader = await look(visitor, cluster)
-    shown = (leader + 1) % cluster.size
+    page, leader = await open_dashboard(visitor, cluster)
+    viewed_node = (leader + 1) % cluster.size
     cluster.pause(leader)
     others = tuple(i for i in range(cluster.size) if i != leader)
     elected = await cluster.leader(among=others)
-    happened = page.get_by_role("region", name="Recent events")
-    await expect(happened).to_contain_text("No leader in term")
-    await expect(happened).to_contain_text(f"node{elected + 1} is the leader in term")
+    events = page.get_by_role("region", name="Recent events")
+    await expect(events).to_contain_text("No leader in term")
+    await expect(events).to_contain_text(f"node{elected + 1} is the leader in term")
     nodes = page.get_by_role("table", name="nodes").locator("tbody tr")
     await expect(nodes.filter(has_text=f"node{elected + 1}")).to_contain_text("Leader")
     await expect(nodes.filter(has_text=f"node{leader + 1}")).to_contain_text("Unreachable")
     cluster.resume(leader)
 
     visitor.expect_error("ERR_")
-    cluster.kill(shown)
+    cluster.kill(viewed_node)
     await expect(page.get_by_text("Connection lost")).to_be_visible()
     await cluster.start_all()
     await expect(page.get_by_text("Live", exact=True)).to_be_visible()  # It reuses the token.
-    await until(lambda: cluster.nodes[shown].running)
+    await until(lambda: cluster.nodes[viewed_node].running)
 
 
-async def test_of_ten_thousand_locks_any_is_found_and_none_is_asked_for_while_nothing_happens(
+async def test_searches_many_locks_and_stops_polling_when_idle(
     visitor: Visitor, cluster: LockCluster
 ) -> None:
     from playwright.async_api import expect
@@ -193,9 +194,9 @@ async def test_of_ten_thousand_locks_any_is_found_and_none_is_asked_for_while_no
     leader = await cluster.leader()
     for batch in range(200):
         locks = [{"lock_name": f"many/{50 * batch + i:04}"} for i in range(50)]
-        asked = {"client_id": f"one-of-many{batch}", "locks": locks}
-        assert (await cluster.ask(leader, "/acquire", asked)).status == 200
-    page, _ = await look(visitor, cluster)
+        body = {"client_id": f"one-of-many{batch}", "locks": locks}
+        assert (await cluster.ask(leader, "/acquire", body)).status == 200
+    page, _ = await open_dashboard(visitor, cluster)
     await expect(page.get_by_text("The first 100 of 10,")).to_be_visible()
     await page.get_by_role("searchbox", name="Search locks").fill("many/9876")
     rows = page.get_by_role("table", name="locks").locator("tbody tr")

@@ -25,22 +25,22 @@ from testkit.cluster.ports import Reservation
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-FOLDER = Path(__file__).resolve().parents[2]
-FIXTURE = FOLDER / "tests" / "fixtures" / "first-format.zip"
+SERVICE_DIR = Path(__file__).resolve().parents[2]
+FIXTURE = SERVICE_DIR / "tests" / "fixtures" / "first-format.zip"
 _ADDRESS = re.compile(r"127\.0\.0\.1:[78]0\d\d\b")  # Real test ports have five digits.
 
 
 def commands(page: Path) -> Iterator[tuple[str, str, str]]:
     """Yield `(heading, command, expected output)` for each command on a page."""
     heading, lines = "", [*page.read_text(encoding="utf-8").splitlines(), ""]
-    for line, after in pairwise(lines):
+    for line, next_line in pairwise(lines):
         if line.startswith("## "):
             heading = line[3:]
         elif line.startswith(("curl ", "python main.py ")):
-            yield heading, line, after[4:] if after.startswith("#   ") else ""
+            yield heading, line, next_line[4:] if next_line.startswith("#   ") else ""
 
 
-class Machines:
+class ManualCluster:
     """A set of nodes, with the addresses in the manuals mapped to free ports."""
 
     def __init__(self, root: Path) -> None:
@@ -48,7 +48,7 @@ class Machines:
         self.nodes: dict[str, NodeProcess] = {}
         self._ports: dict[str, Reservation] = {}
 
-    def real(self, text: str) -> str:
+    def rewrite(self, text: str) -> str:
         """Replace the manual's addresses in `text` with the real ones."""
 
         def port(match: re.Match[str]) -> str:
@@ -59,7 +59,7 @@ class Machines:
         return _ADDRESS.sub(port, text)
 
     def start(self, command: str) -> None:
-        _, _, *flags = shlex.split(self.real(command))
+        _, _, *flags = shlex.split(self.rewrite(command))
         name = next(flag.partition("=")[2] for flag in flags if flag.startswith("--id="))
         log = self.root / f"{name}.log"
         argv = [sys.executable, str(MAIN), *flags]
@@ -67,14 +67,14 @@ class Machines:
         self.nodes[name] = node
         node.start()
 
-    def lose(self, *names: str) -> None:
+    def wipe(self, *names: str) -> None:
         for name in names:
             self.nodes[name].kill()
             shutil.rmtree(self.root / "data" / name)
 
-    async def ask(self, url: str, body: str | None = None) -> Any:
+    async def request(self, url: str, body: str | None = None) -> Any:
         """Send a request and follow redirects like `curl -L`. Return no response as an error."""
-        url = self.real(url)
+        url = self.rewrite(url)
         while True:
             host, _, path = url.removeprefix("http://").partition("/")
             async with HttpClient.from_url(f"http://{host}") as client:
@@ -92,18 +92,18 @@ class Machines:
                 case NoReply():
                     return {"error": reply.reason}
 
-    async def play(self, command: str, answer: str) -> None:
+    async def run(self, command: str, expected: str) -> None:
         if command.startswith("python"):
             self.start(command)
             return
-        words = [word for word in shlex.split(self.real(command)) if word not in ("curl", "-L")]
-        url, body = words[0], words[2] if words[1:2] == ["-d"] else None
+        args = [arg for arg in shlex.split(self.rewrite(command)) if arg not in ("curl", "-L")]
+        url, body = args[0], args[2] if args[1:2] == ["-d"] else None
 
         async def accepted() -> Any:  # Retry while an earlier change is in progress.
-            told = await self.ask(url, body)
-            return None if "error" in told else told
+            result = await self.request(url, body)
+            return None if "error" in result else result
 
-        assert await until(accepted) == msgspec.json.decode(answer), command
+        assert await until(accepted) == msgspec.json.decode(expected), command
 
     def close(self) -> None:
         for node in self.nodes.values():
@@ -113,83 +113,87 @@ class Machines:
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[Machines]:
+def cluster(tmp_path: Path) -> Iterator[ManualCluster]:
     shutil.unpack_archive(FIXTURE, tmp_path / "data")
-    machines = Machines(tmp_path)
-    yield machines
-    machines.close()
+    cluster = ManualCluster(tmp_path)
+    yield cluster
+    cluster.close()
 
 
-async def test_the_manual_keeps_the_cluster_and_its_locks_alive(machines: Machines) -> None:
+async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualCluster) -> None:
     first = "http://127.0.0.1:8000"
-    usual = {f"node{i}": line for i, (_, line, _) in enumerate(starts(), 1)}
+    start_commands = {f"node{i}": line for i, (_, line, _) in enumerate(readme_start_commands(), 1)}
     manual: dict[str, list[tuple[str, str]]] = {}
-    for heading, command, answer in commands(FOLDER / "docs" / "operating.md"):
-        manual.setdefault(heading, []).append((command, answer))
+    for heading, command, expected in commands(SERVICE_DIR / "docs" / "operating.md"):
+        manual.setdefault(heading, []).append((command, expected))
 
     async def members() -> dict[str, dict[str, Any]]:
         """Return the members from the leader's status, by name."""
-        status = await machines.ask(f"{first}/status")
+        status = await cluster.request(f"{first}/status")
         leader = status.get("leader")
-        seen = await machines.ask(f"{leader}/status") if leader else status
-        return {peer["id"]: peer for peer in seen.get("peers", [])}
+        leader_status = await cluster.request(f"{leader}/status") if leader else status
+        return {peer["id"]: peer for peer in leader_status.get("peers", [])}
 
     async def full_member(name: str, http_addr: str = "") -> bool:
         peer = (await members()).get(name, {})
-        at = machines.real(http_addr) in ("", peer.get("http_addr"))
-        return bool(at and peer["voter"] and peer["connected"] and peer.get("match_index", 1))
+        address_matches = cluster.rewrite(http_addr) in ("", peer.get("http_addr"))
+        return bool(
+            address_matches and peer["voter"] and peer["connected"] and peer.get("match_index", 1)
+        )
 
     async def tokens() -> dict[str, list[int]] | None:
-        found = (await machines.ask(f"{first}/locks")).get("locks")
-        if found is None:
+        locks = (await cluster.request(f"{first}/locks")).get("locks")
+        if locks is None:
             return None
-        return {one["lock_name"]: [h["fencing_token"] for h in one["holders"]] for one in found}
+        return {lock["lock_name"]: [h["fencing_token"] for h in lock["holders"]] for lock in locks}
 
-    for command in usual.values():
-        machines.start(command)
-    await machines.nodes["node1"].wait_url(machines.real(f"{first}/readyz"))
-    kept = await until(tokens)
-    assert kept["exclusive"] == [1]
-    assert kept["leased-after"] == [22]
+    for command in start_commands.values():
+        cluster.start(command)
+    await cluster.nodes["node1"].wait_url(cluster.rewrite(f"{first}/readyz"))
+    original_tokens = await until(tokens)
+    assert original_tokens["exclusive"] == [1]
+    assert original_tokens["leased-after"] == [22]
 
-    assert await machines.nodes["node2"].terminate() == 0
-    for command, answer in manual.pop("A node moves"):
-        usual["node2"] = command
-        await machines.play(command, answer)
+    assert await cluster.nodes["node2"].terminate() == 0
+    for command, expected in manual.pop("A node moves"):
+        start_commands["node2"] = command
+        await cluster.run(command, expected)
     await until(lambda: full_member("node2", "127.0.0.1:8011"))
 
-    machines.lose("node3")
-    machines.start(usual["node3"])
-    await until(lambda: "its disk was lost" in machines.nodes["node3"].output())
+    cluster.wipe("node3")
+    cluster.start(start_commands["node3"])
+    await until(lambda: "its disk was lost" in cluster.nodes["node3"].output())
     replace = manual.pop("A disk is lost, or a machine is replaced")
-    for command, answer in replace:
-        await machines.play(command, answer)
+    for command, expected in replace:
+        await cluster.run(command, expected)
     await until(lambda: full_member("node3"))
 
-    for command, answer in (*manual.pop("Add a node"), *manual.pop("Remove a node")):
+    for command, expected in (*manual.pop("Add a node"), *manual.pop("Remove a node")):
         if '"remove"' in command:
             await until(lambda: full_member("node4"))
-        await machines.play(command, answer)
-    assert await machines.nodes["node4"].wait() == 0
-    assert await until(tokens) == kept
+        await cluster.run(command, expected)
+    assert await cluster.nodes["node4"].wait() == 0
+    assert await until(tokens) == original_tokens
 
-    machines.lose("node2", "node3")
-    machines.start(usual["node2"])
-    machines.start(usual["node3"])
+    cluster.wipe("node2", "node3")
+    cluster.start(start_commands["node2"])
+    cluster.start(start_commands["node3"])
     for name, url in (("node2", "http://127.0.0.1:8011"), ("node3", "http://127.0.0.1:8002")):
-        await machines.nodes[name].wait_url(machines.real(f"{url}/healthz"))
-        await until(lambda name=name: "its disk was lost" in machines.nodes[name].output())
-        refused = await machines.ask(f"{url}/acquire", '{"lock_name":"exclusive","client_id":"x"}')
-        assert refused["error"] == "No leader"
-    for command, answer in manual.pop("A majority is lost"):
-        await machines.play(command, answer)
-    assert await until(tokens) == kept
-    await machines.play(*replace[1])
+        await cluster.nodes[name].wait_url(cluster.rewrite(f"{url}/healthz"))
+        await until(lambda name=name: "its disk was lost" in cluster.nodes[name].output())
+        rejected = await cluster.request(
+            f"{url}/acquire", '{"lock_name":"exclusive","client_id":"x"}'
+        )
+        assert rejected["error"] == "No leader"
+    for command, expected in manual.pop("A majority is lost"):
+        await cluster.run(command, expected)
+    assert await until(tokens) == original_tokens
+    await cluster.run(*replace[1])
     await until(lambda: full_member("node3"))
     assert not manual, "these sections of the manual were not run"
 
 
-def starts() -> list[tuple[str, str, str]]:
+def readme_start_commands() -> list[tuple[str, str, str]]:
     """Return the README's commands that start the three nodes."""
-    page = commands(FOLDER / "README.md")
-    return [one for one in page if one[1].startswith("python main.py --id")]
+    page = commands(SERVICE_DIR / "README.md")
+    return [item for item in page if item[1].startswith("python main.py --id")]

@@ -18,19 +18,19 @@ async def cluster(tmp_path):
         yield cluster
 
 
-async def test_the_seeds_walkthrough_and_every_row_of_the_table(cluster: LockCluster) -> None:
+async def test_walkthrough_and_main_endpoints(cluster: LockCluster) -> None:
     leader = await cluster.leader()
-    await _the_seeds_words(cluster, leader)
-    await _a_follower_points_at_the_leader(cluster, leader)
-    await _waiting_and_handing_over(cluster, leader)
-    await _a_closed_connection_cancels_its_wait(cluster, leader)
-    await _leases(cluster, leader)
-    await _reads(cluster, leader)
-    await _mistakes(cluster, leader)
-    await _operators(cluster, leader)
+    await _check_walkthrough(cluster, leader)
+    await _check_follower_redirects(cluster, leader)
+    await _check_waiting_and_handoff(cluster, leader)
+    await _check_disconnect_cancels_wait(cluster, leader)
+    await _check_leases(cluster, leader)
+    await _check_reads(cluster, leader)
+    await _check_invalid_requests(cluster, leader)
+    await _check_admin_operations(cluster, leader)
 
 
-async def _the_seeds_words(cluster: LockCluster, leader: int) -> None:
+async def _check_walkthrough(cluster: LockCluster, leader: int) -> None:
     output = cluster.nodes[leader].output()
     assert "WON election" in output
     assert "starting heartbeats" in output
@@ -52,7 +52,7 @@ async def _the_seeds_words(cluster: LockCluster, leader: int) -> None:
     assert (reply.status, reply.json["error"]) == (409, "Lock not held")
 
 
-async def _a_follower_points_at_the_leader(cluster: LockCluster, leader: int) -> None:
+async def _check_follower_redirects(cluster: LockCluster, leader: int) -> None:
     follower = (leader + 1) % 3
     url, leader_id = cluster.url(leader), f"node{leader + 1}"
     body = {"lock_name": "a", "client_id": "c"}
@@ -68,16 +68,16 @@ async def _a_follower_points_at_the_leader(cluster: LockCluster, leader: int) ->
     assert (status["state"], status["leader_id"], status["leader"]) == ("FOLLOWER", leader_id, url)
 
 
-async def _waiting_and_handing_over(cluster: LockCluster, leader: int) -> None:
+async def _check_waiting_and_handoff(cluster: LockCluster, leader: int) -> None:
     first = await cluster.ask(leader, "/acquire", {"lock_name": "w", "client_id": "c0"})
     waiting = []
     for i in range(1, 4):
         body = {"lock_name": "w", "client_id": f"c{i}"}
         waiting.append(asyncio.create_task(cluster.ask(leader, "/acquire", body)))
-        await until(lambda i=i: _queue_has(cluster, leader, "w", i))
-    shown = (await cluster.ask(leader, "/locks/w")).json
-    assert [w["client_id"] for w in shown["waiters"]] == ["c1", "c2", "c3"]
-    assert [w["position"] for w in shown["waiters"]] == [1, 2, 3]
+        await until(lambda i=i: _has_waiters(cluster, leader, "w", i))
+    view = (await cluster.ask(leader, "/locks/w")).json
+    assert [w["client_id"] for w in view["waiters"]] == ["c1", "c2", "c3"]
+    assert [w["position"] for w in view["waiters"]] == [1, 2, 3]
     edges = (await cluster.ask(leader, "/wait-graph")).json["edges"]
     assert {"waiter": "c1", "blocker": "c0", "lock_name": "w"} in edges
     tokens = [first.json["fencing_token"]]
@@ -107,10 +107,10 @@ async def _waiting_and_handing_over(cluster: LockCluster, leader: int) -> None:
         }
     ]
     await cluster.ask(leader, "/acquire", {"lock_name": "v", "client_id": "c9"})
-    closing = asyncio.create_task(
+    blocked = asyncio.create_task(
         cluster.ask(leader, "/acquire", {"lock_name": "v", "client_id": "c3"})
     )
-    await until(lambda: _queue_has(cluster, leader, "v", 1))
+    await until(lambda: _has_waiters(cluster, leader, "v", 1))
     deadlock = await cluster.ask(leader, "/acquire", {"lock_name": "w", "client_id": "c9"})
     assert deadlock.status == 409
     assert deadlock.json == {
@@ -120,50 +120,50 @@ async def _waiting_and_handing_over(cluster: LockCluster, leader: int) -> None:
     }
     for client in ("c9", "c3"):
         await cluster.ask(leader, "/release_all", {"client_id": client})
-    assert (await closing).status == 200
+    assert (await blocked).status == 200
     await cluster.ask(leader, "/release_all", {"client_id": "c3"})
 
 
-async def _queue_has(cluster: LockCluster, leader: int, lock: str, count: int) -> bool:
+async def _has_waiters(cluster: LockCluster, leader: int, lock: str, count: int) -> bool:
     return len((await cluster.ask(leader, f"/locks/{lock}")).json["waiters"]) == count
 
 
-async def _a_closed_connection_cancels_its_wait(cluster: LockCluster, leader: int) -> None:
+async def _check_disconnect_cancels_wait(cluster: LockCluster, leader: int) -> None:
     await cluster.ask(leader, "/acquire", {"lock_name": "x", "client_id": "ann"})
-    async with cluster.client(leader) as gone:
+    async with cluster.client(leader) as connection:
         body = {"lock_name": "x", "client_id": "bob", "wait_ms": 60_000}
-        waiting = asyncio.create_task(gone.post("/acquire", body, timeout_s=60))
-        await until(lambda: _queue_has(cluster, leader, "x", 1))
-    await until(lambda: _queue_has(cluster, leader, "x", 0))
+        waiting = asyncio.create_task(connection.post("/acquire", body, timeout_s=60))
+        await until(lambda: _has_waiters(cluster, leader, "x", 1))
+    await until(lambda: _has_waiters(cluster, leader, "x", 0))
     waiting.cancel()
     assert (await cluster.ask(leader, "/release_all", {"client_id": "ann"})).json["count"] == 1
 
 
-async def _leases(cluster: LockCluster, leader: int) -> None:
+async def _check_leases(cluster: LockCluster, leader: int) -> None:
     body = {"lock_name": "l", "client_id": "ann", "ttl_ms": 400, "request_id": "r1"}
     token = (await cluster.ask(leader, "/acquire", body)).json["fencing_token"]
     renewed = await cluster.ask(leader, "/keepalive", {"client_id": "ann"})
     assert renewed.json == {"status": "renewed", "locks": 1}
-    valid = f"/validate?lock_name=l&fencing_token={token}"
-    assert (await cluster.ask(leader, valid)).json == {"valid": True}
-    after = {"lock_name": "l", "client_id": "bob"}
-    assert (await cluster.ask(leader, "/acquire", after)).json["fencing_token"] > token
-    assert (await cluster.ask(leader, valid)).json == {"valid": False}
+    validate_path = f"/validate?lock_name=l&fencing_token={token}"
+    assert (await cluster.ask(leader, validate_path)).json == {"valid": True}
+    next_request = {"lock_name": "l", "client_id": "bob"}
+    assert (await cluster.ask(leader, "/acquire", next_request)).json["fencing_token"] > token
+    assert (await cluster.ask(leader, validate_path)).json == {"valid": False}
     lost = await cluster.ask(leader, "/keepalive", {"client_id": "ann"})
     assert (lost.status, lost.json["error"], lost.json["lost"]) == (409, "Lease lost", ["l"])
-    again = await cluster.ask(leader, "/acquire", body)
-    assert (again.status, again.json["error"], again.json["status"]) == (409, "Lease lost", "lost")
+    retry = await cluster.ask(leader, "/acquire", body)
+    assert (retry.status, retry.json["error"], retry.json["status"]) == (409, "Lease lost", "lost")
     body["lock_name"] = "m"
     assert (await cluster.ask(leader, "/acquire", body)).status == 422
 
 
-async def _reads(cluster: LockCluster, leader: int) -> None:
-    several = {
+async def _check_reads(cluster: LockCluster, leader: int) -> None:
+    multi_lock_body = {
         "client_id": "eve",
         "locks": [{"lock_name": "s1"}, {"lock_name": "s2", "lock_type": "shared"}],
     }
-    grant = (await cluster.ask(leader, "/acquire", several)).json
-    assert [one["lock_name"] for one in grant["locks"]] == ["s1", "s2"]
+    grant = (await cluster.ask(leader, "/acquire", multi_lock_body)).json
+    assert [lock["lock_name"] for lock in grant["locks"]] == ["s1", "s2"]
     permits = {"lock_name": "p", "client_id": "eve", "lock_type": "semaphore", "permits": 2}
     reply = await cluster.ask(leader, "/acquire", {**permits, "limit": 3})
     assert (reply.json["permits"], reply.json["limit"]) == (2, 3)
@@ -177,8 +177,8 @@ async def _reads(cluster: LockCluster, leader: int) -> None:
     }
 
 
-async def _mistakes(cluster: LockCluster, leader: int) -> None:
-    ok = {"lock_name": "a", "client_id": "c"}
+async def _check_invalid_requests(cluster: LockCluster, leader: int) -> None:
+    valid_body = {"lock_name": "a", "client_id": "c"}
     for change, field in (
         ({"lock_type": "exclusve"}, "lock_type"),
         ({"lock_type": "semaphore"}, "limit"),
@@ -192,7 +192,7 @@ async def _mistakes(cluster: LockCluster, leader: int) -> None:
         ({"request_id": ""}, "request_id"),
         ({"unknown": 1}, "unknown"),
     ):
-        reply = await cluster.ask(leader, "/acquire", {**ok, **change})
+        reply = await cluster.ask(leader, "/acquire", {**valid_body, **change})
         assert (reply.status, reply.json.get("field")) == (400, field), reply.text
     twice = {"client_id": "c", "locks": [{"lock_name": "b"}, {"lock_name": "b"}]}
     assert (await cluster.ask(leader, "/acquire", twice)).json["field"] == "locks"
@@ -200,15 +200,15 @@ async def _mistakes(cluster: LockCluster, leader: int) -> None:
     assert (await cluster.ask(leader, "/validate?lock_name=a")).json["field"] == "fencing_token"
 
 
-async def _operators(cluster: LockCluster, leader: int) -> None:
-    freed = await cluster.ask(
+async def _check_admin_operations(cluster: LockCluster, leader: int) -> None:
+    released = await cluster.ask(
         leader, "/admin/force_release", {"lock_name": "p", "reason": "holder is gone"}
     )
-    assert freed.json == {"status": "released", "count": 1}
+    assert released.json == {"status": "released", "count": 1}
     assert "holder is gone" in cluster.nodes[leader].output()
     target = (leader + 1) % 3
-    moved = await cluster.ask(leader, "/admin/transfer", {"target": f"node{target + 1}"})
-    assert moved.json == {"status": "transferred", "leader_id": f"node{target + 1}"}
+    transferred = await cluster.ask(leader, "/admin/transfer", {"target": f"node{target + 1}"})
+    assert transferred.json == {"status": "transferred", "leader_id": f"node{target + 1}"}
     assert await cluster.leader() == target
     code = await cluster.nodes[target].terminate()
     assert code == 0

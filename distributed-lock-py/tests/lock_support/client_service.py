@@ -45,17 +45,17 @@ ELECTION_S = (0.3, 0.9)
 TICK_S = 0.05
 COMMIT_MS = (0.5, 4.0)
 
-_acquire = msgspec.json.Decoder(AcquireBody)
-_release = msgspec.json.Decoder(ReleaseBody)
-_keepalive = msgspec.json.Decoder(KeepaliveBody)
+_acquire_decoder = msgspec.json.Decoder(AcquireBody)
+_release_decoder = msgspec.json.Decoder(ReleaseBody)
+_keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
 COMMANDS: dict[str, Callable[[bytes], Command]] = {
-    "/acquire": lambda body: acquire_command(decode_json(body, _acquire)),
-    "/release": lambda body: release_command(decode_json(body, _release)),
-    "/keepalive": lambda body: keepalive_command(decode_json(body, _keepalive)),
+    "/acquire": lambda body: acquire_command(decode_json(body, _acquire_decoder)),
+    "/release": lambda body: release_command(decode_json(body, _release_decoder)),
+    "/keepalive": lambda body: keepalive_command(decode_json(body, _keepalive_decoder)),
 }
 
 
-class Service:
+class SimulatedService:
     """A three-node cluster. `advertised` maps a node number to the address that nodes report."""
 
     def __init__(
@@ -67,7 +67,7 @@ class Service:
         self.coverage = Coverage()
         self.token = ""
         """The `Authorization` header that clients must send, if any."""
-        self.asked: list[Command] = []
+        self.received: list[Command] = []
         """The commands that leaders have received, in order."""
         self.machine = LockMachine()
         self.index = 0
@@ -75,7 +75,7 @@ class Service:
         self.nodes = {number: SimulatedNode(self, number) for number in (1, 2, 3)}
         self.leader: SimulatedNode | None = None
         self._elect()
-        loop.create_task(self._watch())
+        loop.create_task(self._run_elections())
 
     @property
     def urls(self) -> list[str]:
@@ -94,7 +94,7 @@ class Service:
 
     def waiters(self, name: str) -> list[str]:
         lock = self.machine.table.locks.get(name)
-        return [place.waiter.client_id for place in lock.queue_entries()] if lock else []
+        return [entry.waiter.client_id for entry in lock.queue_entries()] if lock else []
 
     def force_release(self, name: str) -> None:
         """Release a lock as an operator would."""
@@ -103,42 +103,42 @@ class Service:
     def restart(self, number: int) -> None:
         self.nodes[number] = SimulatedNode(self, number)
 
-    async def _watch(self) -> None:
+    async def _run_elections(self) -> None:
         """Elect a new leader whenever the current one has been unhealthy for a while."""
         while True:
             await asyncio.sleep(TICK_S)
-            if self.leader is not None and self.leader.well:
+            if self.leader is not None and self.leader.is_healthy:
                 continue
             await asyncio.sleep(self.rng.uniform(*ELECTION_S))
-            if self.leader is None or not self.leader.well:
+            if self.leader is None or not self.leader.is_healthy:
                 self._elect()
 
     def _elect(self) -> None:
         old, self.leader = self.leader, None
-        well = [node for node in self.nodes.values() if node.well]
-        if len(well) < 2:
+        healthy = [node for node in self.nodes.values() if node.is_healthy]
+        if len(healthy) < 2:
             return
-        leader = self.rng.choice(well)
+        leader = self.rng.choice(healthy)
         if old is not None:
-            if old.under_way is not None and self.rng.random() < 0.5:
+            if old.in_flight is not None and self.rng.random() < 0.5:
                 self.coverage.hit("committed by the next leader")
-                self.apply(self.machine.now_ms, old.under_way[1])
+                self.apply(self.machine.now_ms, old.in_flight[1])
             old.process.call(old.step_down)
             self.coverage.hit("elections")
         self.term += 1
         self.leader = leader
         self.apply(self.machine.now_ms, [LeaderStarted()])
-        leader.process.call(leader.lead)
+        leader.process.call(leader.become_leader)
 
 
 class SimulatedNode:
     """One incarnation of a simulated node."""
 
-    def __init__(self, service: Service, number: int) -> None:
+    def __init__(self, service: SimulatedService, number: int) -> None:
         self.service = service
         self.number = number
         self.process = service.loop.process(f"node{number}")
-        self.under_way: tuple[list[PendingRequest], list[Command]] | None = None
+        self.in_flight: tuple[list[PendingRequest], list[Command]] | None = None
         self._proposals = Proposals()
         self._clock = ClusterClock()
         self.process.spawn(self._serve())
@@ -149,37 +149,37 @@ class SimulatedNode:
         return (f"10.0.0.{self.number}", 8000)
 
     @property
-    def well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether the other nodes can reach this node and it is responsive."""
         silent = self.address in self.service.loop.net.silent
         return self.process.alive and not self.process.paused and not silent
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.service.leader is self
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         self._clock.start_leading(self.service.machine.now_ms, self.process.now_ms())
 
     def step_down(self) -> None:
         """Fail all pending requests, because another node has become the leader."""
-        if self.under_way is not None:
-            for pending in self.under_way[0]:
+        if self.in_flight is not None:
+            for pending in self.in_flight[0]:
                 pending.fail(leadership_lost_error(definite=False))
-            self.under_way = None
+            self.in_flight = None
         self._proposals.on_leadership_lost()
-        self._proposals.reject_unproposed(self._elsewhere())
+        self._proposals.reject_unproposed(self._not_leader_error())
 
     # HTTP
 
     async def _serve(self) -> None:
-        server = web.Server(self._answer, handler_cancellation=True, access_log=None)
+        server = web.Server(self._handle, handler_cancellation=True, access_log=None)
         runner = web.ServerRunner(server, handle_signals=False)
         await runner.setup()
         await web.TCPSite(runner, *self.address).start()
         await self.service.loop.create_future()
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
             body: object = self._status()
             if request.headers.get("Authorization", "") != self.service.token:
@@ -189,10 +189,10 @@ class SimulatedNode:
                 body = response_body(await self._execute(command))
             return _json(body)
         except NotLeaderError as error:
-            refusal = redirect_to_leader(request.raw_path, error)
+            rejection = redirect_to_leader(request.raw_path, error)
         except ApiError as error:
-            refusal = error
-        return _json({"error": refusal.error, **refusal.details}, refusal.status)
+            rejection = error
+        return _json({"error": rejection.error, **rejection.details}, rejection.status)
 
     def _status(self) -> dict[str, object]:
         leader = self.service.leader
@@ -200,7 +200,7 @@ class SimulatedNode:
         url = None if leader is None else f"http://{self.service.advertised(leader.number)}"
         return {"id": f"node{self.number}", "leader": url, "peers": peers}
 
-    def _elsewhere(self) -> NotLeaderError:
+    def _not_leader_error(self) -> NotLeaderError:
         leader = self.service.leader
         if leader is None or leader is self:
             return NotLeaderError(None, None)
@@ -209,10 +209,10 @@ class SimulatedNode:
         )
 
     async def _execute(self, command: Command) -> Reply:
-        if not self.leads:
-            raise self._elsewhere()
+        if not self.is_leader:
+            raise self._not_leader_error()
         future: asyncio.Future[Reply] = self.service.loop.create_future()
-        self.service.asked.append(command)
+        self.service.received.append(command)
         pending = self._proposals.submit(command, future)
         self._propose()
         try:
@@ -225,18 +225,18 @@ class SimulatedNode:
     # Replication
 
     def _propose(self) -> None:
-        if self.under_way is None and self.leads:
-            pendings = self._proposals.take_batch()
-            self.under_way = (pendings, [pending.command for pending in pendings])
+        if self.in_flight is None and self.is_leader:
+            requests = self._proposals.take_batch()
+            self.in_flight = (requests, [pending.command for pending in requests])
             self.process.later(self.service.rng.uniform(*COMMIT_MS) / 1000, self._committed)
 
     def _committed(self) -> None:
-        if self.under_way is None or not self.leads:
+        if self.in_flight is None or not self.is_leader:
             return
-        (pendings, commands), self.under_way = self.under_way, None
+        (requests, commands), self.in_flight = self.in_flight, None
         outcomes = self.service.apply(self._clock.observe(self.process.now_ms()), commands)
         self._follow_up(
-            self._proposals.complete(pendings, outcomes)
+            self._proposals.complete(requests, outcomes)
             + self._proposals.resolve(outcomes.resolutions)
         )
 
@@ -249,7 +249,7 @@ class SimulatedNode:
     def _tick(self) -> None:
         """Propose an empty batch if this node is the leader and a deadline is due."""
         self.process.later(TICK_S, self._tick)
-        if self.leads:
+        if self.is_leader:
             due_ms = self.service.machine.next_due_ms()
             if due_ms is not None and self._clock.observe(self.process.now_ms()) >= due_ms:
                 self._propose()
@@ -272,30 +272,30 @@ class Balancer:
 
     URL = "http://10.0.9.9:80"
 
-    def __init__(self, service: Service, patience_s: float) -> None:
+    def __init__(self, service: SimulatedService, timeout_s: float) -> None:
         self._nodes = cycle([node.address for node in service.nodes.values()])
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._loop = service.loop
         service.loop.process("balancer").spawn(self._serve())
 
     async def _serve(self) -> None:
-        await asyncio.start_server(self._carry, "10.0.9.9", 80)
+        await asyncio.start_server(self._proxy, "10.0.9.9", 80)
         await self._loop.create_future()
 
-    async def _carry(
+    async def _proxy(
         self, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter
     ) -> None:
         from_node, to_node = await asyncio.open_connection(*next(self._nodes))
-        there = asyncio.create_task(self._copy(from_client, to_node))
+        upstream = asyncio.create_task(self._copy(from_client, to_node))
         try:
-            while data := await asyncio.wait_for(from_node.read(65536), self._patience_s):
+            while data := await asyncio.wait_for(from_node.read(65536), self._timeout_s):
                 to_client.write(data)
         except TimeoutError:
             body = b'{"message": "Endpoint request timed out", "error": "timeout"}'
             head = f"HTTP/1.1 504 Gateway Timeout\r\nContent-Length: {len(body)}\r\n\r\n"
             to_client.write(head.encode() + body)
         finally:
-            there.cancel()
+            upstream.cancel()
             to_client.close()
             to_node.close()
 

@@ -22,7 +22,7 @@ def make_cluster(
     *,
     size: int = 3,
     proxied: bool = False,
-    more: tuple[str, ...] = (),
+    extra_flags: tuple[str, ...] = (),
     token: str = "",
     open_files: int = 0,
 ):
@@ -31,11 +31,11 @@ def make_cluster(
     `open_files` limits the file descriptors of each node. `proxied` routes peer traffic through
     proxies so that tests can partition the network.
     """
-    limited = ["sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh"] if open_files else []
+    ulimit_prefix = ["sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh"] if open_files else []
 
     def argv(view: NodeView) -> list[str]:
         return [
-            *limited,
+            *ulimit_prefix,
             sys.executable,
             str(MAIN),
             f"--id=node{view.index + 1}",
@@ -44,7 +44,7 @@ def make_cluster(
             f"--peers={','.join(view.dial_addresses('raft'))}",
             f"--peer_http_addrs={','.join(view.real_addresses('http'))}",
             f"--data_dir={view.data_dir}",
-            *more,
+            *extra_flags,
         ]
 
     return LockCluster(
@@ -76,9 +76,11 @@ class LockCluster(Cluster):
         indices = among if among is not None else tuple(range(self.size))
 
         async def find() -> int | None:
-            found = [(i, await self.status(i)) for i in indices]
-            leading = [(s["term"], i) for i, s in found if s.get("state") == "LEADER"]
-            return max(leading)[1] if leading else None
+            statuses = [(i, await self.status(i)) for i in indices]
+            leaders = [
+                (status["term"], i) for i, status in statuses if status.get("state") == "LEADER"
+            ]
+            return max(leaders)[1] if leaders else None
 
         return await until(find)
 
@@ -94,18 +96,18 @@ async def until(condition: Callable[[], Any], timeout_s: float = DEADLINE_S) -> 
     """Poll `condition` until it returns a value other than `None` or `False`, and return it."""
     deadline = time.monotonic() + timeout_s
     while True:
-        found = condition()
-        if asyncio.iscoroutine(found):
-            found = await found
-        if found is not None and found is not False:
-            return found
+        result = condition()
+        if asyncio.iscoroutine(result):
+            result = await result
+        if result is not None and result is not False:
+            return result
         assert time.monotonic() < deadline, (
             f"the condition did not become true within {timeout_s} s"
         )
         await asyncio.sleep(0.02)
 
 
-class Client:
+class RecordingClient:
     """A client that finds the leader, retries with the same request ID and records a history.
 
     Retries are idempotent, so an outcome is unknown only if the deadline passes.
@@ -116,8 +118,8 @@ class Client:
         self.name = name
         self.history = history
         self._clients = [cluster.client(i) for i in range(cluster.size)]
-        self._at = 0
-        self._requests = 0
+        self._node_index = 0
+        self._request_count = 0
 
     async def acquire(
         self,
@@ -133,7 +135,7 @@ class Client:
         if ttl_ms is not None:
             body["ttl_ms"] = argument["ttl_ms"] = ttl_ms
         operation = self.history.invoke(self.name, "acquire", lock, argument)
-        reply = await self._persist("/acquire", body)
+        reply = await self._send_with_retries("/acquire", body)
         if reply is None:
             self.history.unknown(operation)
             return None
@@ -145,25 +147,25 @@ class Client:
 
     async def release(self, lock: str) -> bool:
         operation = self.history.invoke(self.name, "release", lock)
-        reply = await self._persist("/release", {"lock_name": lock})
+        reply = await self._send_with_retries("/release", {"lock_name": lock})
         if reply is None:
             self.history.unknown(operation)
             return False
         (self.history.ok if reply.status == 200 else self.history.fail)(operation, reply.json)
         return reply.status == 200
 
-    async def _persist(self, path: str, body: dict[str, Any]) -> Reply | None:
+    async def _send_with_retries(self, path: str, body: dict[str, Any]) -> Reply | None:
         """Send a request until it gets a definite response, or return `None` at the deadline."""
-        self._requests += 1
-        body = {**body, "client_id": self.name, "request_id": f"r{self._requests}"}
+        self._request_count += 1
+        body = {**body, "client_id": self.name, "request_id": f"r{self._request_count}"}
         deadline = time.monotonic() + DEADLINE_S
         while time.monotonic() < deadline:
-            outcome = await self._clients[self._at].post(path, body, timeout_s=12.0)
+            outcome = await self._clients[self._node_index].post(path, body, timeout_s=12.0)
             match outcome:
                 case Reply(status=307):
-                    self._at = self._index_of(outcome.headers["location"])
+                    self._node_index = self._index_of(outcome.headers["location"])
                 case Reply(status=503) | NoReply():
-                    self._at = (self._at + 1) % self.cluster.size
+                    self._node_index = (self._node_index + 1) % self.cluster.size
                     await asyncio.sleep(0.02)
                 case Reply():
                     return outcome
@@ -177,4 +179,4 @@ class Client:
             client.close()
 
 
-__all__ = ["Client", "HttpClient", "LockCluster", "make_cluster", "until"]
+__all__ = ["HttpClient", "LockCluster", "RecordingClient", "make_cluster", "until"]

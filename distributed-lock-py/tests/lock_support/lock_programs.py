@@ -33,7 +33,7 @@ from lock_manager.client import (
     session,
 )
 from lock_manager.client.background import CallbackQueue
-from lock_support.client_service import Service
+from lock_support.client_service import SimulatedService
 from testkit.checkers import locks as lock_checker
 from testkit.history import History, Operation
 from testkit.sim.coverage import Coverage
@@ -41,7 +41,7 @@ from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
 LOCKS = ("a", "b", "c")
-WAYS: dict[str, list[dict[str, Any]]] = {
+LOCK_TYPES: dict[str, list[dict[str, Any]]] = {
     "a": [{"lock_type": "exclusive"}],
     "b": [{"lock_type": "exclusive"}, {"lock_type": "shared"}],
     "c": [{"lock_type": "semaphore", "limit": 2}],
@@ -51,7 +51,7 @@ WAYS: dict[str, list[dict[str, Any]]] = {
 THREADS: dict[Process, list[Process]] = {}
 
 
-class Thread:
+class SimulatedThread:
     """A replacement for the client's background thread.
 
     It runs as a separate simulated process, so it continues while the application is blocked.
@@ -67,11 +67,11 @@ class Thread:
         if program is not None:
             THREADS.setdefault(program, []).append(self._process)
 
-    def seconds(self) -> float:
+    def now(self) -> float:
         return self._loop.time()
 
-    def call(self, function: Callable[..., object], *arguments: Any) -> None:
-        self._calls.call_soon(function, *arguments)
+    def call_soon(self, function: Callable[..., object], *args: Any) -> None:
+        self._calls.call_soon(function, *args)
 
     def stop(self) -> None:
         self._loop.call_soon(self._process.kill)
@@ -80,7 +80,7 @@ class Thread:
         pass
 
 
-class Lease(session.Lease):
+class RecordingLease(session.Lease):
     """A lease that records when it was marked as lost."""
 
     lost_s = float("inf")
@@ -91,38 +91,38 @@ class Lease(session.Lease):
 
 
 @contextmanager
-def threads_are_processes() -> Iterator[None]:
+def simulated_threads() -> Iterator[None]:
     """Make every `LockClient` opened in this context use a `SimulatedThread`."""
     with (
-        mock.patch.object(locks, "BackgroundLoop", Thread),
-        mock.patch.object(session, "Lease", Lease),
+        mock.patch.object(locks, "BackgroundLoop", SimulatedThread),
+        mock.patch.object(session, "Lease", RecordingLease),
     ):
         yield
 
 
-class World:
+class ClientSimulation:
     """One run of the client simulation."""
 
     def __init__(self, loop: StreamLoop, rng: Random) -> None:
         self.loop = loop
         self.rng = rng
-        self.service = Service(loop, rng)
+        self.service = SimulatedService(loop, rng)
         self.coverage: Coverage = self.service.coverage
         self.history = History(clock=lambda: int(loop.time() * 1e6))
         self.stopped = False
-        self.turns = 0
-        self.inside: dict[str, tuple[list[Operation], Any]] = {}
+        self.attempts = 0
+        self.running_blocks: dict[str, tuple[list[Operation], Any]] = {}
         self.sessions: list[session.Session] = []
 
     # Applications
 
-    async def program(self, client: LockClient, leased: bool = False) -> None:
+    async def run_application(self, client: LockClient, leased: bool = False) -> None:
         """Run several tasks on one client, which is closed and reopened from time to time."""
         while not self.stopped:
             async with client:
                 assert client._session is not None
                 self.sessions.append(client._session)
-                tasks = [asyncio.create_task(self.worker(client, leased)) for _ in range(3)]
+                tasks = [asyncio.create_task(self.run_worker(client, leased)) for _ in range(3)]
                 if self.rng.random() < 0.5:
                     await asyncio.gather(*tasks)
                     continue
@@ -130,64 +130,71 @@ class World:
                 self.coverage.hit("closed while in use")
             await asyncio.gather(*tasks)
 
-    async def mortal(self) -> None:
+    async def run_crashing_application(self) -> None:
         """Repeatedly start an application, pause and resume all its threads, and then kill it."""
         while not self.stopped:
             process = self.loop.process("mortal")
-            client = LockClient(self.service.urls, client_id=f"mortal{self.turns}")
-            process.spawn(self.program(client, leased=True))
+            client = LockClient(self.service.urls, client_id=f"mortal{self.attempts}")
+            process.spawn(self.run_application(client, leased=True))
             await asyncio.sleep(self.rng.uniform(0.1, 2))
-            whole = [process, *THREADS.get(process, ())]
-            for part in whole:
+            processes = [process, *THREADS.get(process, ())]
+            for part in processes:
                 part.pause()
             await asyncio.sleep(self.rng.uniform(0.1, 3))
-            for part in whole:
+            for part in processes:
                 part.resume()
             await asyncio.sleep(self.rng.uniform(0.1, 2))
             for part in (process, *THREADS.get(process, ())):
                 part.kill()
-            for who in [who for who in self.inside if who.startswith(client.client_id)]:
-                self.leaves(who)
+            for holder_id in [
+                holder_id
+                for holder_id in self.running_blocks
+                if holder_id.startswith(client.client_id)
+            ]:
+                self.record_block_end(holder_id)
             self.coverage.hit("programs killed")
 
-    async def worker(self, client: LockClient, leased: bool) -> None:
+    async def run_worker(self, client: LockClient, leased: bool) -> None:
         for _ in range(self.rng.randrange(4, 12)):
             if self.stopped:
                 return
-            turn = asyncio.create_task(self.turn(client, leased))
+            attempt = asyncio.create_task(self.attempt(client, leased))
             if self.rng.random() < 0.25:
-                self.loop.call_later(self.rng.choice((0.001, 0.01, 0.3)), turn.cancel)
-            await asyncio.wait((turn,))
-            if turn.cancelled():
+                self.loop.call_later(self.rng.choice((0.001, 0.01, 0.3)), attempt.cancel)
+            await asyncio.wait((attempt,))
+            if attempt.cancelled():
                 self.coverage.hit("cancelled")
             else:
-                turn.result()
+                attempt.result()
             await asyncio.sleep(self.rng.uniform(0, 0.05))
 
-    async def turn(self, client: LockClient, leased: bool) -> None:
+    async def attempt(self, client: LockClient, leased: bool) -> None:
         rng = self.rng
-        self.turns += 1
-        who = f"{client.client_id}/{self.turns}"
+        self.attempts += 1
+        holder_id = f"{client.client_id}/{self.attempts}"
         names = rng.sample(LOCKS, 2) if rng.random() < 0.15 else [rng.choice(LOCKS)]
         wait_ms = rng.choice((0, 200, 2_000, 8_000))
         ttl_ms = rng.choice((600, 1_500, 5_000) if leased else (None, 600, 1_500, 5_000))
-        asks = [{"lock_name": name, **rng.choice(WAYS[name])} for name in names]
+        requests = [{"lock_name": name, **rng.choice(LOCK_TYPES[name])} for name in names]
         operations = [
             self.history.invoke(
-                who, "acquire", ask["lock_name"], {**ask, "type": ask["lock_type"], "together": who}
+                holder_id,
+                "acquire",
+                request["lock_name"],
+                {**request, "type": request["lock_type"], "together": holder_id},
             )
-            for ask in asks
+            for request in requests
         ]
         try:
             async with asyncio.timeout(rng.choice((None, None, 0.05, 1.0))):
-                async with client.locks(asks, wait_ms=wait_ms, ttl_ms=ttl_ms) as held:
+                async with client.locks(requests, wait_ms=wait_ms, ttl_ms=ttl_ms) as held:
                     for operation in operations:
                         self.history.ok(operation, held.fencing_token)
-                    self.inside[who] = (operations, held._lease)
+                    self.running_blocks[holder_id] = (operations, held._lease)
                     try:
-                        await self.body(client, held)
+                        await self.run_block(client, held)
                     finally:
-                        self.leaves(who)
+                        self.record_block_end(holder_id)
             self.coverage.hit("bodies")
         except (LockHeld, LockTimeout, LeaseLost, Unavailable) as error:
             # DeadlockDetected is not expected, because a task holds no lock while it waits.
@@ -202,33 +209,33 @@ class World:
             if operation.completed_us is None:
                 self.history.fail(operation)
 
-    def leaves(self, who: str) -> None:
+    def record_block_end(self, holder_id: str) -> None:
         """Record the end of a block. Its hold lasts until now or until its loss was detectable."""
-        operations, lease = self.inside.pop(who)
+        operations, lease = self.running_blocks.pop(holder_id)
         ended_us = min(lease.lost_s, lease.expires_s, 1e9) * 1e6
         for operation in operations:
-            left_us = ended_us - operation.invoked_us
-            operation.argument["ttl_ms"] = max(0.0, left_us / 1e3)
-            self.history.invoke(who, "release", operation.key)
+            duration_us = ended_us - operation.invoked_us
+            operation.argument["ttl_ms"] = max(0.0, duration_us / 1e3)
+            self.history.invoke(holder_id, "release", operation.key)
 
-    async def body(self, client: LockClient, held: locks.LockHandle) -> None:
+    async def run_block(self, client: LockClient, held: locks.LockHandle) -> None:
         rng = self.rng
-        what = rng.random()
-        if what < 0.1:
+        roll = rng.random()
+        if roll < 0.1:
             self.coverage.hit("blocked loops")
             program = current_process()
             assert program is not None
             program.pause()
             self.loop.call_later(rng.uniform(0, 4), program.resume, context=Context())
             await asyncio.sleep(0)
-        elif what < 0.2:
+        elif roll < 0.2:
             await asyncio.sleep(rng.uniform(0, 5))
         else:
             await asyncio.sleep(rng.uniform(0, 0.2))
 
     # Faults
 
-    async def trouble(self) -> None:
+    async def inject_faults(self) -> None:
         net, rng = self.loop.net, self.rng
         while not self.stopped:
             await asyncio.sleep(rng.uniform(0.1, 1.5))
@@ -256,60 +263,60 @@ class World:
                     self.service.force_release(name)
                     self.coverage.hit("forced free")
 
-    async def play(self) -> None:
+    async def run(self) -> None:
         shared = LockClient(self.service.urls[:2], persist_s=3)
         # A copy, like the one in a forked process, must act as a separate client.
         copied = pickle.loads(pickle.dumps(shared))  # noqa: S301 - the data is trusted
         programs = [
-            self.loop.process(f"program{number}").spawn(self.program(client))
+            self.loop.process(f"program{number}").spawn(self.run_application(client))
             for number, client in enumerate((shared, copied, LockClient(self.service.urls[2:])))
         ]
-        mortal = self.loop.create_task(self.mortal())
-        trouble = self.loop.create_task(self.trouble())
+        crashing_task = self.loop.create_task(self.run_crashing_application())
+        fault_task = self.loop.create_task(self.inject_faults())
         await asyncio.sleep(10)
         self.stopped = True
-        await trouble
+        await fault_task
         net = self.loop.net
         net.break_chance, net.idle_limit_s = 0.0, None
         await asyncio.sleep(5)  # Let paused and unreachable processes recover.
         async with asyncio.timeout(60):
-            await asyncio.gather(*programs, mortal)
+            await asyncio.gather(*programs, crashing_task)
         await asyncio.sleep(15)
         lock_checker.check(self.history).require()
-        left = {name: self.service.holders(name) for name in self.service.machine.table.locks}
+        remaining = {name: self.service.holders(name) for name in self.service.machine.table.locks}
         # A client that is closed while no node responds abandons its locks. Those without a lease
         # may stay held.
-        given_up = {
+        abandoned = {
             (name, claim.actor.client_id)
-            for each in self.sessions
-            for claim in each.unsettled
+            for client_session in self.sessions
+            for claim in client_session.unsettled
             if claim.abandoned and claim.ttl_ms is None
             for name in claim.names
         }
-        for name, holders in list(left.items()):
-            if holders and all((name, holder) in given_up for holder in holders):
+        for name, holders in list(remaining.items()):
+            if holders and all((name, holder) in abandoned for holder in holders):
                 assert not self.service.waiters(name)
-                del left[name]
-        assert not left, f"locks are still held or awaited: {left}"
+                del remaining[name]
+        assert not remaining, f"locks are still held or awaited: {remaining}"
 
 
-def play(seed: int) -> Coverage:
+def run_client_simulation(seed: int) -> Coverage:
     """Run the simulation and return its coverage. A failure's message includes the seed."""
     rng = Random(seed)
-    worlds: list[World] = []
+    simulations: list[ClientSimulation] = []
 
     async def main(loop: StreamLoop) -> None:
-        worlds.append(World(loop, rng))
-        await worlds[0].play()
+        simulations.append(ClientSimulation(loop, rng))
+        await simulations[0].run()
 
     THREADS.clear()
     try:
-        with threads_are_processes():
+        with simulated_threads():
             run_streaming(main, rng)
     except Exception as error:
         raise AssertionError(f"client simulation, seed {seed}: {error!r}") from error
-    return worlds[0].coverage
+    return simulations[0].coverage
 
 
 if __name__ == "__main__":  # Usage: lock_programs.py SEED
-    print(play(int(sys.argv[1])).table())
+    print(run_client_simulation(int(sys.argv[1])).table())

@@ -29,7 +29,7 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply
 
 
-def ask(text: str) -> LockRequest:
+def parse_lock(text: str) -> LockRequest:
     """Parse `a` as exclusive, `a:s` as shared, and `a:2/3` as two of three permits."""
     name, _, kind = text.partition(":")
     if not kind:
@@ -48,7 +48,7 @@ class Driver:
         self.index = 0
         self.now = 0
         self.delay_ms = 0
-        self.late: dict[int, Reply] = {}  # Replies to requests that had to wait, by ticket.
+        self.resolved: dict[int, Reply] = {}  # Replies to requests that had to wait, by ticket.
         self.outcomes = Outcomes([], [], [])
 
     def apply(self, *commands: Command) -> list[Any]:
@@ -58,13 +58,13 @@ class Driver:
         invariants.check(self.machine)
         for resolution in self.outcomes.resolutions:
             for ticket in resolution.tickets:
-                self.late[ticket] = resolution.reply
+                self.resolved[ticket] = resolution.reply
         return self.outcomes.replies
 
     def acquire(
         self, client: str, *locks: str, wait: int = 10_000, ttl: int = 0, request: str = ""
     ) -> Any:
-        command = Acquire(client, tuple(map(ask, locks)), wait, ttl, request)
+        command = Acquire(client, tuple(map(parse_lock, locks)), wait, ttl, request)
         return self.apply(replace(command, fingerprint=fingerprint(command)))[0]
 
     def release(self, client: str, lock: str, token: int = 0, request: str = "") -> Any:
@@ -82,7 +82,7 @@ class Driver:
         return self.apply(Cancel(ticket))[0]
 
     def undelivered(self, grant: Acquired) -> Any:
-        tokens = {one.lock_name: one.fencing_token for one in grant.locks}
+        tokens = {granted.lock_name: granted.fencing_token for granted in grant.locks}
         return self.apply(Undelivered(grant.client_id, tokens))[0]
 
     def force_release(self, lock: str, client: str = "") -> Any:
@@ -91,28 +91,28 @@ class Driver:
     def new_leader(self) -> None:
         self.apply(LeaderStarted())
 
-    def pass_ms(self, ms: int) -> None:
+    def advance_ms(self, ms: int) -> None:
         self.now += ms
         self.apply()
 
     # Assertions and queries
 
-    def token(self, client: str, *locks: str, **more: Any) -> int:
+    def token(self, client: str, *locks: str, **options: Any) -> int:
         """Acquire locks, assert that they are granted immediately, and return the token."""
-        reply = self.acquire(client, *locks, **more)
+        reply = self.acquire(client, *locks, **options)
         assert isinstance(reply, Acquired), reply
         return reply.fencing_token
 
-    def ticket(self, client: str, *locks: str, **more: Any) -> int:
+    def ticket(self, client: str, *locks: str, **options: Any) -> int:
         """Acquire locks, assert that the request has to wait, and return its ticket."""
-        reply = self.acquire(client, *locks, **more)
+        reply = self.acquire(client, *locks, **options)
         assert isinstance(reply, Queued), reply
         return reply.ticket
 
     def holders(self, lock: str) -> list[str]:
-        found = self.machine.table.locks.get(lock)
-        return [hold.client_id for hold in found.iter_holds()] if found else []
+        state = self.machine.table.locks.get(lock)
+        return [hold.client_id for hold in state.iter_holds()] if state else []
 
     def queue(self, lock: str) -> list[str]:
-        found = self.machine.table.locks.get(lock)
-        return [place.waiter.client_id for place in found.queue_entries()] if found else []
+        state = self.machine.table.locks.get(lock)
+        return [entry.waiter.client_id for entry in state.queue_entries()] if state else []

@@ -17,36 +17,36 @@ from lock_manager.config import Config, parse
 from lock_manager.core.raft import Message, RestoredState
 from lock_support.raft_node import RaftNode, small_limits
 from lock_support.register_harness import RegisterHarness, RegisterMachine, scenario
-from lock_support.wipe_harness import IdentifiedNode, Signed
+from lock_support.wipe_harness import Envelope, IdentifiedNode
 from testkit.sim import Faults, Host, World
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Signed).decode
+_decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
 class MovingNode(IdentifiedNode):
     """A node whose messages are dropped unless it knows the receiver's current address."""
 
-    def __init__(self, host: Host, harness: MovingHarness, *arguments: Any, **more: Any) -> None:
-        super().__init__(host, harness.lives, *arguments, **more)
+    def __init__(self, host: Host, harness: MovingHarness, *args: Any, **kwargs: Any) -> None:
+        super().__init__(host, harness.store_generations, *args, **kwargs)
         self._harness = harness
         self.directory: MemberDirectory
 
     def _prepare(self, restored: RestoredState) -> None:
         super()._prepare(restored)
         harness, me = self._harness, self._me
-        here, before = harness.at[me], harness.homes.get(me)
-        if before not in (None, here) and restored != RestoredState():
+        address, previous_address = harness.addresses[me], harness.last_addresses.get(me)
+        if previous_address not in (None, address) and restored != RestoredState():
             harness.moved.add(me)
-        harness.homes[me] = here
+        harness.last_addresses[me] = address
         if me in harness.moved:
-            self.hello = msgspec.structs.replace(self.hello, raft_addr=here)
-            self._open_book()
-        self.directory = MemberDirectory(harness.flags[me], self.book)
+            self.hello = msgspec.structs.replace(self.hello, raft_addr=address)
+            self._load_registry()
+        self.directory = MemberDirectory(harness.flags[me], self.registry)
 
     def _send(self, message: Message) -> None:
-        looked_for = self.directory.raft_addresses(self.core.configuration).get(message.to, ())
-        if self._harness.at[message.to] in looked_for:
+        candidates = self.directory.raft_addresses(self.core.configuration).get(message.to, ())
+        if self._harness.addresses[message.to] in candidates:
             super()._send(message)
         else:
             self.host.cover("looked for in vain")
@@ -59,19 +59,19 @@ class MovingHarness(RegisterHarness):
 
     def __init__(self, world: World[Any]) -> None:
         super().__init__(world)
-        self.lives = dict.fromkeys(self.voters, 0)
-        self.at = {node: f"10.0.{node}.0:7000" for node in self.voters}
-        self.first = dict(self.at)
-        self.homes: dict[int, str] = {}  # The address of each node at its last start.
+        self.store_generations = dict.fromkeys(self.voters, 0)
+        self.addresses = {node: f"10.0.{node}.0:7000" for node in self.voters}
+        self.original_addresses = dict(self.addresses)
+        self.last_addresses: dict[int, str] = {}  # The address of each node at its last start.
         self.moved: set[int] = set()
-        self.flags = {node: self.flags_for(node, self.at) for node in self.voters}
+        self.flags = {node: self.flags_for(node, self.addresses) for node in self.voters}
 
     def flags_for(self, me: int, known: dict[int, str]) -> Config:
-        peers = ",".join({**known, me: self.at[me]}[node] for node in self.voters)
+        peers = ",".join({**known, me: self.addresses[me]}[node] for node in self.voters)
         flags = {
             "id": f"node{me}",
-            "raft_addr": self.at[me],
-            "http_addr": self.at[me].replace(":7", ":8"),
+            "raft_addr": self.addresses[me],
+            "http_addr": self.addresses[me].replace(":7", ":8"),
             "peers": peers,
             "peer_http_addrs": peers.replace(":7", ":8"),
         }
@@ -89,46 +89,48 @@ class MovingHarness(RegisterHarness):
 
     async def operator(self) -> None:
         world = self.world
-        for moves in range(1, 5):
-            if not await self.may_move():
+        for generation in range(1, 5):
+            if not await self.wait_until_ready_to_move():
                 return
             if world.rng.random() < 0.3:
-                self.move(moves, list(self.voters), self.at)
+                self.move(generation, list(self.voters), self.addresses)
                 world.coverage.hit("all moved at once")
                 continue
             for node in world.rng.sample(self.voters, len(self.voters)):
-                if not await self.may_move():
+                if not await self.wait_until_ready_to_move():
                     return
-                self.move(moves, [node], world.rng.choice([self.at, self.first]))
+                self.move(
+                    generation, [node], world.rng.choice([self.addresses, self.original_addresses])
+                )
                 world.coverage.hit("one moved")
 
-    async def may_move(self) -> bool:
+    async def wait_until_ready_to_move(self) -> bool:
         """Wait until all nodes know of the last move.
 
         Return false if it is too late for another.
         """
-        while not self.everybody_is_told():
+        while not self.all_know_addresses():
             await self.world.sleep_ms(30)
         return self.world.clock.now_ms < MOVING.duration_ms
 
-    def everybody_is_told(self) -> bool:
+    def all_know_addresses(self) -> bool:
         """Return whether every node is running and has durably stored the new addresses."""
         nodes = list(self.world.nodes.values())
-        return len(nodes) == len(self.voters) and all(map(self.is_told, nodes))
+        return len(nodes) == len(self.voters) and all(map(self.knows_addresses, nodes))
 
-    def is_told(self, node: RaftNode) -> bool:
+    def knows_addresses(self, node: RaftNode) -> bool:
         core = node.core
         known = {member.node_id: member.raft_addr for member in core.configuration.members}
         return (
             bool(known)
-            and all(known[moved] == self.at[moved] for moved in self.moved)
+            and all(known[moved] == self.addresses[moved] for moved in self.moved)
             and core.state.log.durable_index >= core.configuration_index
         )
 
-    def move(self, moves: int, nodes: list[int], known: dict[int, str]) -> None:
+    def move(self, generation: int, nodes: list[int], known: dict[int, str]) -> None:
         for node in nodes:
             self.world.crash(f"n{node}")
-            self.at[node] = f"10.0.{node}.{moves}:7000"
+            self.addresses[node] = f"10.0.{node}.{generation}:7000"
         for node in nodes:
             self.flags[node] = self.flags_for(node, known)
             self.world.start(f"n{node}")

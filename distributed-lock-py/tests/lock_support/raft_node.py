@@ -46,7 +46,7 @@ class Machine(Protocol):
     def restore(self, data: bytes) -> None: ...
 
 
-def number(name: str) -> int:
+def node_number(name: str) -> int:
     """Return the Raft ID of the simulated host with this name."""
     return int(name.removeprefix("n"))
 
@@ -108,7 +108,7 @@ class RaftNode:
         """Let a subclass act after the disk is read and before the core is created."""
 
     def on_message(self, source: str, message: Message) -> None:
-        assert message.sender == number(source)
+        assert message.sender == node_number(source)
         self.core.step(message, self.host.now_ms())
         self._flush()
 
@@ -129,7 +129,7 @@ class RaftNode:
         self._flush()
 
     def on_peer_disconnected(self, peer: str) -> None:
-        self.core.peer_disconnected(number(peer), self.host.now_ms())
+        self.core.peer_disconnected(node_number(peer), self.host.now_ms())
         self._flush()
 
     def on_stop(self) -> None:
@@ -142,18 +142,18 @@ class RaftNode:
 
     # Requests
 
-    def propose(self, payload: bytes, answer: Callable[[Any], None]) -> None:
+    def propose(self, payload: bytes, callback: Callable[[Any], None]) -> None:
         match self.core.propose([payload]):
             case Accepted(term=term, first_index=index):
-                self._waiting[index] = (term, answer)
+                self._waiting[index] = (term, callback)
                 self._flush()
             case Rejected(reason=reason):
                 self.host.cover(f"refused: {reason}")
-                answer(NOT_LEADER)
+                callback(NOT_LEADER)
 
-    def read(self, view: Callable[[], Any], answer: Callable[[Any], None]) -> None:
+    def read(self, view: Callable[[], Any], callback: Callable[[Any], None]) -> None:
         self._next_read += 1
-        self._reads[self._next_read] = (view, answer)
+        self._reads[self._next_read] = (view, callback)
         self.checker.on_read(self._me, self._next_read)
         self.core.read_index(self._next_read)
         self._flush()
@@ -185,8 +185,8 @@ class RaftNode:
             self._serve_reads()
             for read_id in effects.reads_rejected:
                 self._reads.pop(read_id)[1](NOT_LEADER)
-            for note in effects.notifications:
-                self._note(note)
+            for notification in effects.notifications:
+                self._on_notification(notification)
             if effects.committed:
                 self._after_commit()
             self._compact()
@@ -228,29 +228,29 @@ class RaftNode:
         assert entry.index == self._applied + 1, "entries must be applied in order, exactly once"
         self._applied = entry.index
         reply = self.machine.apply(entry) if entry.kind is EntryKind.COMMAND else None
-        term, answer = self._waiting.pop(entry.index, (0, None))
-        if answer is not None:
-            answer(reply if term == entry.term else LOST)
+        term, callback = self._waiting.pop(entry.index, (0, None))
+        if callback is not None:
+            callback(reply if term == entry.term else LOST)
 
     def _serve_reads(self) -> None:
         ready = [read_id for index, read_id in self._blocked if index <= self._applied]
-        self._blocked = [one for one in self._blocked if one[0] > self._applied]
+        self._blocked = [item for item in self._blocked if item[0] > self._applied]
         for read_id in ready:
-            view, answer = self._reads.pop(read_id)
-            answer(view())
+            view, callback = self._reads.pop(read_id)
+            callback(view())
             self.host.cover("reads")
 
     def _compact(self) -> None:
-        behind = self.core.delivered_index - self.core.snapshot_index
-        if self._snapshot_every and behind >= self._snapshot_every:
+        entries_since_snapshot = self.core.delivered_index - self.core.snapshot_index
+        if self._snapshot_every and entries_since_snapshot >= self._snapshot_every:
             self.core.snapshot_taken(
                 self._applied, self.machine.snapshot(), keep_entries=self._keep_entries
             )
             self.host.cover("snapshots taken")
 
-    def _note(self, note: Notification) -> None:
+    def _on_notification(self, notification: Notification) -> None:
         cover = self.host.cover
-        match note:
+        match notification:
             case WonElection():
                 cover("elections")
             case ElectionStarted(pre_vote=True):
@@ -260,16 +260,16 @@ class RaftNode:
                 if "majority" in reason:
                     cover("lost quorums")
                 waiting, self._waiting = self._waiting, {}
-                for _, answer in waiting.values():
-                    answer(UNKNOWN)
+                for _, callback in waiting.values():
+                    callback(UNKNOWN)
             case ConfigurationCommitted(included=included):
                 cover("configurations")
                 self.removed = not included
             case TransferAborted():
                 cover("transfers given up")
-            case InvalidMessage(sender=sender, problem=what):
+            case InvalidMessage(sender=sender, problem=problem):
                 raise AssertionError(
-                    f"n{self._me} received an invalid message from n{sender}: it {what}"
+                    f"n{self._me} received an invalid message from n{sender}: it {problem}"
                 )
             case _:
                 pass
@@ -279,7 +279,7 @@ def small_limits(host: Host, members: Configuration) -> RaftConfig:
     """Return a config with limits small enough to exercise flow control and chunking."""
     rng = host.rng
     return RaftConfig(
-        node_id=number(host.name),
+        node_id=node_number(host.name),
         bootstrap=members,
         max_inflight_messages=rng.choice([1, 2, 8]),
         max_inflight_bytes=rng.choice([100, 100_000]),

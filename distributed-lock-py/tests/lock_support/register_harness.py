@@ -12,7 +12,7 @@ import msgspec
 
 from lock_manager.core.invariants import RaftChecker, check_logs_match
 from lock_manager.core.raft import Configuration, LogEntry, Member, Message, Role
-from lock_support.raft_node import LOST, NOT_LEADER, UNKNOWN, RaftNode, number, small_limits
+from lock_support.raft_node import LOST, NOT_LEADER, UNKNOWN, RaftNode, node_number, small_limits
 from testkit.checkers import linearizable
 from testkit.sim import (
     PERFECT,
@@ -32,7 +32,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Message).decode
 
 
-def through_the_wire(message: Message) -> Message:
+def round_trip(message: Message) -> Message:
     """Encode and decode a message, as the real transport does."""
     return _decode(_encode(message))
 
@@ -73,12 +73,12 @@ class RegisterHarness(Harness[RaftNode]):
     def __init__(self, world: World[RaftNode]) -> None:
         super().__init__(world)
         # Members that their peers reject, and that are not checked.
-        self.outcasts: set[int] = set()
+        self.rejected_members: set[int] = set()
         self.checker = RaftChecker()
         self.members = Configuration(tuple(Member(node_id=node) for node in self.voters))
 
     def build(self, host: Host) -> RaftNode:
-        bootstrap = self.members if number(host.name) in self.voters else Configuration()
+        bootstrap = self.members if node_number(host.name) in self.voters else Configuration()
         return RaftNode(
             host,
             small_limits(host, bootstrap),
@@ -96,18 +96,18 @@ class RegisterHarness(Harness[RaftNode]):
 
     # Clients
 
-    async def client(self, me: str) -> None:
+    async def client(self, client_id: str) -> None:
         world = self.world
         rng, history = world.rng, world.history
         target = rng.choice(world.names)
         for step in range(60):
             key = rng.choice(KEYS)
-            value = step * 10 + int(me[1:]) + 1
+            value = step * 10 + int(client_id[1:]) + 1
             kind = rng.choice(["write", "write", "cas", "read", "read"])
             argument: Any = value
             if kind == "cas":
                 argument = (rng.choice([None, value - 10, rng.randrange(1, 300)]), value)
-            operation = history.invoke(me, kind, key, None if kind == "read" else argument)
+            operation = history.invoke(client_id, kind, key, None if kind == "read" else argument)
             reply = world.promise(timeout_ms=700)
             if kind == "read":
                 world.submit(
@@ -122,17 +122,17 @@ class RegisterHarness(Harness[RaftNode]):
                     target,
                     lambda node, payload=payload, reply=reply: node.propose(payload, reply.resolve),
                 )
-            answer = await reply
-            if answer is NOT_LEADER or answer is LOST:
+            result = await reply
+            if result is NOT_LEADER or result is LOST:
                 history.fail(operation)
-                world.coverage.hit(f"answers: {answer}")
-            elif answer is TIMED_OUT or answer is UNKNOWN:
+                world.coverage.hit(f"answers: {result}")
+            elif result is TIMED_OUT or result is UNKNOWN:
                 history.unknown(operation)
                 world.coverage.hit("unknown outcomes")
             else:
-                history.ok(operation, answer)
+                history.ok(operation, result)
                 world.coverage.hit("operations")
-            if answer in (NOT_LEADER, LOST, UNKNOWN) or answer is TIMED_OUT:
+            if result in (NOT_LEADER, LOST, UNKNOWN) or result is TIMED_OUT:
                 target = self.probable_leader() or rng.choice(world.names)
                 await world.sleep_ms(rng.uniform(1, 30))
             elif rng.random() < 0.1:
@@ -157,7 +157,7 @@ class RegisterHarness(Harness[RaftNode]):
             leader = self.probable_leader()
             if leader is None:
                 continue
-            other = number(rng.choice(world.names))
+            other = node_number(rng.choice(world.names))
             action = rng.choice(["transfer", "add", "add", "remove"])
             world.submit(leader, lambda node, a=action, o=other: self.operate(node, a, o))
 
@@ -165,26 +165,26 @@ class RegisterHarness(Harness[RaftNode]):
         core = node.core
         match action:
             case "transfer":
-                refused = core.transfer(other, node.host.now_ms())
+                result = core.transfer(other, node.host.now_ms())
             case "add":
-                refused = core.add(Member(node_id=other, voter=self.world.rng.random() < 0.8))
+                result = core.add(Member(node_id=other, voter=self.world.rng.random() < 0.8))
             case _:
                 if len(core.configuration.voters) <= 2:
                     return
-                refused = core.remove(other)
-        self.world.coverage.hit(f"{action}: {getattr(refused, 'reason', 'taken')}")
+                result = core.remove(other)
+        self.world.coverage.hit(f"{action}: {getattr(result, 'reason', 'taken')}")
         node.flush()
 
     # Final checks
 
     def finish(self) -> None:
         nodes = self.world.nodes
-        check_logs_match({number(name): node.core for name, node in nodes.items()})
+        check_logs_match({node_number(name): node.core for name, node in nodes.items()})
         leaders = [node for node in nodes.values() if node.core.role is Role.LEADER]
         assert leaders, "there is no leader although all faults have healed"
         leader = max(leaders, key=lambda node: node.core.term)
         for member in leader.core.configuration.members:
-            if member.node_id in self.outcasts:
+            if member.node_id in self.rejected_members:
                 continue
             node = nodes[f"n{member.node_id}"]
             assert node.core.leader_id == leader.core.leader_id, (
@@ -203,7 +203,7 @@ class MembershipHarness(RegisterHarness):
     operator_every_ms = 150.0
 
 
-def scenario(name: str, harness: type[Harness[Any]], faults: Faults, **more: Any) -> Scenario:
+def scenario(name: str, harness: type[Harness[Any]], faults: Faults, **options: Any) -> Scenario:
     """Build a scenario with all link types and atomic disks. It has three nodes by default."""
     return Scenario(
         name,
@@ -211,11 +211,11 @@ def scenario(name: str, harness: type[Harness[Any]], faults: Faults, **more: Any
         faults=faults,
         links=(PERFECT, LinkSettings(), ROUGH),
         disk=DiskSettings(atomic=True),
-        **{"nodes": ("n1", "n2", "n3"), **more},
+        **{"nodes": ("n1", "n2", "n3"), **options},
     )
 
 
-EVERYTHING = Faults(
+ALL_FAULTS = Faults(
     crash=4,
     stop=1,
     pause=2,
@@ -233,7 +233,7 @@ EVERYTHING = Faults(
 FIVE_NODES = ("n1", "n2", "n3", "n4", "n5")
 
 RAFT = scenario(
-    "raft", RegisterHarness, EVERYTHING, duration_ms=2_500, settle_ms=3_000, wire=through_the_wire
+    "raft", RegisterHarness, ALL_FAULTS, duration_ms=2_500, settle_ms=3_000, wire=round_trip
 )
 
 MEMBERSHIP = scenario(
@@ -258,7 +258,7 @@ MEMBERSHIP = scenario(
 FIVE = scenario(
     "five",
     type("FiveHarness", (RegisterHarness,), {"voters": (1, 2, 3, 4, 5)}),
-    EVERYTHING,
+    ALL_FAULTS,
     nodes=FIVE_NODES,
     duration_ms=2_500,
     settle_ms=3_000,

@@ -121,8 +121,8 @@ class ScriptedCluster:
             max_message_entries=settings.max_message_entries,
             explain=True,
         )
-        chance = random.Random(f"{settings.seed}/{node_id}/{node.clock}")
-        node.core = RaftCore(config, node.disk.restored, chance.randrange, node.clock)
+        rng = random.Random(f"{settings.seed}/{node_id}/{node.clock}")
+        node.core = RaftCore(config, node.disk.restored, rng.randrange, node.clock)
         if commit > node.core.commit_index:
             if commit > node.core.last_index:
                 raise ValueError(f"node {node_id}: commit {commit} lies beyond its log")
@@ -149,7 +149,9 @@ class ScriptedCluster:
             node.applied.extend(
                 entry.payload for entry in effects.committed if entry.kind is EntryKind.COMMAND
             )
-            self.notifications += [(node_id, note) for note in effects.notifications]
+            self.notifications += [
+                (node_id, notification) for notification in effects.notifications
+            ]
             for ready in effects.reads_ready:
                 self.reads[ready.read_id] = ready.index
             if effects.persist is not None:
@@ -161,8 +163,8 @@ class ScriptedCluster:
         self.checker.check_durable()
         check_logs_match({node_id: node.core for node_id, node in self.nodes.items()})
 
-    def _connected(self, one: int, other: int) -> bool:
-        return frozenset((one, other)) not in self.cuts
+    def _connected(self, first: int, other: int) -> bool:
+        return frozenset((first, other)) not in self.cuts
 
     def _post(self, message: Message) -> None:
         receiver = self.nodes.get(message.to)
@@ -174,7 +176,7 @@ class ScriptedCluster:
     def link(self, source: int, target: int) -> deque[Message]:
         return self.links.setdefault((source, target), deque())
 
-    def hand_over(self, message: Message) -> None:
+    def deliver_message(self, message: Message) -> None:
         """Deliver a message immediately, even if its link is cut."""
         receiver = self.nodes.get(message.to)
         if receiver is None or not receiver.running:
@@ -186,7 +188,7 @@ class ScriptedCluster:
         """Deliver the messages that are currently in flight on a link, oldest first."""
         for _ in range(len(self.link(source, target))):
             if self.link(source, target):
-                self.hand_over(self.link(source, target).popleft())
+                self.deliver_message(self.link(source, target).popleft())
 
     def stabilize(self) -> None:
         """Deliver messages, including any that they trigger, until none is in flight."""
@@ -208,34 +210,34 @@ class ScriptedCluster:
 
     # Faults
 
-    def disconnect(self, one: int, other: int) -> None:
+    def disconnect(self, first: int, other: int) -> None:
         """Drop the messages between two nodes and report the broken connection, as TCP would."""
-        for source, target in ((one, other), (other, one)):
+        for source, target in ((first, other), (other, first)):
             self.link(source, target).clear()
-            self._notice(source, target)
+            self._report_disconnect(source, target)
 
-    def _notice(self, node_id: int, gone: int) -> None:
+    def _report_disconnect(self, node_id: int, peer_id: int) -> None:
         """Tell a node that its connection to a peer broke.
 
         A follower stops denying votes on its leader's behalf. A leader marks the peer as
         disconnected but does not resend, because its earlier messages may still have arrived.
         """
         node = self.nodes.get(node_id)
-        if node is None or not node.running or node_id == gone:
+        if node is None or not node.running or node_id == peer_id:
             return
-        leading = node.core.state.leader_state
-        if leading is not None and gone in leading.peers:
-            leading.peers[gone].disconnected = True
-        elif node.core.leader_id == gone:
-            node.core.peer_disconnected(gone, node.clock)
+        leader_state = node.core.state.leader_state
+        if leader_state is not None and peer_id in leader_state.peers:
+            leader_state.peers[peer_id].disconnected = True
+        elif node.core.leader_id == peer_id:
+            node.core.peer_disconnected(peer_id, node.clock)
             self.settle(node_id)
 
-    def cut(self, one: int, other: int) -> None:
-        self.cuts.add(frozenset((one, other)))
-        self.disconnect(one, other)
+    def cut(self, first: int, other: int) -> None:
+        self.cuts.add(frozenset((first, other)))
+        self.disconnect(first, other)
 
-    def heal(self, one: int, other: int) -> None:
-        self.cuts.discard(frozenset((one, other)))
+    def heal(self, first: int, other: int) -> None:
+        self.cuts.discard(frozenset((first, other)))
 
     def isolate(self, node_id: int) -> None:
         self.isolated.add(node_id)  # This also applies to nodes that are added later.
@@ -258,7 +260,7 @@ class ScriptedCluster:
             if target == node_id:
                 self.links[source, target].clear()
         for other in sorted(self.nodes):
-            self._notice(other, node_id)
+            self._report_disconnect(other, node_id)
 
     def restart(self, node_id: int) -> None:
         node = self.nodes[node_id]

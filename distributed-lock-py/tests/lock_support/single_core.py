@@ -19,7 +19,7 @@ from lock_manager.core.raft import (
 MEMBERS = Configuration(tuple(Member(node_id=node) for node in (1, 2, 3)))
 
 
-def make(node: int = 1, restored: RestoredState | None = None, **changes: object) -> RaftCore:
+def make_core(node: int = 1, restored: RestoredState | None = None, **changes: object) -> RaftCore:
     """Create a core. `changes` overrides fields of its `RaftConfig`."""
     config = RaftConfig(node_id=node, bootstrap=MEMBERS, **changes)  # type: ignore[arg-type]
     return RaftCore(config, restored or RestoredState(), random.Random(7).randrange, 0)
@@ -36,9 +36,9 @@ def settle(core: RaftCore) -> list[Effects]:
     return drained
 
 
-def leader(**changes: object) -> RaftCore:
+def make_leader(**changes: object) -> RaftCore:
     """Return node 1 as the leader, elected by node 2 and with its no-op committed."""
-    core = make(**changes)
+    core = make_core(**changes)
     core.campaign(0)
     settle(core)
     core.step(VoteReply(sender=2, to=1, term=1, granted=True, pre_vote=True), 0)

@@ -21,12 +21,12 @@ from lock_manager.core.raft import (
     RestoredState,
     Role,
 )
-from lock_support.raft_node import RaftNode, number, small_limits
+from lock_support.raft_node import RaftNode, node_number, small_limits
 from lock_support.register_harness import RegisterHarness, RegisterMachine, scenario
 from testkit.sim import Faults, Host, World
 
 
-class Signed(msgspec.Struct, frozen=True):
+class Envelope(msgspec.Struct, frozen=True):
     """A message with the store ID, and any new address, from its sender's handshake."""
 
     store_id: str
@@ -35,67 +35,74 @@ class Signed(msgspec.Struct, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Signed).decode
+_decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
 class IdentifiedNode(RaftNode):
     """A node that identifies its peers by name and store ID."""
 
-    def __init__(self, host: Host, lives: dict[int, int], *arguments: Any, **settings: Any) -> None:
-        super().__init__(host, *arguments, **settings)
-        self._lives = lives
+    def __init__(
+        self, host: Host, store_generations: dict[int, int], *args: Any, **settings: Any
+    ) -> None:
+        super().__init__(host, *args, **settings)
+        self._store_generations = store_generations
         self.hello: Hello
-        self.book: PeerRegistry
+        self.registry: PeerRegistry
 
     def _prepare(self, restored: RestoredState) -> None:
-        before = self.checker.disks.get(self._me)
+        previous_disk = self.checker.disks.get(self._me)
         empty = restored == RestoredState() and self.host.disk.get("store") is None
-        if before is not None and empty and before.restored != RestoredState():
-            self._lives[self._me] += 1
+        if previous_disk is not None and empty and previous_disk.restored != RestoredState():
+            self._store_generations[self._me] += 1
             self.checker.on_wipe(self._me)
             self.host.cover("wiped disks")
-        self.hello = hello_of(self._me, self._lives[self._me])
-        founder = Member(node_id=self._me, name=self.hello.node_id, store_id=self.hello.store_id)
-        self.config = msgspec.structs.replace(self.config, me=founder)
+        self.hello = hello_of(self._me, self._store_generations[self._me])
+        member = Member(node_id=self._me, name=self.hello.node_id, store_id=self.hello.store_id)
+        self.config = msgspec.structs.replace(self.config, me=member)
         self.host.disk.put("store", self.hello.store_id)
-        self._open_book()
+        self._load_registry()
 
-    def _open_book(self) -> None:
-        bound = {peer.position: peer for _, peer in self.host.disk.items("peer:")}
-        self.book = PeerRegistry(self.hello, bound, self._bind)
+    def _load_registry(self) -> None:
+        bindings = {peer.position: peer for _, peer in self.host.disk.items("peer:")}
+        self.registry = PeerRegistry(self.hello, bindings, self._bind)
 
     def _bind(self, peer: PeerIdentity) -> None:
         self.host.disk.put(f"peer:{peer.position}", peer)
 
     def start(self, disk: Any) -> None:
         super().start(disk)
-        self.book.update_configuration(self.core.configuration)
+        self.registry.update_configuration(self.core.configuration)
 
-    def on_message(self, source: str, message: Signed) -> None:  # type: ignore[override]
-        position = number(source)
-        greeting = msgspec.structs.replace(
+    def on_message(self, source: str, message: Envelope) -> None:  # type: ignore[override]
+        position = node_number(source)
+        hello = msgspec.structs.replace(
             hello_of(position, 0), store_id=message.store_id, raft_addr=message.raft_addr
         )
-        if self.book.validate(greeting) is not None:
+        if self.registry.validate(hello) is not None:
             self.host.cover("strangers refused")
             return
         super().on_message(source, message.message)
 
     def _send(self, message: Message) -> None:
-        self.host.send(f"n{message.to}", Signed(self.hello.store_id, message, self.hello.raft_addr))
+        self.host.send(
+            f"n{message.to}", Envelope(self.hello.store_id, message, self.hello.raft_addr)
+        )
 
     def on_timer(self, name: str) -> None:
-        if self.core.role is Role.LEADER and (member := self.book.unrecorded_member()) is not None:
+        if (
+            self.core.role is Role.LEADER
+            and (member := self.registry.unrecorded_member()) is not None
+        ):
             self.core.update(member)
         super().on_timer(name)
 
-    def _note(self, note: Notification) -> None:
-        super()._note(note)
-        if isinstance(note, ConfigurationChanged):
-            self.book.update_configuration(note.configuration)
+    def _on_notification(self, notification: Notification) -> None:
+        super()._on_notification(notification)
+        if isinstance(notification, ConfigurationChanged):
+            self.registry.update_configuration(notification.configuration)
 
     @property
-    def knows_everybody(self) -> bool:
+    def knows_all_stores(self) -> bool:
         """Whether the committed configuration contains the store ID of every member."""
         core = self.core
         return core.commit_index >= core.configuration_index and all(
@@ -103,13 +110,13 @@ class IdentifiedNode(RaftNode):
         )
 
 
-def hello_of(position: int, life: int) -> Hello:
+def hello_of(position: int, generation: int) -> Hello:
     """Return the handshake of a node that has lost its disk `generation` times."""
     return Hello(
         protocol=PROTOCOL,
         position=position,
         node_id=f"node{position}",
-        store_id=f"store {position}, life {life}",
+        store_id=f"store {position}, life {generation}",
     )
 
 
@@ -120,7 +127,7 @@ class WipeHarness(RegisterHarness):
 
     def __init__(self, world: World[Any]) -> None:
         super().__init__(world)
-        self.lives = dict.fromkeys(self.voters, 0)
+        self.store_generations = dict.fromkeys(self.voters, 0)
         self.to_replace: int | None = None
         self.removed = False
         self.wipes = 0
@@ -128,7 +135,7 @@ class WipeHarness(RegisterHarness):
     def build(self, host: Host) -> RaftNode:
         return IdentifiedNode(
             host,
-            self.lives,
+            self.store_generations,
             small_limits(host, self.members),
             self.checker,
             RegisterMachine(),
@@ -141,10 +148,10 @@ class WipeHarness(RegisterHarness):
             await world.sleep_ms(world.rng.uniform(0.3, 1.7) * self.operator_every_ms)
             nodes = world.nodes
             if self.to_replace is None:
-                met = len(nodes) == len(world.names) and all(
-                    node.knows_everybody for node in nodes.values()
+                all_known = len(nodes) == len(world.names) and all(
+                    node.knows_all_stores for node in nodes.values()
                 )
-                if met and self.wipes < 2 and world.rng.random() < 0.3:
+                if all_known and self.wipes < 2 and world.rng.random() < 0.3:
                     await self.lose_a_disk()
                 continue
             leader = self.probable_leader()
@@ -155,7 +162,7 @@ class WipeHarness(RegisterHarness):
         world = self.world
         name = world.rng.choice(world.names)
         self.wipes += 1
-        self.to_replace, self.removed = number(name), False
+        self.to_replace, self.removed = node_number(name), False
         world.wipe(name)
         await world.sleep_ms(world.rng.uniform(0, 500))
         world.start(name)
@@ -167,28 +174,28 @@ class WipeHarness(RegisterHarness):
         if other is None or core.role is not Role.LEADER:
             return
         present = core.configuration.get(other)
-        fresh = hello_of(other, self.lives[other]).store_id
+        new_store_id = hello_of(other, self.store_generations[other]).store_id
         if present is None:
-            refused = core.add(Member(node_id=other))
-        elif present.store_id != fresh and not (self.removed and not present.store_id):
-            refused = core.remove(other)
-            self.removed = self.removed or not isinstance(refused, Rejected)
+            result = core.add(Member(node_id=other))
+        elif present.store_id != new_store_id and not (self.removed and not present.store_id):
+            result = core.remove(other)
+            self.removed = self.removed or not isinstance(result, Rejected)
         elif present.voter and core.commit_index >= core.configuration_index:
             self.to_replace = None
             self.world.coverage.hit("disks replaced")
             return
         else:
             return
-        self.world.coverage.hit(f"replacing: {getattr(refused, 'reason', 'taken')}")
+        self.world.coverage.hit(f"replacing: {getattr(result, 'reason', 'taken')}")
         node.flush()
 
     def finish(self) -> None:
         # A wiped node that has not been added again is rejected by its peers, so do not check it.
-        self.outcasts = {self.to_replace} if self.to_replace is not None else set()
+        self.rejected_members = {self.to_replace} if self.to_replace is not None else set()
         super().finish()
 
 
-class EmptiedHarness(WipeHarness):
+class MajorityWipeHarness(WipeHarness):
     """A cluster that loses two of its three disks, together or one after the other.
 
     The wiped nodes must not form a new cluster if the third node remembers the old one.
@@ -203,21 +210,21 @@ class EmptiedHarness(WipeHarness):
         world = self.world
         first, second, self.survivor = world.rng.sample(world.names, 3)
         await world.sleep_ms(world.rng.choice([2, 20, 2_000]) * world.rng.random())
-        self.lose(first)
+        self.wipe(first)
         if world.rng.random() < 0.5:
             world.start(first)
             await world.sleep_ms(world.rng.choice([0, 1_000]) * world.rng.random())
-        self.lose(second)
+        self.wipe(second)
         for name in world.rng.sample([first, second], 2):
             await world.sleep_ms(world.rng.uniform(0, 300))
             world.start(name)
         await world.sleep_ms(300)  # Votes may still be in flight.
         self.elections = len(self.checker.leaders)
 
-    def lose(self, name: str) -> None:
+    def wipe(self, name: str) -> None:
         """Wipe a node's disk. It gets a new store ID even if it had not stored anything yet."""
         self.world.wipe(name)
-        self.lives[number(name)] += 1
+        self.store_generations[node_number(name)] += 1
         if not self.checker.leaders:
             # An incomplete bootstrap may legitimately be followed by a different one.
             self.checker.entries.clear()
@@ -225,16 +232,17 @@ class EmptiedHarness(WipeHarness):
     def finish(self) -> None:
         members = self.world.nodes[self.survivor].core.configuration.members
         lost = sum(
-            member.store_id != hello_of(member.node_id, self.lives[member.node_id]).store_id
+            member.store_id
+            != hello_of(member.node_id, self.store_generations[member.node_id]).store_id
             for member in members
         )
-        leads = any(node.core.role is Role.LEADER for node in self.world.nodes.values())
+        has_leader = any(node.core.role is Role.LEADER for node in self.world.nodes.values())
         self.world.coverage.hit(f"disks that the survivor misses: {lost}")
         if lost == 2:
-            assert not leads, "the wiped nodes formed a new cluster"
+            assert not has_leader, "the wiped nodes formed a new cluster"
             assert len(self.checker.leaders) == self.elections
         elif lost == 0:  # The disks were lost before the cluster was bootstrapped.
-            assert leads, "no node remembers a cluster, but no new one was bootstrapped"
+            assert has_leader, "no node remembers a cluster, but no new one was bootstrapped"
 
 
 WIPE = scenario(
@@ -251,14 +259,14 @@ WIPE = scenario(
     ),
     duration_ms=3_500,
     settle_ms=5_000,
-    wire=lambda signed: _decode(_encode(signed)),
+    wire=lambda envelope: _decode(_encode(envelope)),
 )
 
 EMPTIED = scenario(
     "emptied",
-    EmptiedHarness,
+    MajorityWipeHarness,
     Faults(crash=3, partition=2, every_ms=(50, 700), down_ms=(20, 500), cut_ms=(20, 600)),
     duration_ms=3_500,
     settle_ms=2_000,
-    wire=lambda signed: _decode(_encode(signed)),
+    wire=lambda envelope: _decode(_encode(envelope)),
 )

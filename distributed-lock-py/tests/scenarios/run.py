@@ -121,8 +121,8 @@ class Player:
         if not step or step[0] not in STEPS:
             raise ScenarioError(f"unknown step {json.dumps(step)}")
         name, *arguments = step
-        perform, kinds = STEPS[name]
-        if len(arguments) != len(kinds) or not all(map(_is, arguments, kinds)):
+        perform, types = STEPS[name]
+        if len(arguments) != len(types) or not all(map(_has_type, arguments, types)):
             raise ScenarioError(f"wrong arguments in {json.dumps(step)}")
         perform(self, *arguments)
         self.cluster.check()
@@ -151,12 +151,12 @@ class Player:
     def deliver_one(self, source: int, target: int) -> None:
         link = self.cluster.link(source, target)
         if link:
-            self.cluster.hand_over(link.popleft())
+            self.cluster.deliver_message(link.popleft())
 
     def deliver_last(self, source: int, target: int) -> None:
         link = self.cluster.link(source, target)
         if link:
-            self.cluster.hand_over(link.pop())
+            self.cluster.deliver_message(link.pop())
 
     def duplicate(self, source: int, target: int) -> None:
         link = self.cluster.link(source, target)
@@ -201,7 +201,7 @@ class Player:
     def send(self, fields: dict[str, Any]) -> None:
         message = msgspec.convert(fields, SentMessage)
         self._running(message.to)
-        self.cluster.hand_over(message.as_message())
+        self.cluster.deliver_message(message.as_message())
 
     # Expectations
 
@@ -210,13 +210,13 @@ class Player:
             match key:
                 case "reads":
                     for name, index in value.items():
-                        found = self.cluster.reads.get(self.read_ids.get(name, 0))
-                        _compare(f"read {name}", found, index)
+                        actual = self.cluster.reads.get(self.read_ids.get(name, 0))
+                        _compare(f"read {name}", actual, index)
                 case "in_flight":
                     for link, count in value.items():
                         source, _, target = link.partition(">")
-                        found = len(self.cluster.link(int(source), int(target)))
-                        _compare(f"messages in flight {link}", found, count)
+                        actual = len(self.cluster.link(int(source), int(target)))
+                        _compare(f"messages in flight {link}", actual, count)
                 case _:
                     self._expect_node(int(key), value)
 
@@ -227,36 +227,38 @@ class Player:
             match field:
                 case "role":
                     role = str(core.role)
-                    holds = role != value[1:] if value.startswith("!") else role == value
-                    if not holds:
+                    matches = role != value[1:] if value.startswith("!") else role == value
+                    if not matches:
                         raise ScenarioError(f"node {node_id}: role is {role}, expected {value}")
                     continue
                 case "term":
-                    found: Any = core.term
+                    actual: Any = core.term
                 case "vote":
-                    found = core.voted_for
+                    actual = core.voted_for
                 case "leader":
-                    found = core.leader_id
+                    actual = core.leader_id
                 case "log_terms":
-                    found = [
+                    actual = [
                         core.entry_term(index)
                         for index in range(core.snapshot_index + 1, core.last_index + 1)
                     ]
                 case "commit":
-                    found = core.commit_index
+                    actual = core.commit_index
                 case "snapshot_index":
-                    found = core.snapshot_index
+                    actual = core.snapshot_index
                 case _:
                     raise ScenarioError(f"unknown field {field!r} in expect")
-            _compare(f"node {node_id}: {field}", found, value)
+            _compare(f"node {node_id}: {field}", actual, value)
 
 
-def _compare(what: str, found: Any, expected: Any) -> None:
-    if found != expected:
-        raise ScenarioError(f"{what} is {json.dumps(found)}, expected {json.dumps(expected)}")
+def _compare(description: str, actual: Any, expected: Any) -> None:
+    if actual != expected:
+        raise ScenarioError(
+            f"{description} is {json.dumps(actual)}, expected {json.dumps(expected)}"
+        )
 
 
-def _is(value: Any, kind: type) -> bool:
+def _has_type(value: Any, kind: type) -> bool:
     return kind is object or (isinstance(value, kind) and not isinstance(value, bool))
 
 
@@ -287,12 +289,12 @@ STEPS: dict[str, tuple[Callable[..., None], tuple[type, ...]]] = {
 }
 
 
-def verdict(raw: Any, player_of: Callable[[Scenario], Player] = Player) -> str | None:
+def run_scenario(raw: Any, make_player: Callable[[Scenario], Player] = Player) -> str | None:
     """Run a scenario. Return `None` if it passes, or else `at step N: reason`."""
     step = 0
     try:
         scenario = msgspec.convert(raw, Scenario)
-        player = player_of(scenario)
+        player = make_player(scenario)
         for action in scenario.steps:
             step += 1
             player.play(action)
@@ -319,9 +321,9 @@ def scenarios(path: Path) -> list[tuple[str, Any]]:
         raw = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         return [(str(path), error)]
-    several = raw if isinstance(raw, list) else [raw]
+    items = raw if isinstance(raw, list) else [raw]
     return [
-        (str(one.get("id", path)) if isinstance(one, dict) else str(path), one) for one in several
+        (str(item.get("id", path)) if isinstance(item, dict) else str(path), item) for item in items
     ]
 
 
@@ -338,18 +340,18 @@ def main(paths: list[str]) -> int:
     if not paths or paths[0] in ("-h", "--help"):
         print(__doc__, file=sys.stderr)
         return 2
-    if any(word.startswith("-") for word in paths):
+    if any(argument.startswith("-") for argument in paths):
         return show(paths)
     passed = failed = 0
     for path in files(paths):
         for name, raw in scenarios(path):
-            why = f"at step 0: {raw}" if isinstance(raw, Exception) else verdict(raw)
-            if why is None:
+            failure = f"at step 0: {raw}" if isinstance(raw, Exception) else run_scenario(raw)
+            if failure is None:
                 passed += 1
                 print(f"{name} ok")
             else:
                 failed += 1
-                print(f"{name} FAILED {why}")
+                print(f"{name} FAILED {failure}")
     print(f"{passed} passed, {failed} failed")
     return 0 if passed and not failed else 1
 

@@ -14,7 +14,7 @@ from testkit.visualize import Identity, Message, Recording, Row
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))
 view = load(str(HERE.parent / "sim" / "view.py"))
-name = "node{}".format
+node_name = "node{}".format
 
 # Captions for steps. Steps that deliver messages are described by the messages instead.
 EVENTS = {
@@ -37,47 +37,51 @@ EVENTS = {
 }
 
 
-def shown(message: raft.Message) -> Message:
-    return view.message(name(message.sender), name(message.to), message)
+def describe(message: raft.Message) -> Message:
+    return view.message(node_name(message.sender), node_name(message.to), message)
 
 
 class RecordedCluster(ScriptedCluster):
     """A scripted cluster that records each message and the resulting state of the nodes."""
 
-    def __init__(self, recording: Recording, *arguments: Any) -> None:
+    def __init__(self, recording: Recording, *args: Any) -> None:
         self.recording = recording
-        super().__init__(*arguments)
+        super().__init__(*args)
 
     def _post(self, message: raft.Message) -> None:
         # The message counts as lost unless frame() finds it on a link.
-        self.recording.sent(Identity(message), shown(message))
+        self.recording.sent(Identity(message), describe(message))
         super()._post(message)
 
-    def hand_over(self, message: raft.Message) -> None:
-        self.recording.arrived(Identity(message), shown(message))
+    def deliver_message(self, message: raft.Message) -> None:
+        self.recording.arrived(Identity(message), describe(message))
         try:
-            super().hand_over(message)
+            super().deliver_message(message)
         finally:
-            self.frame(str(shown(message)))
+            self.frame(str(describe(message)))
 
     def frame(self, event: str) -> None:
-        for node_id, note in self.notifications:
-            if line := explain.describe_notification(note, name):
-                self.recording.note(f"{name(node_id)}: {line}")
+        for node_id, notification in self.notifications:
+            if line := explain.describe_notification(notification, node_name):
+                self.recording.note(f"{node_name(node_id)}: {line}")
         self.notifications.clear()
         self.recording.in_flight(
-            {Identity(m): shown(m) for link in self.links.values() for m in link}
+            {
+                Identity(message): describe(message)
+                for link in self.links.values()
+                for message in link
+            }
         )
         self.recording.frame(event, self.rows())
 
     def rows(self) -> dict[str, Row]:
         rows: dict[str, Row] = {}
         for node_id, node in self.nodes.items():
-            row = rows[name(node_id)] = dict(view.row(node.core, "node"))
+            row = rows[node_name(node_id)] = dict(view.row(node.core, "node"))
             if not node.running:
                 row["state"] = "down"
             if cut := [other for other in self.nodes if not self._connected(node_id, other)]:
-                row["cannot reach"] = " ".join(map(name, cut))
+                row["cannot reach"] = " ".join(map(node_name, cut))
         return rows
 
 
@@ -85,22 +89,22 @@ class RecordedPlayer(runner.Player):
     """A player that records a frame for each step."""
 
     def __init__(self, scenario: Any, recording: Recording) -> None:
-        super().__init__(scenario, lambda *arguments: RecordedCluster(recording, *arguments))
+        super().__init__(scenario, lambda *args: RecordedCluster(recording, *args))
         self.recording = recording
-        self.answered: set[str] = set()
+        self.completed_reads: set[str] = set()
         self.cluster.frame("the nodes start")
 
     def play(self, step: list[Any]) -> None:
         super().play(step)
-        verb, *arguments = step
-        if verb == "say":
-            self.recording.add_caption(arguments[0], self.cluster.rows())
-        elif verb in EVENTS:
-            self.cluster.frame(EVENTS[verb].format(*arguments))
+        action, *args = step
+        if action == "say":
+            self.recording.add_caption(args[0], self.cluster.rows())
+        elif action in EVENTS:
+            self.cluster.frame(EVENTS[action].format(*args))
         for read, read_id in self.read_ids.items():
             index = self.cluster.reads[read_id]
-            if index is not None and read not in self.answered:
-                self.answered.add(read)
+            if index is not None and read not in self.completed_reads:
+                self.completed_reads.add(read)
                 self.cluster.frame(f"the read {read!r} completes at entry {index}")
 
 

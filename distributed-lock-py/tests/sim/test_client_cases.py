@@ -22,120 +22,121 @@ from lock_manager.client import (
     Unavailable,
 )
 from lock_manager.core.locks.commands import Release
-from lock_support.client_service import COMMANDS, Balancer, Service
-from lock_support.lock_programs import threads_are_processes
+from lock_support.client_service import COMMANDS, Balancer, SimulatedService
+from lock_support.lock_programs import simulated_threads
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import current_process
 
 pytestmark = pytest.mark.sim
 
-Play = Callable[[Service], Coroutine[Any, Any, None]]
+TestBody = Callable[[SimulatedService], Coroutine[Any, Any, None]]
 
 
-def play(main: Play, advertised: Callable[[int], str] | None = None) -> None:
+def simulate(main: TestBody, advertised: Callable[[int], str] | None = None) -> None:
     """Run `main` as a simulated application against a new service."""
 
     async def begin(loop: StreamLoop) -> None:
-        service = Service(loop, Random(7), advertised)
+        service = SimulatedService(loop, Random(7), advertised)
         await asyncio.sleep(0.1)
         await loop.process("program").spawn(main(service))
 
-    with threads_are_processes():
+    with simulated_threads():
         run_streaming(begin, Random(7))
 
 
-async def take(client: LockClient, name: str, hold_s: float = 0.0, **more: Any) -> int:
+async def use_lock(client: LockClient, name: str, hold_s: float = 0.0, **options: Any) -> int:
     """Hold a lock for `hold_s` and return its fencing token."""
-    async with client.lock(name, **more) as held:
+    async with client.lock(name, **options) as held:
         await asyncio.sleep(hold_s)
         return held.fencing_token
 
 
 @pytest.mark.parametrize("name", [42, None, ("order", 42)])
-def test_a_name_that_is_no_text_is_refused_and_not_waited_for(name: Any) -> None:
-    async def main(service: Service) -> None:
+def test_non_string_name_is_rejected_immediately(name: Any) -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client, asyncio.timeout(60):
             with pytest.raises(Refused, match="lock_name"):
-                await take(client, name)
-            assert await take(client, "42")
+                await use_lock(client, name)
+            assert await use_lock(client, "42")
 
-    play(main)
+    simulate(main)
 
 
 # Tasks that share a client
 
 
-def test_tasks_that_share_a_client_take_turns_whoever_comes_during_a_hand_over() -> None:
-    async def main(service: Service) -> None:
-        inside, order = 0, []
+def test_tasks_get_exclusive_lock_in_arrival_order() -> None:
+    async def main(service: SimulatedService) -> None:
+        holder_count, order = 0, []
 
         async def work(client: LockClient, number: int) -> None:
-            nonlocal inside
+            nonlocal holder_count
             for _ in range(4):
                 async with client.lock("jobs"):
-                    inside += 1
-                    assert inside == 1
+                    holder_count += 1
+                    assert holder_count == 1
                     order.append(number)
                     await asyncio.sleep(0.05)
-                    inside -= 1
+                    holder_count -= 1
 
         async with LockClient(service.urls) as client:
             await asyncio.gather(*[work(client, number) for number in range(3)])
         assert order == [0, 1, 2] * 4
 
-    play(main)
+    simulate(main)
 
 
 @pytest.mark.parametrize(
-    ("way", "together"), [({"lock_type": "shared"}, 5), ({"lock_type": "semaphore", "limit": 3}, 3)]
+    ("lock_options", "max_holders"),
+    [({"lock_type": "shared"}, 5), ({"lock_type": "semaphore", "limit": 3}, 3)],
 )
-def test_tasks_that_share_a_client_have_a_share_or_a_permit_each(
-    way: dict[str, Any], together: int
+def test_each_task_gets_its_own_shared_hold_or_permit(
+    lock_options: dict[str, Any], max_holders: int
 ) -> None:
-    async def main(service: Service) -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
-            tasks = [take(client, "a", 3.0, ttl_ms=600, **way) for _ in range(5)]
+            tasks = [use_lock(client, "a", 3.0, ttl_ms=600, **lock_options) for _ in range(5)]
             tokens = asyncio.gather(*tasks)
             await asyncio.sleep(2)
-            assert len(service.holders("a")) == together
+            assert len(service.holders("a")) == max_holders
             assert len(set(await tokens)) == 5
             assert service.holders("a") == []
 
-    play(main)
+    simulate(main)
 
 
-def test_a_second_sharer_neither_converts_nor_frees_its_hold_by_asking_again() -> None:
-    async def main(service: Service) -> None:
+def test_nested_acquire_does_not_convert_or_release_shared_hold() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
-            first = asyncio.create_task(take(client, "a", 1.0, lock_type="shared"))
+            first = asyncio.create_task(use_lock(client, "a", 1.0, lock_type="shared"))
             await asyncio.sleep(0.1)
             async with client.lock("a", lock_type="shared"):
                 await first
                 with pytest.raises(LockTimeout):
-                    await take(client, "a")
-                await take(client, "a", lock_type="shared")
+                    await use_lock(client, "a")
+                await use_lock(client, "a", lock_type="shared")
                 assert len(service.holders("a")) == 1
 
-    play(main)
+    simulate(main)
 
 
-def test_tasks_take_turns_at_a_uuid_and_at_its_text() -> None:
-    async def main(service: Service) -> None:
+def test_uuid_and_its_string_are_the_same_lock() -> None:
+    async def main(service: SimulatedService) -> None:
         name: Any = UUID(int=42)
         async with LockClient(service.urls) as client, client.lock(name):
             with pytest.raises(LockHeld):
-                await take(client, str(name), wait_ms=0)
+                await use_lock(client, str(name), wait_ms=0)
 
-    play(main)
+    simulate(main)
 
 
-def test_a_client_that_opens_while_it_still_closes_keeps_its_lock_from_the_late_release() -> None:
-    async def main(service: Service) -> None:
+def test_reopened_client_is_unaffected_by_delayed_release() -> None:
+    async def main(service: SimulatedService) -> None:
         net, client = service.loop.net, LockClient(service.urls)
 
         async def request() -> None:
             async with client:
-                await take(client, "a", 0.5)
+                await use_lock(client, "a", 0.5)
 
         first = asyncio.create_task(request())
         await asyncio.sleep(0.4)
@@ -148,31 +149,31 @@ def test_a_client_that_opens_while_it_still_closes_keeps_its_lock_from_the_late_
             await asyncio.sleep(2)
             assert len(service.holders("a")) == 1
 
-    play(main)
+    simulate(main)
 
 
-def test_a_waiting_task_that_is_cancelled_gives_its_turn_to_the_next() -> None:
-    async def main(service: Service) -> None:
+def test_canceled_task_passes_lock_to_next_task() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
-            first = asyncio.create_task(take(client, "a", 1.0))
+            first = asyncio.create_task(use_lock(client, "a", 1.0))
             await asyncio.sleep(0.1)
-            second = asyncio.create_task(take(client, "a"))
-            third = asyncio.create_task(take(client, "a"))
+            second = asyncio.create_task(use_lock(client, "a"))
+            third = asyncio.create_task(use_lock(client, "a"))
             with pytest.raises(LockHeld):
-                await take(client, "a", wait_ms=0)
+                await use_lock(client, "a", wait_ms=0)
             with pytest.raises(LockTimeout):
-                await take(client, "a", wait_ms=100)
+                await use_lock(client, "a", wait_ms=100)
             second.cancel()
             assert await third == await first + 1
 
-    play(main)
+    simulate(main)
 
 
-def test_a_release_that_is_late_frees_nobody_else() -> None:
-    async def main(service: Service) -> None:
+def test_delayed_release_does_not_affect_newer_hold() -> None:
+    async def main(service: SimulatedService) -> None:
         loop = service.loop
         async with LockClient(service.urls) as client, LockClient(service.urls) as other:
-            first = asyncio.create_task(take(client, "a", 0.5))
+            first = asyncio.create_task(use_lock(client, "a", 0.5))
             await asyncio.sleep(0.4)
             assert service.leader is not None
             loop.net.delay_ms = (300, 900)  # Delay the release.
@@ -182,56 +183,56 @@ def test_a_release_that_is_late_frees_nobody_else() -> None:
             loop.net.delay_ms = (0.05, 1)
             async with client.lock("a", ttl_ms=None) as held:
                 with pytest.raises(LockTimeout):
-                    await take(other, "a", wait_ms=5_000)
+                    await use_lock(other, "a", wait_ms=5_000)
                 assert service.holders("a") == [client.client_id]
                 assert not held.lost
-        releases = [command for command in service.asked if isinstance(command, Release)]
+        releases = [command for command in service.received if isinstance(command, Release)]
         assert len(releases) >= 2
         assert all(release.fencing_token for release in releases)
 
-    play(main)
+    simulate(main)
 
 
-def test_a_cancelled_wait_leaves_nothing_behind() -> None:
-    async def main(service: Service) -> None:
+def test_canceled_acquire_leaves_no_waiter() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as ann, LockClient(service.urls) as bob:
             async with ann.lock("a"):
                 for after_s in (0.0005, 0.001, 0.002, 0.003, 0.005, 0.5, 3.0):
                     with pytest.raises(TimeoutError):
                         async with asyncio.timeout(after_s):
-                            await take(bob, "a", ttl_ms=None)
+                            await use_lock(bob, "a", ttl_ms=None)
                     assert service.waiters("a") == []
-            assert await take(ann, "a", wait_ms=0)
+            assert await use_lock(ann, "a", wait_ms=0)
 
-    play(main)
+    simulate(main)
 
 
-def test_an_acquire_that_arrives_after_it_was_given_up_takes_no_effect(monkeypatch) -> None:
-    late = []
-    read = COMMANDS["/acquire"]
+def test_delayed_acquire_has_no_effect_after_abort(monkeypatch) -> None:
+    delayed = []
+    parse = COMMANDS["/acquire"]
 
-    def held_up(body: bytes):
-        late.append(read(body))
+    def delay_request(body: bytes):
+        delayed.append(parse(body))
         raise web.HTTPGatewayTimeout
 
-    monkeypatch.setitem(COMMANDS, "/acquire", held_up)
+    monkeypatch.setitem(COMMANDS, "/acquire", delay_request)
 
-    async def main(service: Service) -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.5):
-                    await take(client, "a", ttl_ms=None)
-            service.apply(service.machine.now_ms, [late[0]])
+                    await use_lock(client, "a", ttl_ms=None)
+            service.apply(service.machine.now_ms, [delayed[0]])
             assert service.holders("a") == []
 
-    play(main)
+    simulate(main)
 
 
-def test_what_is_left_of_a_grant_that_was_never_heard_of_is_given_back() -> None:
-    async def main(service: Service) -> None:
+def test_rest_of_partially_lost_grant_is_released() -> None:
+    async def main(service: SimulatedService) -> None:
         net = service.loop.net
         async with LockClient(service.urls) as client:
-            await take(client, "a")
+            await use_lock(client, "a")
             net.delay_ms = (100, 100)
             both = asyncio.create_task(take_both(client))
             await asyncio.sleep(0.15)
@@ -247,78 +248,78 @@ def test_what_is_left_of_a_grant_that_was_never_heard_of_is_given_back() -> None
         async with client.locks(["a", "b"], ttl_ms=None):
             pass
 
-    play(main)
+    simulate(main)
 
 
-def test_tasks_that_only_wait_are_in_no_deadlock_and_those_that_hold_are() -> None:
-    async def main(service: Service) -> None:
+def test_deadlock_is_reported_only_to_tasks_that_hold_locks() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as ann, LockClient(service.urls) as bob:
             async with ann.lock("a"), asyncio.timeout(20):
-                inside = asyncio.create_task(take(bob, "b", 3.0))
+                holding = asyncio.create_task(use_lock(bob, "b", 3.0))
                 await asyncio.sleep(0.1)
-                waits = asyncio.create_task(take(bob, "a"))
+                waiting = asyncio.create_task(use_lock(bob, "a"))
                 await asyncio.sleep(0.1)
                 # To the cluster, ann and bob wait for each other. It is not a real deadlock,
                 # because the task of bob that holds "b" is not waiting.
-                apart = asyncio.create_task(take(ann, "b"), context=Context())
-                assert await apart > await inside
+                independent = asyncio.create_task(use_lock(ann, "b"), context=Context())
+                assert await independent > await holding
                 async with LockClient(service.urls) as cyd, cyd.lock("c"):
-                    also = asyncio.create_task(take(cyd, "a"))
+                    blocked = asyncio.create_task(use_lock(cyd, "a"))
                     await asyncio.sleep(0.1)
                     with pytest.raises(DeadlockDetected):
-                        await take(ann, "c")
-                    also.cancel()
-            await waits
+                        await use_lock(ann, "c")
+                    blocked.cancel()
+            await waiting
 
-    play(main)
+    simulate(main)
 
 
 # Leases
 
 
-def test_a_holder_is_told_of_its_loss_whatever_it_acquired_since() -> None:
-    async def main(service: Service) -> None:
+def test_loss_is_detected_despite_later_acquire() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
-            for ttl_ms, told_within_s in ((1_500, 1.0), (None, 11.0)):
-                before_s = service.loop.time()
+            for ttl_ms, detection_limit_s in ((1_500, 1.0), (None, 11.0)):
+                started_s = service.loop.time()
                 with pytest.raises(LeaseLost):
                     await hold(service, client, ttl_ms)
-                assert service.loop.time() - before_s < told_within_s
+                assert service.loop.time() - started_s < detection_limit_s
 
-    async def hold(service: Service, client: LockClient, ttl_ms: int | None) -> None:
+    async def hold(service: SimulatedService, client: LockClient, ttl_ms: int | None) -> None:
         async with client.lock("a", ttl_ms=ttl_ms):
             service.force_release("a")
-            await take(client, "b")
+            await use_lock(client, "b")
             await asyncio.sleep(60)
 
-    play(main)
+    simulate(main)
 
 
 @pytest.mark.parametrize("ttl_ms", [10_000, None])
-def test_a_holder_that_leaves_before_the_next_keepalive_is_told_by_its_release(
+def test_loss_is_detected_by_release_before_next_keepalive(
     ttl_ms: int | None,
 ) -> None:
-    async def main(service: Service) -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
             with pytest.raises(LeaseLost):
                 async with client.lock("a", ttl_ms=ttl_ms):
                     service.force_release("a")
 
-    play(main)
+    simulate(main)
 
 
-def test_a_lease_that_ends_while_its_release_travels_was_not_lost() -> None:
-    async def main(service: Service) -> None:
+def test_expiry_after_block_ends_is_not_a_loss() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
             async with client.lock("a", ttl_ms=300) as held:
                 service.loop.net.delay_ms = (450, 450)
             assert not held.lost
 
-    play(main)
+    simulate(main)
 
 
-def test_a_lease_outlives_a_body_that_blocks_the_loop() -> None:
-    async def main(service: Service) -> None:
+def test_lease_is_renewed_while_event_loop_is_blocked() -> None:
+    async def main(service: SimulatedService) -> None:
         program = current_process()
         assert program is not None
         async with LockClient(service.urls) as client, client.lock("a", ttl_ms=1_000) as held:
@@ -330,84 +331,84 @@ def test_a_lease_outlives_a_body_that_blocks_the_loop() -> None:
         await asyncio.sleep(30)
         assert not held.lost  # A released lock is not lost.
 
-    play(main)
+    simulate(main)
 
 
-def test_a_short_lease_is_kept_though_a_long_one_was_there_first() -> None:
-    async def main(service: Service) -> None:
+def test_short_lease_is_renewed_alongside_earlier_long_lease() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client, client.lock("a", ttl_ms=60_000):
             await asyncio.sleep(1)
             async with client.lock("b", ttl_ms=600) as held:
                 await asyncio.sleep(5)
                 assert not held.lost
 
-    play(main)
+    simulate(main)
 
 
-def test_a_holder_that_hears_nothing_knows_when_its_time_is_over() -> None:
-    async def main(service: Service) -> None:
+def test_partitioned_client_detects_expiry_by_its_own_clock() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
-            await take(client, "a")
+            await use_lock(client, "a")
             service.loop.net.delay_ms = (100, 150)  # The lease must count from the request.
-            before_s = service.loop.time()
+            started_s = service.loop.time()
             with pytest.raises(LeaseLost):
                 await hold(service, client)
-            assert 1.9 < service.loop.time() - before_s < 2.01
+            assert 1.9 < service.loop.time() - started_s < 2.01
             for node in service.nodes.values():
                 service.loop.net.unsilence(node.address)
 
-    async def hold(service: Service, client: LockClient) -> None:
+    async def hold(service: SimulatedService, client: LockClient) -> None:
         async with client.lock("a", ttl_ms=2_000) as held:
             for node in service.nodes.values():
                 service.loop.net.silent.add(node.address)
             await held.wait_lost()
 
-    play(main)
+    simulate(main)
 
 
-def test_who_is_inside_when_the_client_is_closed_is_told() -> None:
-    async def main(service: Service) -> None:
+def test_closing_client_interrupts_holders_and_waiters() -> None:
+    async def main(service: SimulatedService) -> None:
         client = LockClient(service.urls)
         async with client:
-            inside = asyncio.create_task(take(client, "a", 60, ttl_ms=None))
-            waits = asyncio.create_task(take(client, "a"))
+            holding = asyncio.create_task(use_lock(client, "a", 60, ttl_ms=None))
+            waiting = asyncio.create_task(use_lock(client, "a"))
             await asyncio.sleep(1)
         with pytest.raises(LeaseLost):
-            await inside
+            await holding
         with pytest.raises(RuntimeError, match="closed"):
-            await waits
+            await waiting
         with pytest.raises(RuntimeError, match="async with"):
-            await take(client, "a")
+            await use_lock(client, "a")
         assert service.holders("a") == []
         async with client:
-            await take(client, "a", wait_ms=0)
+            await use_lock(client, "a", wait_ms=0)
 
-    play(main)
+    simulate(main)
 
 
 # Reaching the cluster
 
 
-def test_a_client_keeps_to_urls_that_work_when_advertised_addresses_do_not() -> None:
-    async def main(service: Service) -> None:
+def test_configured_urls_are_used_when_advertised_ones_are_unreachable() -> None:
+    async def main(service: SimulatedService) -> None:
         silent = service.loop.net.silent
         silent.update((f"172.17.0.{number}", 8000) for number in (1, 2, 3))
         for urls in (service.urls, service.urls[::-1]):
             async with LockClient(urls) as client:
-                before_s = service.loop.time()
-                await take(client, "a")
-                assert service.loop.time() - before_s < 3
-                before_s = service.loop.time()
+                started_s = service.loop.time()
+                await use_lock(client, "a")
+                assert service.loop.time() - started_s < 3
+                started_s = service.loop.time()
                 async with client.lock("a", ttl_ms=900) as held:
                     await asyncio.sleep(20)
                     assert not held.lost
-                assert service.loop.time() - before_s < 20.1
+                assert service.loop.time() - started_s < 20.1
 
-    play(main, lambda number: f"172.17.0.{number}:8000")
+    simulate(main, lambda number: f"172.17.0.{number}:8000")
 
 
-def test_a_loopback_address_that_another_machine_names_is_not_followed_to_this_one() -> None:
-    async def main(service: Service) -> None:
+def test_redirect_from_remote_node_to_loopback_is_not_followed() -> None:
+    async def main(service: SimulatedService) -> None:
         async def grant(_: web.BaseRequest) -> web.Response:
             """Act as an unrelated cluster on the client's machine."""
             token = {"lock_name": "a", "fencing_token": 1, "expires_in_ms": 10_000}
@@ -419,14 +420,14 @@ def test_a_loopback_address_that_another_machine_names_is_not_followed_to_this_o
         async with LockClient(service.urls) as client, client.lock("a"):
             assert service.holders("a") == [client.client_id]
 
-    play(main, lambda _: "127.0.0.1:8000")
+    simulate(main, lambda _: "127.0.0.1:8000")
 
 
-def test_a_wait_behind_a_balancer_keeps_its_place_and_its_own_time() -> None:
+def test_wait_behind_balancer_keeps_position_and_timeout() -> None:
     """The balancer sends each connection to a different node and closes idle ones."""
 
-    async def main(service: Service) -> None:
-        Balancer(service, patience_s=2)
+    async def main(service: SimulatedService) -> None:
+        Balancer(service, timeout_s=2)
         loop = service.loop
         async with (
             LockClient(service.urls) as ann,
@@ -434,56 +435,56 @@ def test_a_wait_behind_a_balancer_keeps_its_place_and_its_own_time() -> None:
             LockClient(service.urls) as cyd,
         ):
             async with ann.lock("a"):
-                before_s = loop.time()
+                started_s = loop.time()
                 with pytest.raises(LockTimeout):
-                    await take(bob, "a", wait_ms=3_000)
-                assert 2.9 < loop.time() - before_s < 3.5
-                second = asyncio.create_task(take(bob, "a", wait_ms=60_000))
+                    await use_lock(bob, "a", wait_ms=3_000)
+                assert 2.9 < loop.time() - started_s < 3.5
+                second = asyncio.create_task(use_lock(bob, "a", wait_ms=60_000))
                 await asyncio.sleep(1)
-                third = asyncio.create_task(take(cyd, "a", wait_ms=60_000))
+                third = asyncio.create_task(use_lock(cyd, "a", wait_ms=60_000))
                 await asyncio.sleep(20)
                 assert service.waiters("a") == [bob.client_id, cyd.client_id]
             assert await second < await third
 
-    play(main, lambda number: f"172.17.0.{number}:8000")
+    simulate(main, lambda number: f"172.17.0.{number}:8000")
 
 
-def test_a_wait_outlives_a_leader_that_hangs_and_keeps_its_place() -> None:
-    async def main(service: Service) -> None:
+def test_wait_keeps_position_when_leader_hangs() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as ann, LockClient(service.urls) as bob:
             async with ann.lock("a", ttl_ms=20_000):
-                waits = asyncio.create_task(take(bob, "a", wait_ms=60_000))
+                waiting = asyncio.create_task(use_lock(bob, "a", wait_ms=60_000))
                 await asyncio.sleep(3)
                 assert service.leader is not None
                 service.leader.process.pause()
                 await asyncio.sleep(8)
                 assert service.waiters("a") == [bob.client_id]
-            assert await waits
+            assert await waiting
 
-    play(main)
+    simulate(main)
 
 
-def test_nodes_that_ask_for_a_token_are_shown_it() -> None:
-    async def main(service: Service) -> None:
+def test_token_is_sent() -> None:
+    async def main(service: SimulatedService) -> None:
         service.token = "Bearer secret"
         async with LockClient(service.urls, token="secret") as client:
-            await take(client, "a")
-        async with LockClient(service.urls) as nobody:
+            await use_lock(client, "a")
+        async with LockClient(service.urls) as anonymous:
             with pytest.raises(Refused, match="401"):
-                await take(nobody, "a")
+                await use_lock(anonymous, "a")
 
-    play(main)
+    simulate(main)
 
 
-def test_a_cluster_that_cannot_be_reached_is_unavailable_and_says_why() -> None:
-    async def main(service: Service) -> None:
+def test_unreachable_cluster_raises_unavailable_with_cause() -> None:
+    async def main(service: SimulatedService) -> None:
         async with LockClient(["http://10.9.9.9:8000"], persist_s=2) as client:
-            before_s = service.loop.time()
+            started_s = service.loop.time()
             with pytest.raises(
                 Unavailable, match=r"no node responded to /acquire .*10\.9\.9\.9"
-            ) as none:
-                await take(client, "a", wait_ms=0)
-            assert none.value.definite  # The request was never sent.
-            assert service.loop.time() - before_s < 2.1
+            ) as raised:
+                await use_lock(client, "a", wait_ms=0)
+            assert raised.value.definite  # The request was never sent.
+            assert service.loop.time() - started_s < 2.1
 
-    play(main)
+    simulate(main)

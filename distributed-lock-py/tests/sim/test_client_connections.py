@@ -16,57 +16,57 @@ pytestmark = pytest.mark.sim
 
 GRANTED = b'{"status":"acquired"}'
 LENGTH = b"Content-Length: %d\r\n" % len(GRANTED)
-WHOLE = b"HTTP/1.1 200 OK\r\nServer: lock_manager\r\n" + LENGTH + b"\r\n" + GRANTED
+RESPONSE = b"HTTP/1.1 200 OK\r\nServer: lock_manager\r\n" + LENGTH + b"\r\n" + GRANTED
 
 
-class Peer:
+class ScriptedServer:
     """A server that sends one of `responses` after each request, split into two writes.
 
     It stops responding when the list is empty.
     """
 
-    def __init__(self, *answers: bytes, hasty: bool = False) -> None:
-        self.answers = list(answers)
-        self.hasty = hasty
+    def __init__(self, *responses: bytes, close_after_response: bool = False) -> None:
+        self.responses = list(responses)
+        self.close_after_response = close_after_response
         self.requests: list[bytes] = []  # The bytes received on each connection.
-        self.ended: list[int] = []  # The connections that the client has closed.
+        self.closed: list[int] = []  # The connections that the client has closed.
 
     async def __call__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         number = len(self.requests)
         self.requests.append(b"")
         while data := await reader.read(65536):
             self.requests[number] += data
-            if self.answers:
-                answer = self.answers.pop(0)
-                writer.write(answer[:20])
-                writer.write(answer[20:])
-                if self.hasty:
+            if self.responses:
+                response = self.responses.pop(0)
+                writer.write(response[:20])
+                writer.write(response[20:])
+                if self.close_after_response:
                     writer.close()
                     return
-        self.ended.append(number)
+        self.closed.append(number)
 
 
-def play(
-    peer: Peer,
+def simulate(
+    server: ScriptedServer,
     main: Callable[[ConnectionPool], Coroutine[Any, Any, None]],
     url: str = "http://10.0.0.1:80",
 ) -> None:
     async def begin(loop: StreamLoop) -> None:
-        await asyncio.start_server(peer, "10.0.0.1", 80)
+        await asyncio.start_server(server, "10.0.0.1", 80)
         await main(ConnectionPool(url, loop.time, None, None))
 
     run_streaming(begin, Random(1))
 
 
-async def ask(pool: ConnectionPool) -> Response | None:
+async def post(pool: ConnectionPool) -> Response | None:
     return await (await pool.send("POST", "/acquire", b"{}")).wait_for_response(5)
 
 
 @pytest.mark.parametrize(
-    ("answer", "own"),
+    ("response", "from_lock_node"),
     [
-        (WHOLE, True),
-        (b"HTTP/1.1 100 Continue\r\n\r\n" + WHOLE, True),
+        (RESPONSE, True),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" + RESPONSE, True),
         (
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
             b"8\r\n" + GRANTED[:8] + b"\r\nd\r\n" + GRANTED[8:] + b"\r\n0\r\n\r\n",
@@ -75,76 +75,76 @@ async def ask(pool: ConnectionPool) -> Response | None:
     ],
     ids=["content-length", "100-continue", "chunked"],
 )
-def test_an_answer_is_read_to_its_end_and_the_connection_is_used_again(
-    answer: bytes, own: bool
+def test_connection_is_reused_after_complete_response(
+    response: bytes, from_lock_node: bool
 ) -> None:
-    peer = Peer(answer, answer)
+    server = ScriptedServer(response, response)
 
     async def main(pool: ConnectionPool) -> None:
         for _ in range(2):
-            assert await ask(pool) == Response(200, {"status": "acquired"}, own)
-        assert len(peer.requests) == 1
+            assert await post(pool) == Response(200, {"status": "acquired"}, from_lock_node)
+        assert len(server.requests) == 1
         await asyncio.sleep(2 * IDLE_TIMEOUT_S + 1)
-        assert peer.ended == [0]  # The idle connection was closed.
+        assert server.closed == [0]  # The idle connection was closed.
 
-    play(peer, main)
+    simulate(server, main)
 
 
-def test_an_answer_may_end_with_its_connection() -> None:
+def test_body_may_end_when_connection_closes() -> None:
     async def main(pool: ConnectionPool) -> None:
         for _ in range(2):
-            assert await ask(pool) == Response(200, {"status": "acquired"}, from_lock_node=False)
+            assert await post(pool) == Response(200, {"status": "acquired"}, from_lock_node=False)
 
-    answer = b"HTTP/1.0 200 OK\r\n\r\n" + GRANTED
-    play(Peer(answer, answer, hasty=True), main)
+    response = b"HTTP/1.0 200 OK\r\n\r\n" + GRANTED
+    simulate(ScriptedServer(response, response, close_after_response=True), main)
 
 
-@pytest.mark.parametrize("answer", [b"", WHOLE[:-1], b"HTTP/1.1 200 OK\r\n", b"SSH-2.0-x\r\n"])
-def test_half_an_answer_is_none(answer: bytes) -> None:
+@pytest.mark.parametrize("response", [b"", RESPONSE[:-1], b"HTTP/1.1 200 OK\r\n", b"SSH-2.0-x\r\n"])
+def test_incomplete_response_is_an_error(response: bytes) -> None:
     async def main(pool: ConnectionPool) -> None:
         with pytest.raises(OSError, match=r"closed|HTTP"):
-            await ask(pool)
-        assert await ask(pool) == Response(200, {"status": "acquired"}, from_lock_node=True)
+            await post(pool)
+        assert await post(pool) == Response(200, {"status": "acquired"}, from_lock_node=True)
 
-    play(Peer(answer, WHOLE, hasty=True), main)
+    simulate(ScriptedServer(response, RESPONSE, close_after_response=True), main)
 
 
-def test_a_connection_that_says_what_nobody_asked_for_is_not_used_again() -> None:
-    late = b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 2\r\n\r\n{}"
-    peer = Peer(WHOLE + late, WHOLE)
+def test_connection_is_discarded_after_unsolicited_response() -> None:
+    unsolicited = b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 2\r\n\r\n{}"
+    server = ScriptedServer(RESPONSE + unsolicited, RESPONSE)
 
     async def main(pool: ConnectionPool) -> None:
         for _ in range(2):
-            assert await ask(pool) == Response(200, {"status": "acquired"}, from_lock_node=True)
-        assert len(peer.requests) == 2
+            assert await post(pool) == Response(200, {"status": "acquired"}, from_lock_node=True)
+        assert len(server.requests) == 2
 
-    play(peer, main)
+    simulate(server, main)
 
 
-def test_who_stops_waiting_hangs_up() -> None:
-    peer = Peer()
+def test_canceling_wait_closes_connection() -> None:
+    server = ScriptedServer()
 
     async def main(pool: ConnectionPool) -> None:
         exchange = await pool.send("POST", "/acquire")
         assert await exchange.wait_for_response(1) is None  # A timeout leaves the connection open.
-        waits = asyncio.create_task(exchange.wait_for_response(60))
+        waiting = asyncio.create_task(exchange.wait_for_response(60))
         await asyncio.sleep(1)
-        assert peer.ended == []
-        waits.cancel()
+        assert server.closed == []
+        waiting.cancel()
         await asyncio.sleep(1)
-        assert peer.ended == [0]
+        assert server.closed == [0]
 
-    play(peer, main)
+    simulate(server, main)
 
 
-def test_a_url_may_have_a_path_and_a_password() -> None:
-    peer = Peer(WHOLE)
+def test_url_may_contain_path_and_credentials() -> None:
+    server = ScriptedServer(RESPONSE)
 
     async def main(pool: ConnectionPool) -> None:
-        await ask(pool)
-        head = peer.requests[0].decode()
+        await post(pool)
+        head = server.requests[0].decode()
         assert head.startswith("POST /locks%20here/acquire HTTP/1.1\r\nHost: 10.0.0.1:80\r\n")
         assert "\r\nAuthorization: Basic YW5uOmE6Yg==\r\n" in head
         assert head.endswith("\r\nContent-Length: 2\r\n\r\n{}")
 
-    play(peer, main, "http://ann:a%3Ab@10.0.0.1:80/locks here")
+    simulate(server, main, "http://ann:a%3Ab@10.0.0.1:80/locks here")

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from lock_support.lock_programs import play
+from lock_support.lock_programs import run_client_simulation
 from testkit.sim import seeds
 from testkit.sim.coverage import Coverage
 
 pytestmark = pytest.mark.sim
 
 
-def test_nobody_is_inside_with_another_that_was_not_told_and_nothing_is_left_behind() -> None:
-    numbers = seeds(5)
+def test_blocks_are_mutually_exclusive_and_all_locks_are_released() -> None:
+    seed_values = seeds(5)
     coverage = Coverage()
-    for seed in numbers:
-        coverage.update(play(seed))
-    for happening in (
+    for seed in seed_values:
+        coverage.update(run_client_simulation(seed))
+    for event in (
         "bodies",
         "cancelled",
         "timed out by the program",
@@ -28,4 +28,4 @@ def test_nobody_is_inside_with_another_that_was_not_told_and_nothing_is_left_beh
         "LockTimeout",
         "programs killed",
     ):
-        coverage.require(happening, len(numbers) // 2)
+        coverage.require(event, len(seed_values) // 2)

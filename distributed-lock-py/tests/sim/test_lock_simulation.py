@@ -10,10 +10,10 @@ from testkit.sim import run_many, seeds
 pytestmark = pytest.mark.sim
 
 
-def test_locks_exclude_and_tokens_grow_under_every_fault() -> None:
-    count = seeds(50)
-    coverage = run_many(LOCK, count)
-    for happening, per_seed in (
+def test_exclusion_and_fencing_hold_under_all_faults() -> None:
+    seed_values = seeds(50)
+    coverage = run_many(LOCK, seed_values)
+    for event, per_seed in (
         ("grants", 15),
         ("elections", 1),
         ("retries", 3),
@@ -28,11 +28,11 @@ def test_locks_exclude_and_tokens_grow_under_every_fault() -> None:
         ("leases that must wait for their end", 0.1),
         ("snapshots restored", 0.5),
     ):
-        coverage.require(happening, int(per_seed * len(count)))
+        coverage.require(event, int(per_seed * len(seed_values)))
 
 
-def test_a_grant_that_never_reached_its_client_is_free_again() -> None:
-    count = seeds(8)
-    coverage = run_many(VANISHING, count)
-    coverage.require("never heard: Acquired", len(count))
-    coverage.require("reaped grants", len(count))
+def test_undelivered_grant_is_reclaimed() -> None:
+    seed_values = seeds(8)
+    coverage = run_many(VANISHING, seed_values)
+    coverage.require("never heard: Acquired", len(seed_values))
+    coverage.require("reaped grants", len(seed_values))

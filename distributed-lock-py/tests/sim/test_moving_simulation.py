@@ -10,10 +10,10 @@ from testkit.sim import run_many, seeds
 pytestmark = pytest.mark.sim
 
 
-def test_nodes_that_move_rejoin_one_after_the_other_and_all_at_once() -> None:
-    count = seeds(8)
-    coverage = run_many(MOVING, count)
-    coverage.require("one moved", 3 * len(count))
-    coverage.require("all moved at once", len(count) // 3)
-    coverage.require("looked for in vain", 10 * len(count))
-    coverage.require("operations", 50 * len(count))
+def test_moved_nodes_rejoin_cluster() -> None:
+    seed_values = seeds(8)
+    coverage = run_many(MOVING, seed_values)
+    coverage.require("one moved", 3 * len(seed_values))
+    coverage.require("all moved at once", len(seed_values) // 3)
+    coverage.require("looked for in vain", 10 * len(seed_values))
+    coverage.require("operations", 50 * len(seed_values))

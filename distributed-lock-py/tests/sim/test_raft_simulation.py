@@ -14,10 +14,10 @@ from testkit.sim import run_many, seeds
 pytestmark = pytest.mark.sim
 
 
-def test_three_nodes_keep_their_promises_under_every_fault() -> None:
-    count = seeds(40)
-    coverage = run_many(RAFT, count)
-    for happening, per_seed in (
+def test_three_nodes_are_safe_under_all_faults() -> None:
+    seed_values = seeds(40)
+    coverage = run_many(RAFT, seed_values)
+    for event, per_seed in (
         ("operations", 40),
         ("reads", 15),
         ("elections", 1),
@@ -30,13 +30,13 @@ def test_three_nodes_keep_their_promises_under_every_fault() -> None:
         ("lost quorums", 0.05),
         ("failed_syncs", 0.03),
     ):
-        coverage.require(happening, int(per_seed * len(count)))
+        coverage.require(event, int(per_seed * len(seed_values)))
 
 
-def test_members_come_and_go_and_leaders_hand_over() -> None:
-    count = seeds(25)
-    coverage = run_many(MEMBERSHIP, count)
-    for happening, per_seed in (
+def test_membership_changes_and_transfers_are_safe() -> None:
+    seed_values = seeds(25)
+    coverage = run_many(MEMBERSHIP, seed_values)
+    for event, per_seed in (
         ("operations", 30),
         ("add: taken", 1),
         ("remove: taken", 1),
@@ -44,11 +44,11 @@ def test_members_come_and_go_and_leaders_hand_over() -> None:
         ("configurations", 3),
         ("snapshots restored", 0.5),
     ):
-        coverage.require(happening, int(per_seed * len(count)))
+        coverage.require(event, int(per_seed * len(seed_values)))
 
 
-def test_five_nodes_keep_their_promises_under_every_fault() -> None:
-    count = seeds(10)
-    coverage = run_many(FIVE, count)
-    coverage.require("operations", 60 * len(count))
-    coverage.require("elections", len(count))
+def test_five_nodes_are_safe_under_all_faults() -> None:
+    seed_values = seeds(10)
+    coverage = run_many(FIVE, seed_values)
+    coverage.require("operations", 60 * len(seed_values))
+    coverage.require("elections", len(seed_values))

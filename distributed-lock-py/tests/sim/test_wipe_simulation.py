@@ -10,18 +10,18 @@ from testkit.sim import run_many, seeds
 pytestmark = pytest.mark.sim
 
 
-def test_a_node_without_its_disk_counts_for_nothing_until_it_was_added_again() -> None:
-    count = seeds(20)
-    coverage = run_many(WIPE, count)
-    coverage.require("wiped disks", len(count))
-    coverage.require("disks replaced", len(count))
-    coverage.require("strangers refused", 10 * len(count))
-    coverage.require("operations", 50 * len(count))
-    coverage.require("elections", 2 * len(count))
+def test_wiped_node_is_rejected_until_added_again() -> None:
+    seed_values = seeds(20)
+    coverage = run_many(WIPE, seed_values)
+    coverage.require("wiped disks", len(seed_values))
+    coverage.require("disks replaced", len(seed_values))
+    coverage.require("strangers refused", 10 * len(seed_values))
+    coverage.require("operations", 50 * len(seed_values))
+    coverage.require("elections", 2 * len(seed_values))
 
 
-def test_a_majority_of_emptied_disks_is_no_new_cluster() -> None:
-    count = seeds(25)
-    coverage = run_many(EMPTIED, count)
-    coverage.require("disks that the survivor misses: 2", len(count) // 2)
+def test_wiped_majority_does_not_form_new_cluster() -> None:
+    seed_values = seeds(25)
+    coverage = run_many(EMPTIED, seed_values)
+    coverage.require("disks that the survivor misses: 2", len(seed_values) // 2)
     coverage.require("disks that the survivor misses: 0", 1)

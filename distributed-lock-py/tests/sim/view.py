@@ -18,8 +18,8 @@ TONES = {"leader": 3, "candidate": 2, "pre_candidate": 6}
 def row(core: RaftCore, prefix: str) -> Row:
     """Describe the state of a core. Node names are `prefix` followed by the node's ID."""
     hidden = max(core.snapshot_index, core.last_index - ENTRIES_SHOWN)
-    before = "snapshot" if hidden == core.snapshot_index else "entries"
-    log = [Box(f"{before} 1-{hidden}", 0, hidden <= core.commit_index)] if hidden else []
+    label = "snapshot" if hidden == core.snapshot_index else "entries"
+    log = [Box(f"{label} 1-{hidden}", 0, hidden <= core.commit_index)] if hidden else []
     for index in range(hidden + 1, core.last_index + 1):
         term = core.entry_term(index) or 0
         log.append(Box(str(term), term, index <= core.commit_index))
@@ -50,7 +50,7 @@ def message(source: str, target: str, sent: Any) -> Message:
             kind = "PreVoteReply" if sent.pre_vote else kind
             detail = "granted" if sent.granted else "denied"
         case AppendEntries():
-            entries = " ".join(f"({each.term}, {each.index})" for each in sent.entries[:3])
+            entries = " ".join(f"({entry.term}, {entry.index})" for entry in sent.entries[:3])
             if len(sent.entries) > 3:
                 entries += f" and {len(sent.entries) - 3} more"
             after = f"({sent.prev_term}, {sent.prev_index})"

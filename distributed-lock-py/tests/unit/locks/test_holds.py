@@ -42,7 +42,7 @@ def test_only_what_is_compatible_is_held_together(
 
 def test_a_try_names_the_holders(locks: Driver) -> None:
     token = locks.token("ann", "a", ttl=5_000)
-    locks.pass_ms(1_000)
+    locks.advance_ms(1_000)
     reply = locks.acquire("bob", "a", wait=0)
     assert [
         (h.client_id, h.lock_type, h.fencing_token, h.expires_in_ms) for h in reply.holders
@@ -105,7 +105,7 @@ def test_an_upgrade_waits_for_the_other_sharers_and_goes_before_all_others(
     ticket = locks.ticket("ann", "a")
     assert locks.queue("a") == ["ann", "cyd"]
     locks.release("bob", "a")
-    assert isinstance(locks.late[ticket], Acquired)
+    assert isinstance(locks.resolved[ticket], Acquired)
     assert (locks.holders("a"), locks.queue("a")) == (["ann"], ["cyd"])
 
 
@@ -120,8 +120,8 @@ def test_an_upgrade_whose_hold_is_gone_is_told_so(locks: Driver) -> None:
     locks.token("ann", "a:s", ttl=1_000)
     locks.token("bob", "a:s")
     ticket = locks.ticket("ann", "a")
-    locks.pass_ms(1_000)
-    assert locks.late[ticket] == LeaseLost(("a",))
+    locks.advance_ms(1_000)
+    assert locks.resolved[ticket] == LeaseLost(("a",))
     assert locks.queue("a") == []
 
 
@@ -135,7 +135,7 @@ def test_several_locks_are_taken_together_or_not_at_all(locks: Driver) -> None:
     assert locks.holders("a") == []
     assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)  # it queues on all its locks
     locks.release("ann", "b")
-    grant = locks.late[ticket]
+    grant = locks.resolved[ticket]
     assert [one.lock_name for one in grant.locks] == ["a", "b"]
     assert {one.fencing_token for one in grant.locks} == {grant.fencing_token}
 
@@ -178,7 +178,7 @@ def test_views_show_an_unknown_lock_as_free(locks: Driver) -> None:
     assert views.lock_view(locks.machine, "x", 0) == views.LockView("x", [], [])
     locks.token("ann", "a:2/3")
     locks.ticket("bob", "a:2/3")
-    locks.pass_ms(250)
+    locks.advance_ms(250)
     shown = views.lock_view(locks.machine, "a", locks.now)
     waiter = shown.waiters[0]
     assert (waiter.client_id, waiter.position, waiter.waiting_ms, waiter.permits) == (
@@ -199,8 +199,8 @@ def test_a_restored_machine_goes_on_with_tokens_queues_leases_and_retries(locks:
     locks.machine = snapshot.restore(snapshot.encode(locks.machine))
     retried = locks.acquire("ann", "a", ttl=3_000, request="r1")
     assert (retried.fencing_token, retried.expires_in_ms) == (token, 3_000)
-    locks.pass_ms(3_000)
-    assert locks.late[ticket].fencing_token == token + 1
+    locks.advance_ms(3_000)
+    assert locks.resolved[ticket].fencing_token == token + 1
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x90", b"\x93\x01\x02\x03"])
@@ -218,11 +218,11 @@ def test_a_snapshot_that_is_being_written_has_leases_as_they_were_before_renewal
     locks.token("bob", "e", ttl=9_000)
     expected = snapshot.encode(locks.machine)
     writer = snapshot.SnapshotWriter(locks.machine)
-    locks.pass_ms(1_000)
+    locks.advance_ms(1_000)
     assert locks.keepalive("ann").locks == 4
     match then:
         case "renew again":
-            locks.pass_ms(500)
+            locks.advance_ms(500)
             assert locks.keepalive("ann").locks == 4
         case "shorter":
             assert locks.keepalive("ann", ttl=700).locks == 4
@@ -230,7 +230,7 @@ def test_a_snapshot_that_is_being_written_has_leases_as_they_were_before_renewal
             assert isinstance(locks.release("ann", "b"), Released)
             locks.token("bob", "b", ttl=100)
         case "expire":
-            locks.pass_ms(5_000)
+            locks.advance_ms(5_000)
     while writer.step():
         pass
     assert writer.data() == expected

@@ -12,23 +12,23 @@ from lock_support.machine_driver import Driver
 def test_a_lease_ends_when_its_time_has_passed_and_the_next_is_let_in(locks: Driver) -> None:
     locks.token("ann", "a", ttl=2_000)
     ticket = locks.ticket("bob", "a", ttl=1_000)
-    locks.pass_ms(1_999)
+    locks.advance_ms(1_999)
     assert locks.holders("a") == ["ann"]
-    locks.pass_ms(1)
-    assert locks.late[ticket].expires_in_ms == 1_000  # counted from the grant
+    locks.advance_ms(1)
+    assert locks.resolved[ticket].expires_in_ms == 1_000  # counted from the grant
     assert [(e.client_id, e.reaped) for e in locks.outcomes.expired] == [("ann", False)]
 
 
 def test_keepalive_counts_leases_anew_and_leaves_other_holds_alone(locks: Driver) -> None:
     locks.token("ann", "a", ttl=2_000)
     locks.token("ann", "b")
-    locks.pass_ms(1_500)
+    locks.advance_ms(1_500)
     assert locks.keepalive("ann") == Renewed(1)
-    locks.pass_ms(1_500)
+    locks.advance_ms(1_500)
     assert locks.keepalive("ann", ttl=9_000) == Renewed(1)
-    locks.pass_ms(8_999)
+    locks.advance_ms(8_999)
     assert locks.holders("a") == ["ann"]
-    locks.pass_ms(1)
+    locks.advance_ms(1)
     assert (locks.holders("a"), locks.holders("b")) == ([], ["ann"])
     assert locks.keepalive("nobody") == Renewed(0)
 
@@ -38,10 +38,10 @@ def test_a_keepalive_may_make_leases_end_sooner(locks: Driver) -> None:
     ticket = locks.ticket("bob", "a")
     assert locks.keepalive("ann", ttl=700) == Renewed(1)
     assert locks.machine.next_due_ms() == locks.machine.now_ms + 700
-    locks.pass_ms(699)
-    assert ticket not in locks.late
-    locks.pass_ms(1)
-    assert locks.late[ticket].client_id == "bob"
+    locks.advance_ms(699)
+    assert ticket not in locks.resolved
+    locks.advance_ms(1)
+    assert locks.resolved[ticket].client_id == "bob"
 
 
 def test_a_keepalive_that_comes_too_late_does_not_revive_a_lease(locks: Driver) -> None:
@@ -65,16 +65,16 @@ def test_who_names_its_tokens_learns_of_a_loss_whatever_came_between(locks: Driv
     assert locks.keepalive("ann", a=gone) == Renewed(0, ("a",))
     assert locks.keepalive("ann", a=again) == Renewed(0)
     locks.release_all("ann")
-    locks.pass_ms(700_000)
+    locks.advance_ms(700_000)
     assert locks.keepalive("ann", a=again) == Renewed(0, ("a",))
 
 
 def test_a_keepalive_renews_only_what_it_names(locks: Driver) -> None:
     locks.token("ann", "forgotten", ttl=1_000)
     token = locks.token("ann", "a", ttl=1_000)
-    locks.pass_ms(900)
+    locks.advance_ms(900)
     assert locks.keepalive("ann", a=token) == Renewed(1)
-    locks.pass_ms(100)
+    locks.advance_ms(100)
     assert (locks.holders("a"), locks.holders("forgotten")) == (["ann"], [])
 
 
@@ -89,20 +89,20 @@ def test_a_conversion_is_still_the_hold_that_the_first_token_names(locks: Driver
 def test_who_names_a_token_has_been_told_of_it(locks: Driver) -> None:
     grant = locks.acquire("ann", "a")
     locks.undelivered(grant)  # the answer arrived, though its connection broke
-    locks.pass_ms(9_000)
+    locks.advance_ms(9_000)
     assert locks.keepalive("ann", a=grant.fencing_token) == Renewed(0)
-    locks.pass_ms(9_000)
+    locks.advance_ms(9_000)
     assert locks.holders("a") == ["ann"]
 
 
 def test_time_in_the_log_never_goes_back(locks: Driver) -> None:
     locks.token("ann", "a", ttl=1_000)
-    locks.pass_ms(900)
+    locks.advance_ms(900)
     locks.now -= 500
-    locks.pass_ms(0)
+    locks.advance_ms(0)
     assert locks.machine.now_ms == 900
     locks.now = 1_000
-    locks.pass_ms(0)
+    locks.advance_ms(0)
     assert locks.holders("a") == []
 
 
@@ -110,12 +110,12 @@ def test_a_lock_whose_lease_expired_stays_free_for_the_lock_delay(locks: Driver)
     locks.delay_ms = 500
     locks.token("ann", "a", ttl=1_000)
     ticket = locks.ticket("bob", "a")
-    locks.pass_ms(1_000)
+    locks.advance_ms(1_000)
     assert (locks.holders("a"), locks.queue("a")) == ([], ["bob"])
     assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)
-    locks.pass_ms(499)
-    assert ticket not in locks.late
-    locks.pass_ms(1)
+    locks.advance_ms(499)
+    assert ticket not in locks.resolved
+    locks.advance_ms(1)
     assert locks.holders("a") == ["bob"]
 
 

@@ -51,7 +51,7 @@ from lock_manager.core.locks.replies import (
     RequestReused,
     TimedOut,
 )
-from lock_support.reference_model import NaiveLocks
+from lock_support.reference_model import ReferenceModel
 
 CLIENTS = ["ann", "bob", "cyd", "dan"]
 LOCKS = ["a", "b", "c"]
@@ -114,7 +114,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.machine = LockMachine()
-        self.model = NaiveLocks()
+        self.model = ReferenceModel()
         self.index = 0
         self.at_ms = 0
         self.step_ms = 0
@@ -211,7 +211,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.compare(answer, expected)
         self.compare_rest()
         if isinstance(answer, Deadlock) and request:
-            self.model.answers[client, request][1] = ("deadlock", expected[1])
+            self.model.cached_replies[client, request][1] = ("deadlock", expected[1])
 
         if request:
             self.sent = [*self.sent[-3:], (client, asks, wait, ttl, request)]
@@ -257,7 +257,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             tokens[lock] = known.get(token, 1)
             current[lock] = bool(hold) and token != "s"
         answer = self.apply(Keepalive(client, ttl, tokens))[0]
-        self.compare(answer, self.model.keep_named(client, ttl, current))
+        self.compare(answer, self.model.keepalive_listed(client, ttl, current))
         self.compare_rest()
 
     @rule(lock=lock_names, client=st.sampled_from(["", *CLIENTS]))
@@ -345,7 +345,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for name in LOCKS:
             lock = self.machine.table.locks.get(name)
             queue = [p.waiter.client_id for p in lock.queue_entries()] if lock else []
-            assert queue == [wait.client for wait in self.model.line(name)]
+            assert queue == [wait.client for wait in self.model.queue(name)]
 
 
 class MachineThatLags(MachineAgainstModel):

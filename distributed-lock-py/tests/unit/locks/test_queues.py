@@ -19,9 +19,9 @@ def test_locks_are_handed_over_in_the_order_of_asking(locks: Driver) -> None:
     locks.token("ann", "a")
     tickets = [locks.ticket(client, "a") for client in ("bob", "cyd", "dan")]
     for holder, ticket in zip(("ann", "bob", "cyd"), tickets, strict=True):
-        assert ticket not in locks.late
+        assert ticket not in locks.resolved
         locks.release(holder, "a")
-        assert isinstance(locks.late[ticket], Acquired)
+        assert isinstance(locks.resolved[ticket], Acquired)
 
 
 def test_neighbouring_sharers_enter_together_and_none_overtakes_an_exclusive(
@@ -60,7 +60,7 @@ def test_two_waits_of_one_client_for_one_lock_are_one(locks: Driver) -> None:
     locks.ticket("cyd", "a")
     assert locks.queue("a") == ["bob", "cyd"]
     locks.release("ann", "a")
-    assert locks.late[tickets[0]] == locks.late[tickets[1]]
+    assert locks.resolved[tickets[0]] == locks.resolved[tickets[1]]
     locks.release("bob", "a")
     assert locks.holders("a") == ["cyd"]
 
@@ -78,8 +78,8 @@ def test_a_second_wait_of_another_kind_is_refused(locks: Driver) -> None:
 def test_a_waiter_times_out_rather_than_being_granted_late(locks: Driver) -> None:
     locks.token("ann", "a", ttl=1_000)
     ticket = locks.ticket("bob", "a", wait=900)
-    locks.pass_ms(5_000)  # both are over by this one stamp, and the wait was over first
-    assert locks.late[ticket] == TimedOut("a")
+    locks.advance_ms(5_000)  # both are over by this one stamp, and the wait was over first
+    assert locks.resolved[ticket] == TimedOut("a")
     assert locks.holders("a") == []
 
 
@@ -97,12 +97,12 @@ def test_after_a_new_leader_waiters_stay_ten_seconds_for_their_retry(locks: Driv
     ticket = locks.ticket("bob", "a", wait=60_000, request="r1")
     locks.ticket("cyd", "a", wait=60_000)
     locks.new_leader()
-    locks.pass_ms(9_999)
+    locks.advance_ms(9_999)
     assert locks.queue("a") == ["bob", "cyd"]
     assert locks.acquire("bob", "a", wait=60_000, request="r1") == Queued(ticket)
-    locks.pass_ms(1)
+    locks.advance_ms(1)
     assert locks.queue("a") == ["bob"]
-    locks.pass_ms(20_000)
+    locks.advance_ms(20_000)
     assert locks.queue("a") == ["bob"]
 
 
@@ -114,7 +114,7 @@ def test_a_grant_to_a_waiter_of_an_earlier_leader_is_reaped_unless_claimed(locks
     locks.new_leader()
     locks.release_all("ann")
     assert isinstance(locks.acquire("bob", "a", wait=60_000, request="r1"), Acquired)
-    locks.pass_ms(10_000)
+    locks.advance_ms(10_000)
     assert (locks.holders("a"), locks.holders("b")) == (["bob"], [])
     assert [(e.client_id, e.reaped) for e in locks.outcomes.expired] == [("cyd", True)]
 
@@ -122,20 +122,20 @@ def test_a_grant_to_a_waiter_of_an_earlier_leader_is_reaped_unless_claimed(locks
 def test_a_grant_that_reached_nobody_is_reaped_unless_claimed(locks: Driver) -> None:
     lost = locks.acquire("ann", "a", request="r1")
     locks.undelivered(lost)
-    locks.pass_ms(9_999)
+    locks.advance_ms(9_999)
     assert locks.holders("a") == ["ann"]
     claimed = locks.acquire("ann", "a", request="r1")
     assert claimed.fencing_token == lost.fencing_token
-    locks.pass_ms(60_000)
+    locks.advance_ms(60_000)
     assert locks.holders("a") == ["ann"]
     locks.undelivered(claimed)  # the retry's client hung up too: now nobody was told
-    locks.pass_ms(10_000)
+    locks.advance_ms(10_000)
     assert locks.holders("a") == []
 
 
 def test_a_holder_that_was_told_once_is_never_reaped(locks: Driver) -> None:
     told = locks.acquire("ann", "a")
     locks.undelivered(locks.acquire("ann", "a"))  # a second answer got lost
-    locks.pass_ms(3_600_000)
+    locks.advance_ms(3_600_000)
     assert locks.holders("a") == ["ann"]
     assert views.validate(locks.machine, "a", told.fencing_token)

@@ -18,7 +18,7 @@ from lock_support.machine_driver import Driver
 
 def test_a_retry_gets_the_first_answer_and_changes_nothing(locks: Driver) -> None:
     first = locks.acquire("ann", "a", request="r1", ttl=10_000)
-    locks.pass_ms(4_000)
+    locks.advance_ms(4_000)
     again = locks.acquire("ann", "a", request="r1", ttl=10_000)
     assert again.fencing_token == first.fencing_token
     assert again.expires_in_ms == 6_000  # the present one: the lease was not counted anew
@@ -28,7 +28,7 @@ def test_a_retry_gets_the_first_answer_and_changes_nothing(locks: Driver) -> Non
 def test_a_retry_of_a_grant_that_is_gone_says_so(locks: Driver, how: str) -> None:
     locks.acquire("ann", "a", request="r1", ttl=1_000)
     if how == "expiry":
-        locks.pass_ms(1_000)
+        locks.advance_ms(1_000)
     elif how == "force":
         locks.force_release("a")
     else:
@@ -75,7 +75,7 @@ def test_a_try_that_failed_stays_a_failure_when_it_is_retried(locks: Driver) -> 
 def test_a_timeout_stays_a_timeout_when_it_is_retried(locks: Driver) -> None:
     locks.token("ann", "a")
     locks.ticket("bob", "a", wait=500, request="r1")
-    locks.pass_ms(500)
+    locks.advance_ms(500)
     locks.release("ann", "a")
     assert locks.acquire("bob", "a", wait=500, request="r1") == TimedOut("a")
 
@@ -83,9 +83,9 @@ def test_a_timeout_stays_a_timeout_when_it_is_retried(locks: Driver) -> None:
 def test_answers_are_forgotten_after_ten_minutes(locks: Driver) -> None:
     locks.acquire("ann", "a", request="r1")
     locks.release("ann", "a")
-    locks.pass_ms(599_999)
+    locks.advance_ms(599_999)
     assert locks.acquire("ann", "a", request="r1") == LeaseLost(("a",))
-    locks.pass_ms(1)
+    locks.advance_ms(1)
     assert isinstance(locks.acquire("ann", "a", request="r1"), Acquired)
     assert len(locks.machine.reply_cache) == 1
 

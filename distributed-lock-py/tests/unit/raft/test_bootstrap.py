@@ -19,12 +19,12 @@ class Founders:
     def __init__(self) -> None:
         self.now_ms = 0
         self.disks: dict[int, DiskImage] = {}
-        self.lives = {1: 0, 2: 0, 3: 0}
+        self.store_generations = {1: 0, 2: 0, 3: 0}
         self.cores: dict[int, RaftCore] = {}
         self.deaf = 0  # a node that is heard and hears nothing
 
     def store(self, node: int) -> str:
-        return f"store {node}.{self.lives[node]}"
+        return f"store {node}.{self.store_generations[node]}"
 
     def start(self, node: int, name: str = "") -> None:
         disk = self.disks.setdefault(node, DiskImage())
@@ -38,7 +38,7 @@ class Founders:
     def wipe(self, node: int) -> None:
         self.cores.pop(node, None)
         self.disks.pop(node, None)
-        self.lives[node] += 1
+        self.store_generations[node] += 1
 
     def linked(self, one: int, other: int) -> bool:
         for a, b in ((one, other), (other, one)):

@@ -29,13 +29,13 @@ from lock_manager.core.raft import (
     WonElection,
 )
 from lock_manager.core.raft.membership import encode_configuration
-from lock_support.single_core import MEMBERS, leader, make, settle
+from lock_support.single_core import MEMBERS, make_core, make_leader, settle
 
 # -------------------------------------------------------------------------- what must precede what
 
 
 def test_a_vote_leaves_only_after_it_is_durable() -> None:
-    core = make(2)
+    core = make_core(2)
     core.step(RequestVote(sender=1, to=2, term=3, last_index=0, last_term=0), 1)
     effects = core.drain()
     assert effects.messages == []
@@ -46,7 +46,7 @@ def test_a_vote_leaves_only_after_it_is_durable() -> None:
 
 
 def test_a_vote_of_a_term_that_passed_meanwhile_never_leaves() -> None:
-    core = make(2)
+    core = make_core(2)
     core.step(RequestVote(sender=1, to=2, term=3, last_index=0, last_term=0), 1)
     first = core.drain()
     core.step(RequestVote(sender=3, to=2, term=4, last_index=0, last_term=0), 1)
@@ -60,7 +60,7 @@ def test_a_vote_of_a_term_that_passed_meanwhile_never_leaves() -> None:
 
 
 def test_entries_are_acknowledged_once_for_all_that_became_durable() -> None:
-    core = make(2)
+    core = make_core(2)
     for index in (1, 2, 3):
         entry = LogEntry(index, 1, EntryKind.COMMAND, b"x")
         append = AppendEntries(
@@ -81,7 +81,7 @@ def test_entries_are_acknowledged_once_for_all_that_became_durable() -> None:
 
 
 def test_a_heartbeat_is_answered_at_once_but_only_vouches_for_what_is_durable() -> None:
-    core = make(2)
+    core = make_core(2)
     entry = LogEntry(1, 1, EntryKind.COMMAND, b"x")
     core.step(AppendEntries(sender=1, to=2, term=1, prev_index=0, prev_term=0, entries=(entry,)), 1)
     effects = core.drain()
@@ -97,7 +97,7 @@ def test_a_heartbeat_is_answered_at_once_but_only_vouches_for_what_is_durable() 
 
 
 def test_the_leader_replicates_beside_its_own_fsync_and_counts_itself_after_it() -> None:
-    core = leader()
+    core = make_leader()
     assert core.propose([b"a", b"b"]) == Accepted(1, 2, 3)
     effects = core.drain()
     assert {m.to for m in effects.messages if isinstance(m, AppendEntries)} >= {2}
@@ -109,7 +109,7 @@ def test_the_leader_replicates_beside_its_own_fsync_and_counts_itself_after_it()
 
 
 def test_two_others_commit_without_the_leaders_disk() -> None:
-    core = leader()
+    core = make_leader()
     core.propose([b"a"])
     core.drain()
     for peer in (2, 3):
@@ -118,7 +118,7 @@ def test_two_others_commit_without_the_leaders_disk() -> None:
 
 
 def test_one_drain_makes_one_write_and_one_message_a_peer_of_a_whole_batch() -> None:
-    core = leader()
+    core = make_leader()
     core.step(AppendReply(sender=3, to=1, term=1, success=True, match_index=1), 0)
     settle(core)
     for _ in range(10):
@@ -131,7 +131,7 @@ def test_one_drain_makes_one_write_and_one_message_a_peer_of_a_whole_batch() -> 
 
 
 def test_sending_ahead_stops_at_the_window() -> None:
-    core = leader(max_inflight_messages=3, max_message_entries=2)
+    core = make_leader(max_inflight_messages=3, max_message_entries=2)
     core.propose([b"x"] * 20)
     sent = [m for m in core.drain().messages if m.to == 2]
     assert [len(m.entries) for m in sent if isinstance(m, AppendEntries)] == [2, 2, 2]
@@ -141,7 +141,7 @@ def test_sending_ahead_stops_at_the_window() -> None:
 
 
 def test_a_dead_peer_costs_no_entries() -> None:
-    core = leader()  # node 3 never answered its first probe
+    core = make_leader()  # node 3 never answered its first probe
     for _ in range(20):
         core.propose([b"x" * 1000])
         to_dead = [m for m in core.drain().messages if m.to == 3]
@@ -150,7 +150,7 @@ def test_a_dead_peer_costs_no_entries() -> None:
 
 
 def test_committed_entries_come_in_bounded_batches() -> None:
-    core = leader(max_apply_entries=10)
+    core = make_leader(max_apply_entries=10)
     core.propose([b"x"] * 25)
     core.drain()
     core.persisted(core.state.log.seq, 1)
@@ -162,7 +162,7 @@ def test_committed_entries_come_in_bounded_batches() -> None:
 
 
 def test_a_removed_node_is_told_until_it_knows() -> None:
-    core = leader()
+    core = make_leader()
     core.step(AppendReply(sender=3, to=1, term=1, success=True, match_index=1), 0)
     settle(core)
     assert isinstance(core.remove(3), Accepted)
@@ -178,7 +178,7 @@ def test_a_removed_node_is_told_until_it_knows() -> None:
 
 
 def test_a_removed_node_that_is_dead_is_given_up() -> None:
-    core = leader()
+    core = make_leader()
     core.remove(3)
     settle(core)
     for now in range(50, 4_000, 50):
@@ -193,8 +193,8 @@ def test_a_removed_node_that_is_dead_is_given_up() -> None:
 
 
 def test_proposals_are_refused_with_a_reason() -> None:
-    assert make().propose([b"x"]) == Rejected(RejectReason.NOT_LEADER)
-    core = leader(max_uncommitted_bytes=100)
+    assert make_core().propose([b"x"]) == Rejected(RejectReason.NOT_LEADER)
+    core = make_leader(max_uncommitted_bytes=100)
     assert isinstance(core.propose([b"x" * 101]), Accepted)
     assert core.propose([b"x"]) == Rejected(RejectReason.OVERLOADED)
     settle(core)
@@ -205,7 +205,7 @@ def test_proposals_are_refused_with_a_reason() -> None:
 
 
 def test_a_paused_leader_does_not_blame_its_peers() -> None:
-    core = leader()
+    core = make_leader()
     core.tick(10_000)  # stopped for ten seconds
     assert core.role is Role.LEADER
     core.tick(10_299)
@@ -217,13 +217,13 @@ def test_a_paused_leader_does_not_blame_its_peers() -> None:
 
 
 def test_of_peers_whose_connections_broke_a_leader_expects_nothing() -> None:
-    core = leader()
+    core = make_leader()
     core.peer_disconnected(2, 10)
     core.tick(250)
     core.tick(299)
     core.tick(310)
     assert core.role is Role.LEADER  # the third one may still be there
-    core = leader()
+    core = make_leader()
     core.peer_disconnected(2, 10)
     core.peer_disconnected(3, 10)
     core.tick(250)
@@ -233,7 +233,7 @@ def test_of_peers_whose_connections_broke_a_leader_expects_nothing() -> None:
 
 
 def test_a_transfer_finds_out_at_once_what_its_target_lacks() -> None:
-    core = leader()
+    core = make_leader()
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1), 1)
     core.propose([b"lost on the way"])
@@ -245,7 +245,7 @@ def test_a_transfer_finds_out_at_once_what_its_target_lacks() -> None:
 
 
 def test_an_idle_leader_wakes_only_for_heartbeats() -> None:
-    core = leader()
+    core = make_leader()
     start = core.next_deadline_ms
     wakes = 0
     now = 0
@@ -259,7 +259,7 @@ def test_an_idle_leader_wakes_only_for_heartbeats() -> None:
 
 
 def test_a_broken_connection_with_the_leader_brings_an_election_soon() -> None:
-    core = make(2)
+    core = make_core(2)
     core.step(AppendEntries(sender=1, to=2, term=1, prev_index=0, prev_term=0), 100)
     settle(core)
     assert core.next_deadline_ms >= 400
@@ -286,7 +286,7 @@ def test_a_single_node_leads_and_commits_alone() -> None:
 
 
 def test_cluster_time_is_the_newest_leaders_also_if_an_older_one_let_more_pass() -> None:
-    core = leader()
+    core = make_leader()
     core.advance_stamp(1_099)  # cut off meanwhile: nobody hears of it
     heartbeat = {"sender": 2, "to": 1, "prev_index": 1, "prev_term": 1}
     core.step(AppendEntries(term=2, stamp_ms=454, **heartbeat), 10)  # type: ignore[arg-type]
@@ -312,7 +312,7 @@ def test_cluster_time_is_the_newest_leaders_also_if_an_older_one_let_more_pass()
 
 def test_an_append_of_an_earlier_term_confirms_no_round_of_a_leader_that_leads_again() -> None:
     """Found by a simulation seed: leader in term 3, then in term 5, and a late message between."""
-    core = make(2)
+    core = make_core(2)
     core.step(AppendEntries(sender=1, to=2, term=5, prev_index=0, prev_term=0, read_round=1), 1)
     settle(core)
     core.step(AppendEntries(sender=1, to=2, term=3, prev_index=0, prev_term=0, read_round=10), 2)
@@ -322,7 +322,7 @@ def test_an_append_of_an_earlier_term_confirms_no_round_of_a_leader_that_leads_a
 
 
 def test_a_new_leader_answers_reads_only_after_an_entry_of_its_own_term() -> None:
-    core = make()
+    core = make_core()
     core.campaign(0)
     settle(core)
     core.step(VoteReply(sender=2, to=1, term=1, granted=True, pre_vote=True), 0)

@@ -26,11 +26,11 @@ from lock_manager.core.raft import (
     VoteReply,
 )
 from lock_manager.core.raft.membership import encode_configuration
-from lock_support.single_core import MEMBERS, leader, make, settle
+from lock_support.single_core import MEMBERS, make_core, make_leader, settle
 
 
 def test_a_leaders_committed_entries_are_never_overwritten() -> None:
-    core = make(2)
+    core = make_core(2)
     good = AppendEntries(
         sender=1,
         to=2,
@@ -69,7 +69,7 @@ def test_a_leaders_committed_entries_are_never_overwritten() -> None:
     ],
 )
 def test_entries_that_cannot_be_a_log_are_left_alone(entries: tuple[LogEntry, ...]) -> None:
-    core = make(2)
+    core = make_core(2)
     core.step(AppendEntries(sender=1, to=2, term=2, prev_index=0, prev_term=0, entries=entries), 1)
     notes = [note for effects in settle(core) for note in effects.notifications]
     assert any(isinstance(note, InvalidMessage) for note in notes)
@@ -155,7 +155,7 @@ own_calls = st.sampled_from(["campaign", "tick", "propose", "read", "transfer", 
 def test_no_sequence_of_messages_makes_the_core_raise_or_break_its_own_state(
     sequence: list[Message | str], as_leader: bool
 ) -> None:
-    core = leader() if as_leader else make(1)
+    core = make_leader() if as_leader else make_core(1)
     checker = RaftChecker(contents=False)
     disk = DiskImage(
         RestoredState(
@@ -199,7 +199,7 @@ def test_no_sequence_of_messages_makes_the_core_raise_or_break_its_own_state(
 
 
 def test_a_peer_that_lost_what_it_acknowledged_is_told_of_and_not_asked_in_a_circle() -> None:
-    core = leader()
+    core = make_leader()
     settle(core)
     core.propose([b"kept on its disk, it says"])
     settle(core)
