@@ -1,4 +1,4 @@
-"""What `lock-manager run` asks for, and says when it cannot be had."""
+"""Tests of how `lock-manager run` acquires its lock and reports failures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lock_manager.vendor.nodekit.cli import subprocesses
 def run(
     monkeypatch: pytest.MonkeyPatch, words: list[str], *errors: LockError
 ) -> tuple[Result, list[int]]:
-    """The outcome if the acquires meet these errors, and how long each would have waited."""
+    """Run the command with acquires that raise `errors`. Return the result and each `wait_ms`."""
     waits_ms: list[int] = []
 
     def lock(*_: Any, wait_ms: int, **__: Any) -> None:

@@ -1,4 +1,4 @@
-"""Flags: the seed's work as they stand, and every mistake is one clear line."""
+"""Tests of command-line parsing and configuration errors."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_beyond_loopback_a_secret_is_needed() -> None:
         "http_addr": "0.0.0.0:8000",
         "peer_http_addrs": "0.0.0.0:8000,127.0.0.1:8001,127.0.0.1:8002",
     }
-    with pytest.raises(ConfigError, match="beyond loopback"):
+    with pytest.raises(ConfigError, match="non-loopback address"):
         parse(argv(**changes), {})
     assert parse(argv(**changes), {"CLUSTER_SECRET": "s"}).cluster_secret == b"s"
     assert parse([*argv(**changes), "--insecure"], {}).cluster_secret is None

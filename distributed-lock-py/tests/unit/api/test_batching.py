@@ -1,4 +1,4 @@
-"""A batch waits for those who are about to come, never for time."""
+"""Tests that a batch waits only while requests keep arriving, and never on a timer."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from lock_manager.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchSch
 
 
 class Inbox:
+    """A fake inbox that can receive one request in each of `arriving` event loop iterations."""
+
     def __init__(self, arriving: int) -> None:
-        """One request arrives in each of so many turns."""
         self.waiting, self.arriving, self.went = 1, arriving, 0
         self.loop = asyncio.get_running_loop()
         self.batching = BatchScheduler(self.loop, lambda: self.waiting, self.go)
@@ -41,7 +42,7 @@ async def test_after_a_larger_one_a_turn_without_requests_lets_the_batch_go_once
     inbox.batching.proposed(2)
     inbox.arrive()
     assert not inbox.batching.is_ready()
-    assert not inbox.batching.is_ready()  # asked twice, looked once
+    assert not inbox.batching.is_ready()  # A second call must not start a second wait.
     await turns(4)
     assert inbox.went == 0
     await turns(10)

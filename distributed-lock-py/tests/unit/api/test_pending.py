@@ -1,4 +1,4 @@
-"""Requests on their way: who is answered, and what the machine must be told of those who left."""
+"""Tests of `Proposals`: completing requests, and following up on disconnected clients."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LOCK = (LockRequest("a"),)
 
 
 class Bench:
-    """Pending proposals and a machine, without Raft in between."""
+    """`Proposals` connected directly to a lock state machine, without Raft."""
 
     def __init__(self) -> None:
         self.proposals = Proposals()
@@ -34,7 +34,7 @@ class Bench:
         self.proposals.add_proposed(self.index, ProposedBatch(1, batch, pendings, 0.0))
 
     def commit(self, term: int = 1) -> list[object]:
-        """Apply the last proposed batch; what must follow it is submitted, and returned."""
+        """Apply the last proposed batch, and submit and return its follow-up commands."""
         own = self.proposals.take_proposed(self.index, term)
         if own is None:
             return []
@@ -102,12 +102,12 @@ async def test_who_left_while_its_batch_was_under_way_is_cancelled_when_it_queue
     assert not bench.machine.table.waiters
 
 
-@pytest.mark.parametrize("when", ["before the answer", "after the answer"])
+@pytest.mark.parametrize("when", ["before the reply", "after the answer"])
 async def test_a_grant_that_nobody_heard_of_is_reported_once(when: str) -> None:
     bench = Bench()
     gone = bench.ask("ann")
     bench.propose()
-    if when == "before the answer":
+    if when == "before the reply":
         assert bench.proposals.abandon(gone) == []
         follow_up = bench.commit()
     else:
@@ -127,7 +127,7 @@ async def test_a_grant_is_told_if_one_of_two_connections_hears_of_it() -> None:
     first, second = bench.ask("bob", "r1"), bench.ask("bob", "r1")
     bench.round()
     assert first.ticket == second.ticket
-    assert bench.proposals.abandon(first) == []  # the other one still waits on the same ticket
+    assert bench.proposals.abandon(first) == []  # The retry still uses the ticket.
     assert bench.free("ann") == []
     assert (answer(first), answer(second)) == (None, "Acquired")
 
@@ -137,7 +137,7 @@ async def test_a_retry_that_crosses_the_cancel_of_its_request_asks_anew() -> Non
     bench.ask("ann")
     first = bench.ask("bob", "r1")
     bench.round()
-    retry = bench.ask("bob", "r1")  # already in the inbox when the first connection closes
+    retry = bench.ask("bob", "r1")  # It is in the inbox when the first connection closes.
     for command in bench.proposals.abandon(first):
         bench.proposals.submit(command, None)
     bench.round()
@@ -172,6 +172,6 @@ async def test_batches_and_the_inbox_are_bounded(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(ApiError) as refused:
         bench.ask("one too many")
     assert refused.value.status == 503
-    bench.proposals.submit(Cancel(1), None)  # what the node itself must say is never refused
+    bench.proposals.submit(Cancel(1), None)  # The node's own commands bypass the limit.
     assert bench.proposals.take_batch() == asked[:-1]
     assert len(bench.proposals.take_batch()) == 2

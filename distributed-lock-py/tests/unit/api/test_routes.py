@@ -1,4 +1,4 @@
-"""The lock service's own handlers, behind the front that its clients see."""
+"""Tests of the HTTP handlers, using the real HTTP server and a fake node."""
 
 from __future__ import annotations
 
@@ -27,12 +27,15 @@ from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedResponses
 
 PLAIN = b"Host: x\r\nX-Request-Id: r-1\r\n"
-UNUSUAL = PLAIN + b"X-Other: 1\r\n"  # aiohttp's way
+UNUSUAL = PLAIN + b"X-Other: 1\r\n"  # The extra header routes the request through aiohttp.
 
 
 class FakeNode:
-    """Answers by the lock's name; `leads` False: redirects. Locks named `wait…` wait until a test
-    grants them."""
+    """A node whose reply depends on the lock's name.
+
+    Requests for locks whose name starts with `wait` stay pending until the test grants them. If
+    `is_leader` is false, all requests are redirected.
+    """
 
     def __init__(self) -> None:
         self.leads = True
@@ -72,7 +75,7 @@ class FakeNode:
 
     def confirmation(self) -> asyncio.Future[None]:
         if not self.leads:
-            raise NotLeaderError(None, None, "nobody is there")
+            raise NotLeaderError(None, None, "no quorum")
         future = asyncio.get_running_loop().create_future()
         future.set_result(None)
         return future
@@ -115,6 +118,8 @@ class Wire:
 
 
 class Served:
+    """A handle to a running test server, which tracks the connections made to it."""
+
     def __init__(self, port: int) -> None:
         self._port = port
         self._open: list[Wire] = []
@@ -192,7 +197,7 @@ async def test_both_ways_of_http_give_the_same_answer(name: str) -> None:
                 assert answers[0][0] == 307
                 assert answers[0][1]["location"] == f"http://127.0.0.1:8001/{request.args[0][1:]}"
             elif name in ("a lock", "locks"):
-                assert answers[0][2] == {"error": "No leader", "reason": "nobody is there"}
+                assert answers[0][2] == {"error": "No leader", "reason": "no quorum"}
 
 
 async def test_whatever_a_lock_is_called_its_url_finds_it() -> None:
@@ -231,16 +236,16 @@ async def test_a_crowd_of_waiters_keeps_nobody_out_who_ends_a_wait(
     node = FakeNode()
     async with serving(node, most_waiting=3) as served:
         waiting = [await served.connect() for _ in range(3)]
-        for count, wire in enumerate(waiting, 1):  # in turn: connections have no order
+        for count, wire in enumerate(waiting, 1):  # One at a time, to fix their order.
             wire.writer.write(post("/acquire", on("wait")))
             await until(lambda count=count: len(node.waiting) == count)
         late = await served.connect()
         status, _, body = await late.ask(post("/acquire", on("wait")))
         assert (status, body["error"]) == (503, "Too many clients are waiting")
-        assert "refused clients: 3 are waiting" in caplog.text
+        assert "rejecting clients: 3 are already waiting" in caplog.text
         assert (await late.ask(post("/acquire", on("free", wait_ms=0))))[0] == 200
         assert (await late.ask(post("/release", on("wait"))))[0] == 200
-        waiting[0].writer.close()  # one gives up, one is served
+        waiting[0].writer.close()  # Free two slots: one waiter disconnects and one is granted.
         node.waiting[1][1]()
         assert (await waiting[1].answer())[0] == 200
         await until(lambda: node.abandoned)
@@ -260,7 +265,7 @@ async def test_a_grant_that_never_reached_its_waiter_was_not_told(
     async with serving(node) as served:
         wire = await served.connect()
         await wire.ask(post("/acquire", on("free")))
-        assert undo == []  # it was there a moment ago
+        assert undo == []  # Delivery is tracked only for requests that waited.
         wire.writer.write(post("/acquire", on("wait")))
         await until(lambda: node.waiting)
         node.waiting[0][1]()
@@ -307,7 +312,7 @@ async def test_a_crowded_lock_is_shown_as_any_other() -> None:
         _, _, shown = await (await served.connect()).ask(get("/locks/crowded"))
         assert shown == msgspec.to_builtins(node.lock("crowded"))
         _, _, graph = await (await served.connect()).ask(get("/wait-graph"))
-    # Each sharer waits for the holder, and the last client for everybody.
+    # Each shared request waits for the holder, and the last request waits for all others.
     sharers = [f"s{i}" for i in range(900)]
     edges = {(sharer, "x") for sharer in sharers} | {("y", other) for other in ("x", *sharers)}
     assert {(edge["waiter"], edge["blocker"]) for edge in graph["edges"]} == edges
@@ -329,7 +334,8 @@ async def test_the_overview_begins_with_what_is_waited_for() -> None:
         crowded = seen["locks"][0]
         assert (crowded["lock_name"], crowded["held_by"]) == ("crowded", 1)
         assert (crowded["waited_for_by"], len(crowded["waiters"])) == (901, 5)
-        _, _, seen = await wire.ask(get("/overview?search=S899"))  # who waits there
+        # The search also matches waiters.
+        _, _, seen = await wire.ask(get("/overview?search=S899"))
         assert [lock["lock_name"] for lock in seen["locks"]] == ["crowded"]
 
 
@@ -344,5 +350,5 @@ def test_a_list_is_made_in_small_pieces() -> None:
 
 async def until(condition: Any) -> None:
     async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - a test's patience
+        while not condition():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.002)

@@ -1,4 +1,4 @@
-"""A copy of a client is another client, however it was made."""
+"""Tests of forking, copying, pickling and constructing the client's public objects."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ URL = "http://127.0.0.1:1"
 
 
 @pytest.mark.skipif(
-    "fork" not in multiprocessing.get_all_start_methods(), reason="nothing forks here"
+    "fork" not in multiprocessing.get_all_start_methods(), reason="fork is not available"
 )
 @pytest.mark.parametrize("kind", [LockClient, blocking.LockClient])
 def test_a_forked_process_is_a_client_of_its_own(kind: Any) -> None:
@@ -45,7 +45,7 @@ def test_a_forked_process_is_a_client_of_its_own(kind: Any) -> None:
 
 def test_a_pickle_is_a_client_of_its_own() -> None:
     client = LockClient([URL], client_id="ä" * 128)
-    copies = [pickle.loads(pickle.dumps(client)), copy.copy(client)]  # noqa: S301 - our own
+    copies = [pickle.loads(pickle.dumps(client)), copy.copy(client)]  # noqa: S301 - trusted data
     assert len({client.client_id, *[each.client_id for each in copies]}) == 3
     assert all(len(each.client_id.encode()) <= 256 for each in copies)
 
@@ -59,14 +59,14 @@ def test_what_is_no_url_is_refused_at_once(urls: list[str]) -> None:
 @pytest.mark.parametrize(
     "error",
     [
-        Unavailable("no node answers", definite=False),
+        Unavailable("no node responded", definite=False),
         Refused(400, {"error": "Invalid field", "field": "ttl_ms"}),
         DeadlockDetected(["a", "b"]),
         LockHeld([{"client_id": "a"}]),
     ],
 )
 def test_an_error_comes_back_whole_from_a_process_pool(error: Exception) -> None:
-    back = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
+    back = pickle.loads(pickle.dumps(error))  # noqa: S301 - trusted data
     assert (type(back), str(back), vars(back)) == (type(error), str(error), vars(error))
 
 

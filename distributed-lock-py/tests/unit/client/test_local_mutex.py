@@ -1,4 +1,4 @@
-"""Tasks that share a client are inside one after the other, as they came."""
+"""Tests that `LocalMutexes` admits tasks one at a time, in arrival order."""
 
 from __future__ import annotations
 

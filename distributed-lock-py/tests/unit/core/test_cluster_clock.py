@@ -1,4 +1,4 @@
-"""Time that passes only while a leader lets it pass (guarantee 8)."""
+"""Tests of cluster time, which advances only on a leader (guarantee 8)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may speak for which position, and where it is."""
+"""Tests of peer identity checks and address updates (guarantee 10)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ def test_a_node_that_lost_its_disk_is_refused_until_it_was_added_again() -> None
     assert len(stored) == 1
     wiped = hello(2, store_id="fresh")
     assert "its disk was lost" in (book.validate(wiped) or "")
-    # Also after a restart of this node, and whatever it saw itself if the cluster agreed on it.
+    # The rejection survives a restart. It also applies on a node that knows the old store only from
+    # the configuration.
     again = PeerRegistry(hello(1), {2: stored[0]}, stored.append)
     again.update_configuration(MEMBERS)
     assert "its disk was lost" in (again.validate(wiped) or "")
@@ -37,7 +38,7 @@ def test_a_node_that_lost_its_disk_is_refused_until_it_was_added_again() -> None
     late = PeerRegistry(hello(1), {}, stored.append)
     late.update_configuration(agreed)
     assert "its disk was lost" in (late.validate(wiped) or "")
-    # Removed and added again: whatever store it brings is its store from now on.
+    # Once the node is removed and added again, its new store is accepted and bound.
     late.update_configuration(Configuration((Member(node_id=1),)))
     late.update_configuration(Configuration((Member(node_id=1), Member(node_id=2, voter=False))))
     assert late.validate(wiped) is None
@@ -48,10 +49,11 @@ def test_before_there_is_a_cluster_everybody_is_heard_and_nobody_bound() -> None
     stored: list[PeerIdentity] = []
     book = PeerRegistry(hello(1, founders=3), {}, stored.append)
     book.update_configuration(Configuration())
-    assert book.validate(hello(2, node_id="node3", founders=3)) is None  # by a wrong --peers
+    # Its --peers is in the wrong order.
+    assert book.validate(hello(2, node_id="node3", founders=3)) is None
     assert book.validate(hello(3, node_id="node3", founders=3)) is None
     assert book.validate(hello(2, founders=3)) is None
-    assert "names 2 nodes" in (book.validate(hello(2, founders=2)) or "")
+    assert "lists 2 nodes" in (book.validate(hello(2, founders=2)) or "")
     assert stored == []
 
 
@@ -113,9 +115,9 @@ def test_a_stranger_is_refused() -> None:
     book.update_configuration(MEMBERS)
     for stranger in (
         hello(2, protocol=PROTOCOL + 1),
-        hello(1, node_id="node2"),  # claims this node's own position
+        hello(1, node_id="node2"),  # This node's own position.
         hello(2, node_id="node1"),
         hello(2, node_id=""),
-        hello(4),  # no member
+        hello(4),  # Not a member.
     ):
         assert book.validate(stranger) is not None

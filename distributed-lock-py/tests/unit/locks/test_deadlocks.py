@@ -1,4 +1,4 @@
-"""No deadlock survives its birth (guarantee 7)."""
+"""Tests of deadlock detection (guarantee 7)."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from lock_support.machine_driver import Driver
         ("ann a, bob b, cyd c", "ann b, bob c", "cyd a", "cyd ann bob"),
         # Two upgraders.
         ("ann a:s, bob a:s", "ann a", "bob a", "bob ann"),
-        # Through an earlier waiter: bob waits behind cyd's exclusive wait, not for a holder.
+        # Shared requests that queue behind an exclusive waiter, with and without a cycle.
         ("ann a:s, bob b", "cyd a, cyd2 b", "bob a:s", ""),
         ("ann a:s, cyd b", "cyd a, bob a:s", "ann b", "ann cyd"),
         ("ann a:s, bob b, eve c", "eve a, ann b", "bob c", "bob eve ann"),
-        # The requester holds nothing, but somebody waits behind it.
+        # The requester holds nothing, but another client is queued behind it.
         ("xen a, bob b", "ann a, bob a", "ann b", "ann bob"),
-        # Through several locks at once.
+        # Cycles through multi-lock requests.
         ("ann a, bob b", "bob a c:s, cyd c", "ann b", "ann bob"),
         ("ann a, bob c", "cyd a b, bob b", "ann c", "ann bob cyd"),
-        # A semaphore is full, and everybody in it waits.
+        # The semaphore is full, and all its holders are waiting.
         ("ann s:1/2, bob s:1/2, cyd a, dan b", "ann a, bob b, cyd s:1/2", "dan s:1/2", "dan bob"),
-        # One permit's holder can go on: no deadlock.
+        # One holder of the semaphore can make progress, so there is no deadlock.
         ("ann s:1/2, bob s:1/2, cyd a", "ann a", "cyd s:1/2", ""),
-        # A wait for somebody who runs is no deadlock.
+        # Waiting for a client that is not itself waiting is not a deadlock.
         ("ann a, bob b", "", "ann b", ""),
     ],
 )

@@ -1,4 +1,4 @@
-"""Who may hold what together, which tokens holds have, and how they end (guarantees 1, 2 and 4)."""
+"""Tests of lock compatibility, fencing tokens and snapshots (guarantees 1, 2 and 4)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lock_manager.core.locks.replies import (
 )
 from lock_support.machine_driver import Driver
 
-# ---- mutual exclusion
+# Mutual exclusion
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_a_semaphore_is_no_lock_and_its_limit_is_fixed_while_held(
     locks.token("bob", other)
 
 
-# ---- fencing tokens
+# Fencing tokens
 
 
 def test_every_grant_has_a_higher_token_than_all_before(locks: Driver) -> None:
@@ -93,7 +93,7 @@ def test_a_token_is_valid_exactly_as_long_as_its_hold(locks: Driver) -> None:
     assert not valid(second)
 
 
-# ---- conversion
+# Conversions
 
 
 def test_an_upgrade_waits_for_the_other_sharers_and_goes_before_all_others(
@@ -125,7 +125,7 @@ def test_an_upgrade_whose_hold_is_gone_is_told_so(locks: Driver) -> None:
     assert locks.queue("a") == []
 
 
-# ---- several locks at once
+# Multi-lock requests
 
 
 def test_several_locks_are_taken_together_or_not_at_all(locks: Driver) -> None:
@@ -133,14 +133,14 @@ def test_several_locks_are_taken_together_or_not_at_all(locks: Driver) -> None:
     assert isinstance(locks.acquire("bob", "a", "b", wait=0), LockBusy)
     ticket = locks.ticket("bob", "a", "b")
     assert locks.holders("a") == []
-    assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)  # it queues on all its locks
+    assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)  # bob is queued for both locks.
     locks.release("ann", "b")
     grant = locks.resolved[ticket]
     assert [one.lock_name for one in grant.locks] == ["a", "b"]
     assert {one.fencing_token for one in grant.locks} == {grant.fencing_token}
 
 
-# ---- the rest of the table
+# Releases and views
 
 
 def test_release_refuses_what_the_client_does_not_hold(locks: Driver) -> None:
@@ -190,7 +190,7 @@ def test_views_show_an_unknown_lock_as_free(locks: Driver) -> None:
     assert shown.limit == 3
 
 
-# ---- snapshots: what was decided stays decided
+# Snapshots
 
 
 def test_a_restored_machine_goes_on_with_tokens_queues_leases_and_retries(locks: Driver) -> None:

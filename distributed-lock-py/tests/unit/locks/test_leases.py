@@ -1,4 +1,4 @@
-"""Leases end in cluster time, neither sooner nor later (guarantee 8)."""
+"""Tests that leases expire at exactly the right cluster time (guarantee 8)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_a_lease_ends_when_its_time_has_passed_and_the_next_is_let_in(locks: Dri
     locks.advance_ms(1_999)
     assert locks.holders("a") == ["ann"]
     locks.advance_ms(1)
-    assert locks.resolved[ticket].expires_in_ms == 1_000  # counted from the grant
+    assert locks.resolved[ticket].expires_in_ms == 1_000  # The lease starts at the grant.
     assert [(e.client_id, e.reaped) for e in locks.outcomes.expired] == [("ann", False)]
 
 
@@ -47,7 +47,7 @@ def test_a_keepalive_may_make_leases_end_sooner(locks: Driver) -> None:
 def test_a_keepalive_that_comes_too_late_does_not_revive_a_lease(locks: Driver) -> None:
     locks.token("ann", "a", ttl=1_000)
     locks.token("ann", "b", ttl=9_000)
-    locks.now += 1_000  # no stamp in between: the keepalive's own entry carries the time
+    locks.now += 1_000  # Time advances in the same batch as the keepalive.
     assert locks.keepalive("ann") == Renewed(1, ("a",))
     assert locks.keepalive("ann") == Renewed(1, ("a",))
     locks.token("ann", "c")
@@ -59,7 +59,7 @@ def test_who_names_its_tokens_learns_of_a_loss_whatever_came_between(locks: Driv
     kept = locks.token("ann", "b")
     locks.force_release("a")
     locks.token("ann", "c", ttl=1_000)
-    assert locks.keepalive("ann") == Renewed(1)  # that acquire cleared what was lost
+    assert locks.keepalive("ann") == Renewed(1)  # The acquire cleared the record of the loss.
     assert locks.keepalive("ann", a=gone, b=kept) == Renewed(0, ("a",))
     again = locks.token("ann", "a")
     assert locks.keepalive("ann", a=gone) == Renewed(0, ("a",))
@@ -88,7 +88,7 @@ def test_a_conversion_is_still_the_hold_that_the_first_token_names(locks: Driver
 
 def test_who_names_a_token_has_been_told_of_it(locks: Driver) -> None:
     grant = locks.acquire("ann", "a")
-    locks.undelivered(grant)  # the answer arrived, though its connection broke
+    locks.undelivered(grant)  # The connection broke, but the response did arrive.
     locks.advance_ms(9_000)
     assert locks.keepalive("ann", a=grant.fencing_token) == Renewed(0)
     locks.advance_ms(9_000)

@@ -1,4 +1,4 @@
-"""The machine and the naive model get the same commands and must agree after each one."""
+"""A property test that compares the lock state machine with the reference model."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ CLIENTS = ["ann", "bob", "cyd", "dan"]
 LOCKS = ["a", "b", "c"]
 clients = st.sampled_from(CLIENTS)
 lock_names = st.sampled_from(LOCKS)
-# Lock `c` is mostly a semaphore; now and then somebody mistakes it for a lock.
+# Lock "c" is usually a semaphore, but is sometimes requested as a plain lock.
 plain = st.tuples(
     st.sampled_from(["a", "a", "b", "b", "c"]),
     st.sampled_from(["exclusive", "shared"]),
@@ -79,7 +79,7 @@ ttls = st.sampled_from([0, 0, 200, 2_000])
 
 
 def sketch(reply: Any, births: dict[tuple[str, str], list[int]]) -> tuple[Any, ...]:
-    """A machine's reply in the model's words. Tokens are checked elsewhere."""
+    """Convert a reply to the model's format. Tokens are checked separately."""
     match reply:
         case Acquired():
             return ("acquired", tuple((g.lock_name, g.origin) for g in reply.locks))
@@ -109,6 +109,8 @@ def sketch(reply: Any, births: dict[tuple[str, str], list[int]]) -> tuple[Any, .
 
 
 class MachineAgainstModel(RuleBasedStateMachine):
+    """A Hypothesis state machine that sends each command to both implementations."""
+
     ends_at_once = machine.MAX_EXPIRATIONS_PER_BATCH
 
     def __init__(self) -> None:
@@ -118,13 +120,13 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.index = 0
         self.at_ms = 0
         self.step_ms = 0
-        self.tokens: set[int] = set()  # of grants, ever
+        self.tokens: set[int] = set()  # All tokens granted so far.
         self.writer: snapshot.SnapshotWriter | None = None
-        self.sent: list[Any] = []  # acquires with a request id
-        # The model counts births of holds, the machine names them by their first token.
+        self.sent: list[Any] = []  # Recent acquires that have a request ID.
+        # Maps the model's grant IDs to the machine's origin tokens.
         self.origins: dict[int, int] = {}
 
-    # ---- feeding both
+    # Applying and comparing
 
     def apply(self, *commands: Any, delay: int = 0) -> list[Any]:
         self.index += 1
@@ -144,7 +146,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         return outcomes.replies
 
     def catch_up(self, outcomes: Any, stamp: Batch) -> None:
-        """What was over but too much for one entry ends with the next ones."""
+        """Apply empty batches until all overdue holds have expired."""
         while outcomes.expired and (due := self.machine.next_due_ms()) is not None:
             if due > self.at_ms:
                 return
@@ -182,7 +184,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             self.same(reply, expected[ticket])
         ended = {(e.lock_name, e.client_id, e.reaped) for e in self.outcomes.expired}
         assert ended == set(self.model.ended)
-        # Guarantee 2: whatever was granted in this entry has a token above all before.
+        # Guarantee 2: every token granted by this entry is higher than all earlier tokens.
         fresh = {h.token for h in self.holds() if h.token not in self.tokens}
         assert all(token > self.before for token in fresh)
         self.tokens |= fresh
@@ -190,7 +192,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def holds(self) -> list[Any]:
         return [h for lock in self.machine.table.locks.values() for h in lock.iter_holds()]
 
-    # ---- rules
+    # Rules
 
     @initialize(leaders=st.integers(0, 1))
     def begin(self, leaders: int) -> None:
@@ -249,7 +251,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         which=st.dictionaries(lock_names, st.sampled_from("ftts"), min_size=1),
     )
     def keepalive_of_named_holds(self, client: str, ttl: int, which: dict[str, str]) -> None:
-        """By the hold's first token, its present one, or that of an earlier hold."""
+        """Renew by each hold's first token (f), its current token (t) or a stale token (s)."""
         tokens, current = {}, {}
         for lock, token in which.items():
             hold = self.machine.table.hold_of(lock, client)
@@ -327,7 +329,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         assert snapshot.encode(restored) == data
         self.machine = restored
 
-    # ---- after every rule
+    # Invariants
 
     @invariant()
     def machine_is_consistent(self) -> None:
@@ -349,11 +351,12 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
 
 class MachineThatLags(MachineAgainstModel):
-    """As if masses of leases ended together: one entry ends one of them.
+    """The same comparison, with only one expiration per entry to simulate a mass expiry.
 
-    What is over is over for whoever asks. Who waits for it may be let in by a later entry, and a
-    command that comes before (his cancellation, say) finds him waiting: the manual promises no
-    more. The model lets everybody in at once, so there time passes in an entry of its own.
+    A command that touches an overdue hold sees it as expired. Its waiters, however, may be granted
+    the lock only by a later entry, so an earlier command still finds them waiting. The guarantees
+    allow this, but the model grants immediately. In that case the test advances time in a separate
+    entry.
     """
 
     ends_at_once = 1

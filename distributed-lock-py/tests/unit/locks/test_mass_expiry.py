@@ -1,5 +1,7 @@
-"""Leases that end by the thousand at one instant: a bounded part of them an entry, and nobody sees
-a hold whose time is over."""
+"""Tests of many leases that expire at once.
+
+Each log entry expires only a limited number of them, but no client may observe an overdue hold.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ def crowd(monkeypatch: pytest.MonkeyPatch) -> Crowd:
 
 
 class Crowd:
-    """Clients c0, c1 … hold locks l0, l1 … until cluster time 1000; w0, w1 … wait for them."""
+    """Locks l0, l1, ..., held by c0, c1, ... until time 1000 and awaited by w0, w1, and so on."""
 
     def __init__(self) -> None:
         self.machine = LockMachine()
@@ -93,7 +95,7 @@ def test_who_is_named_by_a_command_is_ended_before_it(crowd: Crowd) -> None:
     assert isinstance(released, NotHeld)
     assert all_released == ReleasedMany(0)
     assert retried == LeaseLost((f"l{last - 3}",))
-    # Those who waited come first.
+    # The earlier waiters are served first.
     assert isinstance(again, Queued)
     assert isinstance(behind, Queued)
     granted = [one.reply.client_id for one in outcomes.resolutions]
@@ -112,7 +114,7 @@ def test_a_deadlock_is_not_named_through_a_hold_that_is_over(crowd: Crowd) -> No
     crowd.apply(2, Acquire("ann", (LockRequest("own"),)), Acquire("bob", (LockRequest("x"),)))
     crowd.apply(3, Acquire(f"c{last}", (LockRequest("own"),), 60_000))
     crowd.apply(4, Acquire("bob", (LockRequest(f"l{last}"),), 60_000))
-    # ann would wait for bob, bob for c39, c39 for ann: but c39's lease is over.
+    # The cycle would be ann -> bob -> c39 -> ann, but the lease of c39 is overdue.
     outcomes = crowd.apply(1_000, Acquire("ann", (LockRequest("x"),), 5_000))
     assert isinstance(outcomes.replies[0], Queued)
 
@@ -123,7 +125,7 @@ def test_who_waits_to_convert_a_hold_that_is_over_has_lost_it(crowd: Crowd) -> N
     wanted = (LockRequest("mine"), LockRequest("his"))
     (queued,) = crowd.apply(3, Acquire("ann", wanted, 60_000)).replies
     assert isinstance(queued, Queued)
-    # bob's ends with the first entry, ann's own would with a later one.
+    # The first entry expires bob's lease, but would leave ann's for a later entry.
     outcomes = crowd.apply(1_000)
     answers = {ticket: one.reply for one in outcomes.resolutions for ticket in one.tickets}
     assert answers[queued.ticket] == LeaseLost(("mine",))

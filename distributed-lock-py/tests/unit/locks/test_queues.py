@@ -1,4 +1,4 @@
-"""Waiters stand in line, and nobody dead stays in it (guarantees 6 and 9)."""
+"""Tests of fair queuing and the removal of dead waiters (guarantees 6 and 9)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lock_manager.core.locks.replies import (
 )
 from lock_support.machine_driver import Driver
 
-# ---- fairness
+# Fairness
 
 
 def test_locks_are_handed_over_in_the_order_of_asking(locks: Driver) -> None:
@@ -72,13 +72,13 @@ def test_a_second_wait_of_another_kind_is_refused(locks: Driver) -> None:
     assert locks.acquire("bob", "a", "b") == AlreadyWaiting("a")
 
 
-# ---- nobody dead holds for ever
+# Dead waiters and undelivered grants
 
 
 def test_a_waiter_times_out_rather_than_being_granted_late(locks: Driver) -> None:
     locks.token("ann", "a", ttl=1_000)
     ticket = locks.ticket("bob", "a", wait=900)
-    locks.advance_ms(5_000)  # both are over by this one stamp, and the wait was over first
+    locks.advance_ms(5_000)  # One batch passes both deadlines, and the wait's comes first.
     assert locks.resolved[ticket] == TimedOut("a")
     assert locks.holders("a") == []
 
@@ -128,14 +128,14 @@ def test_a_grant_that_reached_nobody_is_reaped_unless_claimed(locks: Driver) -> 
     assert claimed.fencing_token == lost.fencing_token
     locks.advance_ms(60_000)
     assert locks.holders("a") == ["ann"]
-    locks.undelivered(claimed)  # the retry's client hung up too: now nobody was told
+    locks.undelivered(claimed)  # The response to the retry is lost too.
     locks.advance_ms(10_000)
     assert locks.holders("a") == []
 
 
 def test_a_holder_that_was_told_once_is_never_reaped(locks: Driver) -> None:
     told = locks.acquire("ann", "a")
-    locks.undelivered(locks.acquire("ann", "a"))  # a second answer got lost
+    locks.undelivered(locks.acquire("ann", "a"))  # Only the second response is lost.
     locks.advance_ms(3_600_000)
     assert locks.holders("a") == ["ann"]
     assert views.validate(locks.machine, "a", told.fencing_token)

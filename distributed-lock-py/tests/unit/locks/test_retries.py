@@ -1,4 +1,4 @@
-"""A retry gets the first answer and changes nothing (guarantee 5)."""
+"""Tests that a retry gets the original reply and changes nothing (guarantee 5)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_retry_gets_the_first_answer_and_changes_nothing(locks: Driver) -> Non
     locks.advance_ms(4_000)
     again = locks.acquire("ann", "a", request="r1", ttl=10_000)
     assert again.fencing_token == first.fencing_token
-    assert again.expires_in_ms == 6_000  # the present one: the lease was not counted anew
+    assert again.expires_in_ms == 6_000  # The retry did not renew the lease.
 
 
 @pytest.mark.parametrize("how", ["release", "expiry", "force", "regained"])

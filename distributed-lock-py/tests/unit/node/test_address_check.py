@@ -1,4 +1,4 @@
-"""Addresses that other machines cannot use are named at the start."""
+"""Tests of the startup warnings about unreachable addresses."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_what_is_wrong_with_an_address_is_said_with_the_address(
     raft: str, peers: str, listens: str, words: tuple[str, ...]
 ) -> None:
     said = told(raft, peers, listens=listens)
-    assert len(said) == (2 if words else 0)  # of the nodes' side and of the clients'
+    assert len(said) == (2 if words else 0)  # One each for the Raft and HTTP addresses.
     assert all(word in said[0] for word in words)
 
 

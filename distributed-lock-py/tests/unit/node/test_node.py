@@ -1,4 +1,4 @@
-"""The loop that joins the rooms, alone in a cluster of one: a real store, links to nobody."""
+"""Tests of `LockNode` in a single-node cluster, with a real store and no peers."""
 
 from __future__ import annotations
 
@@ -58,6 +58,8 @@ class NoLinks:
 
 
 class Alone:
+    """A node with its store, which records every batch that it applies."""
+
     def __init__(self, path: Path, **other_flags: str) -> None:
         flags = {
             "id": "node1",
@@ -97,7 +99,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 async def execute(node: LockNode, command: Command) -> Reply:
-    """As a client's request that ends when it is cancelled."""
+    """Submit a command and wait for its reply. Canceling the call abandons the request."""
     future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
     pending = node.submit(command, future)
     try:
@@ -130,7 +132,7 @@ async def test_the_first_founder_binds_no_store_until_it_reaches_every_founder(
     )
     links = Mock(missing={})
     first.node.start(links)
-    for reached, members in (({2}, 0), ({2, 3}, 3)):  # first with a wrong address for 3
+    for reached, members in (({2}, 0), ({2, 3}, 3)):  # At first, node 3 is unreachable.
         links.connected = reached
         for peer in (2, 3):
             member = Member(node_id=peer, name=f"node{peer}", store_id=f"store{peer}")
@@ -214,11 +216,11 @@ async def test_an_entry_that_cannot_be_applied_halts_the_node(alone: Alone) -> N
     alone.node._wake()
     code, why = await asyncio.wait_for(alone.node.halted, 20)
     assert code == 1
-    assert "cannot go on" in why
+    assert "cannot continue" in why
 
 
 async def store_of(path: Path, machine: LockMachine) -> None:
-    """A store that holds nothing but a snapshot of the machine."""
+    """Create a store that contains only a snapshot of `machine`."""
     members = Configuration((Member(node_id=1),))
     taken = Snapshot(machine.applied_index, 1, members, snapshot.encode(machine))
     done = asyncio.Event()
@@ -246,7 +248,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
     machine.apply(1, Batch(1, [Acquire("ann", (LockRequest(name),)) for name in names]))
     await store_of(tmp_path / "data", machine)
     alone = Alone(tmp_path / "data")
-    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # one step a turn
+    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # One step per iteration.
     alone.start()
     turns = 0
     while alone.node.status()["applied_index"] == 0:
@@ -267,7 +269,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
 async def test_a_long_log_is_applied_in_parts_and_answers_wait_for_theirs(
     alone: Alone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # one entry a turn
+    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # One entry per iteration.
     alone.start()
     await alone.leads()
     node = alone.node

@@ -1,4 +1,4 @@
-"""A cluster begins with all of its founders, and only once: empty disks are never a new one."""
+"""Tests that bootstrapping needs every initial member and never replaces an existing cluster."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ NAMED = Configuration(tuple(Member(node_id=node) for node in (1, 2, 3)))
 
 
 class Founders:
-    """Three cores on a clock of their own, linked as nodes are: whoever knows the founding hears
-    only the stores that it names."""
+    """Three cores on a virtual clock.
+
+    As with the real transport, a node that has a configuration accepts only the stores listed in
+    it.
+    """
 
     def __init__(self) -> None:
         self.now_ms = 0
         self.disks: dict[int, DiskImage] = {}
         self.store_generations = {1: 0, 2: 0, 3: 0}
         self.cores: dict[int, RaftCore] = {}
-        self.deaf = 0  # a node that is heard and hears nothing
+        self.deaf = 0  # A node that can send but not receive, or 0.
 
     def store(self, node: int) -> str:
         return f"store {node}.{self.store_generations[node]}"
@@ -120,7 +123,7 @@ def test_a_majority_of_emptied_disks_founds_nothing_while_one_remembers(
         founders.start(node)
     founders.run()
     survivor = ({1, 2, 3} - set(wiped)).pop()
-    founders.kill(survivor)  # it may also be away for a while
+    founders.kill(survivor)  # The survivor's temporary absence must not matter.
     for node in wiped:
         founders.wipe(node)
         if not at_once:
@@ -138,7 +141,7 @@ def test_a_majority_of_emptied_disks_founds_nothing_while_one_remembers(
 
 
 def test_one_that_only_has_the_founding_remembers_the_cluster() -> None:
-    """The others may have served since: it was down when they elected their leader."""
+    """Node 3 is down from the first election on, so it never learns of any later entry."""
     founders = Founders()
     for node in (1, 2, 3):
         founders.start(node)
@@ -146,7 +149,7 @@ def test_one_that_only_has_the_founding_remembers_the_cluster() -> None:
         founders.now_ms += 1
         for core in founders.cores.values():
             core.tick(founders.now_ms)
-        for node in (1, 2, 3):  # one round of messages a millisecond
+        for node in (1, 2, 3):  # Deliver one round of messages per millisecond.
             core = founders.cores[node]
             effects = core.drain()
             if effects.persist is not None:

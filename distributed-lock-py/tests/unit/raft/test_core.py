@@ -1,4 +1,4 @@
-"""The core seen by its integrator: what leaves when, and how much of it."""
+"""Tests of `RaftCore` through its public interface: which effects it emits, and when."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from lock_manager.core.raft import (
 from lock_manager.core.raft.membership import encode_configuration
 from lock_support.single_core import MEMBERS, make_core, make_leader, settle
 
-# -------------------------------------------------------------------------- what must precede what
+# Ordering and flow control
 
 
 def test_a_vote_leaves_only_after_it_is_durable() -> None:
@@ -141,7 +141,7 @@ def test_sending_ahead_stops_at_the_window() -> None:
 
 
 def test_a_dead_peer_costs_no_entries() -> None:
-    core = make_leader()  # node 3 never answered its first probe
+    core = make_leader()  # Node 3 has not replied to its first probe.
     for _ in range(20):
         core.propose([b"x" * 1000])
         to_dead = [m for m in core.drain().messages if m.to == 3]
@@ -189,7 +189,7 @@ def test_a_removed_node_that_is_dead_is_given_up() -> None:
     assert {peer.node_id for peer in core.progress()} == {2}
 
 
-# ---------------------------------------------------------------------------------------- refusals
+# Rejections, timers and terms
 
 
 def test_proposals_are_refused_with_a_reason() -> None:
@@ -206,13 +206,13 @@ def test_proposals_are_refused_with_a_reason() -> None:
 
 def test_a_paused_leader_does_not_blame_its_peers() -> None:
     core = make_leader()
-    core.tick(10_000)  # stopped for ten seconds
+    core.tick(10_000)  # The process was paused for ten seconds.
     assert core.role is Role.LEADER
     core.tick(10_299)
     core.tick(10_598)
     assert core.role is Role.LEADER
     core.tick(10_610)
-    assert core.role is not Role.LEADER  # now they really were silent for two timeouts
+    assert core.role is not Role.LEADER  # The peers have now been silent for two timeouts.
     assert any(isinstance(note, SteppedDown) for note in core.drain().notifications)
 
 
@@ -222,7 +222,7 @@ def test_of_peers_whose_connections_broke_a_leader_expects_nothing() -> None:
     core.tick(250)
     core.tick(299)
     core.tick(310)
-    assert core.role is Role.LEADER  # the third one may still be there
+    assert core.role is Role.LEADER  # Node 3 may still be alive.
     core = make_leader()
     core.peer_disconnected(2, 10)
     core.peer_disconnected(3, 10)
@@ -287,13 +287,13 @@ def test_a_single_node_leads_and_commits_alone() -> None:
 
 def test_cluster_time_is_the_newest_leaders_also_if_an_older_one_let_more_pass() -> None:
     core = make_leader()
-    core.advance_stamp(1_099)  # cut off meanwhile: nobody hears of it
+    core.advance_stamp(1_099)  # The leader is partitioned, so no follower learns this time.
     heartbeat = {"sender": 2, "to": 1, "prev_index": 1, "prev_term": 1}
     core.step(AppendEntries(term=2, stamp_ms=454, **heartbeat), 10)  # type: ignore[arg-type]
     assert core.stamp_ms == 454
     core.step(AppendEntries(term=2, stamp_ms=470, **heartbeat), 20)  # type: ignore[arg-type]
     core.step(AppendEntries(term=2, stamp_ms=460, **heartbeat), 30)  # type: ignore[arg-type]
-    assert core.stamp_ms == 470  # of one leader, the latest
+    assert core.stamp_ms == 470  # Within one term, the highest value wins.
     chunk = InstallSnapshot(
         sender=3,
         to=1,
@@ -311,7 +311,10 @@ def test_cluster_time_is_the_newest_leaders_also_if_an_older_one_let_more_pass()
 
 
 def test_an_append_of_an_earlier_term_confirms_no_round_of_a_leader_that_leads_again() -> None:
-    """Found by a simulation seed: leader in term 3, then in term 5, and a late message between."""
+    """A node leads terms 3 and 5, and its message from term 3 arrives late.
+
+    This is a regression test for a failure that the simulation found.
+    """
     core = make_core(2)
     core.step(AppendEntries(sender=1, to=2, term=5, prev_index=0, prev_term=0, read_round=1), 1)
     settle(core)
@@ -331,7 +334,7 @@ def test_a_new_leader_answers_reads_only_after_an_entry_of_its_own_term() -> Non
     core.read_index(7)
     settle(core)
     assert core.role is Role.LEADER
-    # The peer confirms that it still leads, but lacks the no-op: others may have committed more.
+    # The peer confirms the leadership but lacks the no-op, so the commit index is still unknown.
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=0, read_round=1), 1)
     assert not [ready for one in settle(core) for ready in one.reads_ready]
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1), 2)
@@ -340,9 +343,9 @@ def test_a_new_leader_answers_reads_only_after_an_entry_of_its_own_term() -> Non
     assert [(r.read_id, r.index) for one in settle(core) for r in one.reads_ready] == [(7, 1)]
 
 
-@pytest.mark.parametrize("old_store", ["", "the disk before"])
+@pytest.mark.parametrize("old_store", ["", "old disk"])
 def test_a_node_that_joins_is_not_removed_by_what_was_committed_before(old_store: str) -> None:
-    """The leader's snapshot is older than this node: it lacks it, or has its lost disk."""
+    """The leader's snapshot predates this node, so it omits the node or lists its old store."""
     me = Member(node_id=3, name="node3", store_id="new disk")
     others = (Member(node_id=1), Member(node_id=2))
     old = Configuration((*others, Member(node_id=3, store_id=old_store)) if old_store else others)

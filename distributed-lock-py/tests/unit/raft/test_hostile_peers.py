@@ -1,4 +1,4 @@
-"""Whatever a peer says, the core neither raises nor breaks a promise of its own."""
+"""Tests that invalid peer messages neither crash the core nor violate its invariants."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def test_a_leaders_committed_entries_are_never_overwritten() -> None:
 @pytest.mark.parametrize(
     "entries",
     [
-        (LogEntry(2, 1, EntryKind.COMMAND, b""),),  # a gap
-        (LogEntry(1, 9, EntryKind.COMMAND, b""),),  # of a term above the sender's
+        (LogEntry(2, 1, EntryKind.COMMAND, b""),),  # A gap.
+        (LogEntry(1, 9, EntryKind.COMMAND, b""),),  # A term above the sender's.
         (
             LogEntry(1, 2, EntryKind.COMMAND, b""),
             LogEntry(2, 1, EntryKind.COMMAND, b""),
-        ),  # decreasing
-        (LogEntry(1, 2, EntryKind.CONFIGURATION, b"\xc1"),),  # not readable
+        ),  # Decreasing terms.
+        (LogEntry(1, 2, EntryKind.CONFIGURATION, b"\xc1"),),  # An undecodable configuration.
     ],
 )
 def test_entries_that_cannot_be_a_log_are_left_alone(entries: tuple[LogEntry, ...]) -> None:
@@ -165,7 +165,7 @@ def test_no_sequence_of_messages_makes_the_core_raise_or_break_its_own_state(
         )
     )
     checker.on_start(1, disk)
-    # Liars may claim to lead or to hold anything: only promises about this node can be checked.
+    # The peers may send false claims, so only this node's own invariants can be checked.
     checker._check_commit = lambda *_: None  # type: ignore[method-assign]
     checker._check_matching = lambda *_: None  # type: ignore[method-assign]
     now = 0
@@ -204,7 +204,7 @@ def test_a_peer_that_lost_what_it_acknowledged_is_told_of_and_not_asked_in_a_cir
     core.propose([b"kept on its disk, it says"])
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=2), 1)
-    core.peer_disconnected(2, 2)  # it restarts, and its store has lost its tail
+    core.peer_disconnected(2, 2)  # The peer restarts without the end of its log.
     core.propose([b"more"])
     settle(core)
     asked = 0

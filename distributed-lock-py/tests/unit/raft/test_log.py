@@ -1,4 +1,4 @@
-"""The log against a plain list: terms, hints, writes, and what of it a power cut would keep."""
+"""Tests of `RaftLog`: terms, conflict hints, writes and durability."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ steps = st.lists(
 
 
 class Model:
-    """What RaftLog must look like from outside, as plainly as possible."""
+    """A simple reference model of the log's observable state."""
 
     def __init__(self) -> None:
-        self.terms: dict[int, int] = {}  # of every retained entry
+        self.terms: dict[int, int] = {}  # The term of each retained entry, by index.
         self.base = (0, 0)
 
     @property
@@ -87,7 +87,7 @@ def test_the_log_agrees_with_a_plain_list(steps: list[tuple[str, int, int]]) -> 
                 disk.apply(write)
                 log.mark_durable(write.seq)
         check(log, model)
-        # Whatever the log calls durable, a power cut keeps.
+        # Every entry that the log considers durable must be on the disk.
         durable = log.durable_index
         durable_term = log.term_at(durable)
         assert disk.last_index >= min(durable, model.last)
@@ -128,8 +128,7 @@ def test_a_batch_keeps_to_its_limits_but_carries_at_least_one_entry() -> None:
 
 
 def test_a_write_under_way_does_not_vouch_for_entries_that_replaced_it() -> None:
-    """The same entries come back after a conflict: on disk is still the conflict (the ABA
-    problem)."""
+    """An entry is replaced and then appended again while the disk has the replacement (ABA)."""
     log = RaftLog(Snapshot(), ())
     log.append([entry(1, 1), entry(2, 2)])
     first = log.take_write(None)

@@ -1,5 +1,7 @@
-"""How long a cluster is without a leader when its leader dies and the others are slow: cores on a
-virtual clock, each event behind the ones before it, some of them long. Seeded, hence exact."""
+"""Tests of how long an election takes after a leader crash when the followers are slow.
+
+The cores run on a virtual clock with seeded delays, so the results are deterministic.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +26,10 @@ GIVE_UP_MS = 30_000
 
 
 class SlowCluster:
-    """Three cores whose loops are busy: an event waits for those before it, and 8 % of them for a
-    stall of up to `stall_ms` as well."""
+    """Three cores with busy event loops.
+
+    Each node handles its events in order, and 8% of the events stall for up to `stall_ms`.
+    """
 
     def __init__(self, seed: int, lag_ms: float, disk_ms: float, stall_ms: float) -> None:
         self.rng = random.Random(seed)
@@ -47,7 +51,7 @@ class SlowCluster:
         heapq.heappush(self.events, (when, self.count, what))
 
     def post(self, node: int, when: float, event: Callable[[RaftCore, int], None]) -> None:
-        """The event reaches the node then, and is handled when its loop comes to it."""
+        """Deliver an event to a node at `when`. It is handled after the node's earlier events."""
 
         def arrives() -> None:
             rng = self.rng
@@ -94,11 +98,11 @@ class SlowCluster:
             what()
 
     def leader(self) -> int | None:
-        """Who leads, and knows what is committed."""
+        """Return the leader that has committed an entry in its term, if any."""
         return next((n for n, core in self.cores.items() if core.state.committed_in_term), None)
 
     def kill_the_leader(self) -> float:
-        """How many milliseconds later another one serves."""
+        """Kill the leader, and return the milliseconds until a new one can serve requests."""
         self.run_until(lambda: self.now > 2_000 and self.leader())
         killed = self.leader()
         assert killed is not None
@@ -113,9 +117,10 @@ class SlowCluster:
 
 def test_two_slow_followers_do_not_split_the_vote_of_a_dead_leader() -> None:
     outages = sorted(SlowCluster(seed, 1, 1, 100).kill_the_leader() for seed in range(60))
-    assert outages[30] < 150  # without the high id making way: 126,
-    assert outages[54] < 300  # 445
-    assert outages[59] < 450  # and 835
+    # If the higher ID did not yield, these values would be 126, 445 and 835.
+    assert outages[30] < 150
+    assert outages[54] < 300
+    assert outages[59] < 450
 
 
 def test_slower_still_there_is_a_leader_in_the_end() -> None:
@@ -125,12 +130,12 @@ def test_slower_still_there_is_a_leader_in_the_end() -> None:
 
 
 def test_one_that_asks_and_never_hears_does_not_keep_the_others_from_leading() -> None:
-    """It grants itself to be lower, asks all the time, and no answer reaches it."""
+    """Node 1 has the lower ID and keeps requesting pre-votes, but never gets the replies."""
     core = RaftCore(RaftConfig(node_id=3, bootstrap=MEMBERS), RestoredState(), lambda n: n - 1, 0)
     now = 0
     while core.role is Role.FOLLOWER or core.term == 0:
         now += 100
-        assert now < 3_000, "it made way for ever"
+        assert now < 3_000, "node 3 kept yielding to node 1"
         request = RequestVote(sender=1, to=3, term=1, last_index=0, last_term=0, pre_vote=True)
         core.step(request, now)
         core.tick(now)

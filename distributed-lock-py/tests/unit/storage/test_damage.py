@@ -1,7 +1,9 @@
-"""A store that is cut or flipped at any byte or page: whole, refused in one line, or, where a power
-cut took the count of commits along, exactly as it was after one of its commits. Never a mixture.
+"""Tests that truncate or corrupt a store at many offsets.
 
-`DAMAGE_EVERY=64` tries each 64th byte instead of a sample, `DAMAGE_EVERY=1` all of them (hours).
+The store must either load completely or fail with a one-line error. If a power failure has also
+rolled back the commit counter, it may instead load exactly the state after an earlier commit.
+
+Set `DAMAGE_EVERY=64` to try every 64th byte instead of a sample. `DAMAGE_EVERY=1` takes hours.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ def entries(first: int, last: int, term: int) -> tuple[LogEntry, ...]:
 
 
 def writes() -> list[Persist]:
-    """All that Raft asks of a store, one transaction each."""
+    """Return every kind of write that Raft makes. Each is one transaction."""
     return [
         Persist(seq=1, hard_state=HardState(1, 1)),
         Persist(seq=2, entries=entries(1, 20, 1)),
@@ -63,7 +65,7 @@ def writes() -> list[Persist]:
 
 @pytest.fixture(scope="module")
 def history() -> list[RestoredState]:
-    """What the store holds when it is made and after each write."""
+    """Return the state of the store when it is created and after each write."""
     image = DiskImage()
     found = [image.restored]
     for one in writes():
@@ -74,7 +76,7 @@ def history() -> list[RestoredState]:
 
 @pytest.fixture(scope="module")
 def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A data directory as kill -9 leaves it, all of it still in the WAL."""
+    """Return a data directory as `kill -9` leaves it, with all commits still in the WAL."""
     path = tmp_path_factory.mktemp("store")
 
     async def fill() -> None:
@@ -93,7 +95,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def start(path: Path, **files: bytes) -> RestoredState | None:
-    """What a start makes of the directory with these files in it; None: it refused, clearly."""
+    """Open a copy of the directory with some files replaced. Return `None` if it is rejected."""
     damaged = path.parent / "damaged"
     shutil.copytree(path, damaged)
     try:
@@ -114,7 +116,7 @@ def start(path: Path, **files: bytes) -> RestoredState | None:
 
 
 def damages(content: bytes) -> Iterator[tuple[int, bytes]]:
-    """Cut and flipped around the edges of pages and of WAL frames, and anywhere."""
+    """Yield `(offset, damaged content)` for cuts and bit flips, mostly near page boundaries."""
     if EVERY:
         places = list(range(0, len(content), EVERY))
     else:
@@ -137,18 +139,19 @@ def count_of(commits: int) -> bytes:
 def test_a_wal_damaged_anywhere_is_a_shorter_history_at_worst(
     killed: Path, history: list[RestoredState]
 ) -> None:
-    """After kill -9 the count is exact, and nothing at all may be missing; after a power cut it may
-    be older, and what it does not count may be."""
+    """With an exact commit count, no loss is allowed. With an older one, later commits may be."""
     content = (killed / WAL).read_bytes()
-    used = len(content.rstrip(b"\0"))  # the rest may be kept ready for what comes
+    used = len(content.rstrip(b"\0"))  # Ignore the zero padding at the end.
     seen = set()
     for at, damaged in damages(content[:used]):
         exact = start(killed, **{WAL: damaged})
-        assert exact in (None, history[-1]), f"damage at {at}: something was lost in silence"
+        assert exact in (None, history[-1]), f"damage at {at}: data was lost without an error"
         survived = at % len(history)
         state = start(killed, **{WAL: damaged, COUNT: count_of(survived + 1)})
         if state is not None:
-            assert state in history[survived:], f"damage at {at}: neither before nor after a commit"
+            assert state in history[survived:], (
+                f"damage at {at}: the state does not match any commit"
+            )
             seen.add(history.index(state))
     assert len(seen) >= 5, seen
 
@@ -163,7 +166,8 @@ def test_a_database_damaged_anywhere_is_whole_or_refused(
     assert start(whole) == history[-1]
     refused = 0
     for at, damaged in damages((whole / DATABASE).read_bytes()):
-        state = start(whole, **{DATABASE: damaged, COUNT: count_of(0)})  # the count does not help
+        # Disable the commit count check.
+        state = start(whole, **{DATABASE: damaged, COUNT: count_of(0)})
         refused += state is None
-        assert state in (None, history[-1]), f"damage at {at}: something was lost in silence"
+        assert state in (None, history[-1]), f"damage at {at}: data was lost without an error"
     assert refused >= 20

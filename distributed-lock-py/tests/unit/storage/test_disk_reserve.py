@@ -1,4 +1,4 @@
-"""A full disk gives back what was kept for this moment, and is not called empty too soon."""
+"""Tests of the disk reserve and the thresholds for a full disk."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ def test_the_reserve_goes_only_as_far_as_writes_need_it_and_is_filled_up_again(
     assert reserve.stat().st_size == LOW_SPACE_BYTES // 4
     free = LOW_SPACE_BYTES - 1
     assert room.check()
-    assert reserve.stat().st_size == LOW_SPACE_BYTES // 4  # whoever filled the disk would take it
+    # Nothing is freed until a write needs it.
+    assert reserve.stat().st_size == LOW_SPACE_BYTES // 4
     assert room.release(4096)
     assert reserve.stat().st_size == LOW_SPACE_BYTES // 4 - 4096
     assert room.release(LOW_SPACE_BYTES)
     assert not room.release(4096)
-    free = 2 * LOW_SPACE_BYTES  # the reserve itself may have made this room
+    free = 2 * LOW_SPACE_BYTES  # Not enough, because the freed reserve may account for it.
     assert room.check()
     free = 3 * LOW_SPACE_BYTES
     assert not room.check()

@@ -1,16 +1,17 @@
-"""Data that an earlier release wrote is opened whole by every later one.
+"""Tests that data written by earlier releases can still be read.
 
-Each archive in `fixtures/` holds the data directories of the three nodes of a cluster: started with
-`--snapshot_entries=12`, given what `EXPECTED` lists (the last three grants, cid's wait and the
-release of bob's share came after the snapshot), then all killed at once (kill -9). Left out are
-only SQLite's `-shm` files, which it makes anew, and `reserve`, which is empty space.
+Each archive in `fixtures/` contains the data directories of a three-node cluster. The cluster ran
+with `--snapshot_entries=12`, was brought to the state in `EXPECTED`, and was then stopped with
+`kill -9`. The last three grants, cid's wait and the release of bob's shared hold came after the
+snapshot. The archives omit only SQLite's `-shm` files, which it recreates, and the empty `reserve`
+files.
 
-- `first-format.zip` was made with commit fe99f0f.
-- `second-format.zip` was made with commit 30aec51. What is new: the first configuration names all
-  nodes and their stores; node2 moved to another address after the snapshot; batches name their
-  rules; bob's last keepalive names tokens.
+* `first-format.zip` was written by commit fe99f0f.
+* `second-format.zip` was written by commit 30aec51. In it, the first configuration lists all nodes
+  and their stores, node2 moved after the snapshot, batches have a rules version, and bob's last
+  keepalive lists tokens.
 
-Do not make them anew: a change of the format has to read these very bytes.
+Do not regenerate the archives. Any new format must be able to read these exact bytes.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from lock_manager.storage import Owner, Store
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 DAY_MS = 86_400_000
 
-# lock: (holders as (client, type, token, has a lease), waiters)
+# Lock name -> (holders as (client, type, token, has a lease), waiters)
 EXPECTED = {
     "exclusive": ([("ann", "exclusive", 1, False)], ["bob", "cid"]),
     "shared": ([("ann", "shared", 2, False)], []),
@@ -136,7 +137,7 @@ def finds_everything(machine: LockMachine, last_index: int) -> None:
     assert found(machine) == EXPECTED
     assert machine.table.token == 22
 
-    # Requests are remembered: a retry gets the first answer, and a waiter its place.
+    # The reply cache is intact: a retry gets its original reply or its position in the queue.
     left, right = LockRequest("left"), LockRequest("right", LockType.SHARED)
     after = machine.apply(
         last_index + 1,

@@ -1,4 +1,4 @@
-"""The store gives back what was acknowledged, or says that it cannot."""
+"""Tests that the store returns everything it acknowledged, or else fails with a clear error."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from lock_support.store_samples import MEMBERS, OWNER, entry
 
 
 async def write(store: Store, writes: Iterable[Persist]) -> None:
-    """Submits all and waits until the last one is durable."""
+    """Start the store, submit the writes and wait until the last one is durable."""
     finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     last = 0
 
@@ -54,7 +54,7 @@ async def write(store: Store, writes: Iterable[Persist]) -> None:
 
 
 def sample_writes() -> list[Persist]:
-    """Everything that Raft does to a store: append, truncate, compact, install over a conflict."""
+    """Return writes that append, truncate, compact and install a conflicting snapshot."""
     return [
         Persist(seq=1, hard_state=HardState(1, 1), entries=tuple(entry(i, 1) for i in range(1, 9))),
         Persist(seq=2, hard_state=HardState(2, None), truncate_from=5, entries=(entry(5, 2),)),
@@ -98,7 +98,7 @@ async def test_all_that_waits_shares_one_transaction(tmp_path: Path) -> None:
         commits += statement == "COMMIT"
 
     store._connection.set_trace_callback(count)
-    for seq in range(1, 501):  # before the writer starts: all of it waits
+    for seq in range(1, 501):  # These queue up, because the writer has not started.
         store.submit(Persist(seq=seq, entries=(entry(seq, 1),)))
     await write(store, [Persist(seq=501, entries=(entry(501, 1),))])
     assert store.backlog_bytes == 0
@@ -119,7 +119,7 @@ async def test_a_snapshot_reaches_the_disk_in_steps_that_nobody_waits_for(tmp_pa
     store._commit([Persist(seq=3, snapshot=big, compact_to=15, entries=(entry(21, 1),))])
     while store._snapshot_job is not None:
         step += 1
-        # Others' writes go on meanwhile; whenever the power fails, the old or the new one is whole.
+        # Other writes continue. After a crash at any step, one of the two snapshots is complete.
         store._commit([Persist(seq=3 + step, entries=(entry(21 + step, 1),))])
         shutil.copytree(tmp_path / "live", tmp_path / str(step))
         cut = await asyncio.to_thread(Store.open, tmp_path / str(step), OWNER)
@@ -173,7 +173,7 @@ async def test_a_slow_disk_is_the_threads_affair_and_the_order_stays(
     def slowly(batch: list[Persist]) -> int:
         by_the_loop.append(threading.current_thread() is threading.main_thread())
         if slow:
-            time.sleep(0.005)  # the disk's own time, not a wait for anything
+            time.sleep(0.005)  # Simulate the disk's latency.
         return commit(batch)
 
     monkeypatch.setattr(store, "_commit", slowly)
@@ -195,8 +195,8 @@ async def test_a_slow_disk_is_the_threads_affair_and_the_order_stays(
     slow = False
     del by_the_loop[:]
     await write_some(storing.THREAD_COMMITS_WHEN_SLOW * 2)
-    assert any(by_the_loop)  # it tried again, and stayed if the disk is quick enough
-    for _ in range(500):  # many at once, by whoever
+    assert any(by_the_loop)  # The event loop tried inline commits again.
+    for _ in range(500):  # Submit a burst, which either path may commit.
         seq += 1
         store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_leader=True)
     told = [0]
@@ -232,7 +232,7 @@ async def test_a_failed_commit_is_reported_once_and_nothing_is_written_after_it(
     connection = store._connection
 
     class Failing:
-        """A disk whose fsync fails once and would then pretend that all is well."""
+        """A connection whose statement fails once and then appears to succeed, like a bad fsync."""
 
         def __init__(self) -> None:
             self.failures = 1
@@ -251,12 +251,12 @@ async def test_a_failed_commit_is_reported_once_and_nothing_is_written_after_it(
     async with asyncio.timeout(20):
         await first.wait()
     assert isinstance(told[0], StoreFailedError)
-    # Nothing is wrong with these: one for the loop, two for the thread.
+    # These writes are valid. The first would be committed inline and the others by the thread.
     store.submit(Persist(seq=2, hard_state=HardState(7, 1)))
     store.submit(Persist(seq=3, hard_state=HardState(8, 1), snapshot=Snapshot(1, 1, MEMBERS, b"")))
     store.bind_peer(PeerIdentity(2, "node2", "abc"))
     await store.close()
-    await asyncio.sleep(0)  # whatever the thread had to tell would be told by now
+    await asyncio.sleep(0)  # Run any callbacks that the thread has scheduled.
     assert store._extent.hard_state == HardState()
     connection.close()
     assert len(told) == 1
@@ -295,7 +295,7 @@ async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
     more, commit = 0, store._commit
 
     def limited(batch: list[Persist]) -> int:
-        """By whoever writes: a statement of another thread would make a checkpoint fail."""
+        """Set the limit in the committing thread. Another thread would disrupt a checkpoint."""
         store._connection.execute(f"PRAGMA max_page_count = {pages + more}").fetchall()
         return commit(batch)
 
@@ -309,13 +309,13 @@ async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
     async with asyncio.timeout(20):
         for one in writes[:2]:
             store.submit(one)
-        while not full:  # noqa: ASYNC110 - a test's patience
+        while not full:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
         for one in writes[2:]:
             store.submit(one)
         await asyncio.sleep(0.05)
         assert (full, done, failed) == ([True], [], [])
-        more = 60  # first the log has room, and the snapshot a little
+        more = 60  # Enough for the log entries, but only part of the snapshot.
         await asyncio.sleep(0.1)
         more = 100_000
         while full[-1] or done[-1:] != [4]:
@@ -336,7 +336,7 @@ async def test_a_write_without_room_gets_a_checkpoint_and_then_a_little_of_the_r
     monkeypatch.setattr(storing, "SPACE_CHECK_INTERVAL_S", 3600)
     store = Store.open(tmp_path, OWNER)
     reserve, commit = tmp_path / "reserve", store._commit
-    kept: list[int] = []  # at each checkpoint
+    kept: list[int] = []  # Recorded at each checkpoint.
 
     def needs_room(batch: list[Persist]) -> int:
         if len(set(kept)) < 2:
@@ -380,7 +380,8 @@ async def test_flags_can_be_corrected_while_a_node_took_part_in_nothing(tmp_path
     assert not store.moved
     await write(store, sample_writes())
     await store.close()
-    # After a power cut the number of commits may say too little: the store itself knows.
+    # After a power failure the commit count may be too low, so the store's contents are checked
+    # too.
     CommitCounter.create(tmp_path)
     with pytest.raises(ConfigError, match="at position 3"):
         Store.open(tmp_path, OWNER)
@@ -403,7 +404,7 @@ def test_an_interrupted_first_start_is_a_fresh_start(tmp_path: Path) -> None:
     asyncio.run(store.close())
 
 
-# ------------------------------------------------------------------------------------------- damage
+# Corruption
 
 
 def everything_written() -> RestoredState:
@@ -414,7 +415,7 @@ def everything_written() -> RestoredState:
 
 
 def small_writes() -> list[Persist]:
-    """Several transactions, a few kilobytes each, so that every kind of page is hit."""
+    """Return several writes of a few kilobytes, so that the database has every kind of page."""
     writes = [Persist(seq=1, hard_state=HardState(1, 1))]
     for seq in range(2, 12):
         first = (seq - 2) * 20 + 1
@@ -427,7 +428,7 @@ def small_writes() -> list[Persist]:
 
 
 async def killed_store(path: Path, *, checkpointed: bool) -> None:
-    """A data directory as kill -9 leaves it, one transaction per write."""
+    """Create a data directory as `kill -9` leaves it, with one transaction per write."""
     store = Store.open(path / "live", OWNER)
     for one in small_writes():
         store._commit([one])
@@ -438,7 +439,7 @@ async def killed_store(path: Path, *, checkpointed: bool) -> None:
 
 
 def outcome(path: Path) -> RestoredState | None:
-    """What a start makes of the directory: its state, or None for a clear refusal."""
+    """Open a store and return its state, or `None` if it is rejected with a one-line error."""
     try:
         store = Store.open(path, OWNER)
     except CorruptStoreError as error:
@@ -453,8 +454,7 @@ def outcome(path: Path) -> RestoredState | None:
 
 @pytest.mark.parametrize("checkpointed", [False, True])
 async def test_damage_anywhere_is_refused_or_harmless(tmp_path: Path, checkpointed: bool) -> None:
-    """Cut or flip the files at many places: a start gives everything that was committed, or refuses
-    in one line. Never less, never anything in between, never another exception."""
+    """After any cut or bit flip, the store loads all commits or raises `CorruptStoreError`."""
     await killed_store(tmp_path, checkpointed=checkpointed)
     everything = everything_written()
     chance = random.Random(7)
@@ -469,7 +469,7 @@ async def test_damage_anywhere_is_refused_or_harmless(tmp_path: Path, checkpoint
         state = outcome(damaged)
         shutil.rmtree(damaged)
         refused += state is None
-        assert state is None or state == everything, "something was lost in silence"
+        assert state is None or state == everything, "data was lost without an error"
 
     places = int(os.environ.get("DAMAGE_PLACES", "25"))
     for name in ("raft.sqlite3", "raft.sqlite3-wal", "commits"):
@@ -491,7 +491,7 @@ async def test_damage_anywhere_is_refused_or_harmless(tmp_path: Path, checkpoint
 
 
 async def test_a_power_cut_may_leave_an_older_high_water_mark(tmp_path: Path) -> None:
-    """It is written without an fsync: an older number is no sign of a loss."""
+    """The count is written without an fsync, so a low value does not indicate data loss."""
     store = Store.open(tmp_path, OWNER)
     older = (tmp_path / "commits").read_bytes()
     await write(store, [Persist(seq=1, entries=(entry(1, 1),))])
@@ -508,4 +508,4 @@ def test_a_commit_means_an_fsync(tmp_path: Path) -> None:
     (synchronous,) = store._connection.execute("PRAGMA synchronous").fetchone()
     (journal,) = store._connection.execute("PRAGMA journal_mode").fetchone()
     asyncio.run(store.close())
-    assert (synchronous, journal) == (2, "wal")  # FULL: the WAL is synced at every commit
+    assert (synchronous, journal) == (2, "wal")  # 2 is FULL, which syncs the WAL on every commit.

@@ -1,4 +1,4 @@
-"""Links carry Raft's messages between members, and nothing from anybody else."""
+"""Tests of the peer transport over real sockets."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def append(sender: int, to: int, index: int = 1) -> AppendEntries:
 
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - any of several events may make it true
+        while not condition():  # noqa: ASYNC110 - several events can make it true
             await asyncio.sleep(0.002)
 
 
 class End:
-    """One node's end: its links, a front that accepts, and what it is told."""
+    """One node's transport and HTTP server, which records the callbacks that it receives."""
 
     def __init__(self, position: int) -> None:
         self.received: list[Message] = []
@@ -77,7 +77,7 @@ async def test_messages_arrive_in_order_and_only_from_who_may_say_them() -> None
             one.peers.send([append(1, 2, index)])
         await until(lambda: len(two.received) == 500)
         assert [message.prev_index for message in two.received] == list(range(500))
-        one.peers._links.send(2, append(3, 2))  # speaks for another
+        one.peers._links.send(2, append(3, 2))  # The message claims to be from node 3.
         await until(lambda: two.broken == [1])
         assert len(two.received) == 500
 
@@ -102,4 +102,4 @@ async def test_who_cannot_be_reached_is_named(monkeypatch: pytest.MonkeyPatch) -
     async with one.serving():
         one.peers.connect({2: ("127.0.0.1:1",)})
         await until(lambda: one.missed)
-        assert one.missed[0] == {2: "127.0.0.1:1 (nobody listens there)"}
+        assert one.missed[0] == {2: "127.0.0.1:1 (connection refused)"}
