@@ -8,7 +8,14 @@ import pytest
 
 from lock_manager.api.errors import ApiError, NotLeaderError
 from lock_manager.api.pending import MAX_BATCH_COMMANDS, PendingRequest, Proposals, ProposedBatch
-from lock_manager.core.locks.commands import Acquire, Batch, Cancel, LockRequest, Undelivered
+from lock_manager.core.locks.commands import (
+    Acquire,
+    Batch,
+    Cancel,
+    LockRequest,
+    Release,
+    Undelivered,
+)
 from lock_manager.core.locks.machine import LockMachine
 
 LOCK = (LockRequest("a"),)
@@ -50,8 +57,6 @@ class Bench:
         return self.commit()
 
     def free(self, client: str) -> list[object]:
-        from lock_manager.core.locks.commands import Release
-
         self.proposals.submit(Release(client, "a"), None)
         return self.round()
 
@@ -102,7 +107,7 @@ async def test_who_left_while_its_batch_was_under_way_is_cancelled_when_it_queue
     assert not bench.machine.table.waiters
 
 
-@pytest.mark.parametrize("when", ["before the reply", "after the answer"])
+@pytest.mark.parametrize("when", ["before the reply", "after the reply"])
 async def test_a_grant_that_nobody_heard_of_is_reported_once(when: str) -> None:
     bench = Bench()
     gone = bench.ask("ann")

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from lock_manager.api import listing
+from lock_manager.core.locks.commands import Acquire, Batch, LockRequest
 from lock_manager.core.locks.replies import (
     Deadlock,
     LockBusy,
@@ -85,7 +86,5 @@ def test_a_thousand_waiters_and_a_long_chain_are_searched_quickly(locks: Driver)
     assert len(reply.cycle) == 300
 
 
-def _batch(client: str, lock: str):  # type: ignore[no-untyped-def]
-    from lock_manager.core.locks.commands import Acquire, Batch, LockRequest
-
+def _batch(client: str, lock: str) -> Batch:
     return Batch(1, [Acquire(client, (LockRequest(lock),), 10_000)])
