@@ -14,7 +14,7 @@ from lock_manager.vendor.nodekit.cli import subprocesses
 
 
 def run(
-    monkeypatch: pytest.MonkeyPatch, words: list[str], *errors: LockError
+    monkeypatch: pytest.MonkeyPatch, args: list[str], *errors: LockError
 ) -> tuple[Result, list[int]]:
     """Run the command with acquires that raise `errors`. Return the result and each `wait_ms`."""
     waits_ms: list[int] = []
@@ -25,26 +25,26 @@ def run(
 
     monkeypatch.setattr(LockClient, "lock", lock)
     monkeypatch.setattr(subprocesses, "run", lambda hold: asyncio.run(hold(None)))
-    return CliRunner().invoke(main.main, ["run", *words, "--", "true"]), waits_ms
+    return CliRunner().invoke(main.main, ["run", *args, "--", "true"]), waits_ms
 
 
-def test_a_refusal_names_the_field_and_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejection_shows_field_and_detail(monkeypatch: pytest.MonkeyPatch) -> None:
     body = {"error": "Invalid field", "field": "lock_name", "detail": "too short"}
     result, _ = run(monkeypatch, [""], Refused(400, body))
     assert result.exit_code == 1
     assert "'' cannot be had: 400: Invalid field; lock_name: too short" in result.output
 
 
-@pytest.mark.parametrize("words", [["caf\udce9"], ["a", "--ttl=inf"], ["a", "--wait=nan"]])
-def test_what_cannot_be_sent_is_a_usage_error(
-    monkeypatch: pytest.MonkeyPatch, words: list[str]
+@pytest.mark.parametrize("args", [["caf\udce9"], ["a", "--ttl=inf"], ["a", "--wait=nan"]])
+def test_unsendable_argument_is_usage_error(
+    monkeypatch: pytest.MonkeyPatch, args: list[str]
 ) -> None:
-    result, waits_ms = run(monkeypatch, words)
+    result, waits_ms = run(monkeypatch, args)
     assert (result.exit_code, waits_ms) == (2, [])
 
 
 @pytest.mark.parametrize(
-    ("words", "errors", "outcome"),
+    ("args", "errors", "outcome"),
     [
         ([], [Unavailable("no node", definite=True)], (69, [0])),
         ([], [LockHeld([]), LockTimeout()], (75, [0, 86_400_000])),
@@ -52,11 +52,11 @@ def test_what_cannot_be_sent_is_a_usage_error(
         (["--wait=600"], [LockTimeout()], (75, [600_000])),
     ],
 )
-def test_it_waits_a_day_for_a_holder_and_not_for_a_wrong_url(
+def test_default_wait_applies_only_when_lock_is_held(
     monkeypatch: pytest.MonkeyPatch,
-    words: list[str],
+    args: list[str],
     errors: list[LockError],
     outcome: tuple[int, list[int]],
 ) -> None:
-    result, waits_ms = run(monkeypatch, ["a", *words], *errors)
+    result, waits_ms = run(monkeypatch, ["a", *args], *errors)
     assert (result.exit_code, waits_ms) == outcome

@@ -9,7 +9,7 @@ import pytest
 from lock_manager.config import Address, Config, ConfigError, parse
 from lock_manager.vendor.nodekit.config.settings import settings_table
 
-SEED = {
+README_FLAGS = {
     "--id": "node1",
     "--raft_addr": "127.0.0.1:7000",
     "--http_addr": "127.0.0.1:8000",
@@ -20,13 +20,13 @@ SEED = {
 
 def argv(**changes: str | None) -> list[str]:
     flags: dict[str, str | None] = {
-        **SEED,
+        **README_FLAGS,
         **{f"--{name}": value for name, value in changes.items()},
     }
     return [f"{flag}={value}" for flag, value in flags.items() if value is not None]
 
 
-def test_the_seeds_flags_give_the_seeds_defaults() -> None:
+def test_readme_flags_give_expected_defaults() -> None:
     config = parse(argv(id="node2", raft_addr="127.0.0.1:7001", http_addr="127.0.0.1:8001"), {})
     assert config.position == 2
     assert config.data_dir.parts == ("data", "node2")
@@ -37,7 +37,7 @@ def test_the_seeds_flags_give_the_seeds_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "word"),
+    ("changes", "fragment"),
     [
         ({"id": None}, "--id"),
         ({"id": "../x"}, "--id"),
@@ -68,16 +68,16 @@ def test_the_seeds_flags_give_the_seeds_defaults() -> None:
         ({"unknown": "1"}, "--unknown"),
     ],
 )
-def test_a_mistake_is_one_line_that_names_the_flag(
-    changes: dict[str, str | None], word: str
+def test_invalid_flag_gives_one_line_error_naming_it(
+    changes: dict[str, str | None], fragment: str
 ) -> None:
     with pytest.raises(ConfigError) as error:
         parse(argv(**changes), {})
-    assert word in str(error.value)
+    assert fragment in str(error.value)
     assert "\n" not in str(error.value)
 
 
-def test_beyond_loopback_a_secret_is_needed() -> None:
+def test_non_loopback_address_requires_secret() -> None:
     changes = {
         "http_addr": "0.0.0.0:8000",
         "peer_http_addrs": "0.0.0.0:8000,127.0.0.1:8001,127.0.0.1:8002",
@@ -89,12 +89,12 @@ def test_beyond_loopback_a_secret_is_needed() -> None:
     assert "s3cret" not in repr(parse(argv(), {"CLUSTER_SECRET": "s3cret"}))
 
 
-def test_the_manual_lists_every_flag_as_it_is() -> None:
+def test_manual_contains_current_flag_table() -> None:
     page = Path(__file__).parents[2] / "docs" / "operating.md"
     assert settings_table(Config) in page.read_text(encoding="utf-8")
 
 
-def test_a_node_may_be_reached_elsewhere_than_it_listens() -> None:
+def test_advertised_address_may_differ_from_listening_address() -> None:
     listening = {"raft_addr": "0.0.0.0:7000", "http_addr": "0.0.0.0:8000"}
     advertised = {
         "advertise_raft_addr": "one.example:7100",

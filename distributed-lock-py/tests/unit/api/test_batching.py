@@ -11,12 +11,12 @@ class Inbox:
     """A fake inbox that can receive one request in each of `arriving` event loop iterations."""
 
     def __init__(self, arriving: int) -> None:
-        self.waiting, self.arriving, self.went = 1, arriving, 0
+        self.waiting, self.arriving, self.flushes = 1, arriving, 0
         self.loop = asyncio.get_running_loop()
-        self.batching = BatchScheduler(self.loop, lambda: self.waiting, self.go)
+        self.batching = BatchScheduler(self.loop, lambda: self.waiting, self.flush)
 
-    def go(self) -> None:
-        self.went += 1
+    def flush(self) -> None:
+        self.flushes += 1
 
     def arrive(self) -> None:
         if self.arriving:
@@ -25,37 +25,37 @@ class Inbox:
             self.loop.call_soon(self.arrive)
 
 
-async def turns(count: int) -> None:
+async def run_iterations(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def test_after_a_batch_of_one_nothing_is_waited_for() -> None:
+async def test_no_delay_after_batch_of_one() -> None:
     inbox = Inbox(arriving=0)
     assert inbox.batching.is_ready()
     inbox.batching.proposed(1)
     assert inbox.batching.is_ready()
 
 
-async def test_after_a_larger_one_a_turn_without_requests_lets_the_batch_go_once() -> None:
+async def test_batch_is_flushed_once_when_requests_stop_arriving() -> None:
     inbox = Inbox(arriving=5)
     inbox.batching.proposed(2)
     inbox.arrive()
     assert not inbox.batching.is_ready()
     assert not inbox.batching.is_ready()  # A second call must not start a second wait.
-    await turns(4)
-    assert inbox.went == 0
-    await turns(10)
-    assert (inbox.went, inbox.waiting) == (1, 6)
+    await run_iterations(4)
+    assert inbox.flushes == 0
+    await run_iterations(10)
+    assert (inbox.flushes, inbox.waiting) == (1, 6)
     assert inbox.batching.is_ready()
     inbox.batching.proposed(6)
     assert not inbox.batching.is_ready()
 
 
-async def test_requests_without_end_do_not_hold_a_batch_back() -> None:
+async def test_continuous_requests_do_not_delay_batch_forever() -> None:
     inbox = Inbox(arriving=10 * MAX_ITERATIONS)
     inbox.batching.proposed(2)
     inbox.arrive()
     assert not inbox.batching.is_ready()
-    await turns(MAX_ITERATIONS + 2)
-    assert inbox.went == 1
+    await run_iterations(MAX_ITERATIONS + 2)
+    assert inbox.flushes == 1

@@ -21,7 +21,7 @@ from lock_manager.core.locks.machine import LockMachine
 LOCK = (LockRequest("a"),)
 
 
-class Bench:
+class Harness:
     """`Proposals` connected directly to a lock state machine, without Raft."""
 
     def __init__(self) -> None:
@@ -29,154 +29,154 @@ class Bench:
         self.machine = LockMachine()
         self.index = 0
 
-    def ask(self, client: str, request_id: str = "") -> PendingRequest:
+    def acquire(self, client: str, request_id: str = "") -> PendingRequest:
         future = asyncio.get_running_loop().create_future()
         command = Acquire(client, LOCK, 10_000, 0, request_id)
         return self.proposals.submit(command, future)
 
     def propose(self) -> None:
-        pendings = self.proposals.take_batch()
+        requests = self.proposals.take_batch()
         self.index += 1
-        batch = Batch(0, [pending.command for pending in pendings])
-        self.proposals.add_proposed(self.index, ProposedBatch(1, batch, pendings, 0.0))
+        batch = Batch(0, [pending.command for pending in requests])
+        self.proposals.add_proposed(self.index, ProposedBatch(1, batch, requests, 0.0))
 
     def commit(self, term: int = 1) -> list[object]:
         """Apply the last proposed batch, and submit and return its follow-up commands."""
-        own = self.proposals.take_proposed(self.index, term)
-        if own is None:
+        proposed = self.proposals.take_proposed(self.index, term)
+        if proposed is None:
             return []
-        outcomes = self.machine.apply(self.index, own.batch)
-        follow_up = self.proposals.complete(own.requests, outcomes)
+        outcomes = self.machine.apply(self.index, proposed.batch)
+        follow_up = self.proposals.complete(proposed.requests, outcomes)
         follow_up += self.proposals.resolve(outcomes.resolutions)
         for command in follow_up:
             self.proposals.submit(command, None)
         return list(follow_up)
 
-    def round(self) -> list[object]:
+    def propose_and_commit(self) -> list[object]:
         self.propose()
         return self.commit()
 
-    def free(self, client: str) -> list[object]:
+    def release(self, client: str) -> list[object]:
         self.proposals.submit(Release(client, "a"), None)
-        return self.round()
+        return self.propose_and_commit()
 
 
-def answer(pending: PendingRequest) -> object:
+def reply_type(pending: PendingRequest) -> object:
     assert pending.listener is not None
     return type(pending.listener.result()).__name__ if pending.listener.done() else None
 
 
-async def test_everything_that_gathered_goes_into_one_batch_and_each_is_answered() -> None:
-    bench = Bench()
-    asked = [bench.ask("ann"), bench.ask("ann"), bench.ask("bob")]
-    assert bench.round() == []
-    assert [answer(pending) for pending in asked] == ["Acquired", "Acquired", None]
-    bench.free("ann")
-    assert answer(asked[2]) == "Acquired"
+async def test_waiting_requests_share_one_batch() -> None:
+    harness = Harness()
+    requests = [harness.acquire("ann"), harness.acquire("ann"), harness.acquire("bob")]
+    assert harness.propose_and_commit() == []
+    assert [reply_type(pending) for pending in requests] == ["Acquired", "Acquired", None]
+    harness.release("ann")
+    assert reply_type(requests[2]) == "Acquired"
 
 
-async def test_who_left_before_its_batch_never_reaches_the_log() -> None:
-    bench = Bench()
-    gone = bench.ask("ann")
-    assert bench.proposals.abandon(gone) == []
-    assert bench.proposals.take_batch() == []
+async def test_request_abandoned_in_inbox_is_never_proposed() -> None:
+    harness = Harness()
+    abandoned = harness.acquire("ann")
+    assert harness.proposals.abandon(abandoned) == []
+    assert harness.proposals.take_batch() == []
 
 
-async def test_who_left_while_waiting_is_cancelled() -> None:
-    bench = Bench()
-    bench.ask("ann")
-    waiting = bench.ask("bob")
-    bench.round()
-    follow_up = bench.proposals.abandon(waiting)
+async def test_request_abandoned_in_queue_is_canceled() -> None:
+    harness = Harness()
+    harness.acquire("ann")
+    waiting = harness.acquire("bob")
+    harness.propose_and_commit()
+    follow_up = harness.proposals.abandon(waiting)
     assert follow_up == [Cancel(waiting.ticket)]
-    bench.proposals.submit(follow_up[0], None)
-    bench.round()
-    assert not bench.machine.table.waiters
-    assert bench.proposals.pending_count == 0
+    harness.proposals.submit(follow_up[0], None)
+    harness.propose_and_commit()
+    assert not harness.machine.table.waiters
+    assert harness.proposals.pending_count == 0
 
 
-async def test_who_left_while_its_batch_was_under_way_is_cancelled_when_it_queues() -> None:
-    bench = Bench()
-    bench.ask("ann")
-    bench.round()
-    waiting = bench.ask("bob")
-    bench.propose()
-    assert bench.proposals.abandon(waiting) == []
-    assert bench.commit() == [Cancel(waiting.ticket)]
-    bench.round()
-    assert not bench.machine.table.waiters
+async def test_request_abandoned_in_flight_is_canceled_once_queued() -> None:
+    harness = Harness()
+    harness.acquire("ann")
+    harness.propose_and_commit()
+    waiting = harness.acquire("bob")
+    harness.propose()
+    assert harness.proposals.abandon(waiting) == []
+    assert harness.commit() == [Cancel(waiting.ticket)]
+    harness.propose_and_commit()
+    assert not harness.machine.table.waiters
 
 
 @pytest.mark.parametrize("when", ["before the reply", "after the reply"])
-async def test_a_grant_that_nobody_heard_of_is_reported_once(when: str) -> None:
-    bench = Bench()
-    gone = bench.ask("ann")
-    bench.propose()
+async def test_undelivered_grant_is_reported_once(when: str) -> None:
+    harness = Harness()
+    abandoned = harness.acquire("ann")
+    harness.propose()
     if when == "before the reply":
-        assert bench.proposals.abandon(gone) == []
-        follow_up = bench.commit()
+        assert harness.proposals.abandon(abandoned) == []
+        follow_up = harness.commit()
     else:
-        bench.commit()
-        follow_up = list(bench.proposals.abandon(gone))
+        harness.commit()
+        follow_up = list(harness.proposals.abandon(abandoned))
         for command in follow_up:
-            bench.proposals.submit(command, None)
+            harness.proposals.submit(command, None)
     assert follow_up == [Undelivered("ann", {"a": 1})]
-    assert bench.proposals.abandon(gone) == []
-    bench.round()
-    assert bench.machine.table.locks["a"].hold_of("ann").deliveries == 0
+    assert harness.proposals.abandon(abandoned) == []
+    harness.propose_and_commit()
+    assert harness.machine.table.locks["a"].hold_of("ann").deliveries == 0
 
 
-async def test_a_grant_is_told_if_one_of_two_connections_hears_of_it() -> None:
-    bench = Bench()
-    bench.ask("ann")
-    first, second = bench.ask("bob", "r1"), bench.ask("bob", "r1")
-    bench.round()
+async def test_grant_is_delivered_if_one_of_two_connections_remains() -> None:
+    harness = Harness()
+    harness.acquire("ann")
+    first, second = harness.acquire("bob", "r1"), harness.acquire("bob", "r1")
+    harness.propose_and_commit()
     assert first.ticket == second.ticket
-    assert bench.proposals.abandon(first) == []  # The retry still uses the ticket.
-    assert bench.free("ann") == []
-    assert (answer(first), answer(second)) == (None, "Acquired")
+    assert harness.proposals.abandon(first) == []  # The retry still uses the ticket.
+    assert harness.release("ann") == []
+    assert (reply_type(first), reply_type(second)) == (None, "Acquired")
 
 
-async def test_a_retry_that_crosses_the_cancel_of_its_request_asks_anew() -> None:
-    bench = Bench()
-    bench.ask("ann")
-    first = bench.ask("bob", "r1")
-    bench.round()
-    retry = bench.ask("bob", "r1")  # It is in the inbox when the first connection closes.
-    for command in bench.proposals.abandon(first):
-        bench.proposals.submit(command, None)
-    bench.round()
-    assert bench.proposals.has_unproposed
-    bench.round()
-    bench.free("ann")
-    assert answer(retry) == "Acquired"
+async def test_retry_that_races_with_cancel_is_proposed_again() -> None:
+    harness = Harness()
+    harness.acquire("ann")
+    first = harness.acquire("bob", "r1")
+    harness.propose_and_commit()
+    retry = harness.acquire("bob", "r1")  # It is in the inbox when the first connection closes.
+    for command in harness.proposals.abandon(first):
+        harness.proposals.submit(command, None)
+    harness.propose_and_commit()
+    assert harness.proposals.has_unproposed
+    harness.propose_and_commit()
+    harness.release("ann")
+    assert reply_type(retry) == "Acquired"
 
 
-async def test_a_displaced_batch_is_definitely_lost_and_an_open_one_may_still_happen() -> None:
-    bench = Bench()
-    displaced = bench.ask("ann")
-    bench.propose()
-    bench.commit(term=2)
-    under_way = bench.ask("bob")
-    bench.propose()
-    in_inbox = bench.ask("cyd")
-    bench.proposals.on_leadership_lost()
-    bench.proposals.reject_unproposed(NotLeaderError("node2", "http://127.0.0.1:1"))
-    for pending, definite in ((displaced, True), (under_way, False)):
+async def test_overwritten_batch_fails_definitely_and_in_flight_batch_indefinitely() -> None:
+    harness = Harness()
+    displaced = harness.acquire("ann")
+    harness.propose()
+    harness.commit(term=2)
+    in_flight = harness.acquire("bob")
+    harness.propose()
+    in_inbox = harness.acquire("cyd")
+    harness.proposals.on_leadership_lost()
+    harness.proposals.reject_unproposed(NotLeaderError("node2", "http://127.0.0.1:1"))
+    for pending, definite in ((displaced, True), (in_flight, False)):
         error = pending.listener.exception()
         assert isinstance(error, ApiError)
         assert (error.status, error.details) == (503, {"definite": definite})
     assert isinstance(in_inbox.listener.exception(), NotLeaderError)
-    assert bench.proposals.pending_count == 0
+    assert harness.proposals.pending_count == 0
 
 
-async def test_batches_and_the_inbox_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batch_and_inbox_sizes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lock_manager.api.pending.MAX_INBOX", MAX_BATCH_COMMANDS + 1)
-    bench = Bench()
-    asked = [bench.ask(f"c{i}") for i in range(MAX_BATCH_COMMANDS + 1)]
-    with pytest.raises(ApiError) as refused:
-        bench.ask("one too many")
-    assert refused.value.status == 503
-    bench.proposals.submit(Cancel(1), None)  # The node's own commands bypass the limit.
-    assert bench.proposals.take_batch() == asked[:-1]
-    assert len(bench.proposals.take_batch()) == 2
+    harness = Harness()
+    requests = [harness.acquire(f"c{i}") for i in range(MAX_BATCH_COMMANDS + 1)]
+    with pytest.raises(ApiError) as raised:
+        harness.acquire("one too many")
+    assert raised.value.status == 503
+    harness.proposals.submit(Cancel(1), None)  # The node's own commands bypass the limit.
+    assert harness.proposals.take_batch() == requests[:-1]
+    assert len(harness.proposals.take_batch()) == 2

@@ -12,53 +12,53 @@ from lock_manager.client.local_mutex import LocalMutexes
 
 
 @asynccontextmanager
-async def taken(turns: LocalMutexes, names: str, within_s: float) -> AsyncIterator[None]:
-    turn = await turns.acquire(names, within_s)
+async def holding(mutexes: LocalMutexes, names: str, timeout_s: float) -> AsyncIterator[None]:
+    guard = await mutexes.acquire(names, timeout_s)
     try:
         yield
     finally:
-        turn.release()
+        guard.release()
 
 
-async def enter(turns: LocalMutexes, order: list[str], who: str, names: str = "a") -> None:
-    async with taken(turns, names, 10):
-        order.append(f"{who} in")
+async def enter(mutexes: LocalMutexes, order: list[str], label: str, names: str = "a") -> None:
+    async with holding(mutexes, names, 10):
+        order.append(f"{label} in")
         await asyncio.sleep(0)
-        order.append(f"{who} out")
+        order.append(f"{label} out")
 
 
-async def test_who_comes_between_a_release_and_the_next_ones_waking_waits_behind_it() -> None:
-    turns, order = LocalMutexes(), list[str]()
-    async with taken(turns, "a", 10):
-        waits = asyncio.create_task(enter(turns, order, "first"))
+async def test_task_arriving_during_handoff_waits_behind_next_waiter() -> None:
+    mutexes, order = LocalMutexes(), list[str]()
+    async with holding(mutexes, "a", 10):
+        waiting = asyncio.create_task(enter(mutexes, order, "first"))
         await asyncio.sleep(0)
-    await enter(turns, order, "second")
-    await waits
+    await enter(mutexes, order, "second")
+    await waiting
     assert order == ["first in", "first out", "second in", "second out"]
 
 
-async def test_who_is_cancelled_when_woken_passes_the_turn_on() -> None:
-    turns, order = LocalMutexes(), list[str]()
-    async with taken(turns, "a", 10):
-        cancelled = asyncio.create_task(enter(turns, order, "cancelled"))
-        waits = asyncio.create_task(enter(turns, order, "next"))
+async def test_task_canceled_during_handoff_passes_mutex_on() -> None:
+    mutexes, order = LocalMutexes(), list[str]()
+    async with holding(mutexes, "a", 10):
+        canceled = asyncio.create_task(enter(mutexes, order, "cancelled"))
+        waiting = asyncio.create_task(enter(mutexes, order, "next"))
         await asyncio.sleep(0)
-    cancelled.cancel()
-    await waits
+    canceled.cancel()
+    await waiting
     assert order == ["next in", "next out"]
 
 
-async def test_a_try_does_not_wait_not_even_for_a_turn_that_is_being_handed_over() -> None:
-    turns, order = LocalMutexes(), list[str]()
-    async with taken(turns, "ab", 0):
-        waits = asyncio.create_task(enter(turns, order, "first", "b"))
+async def test_zero_timeout_fails_even_during_handoff() -> None:
+    mutexes, order = LocalMutexes(), list[str]()
+    async with holding(mutexes, "ab", 0):
+        waiting = asyncio.create_task(enter(mutexes, order, "first", "b"))
         await asyncio.sleep(0)
         with pytest.raises(TimeoutError):
-            async with taken(turns, "b", 0):
+            async with holding(mutexes, "b", 0):
                 pass
     with pytest.raises(TimeoutError):
-        async with taken(turns, "ab", 0):
+        async with holding(mutexes, "ab", 0):
             pass
-    await waits
-    async with taken(turns, "ab", 0):
+    await waiting
+    async with holding(mutexes, "ab", 0):
         pass

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from lock_manager.core.cluster_clock import MAX_STEP_MS, ClusterClock
 
 
-def test_time_passes_under_a_leader_and_stands_still_without_one() -> None:
+def test_time_advances_only_while_leading() -> None:
     clock = ClusterClock()
     assert clock.observe(1_000) == 0
     clock.start_leading(5_000, 1_000)
@@ -19,14 +19,14 @@ def test_time_passes_under_a_leader_and_stands_still_without_one() -> None:
     assert clock.observe(9_010) == 5_320
 
 
-def test_a_leader_that_slept_does_not_let_all_that_time_pass() -> None:
+def test_long_pause_counts_as_one_maximum_step() -> None:
     clock = ClusterClock()
     clock.start_leading(0, 0)
     assert clock.observe(3_600_000) == MAX_STEP_MS
     assert clock.observe(3_600_100) == MAX_STEP_MS + 100
 
 
-def test_what_the_log_tells_a_leader_never_sets_it_back() -> None:
+def test_older_timestamp_does_not_set_clock_back() -> None:
     clock = ClusterClock()
     clock.start_leading(500, 50)
     clock.advance_to(700)
@@ -34,7 +34,7 @@ def test_what_the_log_tells_a_leader_never_sets_it_back() -> None:
     assert clock.observe(60) == 710
 
 
-def test_a_leader_that_led_before_forgets_the_time_that_only_it_let_pass() -> None:
+def test_new_leadership_discards_unshared_time() -> None:
     clock = ClusterClock()
     clock.start_leading(0, 0)
     assert clock.observe(400) == 400
@@ -48,19 +48,19 @@ def test_a_leader_that_led_before_forgets_the_time_that_only_it_let_pass() -> No
         st.tuples(st.sampled_from(["lead", "follow", "hear", "observe"]), st.integers(0, 10_000))
     )
 )
-def test_time_never_goes_back_under_a_leader(steps: list[tuple[str, int]]) -> None:
+def test_time_never_decreases_within_a_leadership(steps: list[tuple[str, int]]) -> None:
     clock = ClusterClock()
-    seen = 0
-    for step, number in steps:
+    previous_ms = 0
+    for step, value in steps:
         match step:
             case "lead":
-                clock.start_leading(number, number)
-                seen = number
+                clock.start_leading(value, value)
+                previous_ms = value
             case "follow":
                 clock.stop_leading()
             case "hear":
-                clock.advance_to(number)
+                clock.advance_to(value)
             case _:
-                clock.observe(number)
-        assert clock.now_ms >= seen
-        seen = clock.now_ms
+                clock.observe(value)
+        assert clock.now_ms >= previous_ms
+        previous_ms = clock.now_ms

@@ -17,7 +17,7 @@ from lock_support.machine_driver import Driver
 
 
 @pytest.mark.parametrize(
-    ("held", "waiting", "closing", "cycle"),
+    ("held", "waiting", "last_request", "cycle"),
     [
         # Two clients, two locks.
         ("ann a, bob b", "ann b", "bob a", "bob ann"),
@@ -42,31 +42,31 @@ from lock_support.machine_driver import Driver
         ("ann a, bob b", "", "ann b", ""),
     ],
 )
-def test_an_acquire_that_would_close_a_cycle_is_refused_and_names_it(
-    locks: Driver, held: str, waiting: str, closing: str, cycle: str
+def test_acquire_that_closes_cycle_is_rejected(
+    locks: Driver, held: str, waiting: str, last_request: str, cycle: str
 ) -> None:
-    for who, *what in map(str.split, held.split(", ")):
-        locks.token(who, *what)
-    for who, *what in map(str.split, filter(None, waiting.split(", "))):
-        locks.ticket(who, *what)
-    who, *what = closing.split()
-    before = {lock: locks.queue(lock) for lock in "abcs"}
-    reply = locks.acquire(who, *what)
+    for client, *requested in map(str.split, held.split(", ")):
+        locks.token(client, *requested)
+    for client, *requested in map(str.split, filter(None, waiting.split(", "))):
+        locks.ticket(client, *requested)
+    client, *requested = last_request.split()
+    queues_before = {lock: locks.queue(lock) for lock in "abcs"}
+    reply = locks.acquire(client, *requested)
     if cycle:
         assert reply == Deadlock(tuple(cycle.split()))
-        assert {lock: locks.queue(lock) for lock in "abcs"} == before
+        assert {lock: locks.queue(lock) for lock in "abcs"} == queues_before
     else:
         assert isinstance(reply, Queued)
 
 
-def test_a_try_never_is_a_deadlock(locks: Driver) -> None:
+def test_acquire_without_wait_never_deadlocks(locks: Driver) -> None:
     locks.token("ann", "a")
     locks.token("bob", "b")
     locks.ticket("ann", "b")
     assert isinstance(locks.acquire("bob", "a", wait=0), LockBusy)
 
 
-def test_the_wait_graph_names_holders_and_earlier_incompatible_waiters(locks: Driver) -> None:
+def test_wait_graph_lists_holders_and_conflicting_earlier_waiters(locks: Driver) -> None:
     locks.token("ann", "a:s")
     locks.ticket("bob", "a")
     locks.ticket("cyd", "a:s")
@@ -76,7 +76,7 @@ def test_the_wait_graph_names_holders_and_earlier_incompatible_waiters(locks: Dr
     assert first == {"edges": graph["edges"][:1], "truncated": True}
 
 
-def test_a_thousand_waiters_and_a_long_chain_are_searched_quickly(locks: Driver) -> None:
+def test_long_cycle_is_detected(locks: Driver) -> None:
     locks.token("c0", "l0")
     for i in range(1, 300):
         locks.machine.apply(0, _batch(f"c{i}", f"l{i}"))

@@ -21,7 +21,7 @@ from lock_support.machine_driver import Driver
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "together"),
+    ("first", "second", "compatible"),
     [
         ("a", "a", False),
         ("a", "a:s", False),
@@ -32,15 +32,15 @@ from lock_support.machine_driver import Driver
         ("a", "b", True),
     ],
 )
-def test_only_what_is_compatible_is_held_together(
-    locks: Driver, first: str, second: str, together: bool
+def test_only_compatible_requests_are_held_together(
+    locks: Driver, first: str, second: str, compatible: bool
 ) -> None:
     locks.token("ann", first)
     reply = locks.acquire("bob", second, wait=0)
-    assert isinstance(reply, Acquired if together else LockBusy)
+    assert isinstance(reply, Acquired if compatible else LockBusy)
 
 
-def test_a_try_names_the_holders(locks: Driver) -> None:
+def test_busy_reply_lists_holders(locks: Driver) -> None:
     token = locks.token("ann", "a", ttl=5_000)
     locks.advance_ms(1_000)
     reply = locks.acquire("bob", "a", wait=0)
@@ -51,9 +51,7 @@ def test_a_try_names_the_holders(locks: Driver) -> None:
 
 
 @pytest.mark.parametrize("other", ["a", "a:s", "a:1/4"])
-def test_a_semaphore_is_no_lock_and_its_limit_is_fixed_while_held(
-    locks: Driver, other: str
-) -> None:
+def test_kind_and_limit_are_fixed_while_held(locks: Driver, other: str) -> None:
     locks.token("ann", "a:1/3")
     assert locks.acquire("bob", other) == KindMismatch("a", 3)
     locks.release("ann", "a")
@@ -63,14 +61,14 @@ def test_a_semaphore_is_no_lock_and_its_limit_is_fixed_while_held(
 # Fencing tokens
 
 
-def test_every_grant_has_a_higher_token_than_all_before(locks: Driver) -> None:
+def test_tokens_increase_with_every_grant(locks: Driver) -> None:
     tokens = [locks.token("ann", "a"), locks.token("bob", "b:s"), locks.token("cyd", "b:s")]
     locks.release("ann", "a")
     tokens.append(locks.token("ann", "a"))
     assert tokens == sorted(set(tokens))
 
 
-def test_an_upgrade_has_a_new_token_and_what_keeps_or_reduces_a_hold_has_not(
+def test_only_upgrade_changes_token(
     locks: Driver,
 ) -> None:
     shared = locks.token("ann", "a:s", ttl=1_000)
@@ -82,7 +80,7 @@ def test_an_upgrade_has_a_new_token_and_what_keeps_or_reduces_a_hold_has_not(
     assert locks.token("ann", "a:s") == exclusive
 
 
-def test_a_token_is_valid_exactly_as_long_as_its_hold(locks: Driver) -> None:
+def test_token_is_valid_only_while_held(locks: Driver) -> None:
     def valid(token: int) -> bool:
         return views.validate(locks.machine, "a", token)
 
@@ -96,7 +94,7 @@ def test_a_token_is_valid_exactly_as_long_as_its_hold(locks: Driver) -> None:
 # Conversions
 
 
-def test_an_upgrade_waits_for_the_other_sharers_and_goes_before_all_others(
+def test_upgrade_waits_for_other_holders_ahead_of_queue(
     locks: Driver,
 ) -> None:
     locks.token("ann", "a:s")
@@ -109,14 +107,14 @@ def test_an_upgrade_waits_for_the_other_sharers_and_goes_before_all_others(
     assert (locks.holders("a"), locks.queue("a")) == (["ann"], ["cyd"])
 
 
-def test_a_downgrade_is_immediate_and_wakes_sharers(locks: Driver) -> None:
+def test_downgrade_is_immediate_and_grants_shared_waiters(locks: Driver) -> None:
     locks.token("ann", "a")
     locks.ticket("bob", "a:s")
     locks.token("ann", "a:s")
     assert locks.holders("a") == ["ann", "bob"]
 
 
-def test_an_upgrade_whose_hold_is_gone_is_told_so(locks: Driver) -> None:
+def test_upgrade_fails_when_its_hold_expires(locks: Driver) -> None:
     locks.token("ann", "a:s", ttl=1_000)
     locks.token("bob", "a:s")
     ticket = locks.ticket("ann", "a")
@@ -128,7 +126,7 @@ def test_an_upgrade_whose_hold_is_gone_is_told_so(locks: Driver) -> None:
 # Multi-lock requests
 
 
-def test_several_locks_are_taken_together_or_not_at_all(locks: Driver) -> None:
+def test_multiple_locks_are_granted_atomically(locks: Driver) -> None:
     locks.token("ann", "b")
     assert isinstance(locks.acquire("bob", "a", "b", wait=0), LockBusy)
     ticket = locks.ticket("bob", "a", "b")
@@ -136,14 +134,14 @@ def test_several_locks_are_taken_together_or_not_at_all(locks: Driver) -> None:
     assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)  # bob is queued for both locks.
     locks.release("ann", "b")
     grant = locks.resolved[ticket]
-    assert [one.lock_name for one in grant.locks] == ["a", "b"]
-    assert {one.fencing_token for one in grant.locks} == {grant.fencing_token}
+    assert [granted.lock_name for granted in grant.locks] == ["a", "b"]
+    assert {granted.fencing_token for granted in grant.locks} == {grant.fencing_token}
 
 
 # Releases and views
 
 
-def test_release_refuses_what_the_client_does_not_hold(locks: Driver) -> None:
+def test_release_fails_if_not_held(locks: Driver) -> None:
     token = locks.token("ann", "a")
     for reply in (
         locks.release("bob", "a"),
@@ -154,7 +152,7 @@ def test_release_refuses_what_the_client_does_not_hold(locks: Driver) -> None:
     assert locks.release("ann", "a", token=token) == Released("a", "ann")
 
 
-def test_release_all_counts_and_leaves_waits_alone(locks: Driver) -> None:
+def test_release_all_returns_count_and_keeps_waits(locks: Driver) -> None:
     for lock in ("a", "b:s", "c:1/2"):
         locks.token("ann", lock)
     locks.token("bob", "d")
@@ -164,7 +162,7 @@ def test_release_all_counts_and_leaves_waits_alone(locks: Driver) -> None:
     assert locks.queue("d") == ["ann"]
 
 
-def test_force_release_frees_one_holder_or_all_and_they_learn_of_it(locks: Driver) -> None:
+def test_force_release_revokes_one_or_all_holders(locks: Driver) -> None:
     for client in ("ann", "bob", "cyd"):
         locks.token(client, "a:s", ttl=9_000)
     assert locks.force_release("a", "bob") == ReleasedMany(1)
@@ -174,26 +172,26 @@ def test_force_release_frees_one_holder_or_all_and_they_learn_of_it(locks: Drive
     assert locks.keepalive("ann") == Renewed(0, ("a",))
 
 
-def test_views_show_an_unknown_lock_as_free(locks: Driver) -> None:
+def test_view_shows_unknown_lock_as_free_and_lists_waiters(locks: Driver) -> None:
     assert views.lock_view(locks.machine, "x", 0) == views.LockView("x", [], [])
     locks.token("ann", "a:2/3")
     locks.ticket("bob", "a:2/3")
     locks.advance_ms(250)
-    shown = views.lock_view(locks.machine, "a", locks.now)
-    waiter = shown.waiters[0]
+    view = views.lock_view(locks.machine, "a", locks.now)
+    waiter = view.waiters[0]
     assert (waiter.client_id, waiter.position, waiter.waiting_ms, waiter.permits) == (
         "bob",
         1,
         250,
         2,
     )
-    assert shown.limit == 3
+    assert view.limit == 3
 
 
 # Snapshots
 
 
-def test_a_restored_machine_goes_on_with_tokens_queues_leases_and_retries(locks: Driver) -> None:
+def test_restored_machine_keeps_tokens_queues_leases_and_replies(locks: Driver) -> None:
     token = locks.token("ann", "a", ttl=3_000, request="r1")
     ticket = locks.ticket("bob", "a")
     locks.machine = snapshot.restore(snapshot.encode(locks.machine))
@@ -204,15 +202,13 @@ def test_a_restored_machine_goes_on_with_tokens_queues_leases_and_retries(locks:
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x90", b"\x93\x01\x02\x03"])
-def test_damaged_snapshots_are_refused(data: bytes) -> None:
+def test_corrupt_snapshot_is_rejected(data: bytes) -> None:
     with pytest.raises(snapshot.SnapshotError):
         snapshot.restore(data)
 
 
-@pytest.mark.parametrize("then", ["nothing", "renew again", "shorter", "release", "expire"])
-def test_a_snapshot_that_is_being_written_has_leases_as_they_were_before_renewals(
-    locks: Driver, then: str
-) -> None:
+@pytest.mark.parametrize("next_action", ["nothing", "renew again", "shorter", "release", "expire"])
+def test_snapshot_in_progress_is_unaffected_by_renewals(locks: Driver, next_action: str) -> None:
     for name in ("a", "b", "c:s", "d:2/3"):
         locks.token("ann", name, ttl=3_000)
     locks.token("bob", "e", ttl=9_000)
@@ -220,7 +216,7 @@ def test_a_snapshot_that_is_being_written_has_leases_as_they_were_before_renewal
     writer = snapshot.SnapshotWriter(locks.machine)
     locks.advance_ms(1_000)
     assert locks.keepalive("ann").locks == 4
-    match then:
+    match next_action:
         case "renew again":
             locks.advance_ms(500)
             assert locks.keepalive("ann").locks == 4

@@ -67,18 +67,18 @@ plain = st.tuples(
 semaphore = st.tuples(
     st.just("c"), st.just("semaphore"), st.integers(1, 3), st.sampled_from([3, 3, 3, 4])
 )
-ask = st.one_of(plain, plain, semaphore)
-asks = st.one_of(
-    ask.map(lambda one: (one,)),
-    ask.map(lambda one: (one,)),
-    st.lists(ask, min_size=2, max_size=3, unique_by=lambda one: one[0]).map(tuple),
+lock_spec = st.one_of(plain, plain, semaphore)
+specs = st.one_of(
+    lock_spec.map(lambda one: (one,)),
+    lock_spec.map(lambda one: (one,)),
+    st.lists(lock_spec, min_size=2, max_size=3, unique_by=lambda one: one[0]).map(tuple),
 )
 requests = st.sampled_from(["", "", "", "r1", "r2"])
 waits = st.sampled_from([0, 300, 5_000, 30_000, 30_000])
 ttls = st.sampled_from([0, 0, 200, 2_000])
 
 
-def sketch(reply: Any, births: dict[tuple[str, str], list[int]]) -> tuple[Any, ...]:
+def to_model_reply(reply: Any, births: dict[tuple[str, str], list[int]]) -> tuple[Any, ...]:
     """Convert a reply to the model's format. Tokens are checked separately."""
     match reply:
         case Acquired():
@@ -111,7 +111,7 @@ def sketch(reply: Any, births: dict[tuple[str, str], list[int]]) -> tuple[Any, .
 class MachineAgainstModel(RuleBasedStateMachine):
     """A Hypothesis state machine that sends each command to both implementations."""
 
-    ends_at_once = machine.MAX_EXPIRATIONS_PER_BATCH
+    max_expirations = machine.MAX_EXPIRATIONS_PER_BATCH
 
     def __init__(self) -> None:
         super().__init__()
@@ -137,12 +137,12 @@ class MachineAgainstModel(RuleBasedStateMachine):
         batch = Batch(self.at_ms, list(commands), delay, RULES_VERSION)
         before = self.machine.table.token
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", self.ends_at_once)
+            patch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", self.max_expirations)
             outcomes = self.machine.apply(self.index, decode_batch(encode_batch(batch)))
             assert len(outcomes.replies) == len(commands)
             self.catch_up(outcomes, Batch(self.at_ms, [], delay, RULES_VERSION))
         self.model.advance(self.at_ms, delay)
-        self.outcomes, self.before = outcomes, before
+        self.outcomes, self.previous_token = outcomes, before
         return outcomes.replies
 
     def catch_up(self, outcomes: Any, stamp: Batch) -> None:
@@ -151,43 +151,43 @@ class MachineAgainstModel(RuleBasedStateMachine):
             if due > self.at_ms:
                 return
             self.index += 1
-            more = self.machine.apply(self.index, stamp)
-            outcomes.resolutions += more.resolutions
-            outcomes.expired += more.expired
+            extra = self.machine.apply(self.index, stamp)
+            outcomes.resolutions += extra.resolutions
+            outcomes.expired += extra.expired
 
-    def compare(self, answer: Any, expected: Any) -> None:
-        if isinstance(answer, Deadlock):
+    def compare(self, reply: Any, expected: Any) -> None:
+        if isinstance(reply, Deadlock):
             assert expected[0] == "deadlock", expected
-            self.check_cycle(answer.cycle, expected[1])
+            self.check_cycle(reply.cycle, expected[1])
         else:
-            self.same(answer, expected)
+            self.assert_same_reply(reply, expected)
 
-    def same(self, reply: Any, expected: Any) -> None:
-        got = sketch(reply, {})
-        if got[0] == expected[0] == "acquired":
-            assert [lock for lock, _ in got[1]] == [lock for lock, _ in expected[1]]
-            for (_, origin), (_, born) in zip(got[1], expected[1], strict=True):
-                assert self.origins.setdefault(born, origin) == origin
+    def assert_same_reply(self, reply: Any, expected: Any) -> None:
+        actual = to_model_reply(reply, {})
+        if actual[0] == expected[0] == "acquired":
+            assert [lock for lock, _ in actual[1]] == [lock for lock, _ in expected[1]]
+            for (_, origin), (_, grant_id) in zip(actual[1], expected[1], strict=True):
+                assert self.origins.setdefault(grant_id, origin) == origin
         else:
-            assert got == expected
+            assert actual == expected
 
     def check_cycle(self, cycle: tuple[str, ...], edges: set[tuple[str, str]]) -> None:
         assert len(set(cycle)) == len(cycle) > 1
-        for one, next_one in zip(cycle, cycle[1:] + cycle[:1], strict=True):
-            assert (one, next_one) in edges
+        for client, following in zip(cycle, cycle[1:] + cycle[:1], strict=True):
+            assert (client, following) in edges
 
-    def compare_rest(self) -> None:
-        got = {t: r.reply for r in self.outcomes.resolutions for t in r.tickets}
+    def compare_side_effects(self) -> None:
+        actual = {t: r.reply for r in self.outcomes.resolutions for t in r.tickets}
         expected = dict(self.model.resolved)
-        assert got.keys() == expected.keys()
-        for ticket, reply in got.items():
-            self.same(reply, expected[ticket])
+        assert actual.keys() == expected.keys()
+        for ticket, reply in actual.items():
+            self.assert_same_reply(reply, expected[ticket])
         ended = {(e.lock_name, e.client_id, e.reaped) for e in self.outcomes.expired}
         assert ended == set(self.model.ended)
         # Guarantee 2: every token granted by this entry is higher than all earlier tokens.
-        fresh = {h.token for h in self.holds() if h.token not in self.tokens}
-        assert all(token > self.before for token in fresh)
-        self.tokens |= fresh
+        new_tokens = {h.token for h in self.holds() if h.token not in self.tokens}
+        assert all(token > self.previous_token for token in new_tokens)
+        self.tokens |= new_tokens
 
     def holds(self) -> list[Any]:
         return [h for lock in self.machine.table.locks.values() for h in lock.iter_holds()]
@@ -199,81 +199,83 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for _ in range(leaders):
             self.leader_started()
 
-    @rule(client=clients, asks=asks, wait=waits, ttl=ttls, request=requests)
-    def acquire_anything(self, client: str, asks: Any, wait: int, ttl: int, request: str) -> None:
-        self.acquire(client, asks, wait, ttl, request)
+    @rule(client=clients, specs=specs, wait=waits, ttl=ttls, request=requests)
+    def acquire_anything(self, client: str, specs: Any, wait: int, ttl: int, request: str) -> None:
+        self.acquire(client, specs, wait, ttl, request)
 
-    def acquire(self, client: str, asks: Any, wait: int, ttl: int, request: str) -> None:
-        wanted = tuple(LockRequest(name, LockType(kind), p, limit) for name, kind, p, limit in asks)
-        command = Acquire(client, wanted, wait, ttl, request)
+    def acquire(self, client: str, specs: Any, wait: int, ttl: int, request: str) -> None:
+        lock_requests = tuple(
+            LockRequest(name, LockType(kind), p, limit) for name, kind, p, limit in specs
+        )
+        command = Acquire(client, lock_requests, wait, ttl, request)
         command = replace(command, fingerprint=fingerprint(command))
         ticket = self.machine.next_ticket
-        answer = self.apply(command)[0]
-        expected = self.model.acquire(client, asks, wait, ttl, request, ticket)
-        self.compare(answer, expected)
-        self.compare_rest()
-        if isinstance(answer, Deadlock) and request:
+        reply = self.apply(command)[0]
+        expected = self.model.acquire(client, specs, wait, ttl, request, ticket)
+        self.compare(reply, expected)
+        self.compare_side_effects()
+        if isinstance(reply, Deadlock) and request:
             self.model.cached_replies[client, request][1] = ("deadlock", expected[1])
 
         if request:
-            self.sent = [*self.sent[-3:], (client, asks, wait, ttl, request)]
+            self.sent = [*self.sent[-3:], (client, specs, wait, ttl, request)]
 
     @rule(data=st.data())
     def retry(self, data: Any) -> None:
         if self.sent:
             self.acquire(*data.draw(st.sampled_from(self.sent)))
 
-    @rule(client=clients, lock=lock_names, which=st.sampled_from("aacs"), request=requests)
-    def release(self, client: str, lock: str, which: str, request: str) -> None:
+    @rule(client=clients, lock=lock_names, token_choice=st.sampled_from("aacs"), request=requests)
+    def release(self, client: str, lock: str, token_choice: str, request: str) -> None:
         hold = self.machine.table.hold_of(lock, client)
-        token = {"a": 0, "c": hold.token if hold else 999_999, "s": 999_999}[which]
+        token = {"a": 0, "c": hold.token if hold else 999_999, "s": 999_999}[token_choice]
         command = Release(client, lock, token, request)
         command = replace(command, fingerprint=fingerprint(command))
-        answer = self.apply(command)[0]
+        reply = self.apply(command)[0]
         hold_after = self.model.held(lock, client)
-        current = which == "c" and hold is not None and hold_after is not None
-        self.compare(answer, self.model.release(client, lock, token, current, request))
-        self.compare_rest()
+        current = token_choice == "c" and hold is not None and hold_after is not None
+        self.compare(reply, self.model.release(client, lock, token, current, request))
+        self.compare_side_effects()
 
     @rule(client=clients)
     def release_all(self, client: str) -> None:
         self.compare(self.apply(ReleaseAll(client))[0], self.model.release_all(client))
-        self.compare_rest()
+        self.compare_side_effects()
 
     @rule(client=clients, ttl=ttls)
     def keepalive(self, client: str, ttl: int) -> None:
         self.compare(self.apply(Keepalive(client, ttl))[0], self.model.keepalive(client, ttl))
-        self.compare_rest()
+        self.compare_side_effects()
 
     @rule(
         client=clients,
         ttl=ttls,
-        which=st.dictionaries(lock_names, st.sampled_from("ftts"), min_size=1),
+        token_choice=st.dictionaries(lock_names, st.sampled_from("ftts"), min_size=1),
     )
-    def keepalive_of_named_holds(self, client: str, ttl: int, which: dict[str, str]) -> None:
+    def keepalive_with_tokens(self, client: str, ttl: int, token_choice: dict[str, str]) -> None:
         """Renew by each hold's first token (f), its current token (t) or a stale token (s)."""
         tokens, current = {}, {}
-        for lock, token in which.items():
+        for lock, token in token_choice.items():
             hold = self.machine.table.hold_of(lock, client)
             known = {"f": hold.origin, "t": hold.token, "s": hold.origin - 1} if hold else {}
             tokens[lock] = known.get(token, 1)
             current[lock] = bool(hold) and token != "s"
-        answer = self.apply(Keepalive(client, ttl, tokens))[0]
-        self.compare(answer, self.model.keepalive_listed(client, ttl, current))
-        self.compare_rest()
+        reply = self.apply(Keepalive(client, ttl, tokens))[0]
+        self.compare(reply, self.model.keepalive_listed(client, ttl, current))
+        self.compare_side_effects()
 
     @rule(lock=lock_names, client=st.sampled_from(["", *CLIENTS]))
     def force_release(self, lock: str, client: str) -> None:
-        answer = self.apply(ForceRelease(lock, "because", client))[0]
-        self.compare(answer, self.model.force_release(lock, client))
-        self.compare_rest()
+        reply = self.apply(ForceRelease(lock, "because", client))[0]
+        self.compare(reply, self.model.force_release(lock, client))
+        self.compare_side_effects()
 
     @rule(data=st.data())
     def cancel(self, data: Any) -> None:
         number = data.draw(st.sampled_from([*self.machine.tickets, 999_999]))
         self.apply(Cancel(number))
         self.model.cancel(number)
-        self.compare_rest()
+        self.compare_side_effects()
 
     @rule(data=st.data())
     def undelivered(self, data: Any) -> None:
@@ -282,25 +284,25 @@ class MachineAgainstModel(RuleBasedStateMachine):
             hold = data.draw(st.sampled_from(holds))
             self.apply(Undelivered(hold.client_id, {hold.lock_name: hold.token}))
             self.model.undelivered(hold.client_id, [hold.lock_name])
-            self.compare_rest()
+            self.compare_side_effects()
 
     @rule()
     def leader_started(self) -> None:
         self.apply(LeaderStarted())
         self.model.leader_started()
-        self.compare_rest()
+        self.compare_side_effects()
 
     @rule(ms=st.sampled_from([1, 150, 400, 2_500, 10_000, 700_000]))
-    def time_will_have_passed(self, ms: int) -> None:
+    def advance_next_timestamp(self, ms: int) -> None:
         self.step_ms += ms
 
     @rule(delay=st.sampled_from([0, 0, 1_000]))
     def stamp(self, delay: int) -> None:
         self.apply(delay=delay)
-        self.compare_rest()
+        self.compare_side_effects()
 
     @rule()
-    def time_to_the_next_deadline(self) -> None:
+    def advance_to_next_deadline(self) -> None:
         due = self.machine.next_due_ms()
         if due is not None:
             assert due > self.machine.now_ms
@@ -309,13 +311,13 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @precondition(lambda self: self.writer is None)
     @rule()
-    def a_snapshot_begins(self) -> None:
+    def start_snapshot(self) -> None:
         self.expected = snapshot.encode(self.machine)
         self.writer = snapshot.SnapshotWriter(self.machine)
 
     @precondition(lambda self: self.writer is not None)
     @rule()
-    def a_snapshot_is_what_it_was_when_it_began(self) -> None:
+    def finish_snapshot(self) -> None:
         while self.writer.step():
             pass
         assert self.writer.data() == self.expected
@@ -337,20 +339,20 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def tables_are_equal(self) -> None:
-        got = {
+        actual = {
             (h.lock_name, h.client_id, str(lock.type_of(h.weight)), h.ttl_ms, h.expires_ms)
             for lock in self.machine.table.locks.values()
             for h in lock.iter_holds()
         }
         expected = {(h.lock, h.client, h.type, h.ttl, h.expires) for h in self.model.holdings}
-        assert got == expected
+        assert actual == expected
         for name in LOCKS:
             lock = self.machine.table.locks.get(name)
             queue = [p.waiter.client_id for p in lock.queue_entries()] if lock else []
             assert queue == [wait.client for wait in self.model.queue(name)]
 
 
-class MachineThatLags(MachineAgainstModel):
+class LaggingMachineAgainstModel(MachineAgainstModel):
     """The same comparison, with only one expiration per entry to simulate a mass expiry.
 
     A command that touches an overdue hold sees it as expired. Its waiters, however, may be granted
@@ -359,29 +361,33 @@ class MachineThatLags(MachineAgainstModel):
     entry.
     """
 
-    ends_at_once = 1
+    max_expirations = 1
 
     def apply(self, *commands: Any, delay: int = 0) -> list[Any]:
-        if commands and self.somebody_waits_for_what_will_be_over():
+        if commands and self.has_waiter_on_overdue_lock():
             super().apply()
-            self.compare_rest()
+            self.compare_side_effects()
         return super().apply(*commands, delay=delay)
 
-    def somebody_waits_for_what_will_be_over(self) -> bool:
+    def has_waiter_on_overdue_lock(self) -> bool:
         now = self.at_ms + self.step_ms
-        over = {
+        overdue_locks = {
             hold.lock
             for hold in self.model.holdings
             if 0 < hold.expires <= now or 0 < hold.reap <= now
         }
-        return any(ask[0] in over for wait in self.model.waits for ask in wait.lock_requests)
+        return any(
+            lock_spec[0] in overdue_locks
+            for wait in self.model.waits
+            for lock_spec in wait.lock_requests
+        )
 
 
-MachineAgainstModel.TestCase.settings = MachineThatLags.TestCase.settings = settings(
+MachineAgainstModel.TestCase.settings = LaggingMachineAgainstModel.TestCase.settings = settings(
     max_examples=int(os.environ.get("MODEL_RUNS", "60")),
     stateful_step_count=40,
     deadline=None,
     suppress_health_check=list(HealthCheck),
 )
 TestMachineAgainstModel = MachineAgainstModel.TestCase
-TestMachineThatLags = MachineThatLags.TestCase
+TestLaggingMachineAgainstModel = LaggingMachineAgainstModel.TestCase

@@ -15,7 +15,7 @@ from lock_support.machine_driver import Driver
 # Fairness
 
 
-def test_locks_are_handed_over_in_the_order_of_asking(locks: Driver) -> None:
+def test_locks_are_granted_in_request_order(locks: Driver) -> None:
     locks.token("ann", "a")
     tickets = [locks.ticket(client, "a") for client in ("bob", "cyd", "dan")]
     for holder, ticket in zip(("ann", "bob", "cyd"), tickets, strict=True):
@@ -24,7 +24,7 @@ def test_locks_are_handed_over_in_the_order_of_asking(locks: Driver) -> None:
         assert isinstance(locks.resolved[ticket], Acquired)
 
 
-def test_neighbouring_sharers_enter_together_and_none_overtakes_an_exclusive(
+def test_adjacent_shared_requests_are_granted_together_without_overtaking(
     locks: Driver,
 ) -> None:
     locks.token("ann", "a")
@@ -38,7 +38,7 @@ def test_neighbouring_sharers_enter_together_and_none_overtakes_an_exclusive(
     assert locks.holders("a") == ["d"]
 
 
-def test_a_small_semaphore_request_does_not_overtake_a_large_one(locks: Driver) -> None:
+def test_small_semaphore_request_does_not_overtake_large_one(locks: Driver) -> None:
     locks.token("ann", "a:2/3")
     locks.ticket("bob", "a:3/3")
     locks.ticket("cyd", "a:1/3")
@@ -46,7 +46,7 @@ def test_a_small_semaphore_request_does_not_overtake_a_large_one(locks: Driver) 
     assert (locks.holders("a"), locks.queue("a")) == (["bob"], ["cyd"])
 
 
-def test_a_waiter_that_leaves_lets_those_behind_it_in(locks: Driver) -> None:
+def test_canceling_waiter_unblocks_those_behind_it(locks: Driver) -> None:
     locks.token("ann", "a:s")
     ticket = locks.ticket("bob", "a")
     locks.ticket("cyd", "a:s")
@@ -54,7 +54,7 @@ def test_a_waiter_that_leaves_lets_those_behind_it_in(locks: Driver) -> None:
     assert locks.holders("a") == ["ann", "cyd"]
 
 
-def test_two_waits_of_one_client_for_one_lock_are_one(locks: Driver) -> None:
+def test_identical_requests_share_one_queue_entry(locks: Driver) -> None:
     locks.token("ann", "a")
     tickets = [locks.ticket("bob", "a"), locks.ticket("bob", "a")]
     locks.ticket("cyd", "a")
@@ -65,7 +65,7 @@ def test_two_waits_of_one_client_for_one_lock_are_one(locks: Driver) -> None:
     assert locks.holders("a") == ["cyd"]
 
 
-def test_a_second_wait_of_another_kind_is_refused(locks: Driver) -> None:
+def test_different_request_for_awaited_lock_is_rejected(locks: Driver) -> None:
     locks.token("ann", "a")
     locks.ticket("bob", "a")
     assert locks.acquire("bob", "a:s") == AlreadyWaiting("a")
@@ -75,7 +75,7 @@ def test_a_second_wait_of_another_kind_is_refused(locks: Driver) -> None:
 # Dead waiters and undelivered grants
 
 
-def test_a_waiter_times_out_rather_than_being_granted_late(locks: Driver) -> None:
+def test_overdue_waiter_times_out_instead_of_being_granted(locks: Driver) -> None:
     locks.token("ann", "a", ttl=1_000)
     ticket = locks.ticket("bob", "a", wait=900)
     locks.advance_ms(5_000)  # One batch passes both deadlines, and the wait's comes first.
@@ -83,7 +83,7 @@ def test_a_waiter_times_out_rather_than_being_granted_late(locks: Driver) -> Non
     assert locks.holders("a") == []
 
 
-def test_a_cancelled_waiter_is_gone_and_its_request_id_forgotten(locks: Driver) -> None:
+def test_cancel_removes_waiter_and_forgets_request_id(locks: Driver) -> None:
     locks.token("ann", "a")
     ticket = locks.ticket("bob", "a", request="r1")
     locks.cancel(ticket)
@@ -92,7 +92,7 @@ def test_a_cancelled_waiter_is_gone_and_its_request_id_forgotten(locks: Driver) 
     assert isinstance(locks.acquire("bob", "a", wait=7, request="r1"), Acquired)
 
 
-def test_after_a_new_leader_waiters_stay_ten_seconds_for_their_retry(locks: Driver) -> None:
+def test_waiters_have_ten_seconds_to_retry_after_leader_change(locks: Driver) -> None:
     locks.token("ann", "a")
     ticket = locks.ticket("bob", "a", wait=60_000, request="r1")
     locks.ticket("cyd", "a", wait=60_000)
@@ -106,7 +106,7 @@ def test_after_a_new_leader_waiters_stay_ten_seconds_for_their_retry(locks: Driv
     assert locks.queue("a") == ["bob"]
 
 
-def test_a_grant_to_a_waiter_of_an_earlier_leader_is_reaped_unless_claimed(locks: Driver) -> None:
+def test_grant_to_waiter_of_previous_leader_is_reaped_unless_claimed(locks: Driver) -> None:
     locks.token("ann", "a")
     locks.token("ann", "b")
     locks.ticket("bob", "a", wait=60_000, request="r1")
@@ -119,7 +119,7 @@ def test_a_grant_to_a_waiter_of_an_earlier_leader_is_reaped_unless_claimed(locks
     assert [(e.client_id, e.reaped) for e in locks.outcomes.expired] == [("cyd", True)]
 
 
-def test_a_grant_that_reached_nobody_is_reaped_unless_claimed(locks: Driver) -> None:
+def test_undelivered_grant_is_reaped_unless_claimed(locks: Driver) -> None:
     lost = locks.acquire("ann", "a", request="r1")
     locks.undelivered(lost)
     locks.advance_ms(9_999)
@@ -133,9 +133,9 @@ def test_a_grant_that_reached_nobody_is_reaped_unless_claimed(locks: Driver) -> 
     assert locks.holders("a") == []
 
 
-def test_a_holder_that_was_told_once_is_never_reaped(locks: Driver) -> None:
-    told = locks.acquire("ann", "a")
+def test_delivered_grant_is_never_reaped(locks: Driver) -> None:
+    delivered = locks.acquire("ann", "a")
     locks.undelivered(locks.acquire("ann", "a"))  # Only the second response is lost.
     locks.advance_ms(3_600_000)
     assert locks.holders("a") == ["ann"]
-    assert views.validate(locks.machine, "a", told.fencing_token)
+    assert views.validate(locks.machine, "a", delivered.fencing_token)

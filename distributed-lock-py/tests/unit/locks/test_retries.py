@@ -16,36 +16,36 @@ from lock_manager.core.locks.replies import (
 from lock_support.machine_driver import Driver
 
 
-def test_a_retry_gets_the_first_answer_and_changes_nothing(locks: Driver) -> None:
+def test_retry_returns_original_grant(locks: Driver) -> None:
     first = locks.acquire("ann", "a", request="r1", ttl=10_000)
     locks.advance_ms(4_000)
-    again = locks.acquire("ann", "a", request="r1", ttl=10_000)
-    assert again.fencing_token == first.fencing_token
-    assert again.expires_in_ms == 6_000  # The retry did not renew the lease.
+    retry = locks.acquire("ann", "a", request="r1", ttl=10_000)
+    assert retry.fencing_token == first.fencing_token
+    assert retry.expires_in_ms == 6_000  # The retry did not renew the lease.
 
 
-@pytest.mark.parametrize("how", ["release", "expiry", "force", "regained"])
-def test_a_retry_of_a_grant_that_is_gone_says_so(locks: Driver, how: str) -> None:
+@pytest.mark.parametrize("cause", ["release", "expiry", "force", "regained"])
+def test_retry_of_ended_grant_returns_lease_lost(locks: Driver, cause: str) -> None:
     locks.acquire("ann", "a", request="r1", ttl=1_000)
-    if how == "expiry":
+    if cause == "expiry":
         locks.advance_ms(1_000)
-    elif how == "force":
+    elif cause == "force":
         locks.force_release("a")
     else:
         locks.release("ann", "a")
-    if how == "regained":
+    if cause == "regained":
         locks.token("ann", "a")
     assert locks.acquire("ann", "a", request="r1", ttl=1_000) == LeaseLost(("a",))
 
 
-def test_a_retry_of_a_shared_grant_is_still_good_after_its_upgrade(locks: Driver) -> None:
+def test_retry_of_shared_grant_succeeds_after_upgrade(locks: Driver) -> None:
     first = locks.acquire("ann", "a:s", request="r1")
     locks.token("ann", "a")
     assert locks.acquire("ann", "a:s", request="r1") == first
     assert locks.acquire("bob", "a:s", wait=0).holders[0].lock_type == "exclusive"
 
 
-def test_the_same_id_with_another_body_is_refused(locks: Driver) -> None:
+def test_reused_request_id_is_rejected(locks: Driver) -> None:
     locks.acquire("ann", "a", request="r1")
     for other in (
         locks.acquire("ann", "b", request="r1"),
@@ -56,7 +56,7 @@ def test_the_same_id_with_another_body_is_refused(locks: Driver) -> None:
     assert isinstance(locks.acquire("bob", "b", request="r1"), Acquired)
 
 
-def test_a_retried_release_leaves_the_next_holder_alone(locks: Driver) -> None:
+def test_retried_release_does_not_affect_next_holder(locks: Driver) -> None:
     locks.token("ann", "a")
     assert locks.release("ann", "a", request="r1") == Released("a", "ann")
     locks.token("bob", "a")
@@ -64,7 +64,7 @@ def test_a_retried_release_leaves_the_next_holder_alone(locks: Driver) -> None:
     assert locks.holders("a") == ["bob"]
 
 
-def test_a_try_that_failed_stays_a_failure_when_it_is_retried(locks: Driver) -> None:
+def test_retry_of_busy_acquire_stays_busy(locks: Driver) -> None:
     locks.token("ann", "a")
     assert isinstance(locks.acquire("bob", "a", wait=0, request="r1"), LockBusy)
     locks.release("ann", "a")
@@ -72,7 +72,7 @@ def test_a_try_that_failed_stays_a_failure_when_it_is_retried(locks: Driver) -> 
     assert locks.holders("a") == []
 
 
-def test_a_timeout_stays_a_timeout_when_it_is_retried(locks: Driver) -> None:
+def test_retry_of_timed_out_acquire_stays_timed_out(locks: Driver) -> None:
     locks.token("ann", "a")
     locks.ticket("bob", "a", wait=500, request="r1")
     locks.advance_ms(500)
@@ -80,7 +80,7 @@ def test_a_timeout_stays_a_timeout_when_it_is_retried(locks: Driver) -> None:
     assert locks.acquire("bob", "a", wait=500, request="r1") == TimedOut("a")
 
 
-def test_answers_are_forgotten_after_ten_minutes(locks: Driver) -> None:
+def test_replies_expire_after_ten_minutes(locks: Driver) -> None:
     locks.acquire("ann", "a", request="r1")
     locks.release("ann", "a")
     locks.advance_ms(599_999)
@@ -90,7 +90,7 @@ def test_answers_are_forgotten_after_ten_minutes(locks: Driver) -> None:
     assert len(locks.machine.reply_cache) == 1
 
 
-def test_beyond_the_bound_new_request_ids_are_refused_and_old_ones_still_known(
+def test_full_cache_rejects_new_request_ids_only(
     locks: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lock_manager.core.locks.dedup.MAX_CACHED_REPLIES", 1)

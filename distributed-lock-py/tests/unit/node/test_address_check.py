@@ -8,15 +8,19 @@ from lock_manager.config import parse
 from lock_manager.node.address_check import address_warnings
 
 
-def told(raft: str, peers: str, *more: str, listens: str = "10.0.0.1") -> list[str]:
-    http, clients = raft.replace(":7", ":8"), peers.replace(":7", ":8")
+def warnings_for(
+    raft: str, peers: str, *extra_flags: str, bound_host: str = "10.0.0.1"
+) -> list[str]:
+    http, http_peers = raft.replace(":7", ":8"), peers.replace(":7", ":8")
     flags = [f"--raft_addr={raft}", f"--http_addr={http}", f"--peers={peers}"]
-    config = parse(["--id=a", "--insecure", *flags, f"--peer_http_addrs={clients}", *more], {})
-    return list(address_warnings(config, listens, listens))
+    config = parse(
+        ["--id=a", "--insecure", *flags, f"--peer_http_addrs={http_peers}", *extra_flags], {}
+    )
+    return list(address_warnings(config, bound_host, bound_host))
 
 
 @pytest.mark.parametrize(
-    ("raft", "peers", "listens", "words"),
+    ("raft", "peers", "bound_host", "fragments"),
     [
         ("10.0.0.1:7000", "10.0.0.1:7000,10.0.0.2:7000", "10.0.0.1", ()),
         ("127.0.0.1:7000", "127.0.0.1:7000,127.0.0.1:7001", "127.0.0.1", ()),
@@ -26,15 +30,15 @@ def told(raft: str, peers: str, *more: str, listens: str = "10.0.0.1") -> list[s
         ("10.0.0.1:7000", "10.0.0.1:7000,127.0.0.1:7001", "10.0.0.1", ("127.0.0.1:7001",)),
     ],
 )
-def test_what_is_wrong_with_an_address_is_said_with_the_address(
-    raft: str, peers: str, listens: str, words: tuple[str, ...]
+def test_warning_names_the_problematic_address(
+    raft: str, peers: str, bound_host: str, fragments: tuple[str, ...]
 ) -> None:
-    said = told(raft, peers, listens=listens)
-    assert len(said) == (2 if words else 0)  # One each for the Raft and HTTP addresses.
-    assert all(word in said[0] for word in words)
+    warnings = warnings_for(raft, peers, bound_host=bound_host)
+    assert len(warnings) == (2 if fragments else 0)  # One each for the Raft and HTTP addresses.
+    assert all(fragment in warnings[0] for fragment in fragments)
 
 
-def test_what_is_advertised_counts() -> None:
+def test_advertised_address_suppresses_warning() -> None:
     listening = "0.0.0.0:7000"
     advertised = "--advertise_raft_addr=a:7000", "--advertise_http_addr=a:8000"
-    assert told(listening, "a:7000,b:7000", *advertised, listens="0.0.0.0") == []
+    assert warnings_for(listening, "a:7000,b:7000", *advertised, bound_host="0.0.0.0") == []

@@ -34,7 +34,7 @@ from lock_support.single_core import MEMBERS, make_core, make_leader, settle
 # Ordering and flow control
 
 
-def test_a_vote_leaves_only_after_it_is_durable() -> None:
+def test_vote_is_sent_only_after_it_is_durable() -> None:
     core = make_core(2)
     core.step(RequestVote(sender=1, to=2, term=3, last_index=0, last_term=0), 1)
     effects = core.drain()
@@ -45,7 +45,7 @@ def test_a_vote_leaves_only_after_it_is_durable() -> None:
     assert core.drain().messages == [VoteReply(sender=2, to=1, term=3, granted=True)]
 
 
-def test_a_vote_of_a_term_that_passed_meanwhile_never_leaves() -> None:
+def test_deferred_vote_from_earlier_term_is_dropped() -> None:
     core = make_core(2)
     core.step(RequestVote(sender=1, to=2, term=3, last_index=0, last_term=0), 1)
     first = core.drain()
@@ -59,7 +59,7 @@ def test_a_vote_of_a_term_that_passed_meanwhile_never_leaves() -> None:
     assert core.drain().messages == [VoteReply(sender=2, to=3, term=4, granted=True)]
 
 
-def test_entries_are_acknowledged_once_for_all_that_became_durable() -> None:
+def test_one_acknowledgment_covers_all_durable_entries() -> None:
     core = make_core(2)
     for index in (1, 2, 3):
         entry = LogEntry(index, 1, EntryKind.COMMAND, b"x")
@@ -80,7 +80,7 @@ def test_entries_are_acknowledged_once_for_all_that_became_durable() -> None:
     assert [m.match_index for m in core.drain().messages if isinstance(m, AppendReply)] == [3]
 
 
-def test_a_heartbeat_is_answered_at_once_but_only_vouches_for_what_is_durable() -> None:
+def test_heartbeat_reply_is_immediate_and_reports_only_durable_entries() -> None:
     core = make_core(2)
     entry = LogEntry(1, 1, EntryKind.COMMAND, b"x")
     core.step(AppendEntries(sender=1, to=2, term=1, prev_index=0, prev_term=0, entries=(entry,)), 1)
@@ -96,7 +96,7 @@ def test_a_heartbeat_is_answered_at_once_but_only_vouches_for_what_is_durable() 
     assert late.match_index == 1
 
 
-def test_the_leader_replicates_beside_its_own_fsync_and_counts_itself_after_it() -> None:
+def test_leader_replicates_during_fsync_and_counts_itself_afterward() -> None:
     core = make_leader()
     assert core.propose([b"a", b"b"]) == Accepted(1, 2, 3)
     effects = core.drain()
@@ -108,7 +108,7 @@ def test_the_leader_replicates_beside_its_own_fsync_and_counts_itself_after_it()
     assert [entry.payload for entry in core.drain().committed] == [b"a", b"b"]
 
 
-def test_two_others_commit_without_the_leaders_disk() -> None:
+def test_two_followers_commit_without_leaders_disk() -> None:
     core = make_leader()
     core.propose([b"a"])
     core.drain()
@@ -117,7 +117,7 @@ def test_two_others_commit_without_the_leaders_disk() -> None:
     assert core.commit_index == 2
 
 
-def test_one_drain_makes_one_write_and_one_message_a_peer_of_a_whole_batch() -> None:
+def test_drain_produces_one_write_and_one_message_per_peer() -> None:
     core = make_leader()
     core.step(AppendReply(sender=3, to=1, term=1, success=True, match_index=1), 0)
     settle(core)
@@ -130,7 +130,7 @@ def test_one_drain_makes_one_write_and_one_message_a_peer_of_a_whole_batch() -> 
     assert sorted((m.to, len(m.entries)) for m in appends) == [(2, 500), (3, 500)]
 
 
-def test_sending_ahead_stops_at_the_window() -> None:
+def test_pipelining_stops_at_window_limit() -> None:
     core = make_leader(max_inflight_messages=3, max_message_entries=2)
     core.propose([b"x"] * 20)
     sent = [m for m in core.drain().messages if m.to == 2]
@@ -140,7 +140,7 @@ def test_sending_ahead_stops_at_the_window() -> None:
     assert [len(m.entries) for m in sent if isinstance(m, AppendEntries)] == [2]
 
 
-def test_a_dead_peer_costs_no_entries() -> None:
+def test_unresponsive_peer_is_sent_no_entries() -> None:
     core = make_leader()  # Node 3 has not replied to its first probe.
     for _ in range(20):
         core.propose([b"x" * 1000])
@@ -149,7 +149,7 @@ def test_a_dead_peer_costs_no_entries() -> None:
         assert len(to_dead) <= 2
 
 
-def test_committed_entries_come_in_bounded_batches() -> None:
+def test_committed_entries_are_delivered_in_limited_batches() -> None:
     core = make_leader(max_apply_entries=10)
     core.propose([b"x"] * 25)
     core.drain()
@@ -161,23 +161,23 @@ def test_committed_entries_come_in_bounded_batches() -> None:
     assert [size for size in sizes if size] == [10, 10, 5]
 
 
-def test_a_removed_node_is_told_until_it_knows() -> None:
+def test_removed_node_is_notified_of_commit_and_then_dropped() -> None:
     core = make_leader()
     core.step(AppendReply(sender=3, to=1, term=1, success=True, match_index=1), 0)
     settle(core)
     assert isinstance(core.remove(3), Accepted)
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=2), 0)
-    told = [m for one in settle(core) for m in one.messages if m.to == 3]
-    assert [m.commit for m in told if isinstance(m, AppendEntries)] == [2]
+    sent = [m for effects in settle(core) for m in effects.messages if m.to == 3]
+    assert [m.commit for m in sent if isinstance(m, AppendEntries)] == [2]
     core.step(AppendReply(sender=3, to=1, term=1, success=True, match_index=2), 0)
     settle(core)
     core.propose([b"x"])
-    assert not [m for one in settle(core) for m in one.messages if m.to == 3]
+    assert not [m for effects in settle(core) for m in effects.messages if m.to == 3]
     assert {peer.node_id for peer in core.progress()} == {2}
 
 
-def test_a_removed_node_that_is_dead_is_given_up() -> None:
+def test_unresponsive_removed_node_is_dropped_after_timeout() -> None:
     core = make_leader()
     core.remove(3)
     settle(core)
@@ -192,7 +192,7 @@ def test_a_removed_node_that_is_dead_is_given_up() -> None:
 # Rejections, timers and terms
 
 
-def test_proposals_are_refused_with_a_reason() -> None:
+def test_rejected_proposals_include_reason() -> None:
     assert make_core().propose([b"x"]) == Rejected(RejectReason.NOT_LEADER)
     core = make_leader(max_uncommitted_bytes=100)
     assert isinstance(core.propose([b"x" * 101]), Accepted)
@@ -204,7 +204,7 @@ def test_proposals_are_refused_with_a_reason() -> None:
     assert core.propose([b"x"]) == Rejected(RejectReason.TRANSFERRING)
 
 
-def test_a_paused_leader_does_not_blame_its_peers() -> None:
+def test_paused_leader_does_not_count_pause_against_peers() -> None:
     core = make_leader()
     core.tick(10_000)  # The process was paused for ten seconds.
     assert core.role is Role.LEADER
@@ -213,10 +213,10 @@ def test_a_paused_leader_does_not_blame_its_peers() -> None:
     assert core.role is Role.LEADER
     core.tick(10_610)
     assert core.role is not Role.LEADER  # The peers have now been silent for two timeouts.
-    assert any(isinstance(note, SteppedDown) for note in core.drain().notifications)
+    assert any(isinstance(notification, SteppedDown) for notification in core.drain().notifications)
 
 
-def test_of_peers_whose_connections_broke_a_leader_expects_nothing() -> None:
+def test_leader_steps_down_sooner_when_connections_break() -> None:
     core = make_leader()
     core.peer_disconnected(2, 10)
     core.tick(250)
@@ -232,7 +232,7 @@ def test_of_peers_whose_connections_broke_a_leader_expects_nothing() -> None:
     assert core.role is not Role.LEADER
 
 
-def test_a_transfer_finds_out_at_once_what_its_target_lacks() -> None:
+def test_transfer_probes_target_immediately() -> None:
     core = make_leader()
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1), 1)
@@ -244,21 +244,21 @@ def test_a_transfer_finds_out_at_once_what_its_target_lacks() -> None:
     assert (probe.prev_index, probe.entries) == (2, ())
 
 
-def test_an_idle_leader_wakes_only_for_heartbeats() -> None:
+def test_idle_leader_wakes_only_for_heartbeats() -> None:
     core = make_leader()
     start = core.next_deadline_ms
-    wakes = 0
+    wakeups = 0
     now = 0
     while now < start + 1_000:
         now = core.next_deadline_ms
         core.tick(now)
         core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1), now)
         settle(core)
-        wakes += 1
-    assert wakes <= 25
+        wakeups += 1
+    assert wakeups <= 25
 
 
-def test_a_broken_connection_with_the_leader_brings_an_election_soon() -> None:
+def test_broken_leader_connection_triggers_early_election() -> None:
     core = make_core(2)
     core.step(AppendEntries(sender=1, to=2, term=1, prev_index=0, prev_term=0), 100)
     settle(core)
@@ -269,7 +269,7 @@ def test_a_broken_connection_with_the_leader_brings_an_election_soon() -> None:
     assert core.next_deadline_ms <= 161
 
 
-def test_a_single_node_leads_and_commits_alone() -> None:
+def test_single_node_elects_itself_and_commits() -> None:
     core = RaftCore(
         RaftConfig(node_id=1, bootstrap=Configuration((Member(node_id=1),))),
         RestoredState(),
@@ -277,15 +277,17 @@ def test_a_single_node_leads_and_commits_alone() -> None:
         0,
     )
     core.campaign(0)
-    notes = [note for effects in settle(core) for note in effects.notifications]
-    assert any(isinstance(note, WonElection) for note in notes)
+    notifications = [
+        notification for effects in settle(core) for notification in effects.notifications
+    ]
+    assert any(isinstance(notification, WonElection) for notification in notifications)
     core.propose([b"x"])
-    assert [e.payload for one in settle(core) for e in one.committed] == [b"x"]
+    assert [e.payload for effects in settle(core) for e in effects.committed] == [b"x"]
     core.read_index(9)
-    assert [ready.read_id for one in settle(core) for ready in one.reads_ready] == [9]
+    assert [ready.read_id for effects in settle(core) for ready in effects.reads_ready] == [9]
 
 
-def test_cluster_time_is_the_newest_leaders_also_if_an_older_one_let_more_pass() -> None:
+def test_newest_leaders_time_replaces_higher_time_of_older_leader() -> None:
     core = make_leader()
     core.advance_stamp(1_099)  # The leader is partitioned, so no follower learns this time.
     heartbeat = {"sender": 2, "to": 1, "prev_index": 1, "prev_term": 1}
@@ -310,7 +312,7 @@ def test_cluster_time_is_the_newest_leaders_also_if_an_older_one_let_more_pass()
     assert core.stamp_ms == 465
 
 
-def test_an_append_of_an_earlier_term_confirms_no_round_of_a_leader_that_leads_again() -> None:
+def test_reply_to_stale_append_does_not_echo_read_round() -> None:
     """A node leads terms 3 and 5, and its message from term 3 arrives late.
 
     This is a regression test for a failure that the simulation found.
@@ -324,7 +326,7 @@ def test_an_append_of_an_earlier_term_confirms_no_round_of_a_leader_that_leads_a
     assert (reply.term, reply.success, reply.read_round) == (5, False, 0)
 
 
-def test_a_new_leader_answers_reads_only_after_an_entry_of_its_own_term() -> None:
+def test_new_leader_serves_reads_only_after_committing_no_op() -> None:
     core = make_core()
     core.campaign(0)
     settle(core)
@@ -336,15 +338,17 @@ def test_a_new_leader_answers_reads_only_after_an_entry_of_its_own_term() -> Non
     assert core.role is Role.LEADER
     # The peer confirms the leadership but lacks the no-op, so the commit index is still unknown.
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=0, read_round=1), 1)
-    assert not [ready for one in settle(core) for ready in one.reads_ready]
+    assert not [ready for effects in settle(core) for ready in effects.reads_ready]
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1), 2)
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1, read_round=1), 3)
-    assert [(r.read_id, r.index) for one in settle(core) for r in one.reads_ready] == [(7, 1)]
+    assert [(r.read_id, r.index) for effects in settle(core) for r in effects.reads_ready] == [
+        (7, 1)
+    ]
 
 
 @pytest.mark.parametrize("old_store", ["", "old disk"])
-def test_a_node_that_joins_is_not_removed_by_what_was_committed_before(old_store: str) -> None:
+def test_joining_node_is_not_removed_by_earlier_configuration(old_store: str) -> None:
     """The leader's snapshot predates this node, so it omits the node or lists its old store."""
     me = Member(node_id=3, name="node3", store_id="new disk")
     others = (Member(node_id=1), Member(node_id=2))
@@ -353,7 +357,7 @@ def test_a_node_that_joins_is_not_removed_by_what_was_committed_before(old_store
         RaftConfig(node_id=3, bootstrap=Configuration(), me=me), RestoredState(), int, 0
     )
 
-    def committed(index: int, configuration: Configuration) -> list[bool]:
+    def commit_configuration(index: int, configuration: Configuration) -> list[bool]:
         payload = encode_configuration(configuration)
         entry = LogEntry(index, 4, EntryKind.CONFIGURATION, payload)
         core.step(
@@ -368,11 +372,17 @@ def test_a_node_that_joins_is_not_removed_by_what_was_committed_before(old_store
             ),
             0,
         )
-        return told()
+        return included_flags()
 
-    def told() -> list[bool]:
-        notes = [note for effects in settle(core) for note in effects.notifications]
-        return [note.included for note in notes if isinstance(note, ConfigurationCommitted)]
+    def included_flags() -> list[bool]:
+        notifications = [
+            notification for effects in settle(core) for notification in effects.notifications
+        ]
+        return [
+            notification.included
+            for notification in notifications
+            if isinstance(notification, ConfigurationCommitted)
+        ]
 
     snapshot = InstallSnapshot(
         sender=1,
@@ -386,7 +396,9 @@ def test_a_node_that_joins_is_not_removed_by_what_was_committed_before(old_store
         total_bytes=0,
     )
     core.step(snapshot, 0)
-    assert told() == [True]
-    assert committed(10, Configuration(others)) == [True]
-    assert committed(11, Configuration((*others, Member(node_id=3, voter=False)))) == [True]
-    assert committed(12, Configuration(others)) == [False]
+    assert included_flags() == [True]
+    assert commit_configuration(10, Configuration(others)) == [True]
+    assert commit_configuration(11, Configuration((*others, Member(node_id=3, voter=False)))) == [
+        True
+    ]
+    assert commit_configuration(12, Configuration(others)) == [False]

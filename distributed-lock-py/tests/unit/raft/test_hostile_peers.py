@@ -29,7 +29,7 @@ from lock_manager.core.raft.membership import encode_configuration
 from lock_support.single_core import MEMBERS, make_core, make_leader, settle
 
 
-def test_a_leaders_committed_entries_are_never_overwritten() -> None:
+def test_committed_entries_are_never_overwritten() -> None:
     core = make_core(2)
     good = AppendEntries(
         sender=1,
@@ -51,8 +51,10 @@ def test_a_leaders_committed_entries_are_never_overwritten() -> None:
         entries=(LogEntry(1, 2, EntryKind.COMMAND, b"y"),),
     )
     core.step(bad, 2)
-    notes = [note for effects in settle(core) for note in effects.notifications]
-    assert any(isinstance(note, InvalidMessage) for note in notes)
+    notifications = [
+        notification for effects in settle(core) for notification in effects.notifications
+    ]
+    assert any(isinstance(notification, InvalidMessage) for notification in notifications)
     assert core.entry_term(1) == 1
 
 
@@ -68,11 +70,13 @@ def test_a_leaders_committed_entries_are_never_overwritten() -> None:
         (LogEntry(1, 2, EntryKind.CONFIGURATION, b"\xc1"),),  # An undecodable configuration.
     ],
 )
-def test_entries_that_cannot_be_a_log_are_left_alone(entries: tuple[LogEntry, ...]) -> None:
+def test_malformed_entries_are_ignored(entries: tuple[LogEntry, ...]) -> None:
     core = make_core(2)
     core.step(AppendEntries(sender=1, to=2, term=2, prev_index=0, prev_term=0, entries=entries), 1)
-    notes = [note for effects in settle(core) for note in effects.notifications]
-    assert any(isinstance(note, InvalidMessage) for note in notes)
+    notifications = [
+        notification for effects in settle(core) for notification in effects.notifications
+    ]
+    assert any(isinstance(notification, InvalidMessage) for notification in notifications)
     assert core.last_index == 0
 
 
@@ -147,12 +151,12 @@ messages = st.one_of(
     st.builds(SnapshotReply, sender=peers, to=peers, term=terms, index=small, next_offset=small),
     st.builds(TimeoutNow, sender=peers, to=peers, term=terms),
 )
-own_calls = st.sampled_from(["campaign", "tick", "propose", "read", "transfer", "add", "remove"])
+local_calls = st.sampled_from(["campaign", "tick", "propose", "read", "transfer", "add", "remove"])
 
 
 @settings(max_examples=400, deadline=None)
-@given(st.lists(st.one_of(messages, own_calls), max_size=40), st.booleans())
-def test_no_sequence_of_messages_makes_the_core_raise_or_break_its_own_state(
+@given(st.lists(st.one_of(messages, local_calls), max_size=40), st.booleans())
+def test_arbitrary_messages_preserve_local_invariants(
     sequence: list[Message | str], as_leader: bool
 ) -> None:
     core = make_leader() if as_leader else make_core(1)
@@ -198,7 +202,7 @@ def test_no_sequence_of_messages_makes_the_core_raise_or_break_its_own_state(
                 core.persisted(effects.persist.seq, now)
 
 
-def test_a_peer_that_lost_what_it_acknowledged_is_told_of_and_not_asked_in_a_circle() -> None:
+def test_peer_that_lost_entries_is_reported_and_not_probed_in_a_loop() -> None:
     core = make_leader()
     settle(core)
     core.propose([b"kept on its disk, it says"])
@@ -207,23 +211,23 @@ def test_a_peer_that_lost_what_it_acknowledged_is_told_of_and_not_asked_in_a_cir
     core.peer_disconnected(2, 2)  # The peer restarts without the end of its log.
     core.propose([b"more"])
     settle(core)
-    asked = 0
+    sent_count = 0
     for now in range(60, 700, 60):
         core.tick(now)
         for _ in range(3):
             effects = core.drain()
-            asked += sum(1 for m in effects.messages if m.to == 2)
+            sent_count += sum(1 for m in effects.messages if m.to == 2)
             for message in effects.messages:
                 if message.to == 2:
                     assert isinstance(message, AppendEntries)
-                    refusal = AppendReply(
+                    rejection = AppendReply(
                         sender=2, to=1, term=1, success=False, prev_index=message.prev_index
                     )
-                    core.step(refusal, now)
-                    told = core.drain()
-                    assert PeerLostEntries(2, 2, 0) in told.notifications
-                    assert not [m for m in told.messages if m.to == 2]
+                    core.step(rejection, now)
+                    reaction = core.drain()
+                    assert PeerLostEntries(2, 2, 0) in reaction.notifications
+                    assert not [m for m in reaction.messages if m.to == 2]
                 if message.to == 3:
                     reply = AppendReply(sender=3, to=1, term=1, success=True, match_index=2)
                     core.step(reply, now)
-    assert 5 <= asked <= 20
+    assert 5 <= sent_count <= 20

@@ -43,7 +43,7 @@ def entry(index: int, term: int) -> LogEntry:
 
 @settings(max_examples=300, deadline=None)
 @given(steps)
-def test_the_log_agrees_with_a_plain_list(steps: list[tuple[str, int, int]]) -> None:
+def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
     log, model = RaftLog(Snapshot(), ()), Model()
     disk, writes = DiskImage(), []
     term = 1
@@ -51,9 +51,9 @@ def test_the_log_agrees_with_a_plain_list(steps: list[tuple[str, int, int]]) -> 
         match name:
             case "append":
                 term += extra
-                fresh = [entry(model.last + 1 + i, term) for i in range(number)]
-                log.append(fresh)
-                model.terms.update({one.index: one.term for one in fresh})
+                new_entries = [entry(model.last + 1 + i, term) for i in range(number)]
+                log.append(new_entries)
+                model.terms.update({item.index: item.term for item in new_entries})
             case "truncate":
                 index = max(number, log.snapshot.index + 1, model.base[0] + 1)
                 log.truncate_from(index)
@@ -99,9 +99,11 @@ def test_the_log_agrees_with_a_plain_list(steps: list[tuple[str, int, int]]) -> 
         disk.apply(write)
         log.mark_durable(write.seq)
     assert log.durable_index == log.last_index
-    again = RaftLog(disk.snapshot, disk.restored.entries)
-    kept = {i: log.term_at(i) for i in range(log.snapshot.index, log.last_index + 1)}
-    assert {i: again.term_at(i) for i in range(again.base_index, again.last_index + 1)} == kept
+    reloaded = RaftLog(disk.snapshot, disk.restored.entries)
+    expected_terms = {i: log.term_at(i) for i in range(log.snapshot.index, log.last_index + 1)}
+    assert {
+        i: reloaded.term_at(i) for i in range(reloaded.base_index, reloaded.last_index + 1)
+    } == expected_terms
 
 
 def check(log: RaftLog, model: Model) -> None:
@@ -111,15 +113,15 @@ def check(log: RaftLog, model: Model) -> None:
     for index in range(model.last + 3):
         assert log.term_at(index) == model.term(index)
         for term in range(6):
-            at_most = [
+            candidates = [
                 at
                 for at in range(model.base[0] + 1, min(index, model.last) + 1)
                 if (model.term(at) or 0) <= term
             ]
-            assert log.last_index_not_above(index, term) == max(at_most, default=model.base[0])
+            assert log.last_index_not_above(index, term) == max(candidates, default=model.base[0])
 
 
-def test_a_batch_keeps_to_its_limits_but_carries_at_least_one_entry() -> None:
+def test_batch_respects_limits_but_has_at_least_one_entry() -> None:
     log = RaftLog(Snapshot(), ())
     log.append([LogEntry(i, 1, EntryKind.COMMAND, b"x" * 100) for i in range(1, 11)])
     assert [e.index for e in log.batch(3, 4, 10_000)[0]] == [3, 4, 5, 6]
@@ -127,7 +129,7 @@ def test_a_batch_keeps_to_its_limits_but_carries_at_least_one_entry() -> None:
     assert [e.index for e in log.batch(9, 99, 1)[0]] == [9]
 
 
-def test_a_write_under_way_does_not_vouch_for_entries_that_replaced_it() -> None:
+def test_in_flight_write_does_not_make_replacement_entries_durable() -> None:
     """An entry is replaced and then appended again while the disk has the replacement (ABA)."""
     log = RaftLog(Snapshot(), ())
     log.append([entry(1, 1), entry(2, 2)])

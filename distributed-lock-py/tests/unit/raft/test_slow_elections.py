@@ -22,7 +22,7 @@ from lock_manager.core.raft import (
 from lock_manager.core.raft.messages import RequestVote
 
 MEMBERS = Configuration(tuple(Member(node_id=node) for node in (1, 2, 3)))
-GIVE_UP_MS = 30_000
+TIME_LIMIT_MS = 30_000
 
 
 class SlowCluster:
@@ -42,31 +42,31 @@ class SlowCluster:
         self.cores: dict[int, RaftCore] = {}
         for node in (1, 2, 3):
             config = RaftConfig(node_id=node, bootstrap=MEMBERS)
-            chance = random.Random(seed * 10 + node).randrange
-            self.cores[node] = RaftCore(config, RestoredState(), chance, 0)
+            randrange = random.Random(seed * 10 + node).randrange
+            self.cores[node] = RaftCore(config, RestoredState(), randrange, 0)
             self.flush(node)
 
-    def at(self, when: float, what: Callable[[], None]) -> None:
+    def schedule(self, when: float, callback: Callable[[], None]) -> None:
         self.count += 1
-        heapq.heappush(self.events, (when, self.count, what))
+        heapq.heappush(self.events, (when, self.count, callback))
 
     def post(self, node: int, when: float, event: Callable[[RaftCore, int], None]) -> None:
         """Deliver an event to a node at `when`. It is handled after the node's earlier events."""
 
-        def arrives() -> None:
+        def arrive() -> None:
             rng = self.rng
             lag = rng.expovariate(1 / self.lag_ms)
             if rng.random() < 0.08:
                 lag += rng.uniform(50, self.stall_ms)
             self.free_at[node] = max(self.now, self.free_at[node]) + lag
-            self.at(self.free_at[node], handled)
+            self.schedule(self.free_at[node], handle)
 
-        def handled() -> None:
+        def handle() -> None:
             if node in self.cores:
                 event(self.cores[node], int(self.now))
                 self.flush(node)
 
-        self.at(when, arrives)
+        self.schedule(when, arrive)
 
     def flush(self, node: int) -> None:
         core = self.cores[node]
@@ -81,7 +81,7 @@ class SlowCluster:
         deadline = core.next_deadline_ms
         if self.timers.get(node) != deadline:
             self.timers[node] = deadline
-            self.at(max(self.now, deadline), lambda: self.fire(node, deadline))
+            self.schedule(max(self.now, deadline), lambda: self.fire(node, deadline))
 
     def fire(self, node: int, deadline: int) -> None:
         if node in self.cores and self.timers.get(node) == deadline:
@@ -92,44 +92,44 @@ class SlowCluster:
         self.post(message.to, self.now + 0.2, lambda core, now: core.step(message, now))
 
     def run_until(self, condition: Callable[[], object]) -> None:
-        while not condition() and self.now < GIVE_UP_MS:
-            when, _, what = heapq.heappop(self.events)
+        while not condition() and self.now < TIME_LIMIT_MS:
+            when, _, callback = heapq.heappop(self.events)
             self.now = max(self.now, when)
-            what()
+            callback()
 
     def leader(self) -> int | None:
         """Return the leader that has committed an entry in its term, if any."""
         return next((n for n, core in self.cores.items() if core.state.committed_in_term), None)
 
-    def kill_the_leader(self) -> float:
+    def measure_failover(self) -> float:
         """Kill the leader, and return the milliseconds until a new one can serve requests."""
         self.run_until(lambda: self.now > 2_000 and self.leader())
         killed = self.leader()
         assert killed is not None
-        began = self.now
+        started_ms = self.now
         del self.cores[killed]
         for node in self.cores:
             reset = self.now + 1
             self.post(node, reset, lambda core, now: core.peer_disconnected(killed, now))
         self.run_until(self.leader)
-        return self.now - began
+        return self.now - started_ms
 
 
-def test_two_slow_followers_do_not_split_the_vote_of_a_dead_leader() -> None:
-    outages = sorted(SlowCluster(seed, 1, 1, 100).kill_the_leader() for seed in range(60))
+def test_slow_followers_do_not_split_vote() -> None:
+    outages = sorted(SlowCluster(seed, 1, 1, 100).measure_failover() for seed in range(60))
     # If the higher ID did not yield, these values would be 126, 445 and 835.
     assert outages[30] < 150
     assert outages[54] < 300
     assert outages[59] < 450
 
 
-def test_slower_still_there_is_a_leader_in_the_end() -> None:
-    outages = sorted(SlowCluster(seed, 10, 10, 300).kill_the_leader() for seed in range(20))
+def test_very_slow_followers_eventually_elect_leader() -> None:
+    outages = sorted(SlowCluster(seed, 10, 10, 300).measure_failover() for seed in range(20))
     assert outages[10] < 700
     assert outages[19] < 2_000
 
 
-def test_one_that_asks_and_never_hears_does_not_keep_the_others_from_leading() -> None:
+def test_candidate_that_cannot_receive_does_not_block_election() -> None:
     """Node 1 has the lower ID and keeps requesting pre-votes, but never gets the replies."""
     core = RaftCore(RaftConfig(node_id=3, bootstrap=MEMBERS), RestoredState(), lambda n: n - 1, 0)
     now = 0

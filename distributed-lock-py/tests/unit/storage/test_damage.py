@@ -33,8 +33,8 @@ from lock_support.store_samples import MEMBERS, OWNER, entry
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 DATABASE, WAL, COUNT = "raft.sqlite3", "raft.sqlite3-wal", "commits"
-EVERY = int(os.environ.get("DAMAGE_EVERY", "0"))
-pytestmark = pytest.mark.timeout(36_000 if EVERY else 120 * TIMEOUT_SCALE)
+DAMAGE_EVERY = int(os.environ.get("DAMAGE_EVERY", "0"))
+pytestmark = pytest.mark.timeout(36_000 if DAMAGE_EVERY else 120 * TIMEOUT_SCALE)
 PAGE, WAL_HEADER, FRAME_HEADER = 4096, 32, 24
 
 
@@ -67,15 +67,15 @@ def writes() -> list[Persist]:
 def history() -> list[RestoredState]:
     """Return the state of the store when it is created and after each write."""
     image = DiskImage()
-    found = [image.restored]
-    for one in writes():
-        image.apply(one)
-        found.append(image.restored)
-    return found
+    states = [image.restored]
+    for write in writes():
+        image.apply(write)
+        states.append(image.restored)
+    return states
 
 
 @pytest.fixture(scope="module")
-def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def crashed_store(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a data directory as `kill -9` leaves it, with all commits still in the WAL."""
     path = tmp_path_factory.mktemp("store")
 
@@ -83,9 +83,9 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
         store = Store.open(path / "live", OWNER)
         synced = asyncio.Event()
         store.start(lambda seq: synced.set(), lambda error: None)
-        for one in writes():
+        for write in writes():
             synced.clear()
-            store.submit(one)
+            store.submit(write)
             await asyncio.wait_for(synced.wait(), 20)
         shutil.copytree(path / "live", path / "killed")
         await store.close()
@@ -94,7 +94,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path / "killed"
 
 
-def start(path: Path, **files: bytes) -> RestoredState | None:
+def open_with(path: Path, **files: bytes) -> RestoredState | None:
     """Open a copy of the directory with some files replaced. Return `None` if it is rejected."""
     damaged = path.parent / "damaged"
     shutil.copytree(path, damaged)
@@ -104,70 +104,73 @@ def start(path: Path, **files: bytes) -> RestoredState | None:
         try:
             store = Store.open(damaged, OWNER)
         except CorruptStoreError as error:
-            refusal = str(error)
+            message = str(error)
         else:
             asyncio.run(store.close())
             return store.restored
-        assert DATABASE in refusal
-        assert "\n" not in refusal
+        assert DATABASE in message
+        assert "\n" not in message
         return None
     finally:
         shutil.rmtree(damaged)
 
 
-def damages(content: bytes) -> Iterator[tuple[int, bytes]]:
+def damaged_versions(content: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield `(offset, damaged content)` for cuts and bit flips, mostly near page boundaries."""
-    if EVERY:
-        places = list(range(0, len(content), EVERY))
+    if DAMAGE_EVERY:
+        offsets = list(range(0, len(content), DAMAGE_EVERY))
     else:
-        chance = random.Random(11)
+        rng = random.Random(11)
         edges = {*range(0, len(content), PAGE)}
         edges |= {*range(WAL_HEADER, len(content), FRAME_HEADER + PAGE)}
         near = sorted({edge + offset for edge in edges for offset in (-1, 0, 1, 9)})
-        places = chance.sample(near, min(25, len(near))) + chance.sample(range(len(content)), 15)
-    for at in places:
-        if 0 <= at < len(content):
-            yield at, content[:at]
-            yield at, content[:at] + bytes([content[at] ^ 0x10]) + content[at + 1 :]
+        offsets = rng.sample(near, min(25, len(near))) + rng.sample(range(len(content)), 15)
+    for position in offsets:
+        if 0 <= position < len(content):
+            yield position, content[:position]
+            yield (
+                position,
+                content[:position] + bytes([content[position] ^ 0x10]) + content[position + 1 :],
+            )
 
 
-def count_of(commits: int) -> bytes:
+def encode_commit_count(commits: int) -> bytes:
     number = commits.to_bytes(8, "big")
     return number + zlib.crc32(number).to_bytes(4, "big")
 
 
-def test_a_wal_damaged_anywhere_is_a_shorter_history_at_worst(
-    killed: Path, history: list[RestoredState]
+def test_damaged_wal_is_rejected_or_rolled_back_to_a_commit(
+    crashed_store: Path, history: list[RestoredState]
 ) -> None:
     """With an exact commit count, no loss is allowed. With an older one, later commits may be."""
-    content = (killed / WAL).read_bytes()
+    content = (crashed_store / WAL).read_bytes()
     used = len(content.rstrip(b"\0"))  # Ignore the zero padding at the end.
     seen = set()
-    for at, damaged in damages(content[:used]):
-        exact = start(killed, **{WAL: damaged})
-        assert exact in (None, history[-1]), f"damage at {at}: data was lost without an error"
-        survived = at % len(history)
-        state = start(killed, **{WAL: damaged, COUNT: count_of(survived + 1)})
+    for position, damaged in damaged_versions(content[:used]):
+        exact = open_with(crashed_store, **{WAL: damaged})
+        assert exact in (None, history[-1]), f"damage at {position}: data was lost without an error"
+        survived = position % len(history)
+        state = open_with(crashed_store, **{WAL: damaged, COUNT: encode_commit_count(survived + 1)})
         if state is not None:
             assert state in history[survived:], (
-                f"damage at {at}: the state does not match any commit"
+                f"damage at {position}: the state does not match any commit"
             )
             seen.add(history.index(state))
     assert len(seen) >= 5, seen
 
 
-def test_a_database_damaged_anywhere_is_whole_or_refused(
-    killed: Path, history: list[RestoredState]
+def test_damaged_database_is_rejected_or_intact(
+    crashed_store: Path, history: list[RestoredState]
 ) -> None:
-    whole = killed.parent / "checkpointed"
-    shutil.copytree(killed, whole)
-    with closing(sqlite3.connect(whole / DATABASE)) as connection:
+    checkpointed = crashed_store.parent / "checkpointed"
+    shutil.copytree(crashed_store, checkpointed)
+    with closing(sqlite3.connect(checkpointed / DATABASE)) as connection:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-    assert start(whole) == history[-1]
-    refused = 0
-    for at, damaged in damages((whole / DATABASE).read_bytes()):
+    assert open_with(checkpointed) == history[-1]
+    rejected = 0
+    for position, damaged in damaged_versions((checkpointed / DATABASE).read_bytes()):
         # Disable the commit count check.
-        state = start(whole, **{DATABASE: damaged, COUNT: count_of(0)})
-        refused += state is None
-        assert state in (None, history[-1]), f"damage at {at}: data was lost without an error"
-    assert refused >= 20
+        state = open_with(checkpointed, **{DATABASE: damaged, COUNT: encode_commit_count(0)})
+        rejected += state is None
+        assert state in (None, history[-1]), f"damage at {position}: data was lost without an error"
+    assert rejected >= 20

@@ -11,28 +11,28 @@ import pytest
 from lock_manager.storage.disk_reserve import LOW_SPACE_BYTES, STARTUP_BYTES, DiskReserve
 
 
-def test_the_reserve_goes_only_as_far_as_writes_need_it_and_is_filled_up_again(
+def test_reserve_is_released_gradually_and_refilled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = LOW_SPACE_BYTES
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=free))
-    room = DiskReserve(tmp_path)
-    reserve = tmp_path / "reserve"
-    assert not room.check()
-    assert reserve.stat().st_size == LOW_SPACE_BYTES // 4
+    disk = DiskReserve(tmp_path)
+    reserve_file = tmp_path / "reserve"
+    assert not disk.check()
+    assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4
     free = LOW_SPACE_BYTES - 1
-    assert room.check()
+    assert disk.check()
     # Nothing is freed until a write needs it.
-    assert reserve.stat().st_size == LOW_SPACE_BYTES // 4
-    assert room.release(4096)
-    assert reserve.stat().st_size == LOW_SPACE_BYTES // 4 - 4096
-    assert room.release(LOW_SPACE_BYTES)
-    assert not room.release(4096)
+    assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4
+    assert disk.release(4096)
+    assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4 - 4096
+    assert disk.release(LOW_SPACE_BYTES)
+    assert not disk.release(4096)
     free = 2 * LOW_SPACE_BYTES  # Not enough, because the freed reserve may account for it.
-    assert room.check()
+    assert disk.check()
     free = 3 * LOW_SPACE_BYTES
-    assert not room.check()
-    assert reserve.stat().st_size == LOW_SPACE_BYTES // 4
+    assert not disk.check()
+    assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4
     free = 0
     DiskReserve(tmp_path).release_for_startup()
-    assert reserve.stat().st_size == LOW_SPACE_BYTES // 4 - STARTUP_BYTES
+    assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4 - STARTUP_BYTES

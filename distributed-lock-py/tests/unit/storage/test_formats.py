@@ -53,20 +53,22 @@ EXPECTED = {
 }
 
 
-def opened(path: Path) -> Store:
+def open_store(path: Path) -> Store:
     stored = json.loads((path / "identity.json").read_bytes())
     return Store.open(path, Owner(**stored["owner"]))
 
 
-def retry(client: str, request_id: str, *asks: LockRequest, wait_ms: int = 10_000) -> Acquire:
-    command = Acquire(client, asks, wait_ms, 0, request_id)
-    return Acquire(client, asks, wait_ms, 0, request_id, fingerprint(command))
+def retry(
+    client: str, request_id: str, *lock_requests: LockRequest, wait_ms: int = 10_000
+) -> Acquire:
+    command = Acquire(client, lock_requests, wait_ms, 0, request_id)
+    return Acquire(client, lock_requests, wait_ms, 0, request_id, fingerprint(command))
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-async def test_a_node_finds_all_that_the_first_format_kept(tmp_path: Path, number: int) -> None:
+async def test_first_format_is_readable(tmp_path: Path, number: int) -> None:
     shutil.unpack_archive(FIXTURES / "first-format.zip", tmp_path)
-    store = opened(tmp_path / f"node{number}")
+    store = open_store(tmp_path / f"node{number}")
     restored = store.restored
     assert restored.hard_state.term == 1
     assert restored.hard_state.voted_for == 3
@@ -76,30 +78,30 @@ async def test_a_node_finds_all_that_the_first_format_kept(tmp_path: Path, numbe
     }
 
     config = RaftConfig(node_id=number, bootstrap=Configuration())
-    core = RaftCore(config, restored, lambda below: 0, 0)
+    core = RaftCore(config, restored, lambda limit: 0, 0)
     assert [member.name for member in core.configuration.members] == ["node1", "node2", "node3"]
     assert core.configuration.voters == {1, 2, 3}
     stores = {member.node_id: member.store_id for member in core.configuration.members}
     assert stores[number] == store.store_id
     assert all(stores[other] == peer.store_id for other, peer in store.peers.items())
 
-    machine = replayed(restored)
+    machine = replay(restored)
     assert not any(batch.rules for batch in batches(restored))
-    finds_everything(machine, restored.entries[-1].index)
+    assert_expected_state(machine, restored.entries[-1].index)
     await store.close()
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-async def test_a_node_finds_all_that_the_second_format_kept(tmp_path: Path, number: int) -> None:
+async def test_second_format_is_readable(tmp_path: Path, number: int) -> None:
     shutil.unpack_archive(FIXTURES / "second-format.zip", tmp_path)
-    store = opened(tmp_path / f"node{number}")
+    store = open_store(tmp_path / f"node{number}")
     restored = store.restored
     assert (restored.hard_state.term, restored.hard_state.voted_for) == (2, 1)
     assert (restored.snapshot.index, restored.entries[-1].index) == (36, 46)
     assert store.moved == (number == 2)
 
     config = RaftConfig(node_id=number, bootstrap=Configuration())
-    members = RaftCore(config, restored, lambda below: 0, 0).configuration.members
+    members = RaftCore(config, restored, lambda limit: 0, 0).configuration.members
     assert [(member.name, member.voter) for member in members] == [
         ("node1", True),
         ("node2", True),
@@ -108,11 +110,11 @@ async def test_a_node_finds_all_that_the_second_format_kept(tmp_path: Path, numb
     assert members[number - 1].store_id == store.store_id
     assert (members[1].raft_addr, members[1].http_addr) == ("127.0.0.1:21120", "127.0.0.1:21121")
 
-    machine = replayed(restored)
+    machine = replay(restored)
     assert {batch.rules for batch in batches(restored)} == {1}
     (renewed,) = views.lock_view(machine, "leased-after", machine.now_ms).holders
     assert renewed.expires_in_ms == 2 * DAY_MS
-    finds_everything(machine, restored.entries[-1].index)
+    assert_expected_state(machine, restored.entries[-1].index)
     await store.close()
 
 
@@ -124,7 +126,7 @@ def batches(restored: RestoredState) -> list[Batch]:
     ]
 
 
-def replayed(restored: RestoredState) -> LockMachine:
+def replay(restored: RestoredState) -> LockMachine:
     machine = snapshot.restore(restored.snapshot.data)
     assert len(machine.table.locks) == 6
     for entry in restored.entries:
@@ -133,13 +135,13 @@ def replayed(restored: RestoredState) -> LockMachine:
     return machine
 
 
-def finds_everything(machine: LockMachine, last_index: int) -> None:
-    assert found(machine) == EXPECTED
+def assert_expected_state(machine: LockMachine, last_index: int) -> None:
+    assert describe_locks(machine) == EXPECTED
     assert machine.table.token == 22
 
     # The reply cache is intact: a retry gets its original reply or its position in the queue.
     left, right = LockRequest("left"), LockRequest("right", LockType.SHARED)
-    after = machine.apply(
+    outcomes = machine.apply(
         last_index + 1,
         Batch(
             machine.now_ms,
@@ -149,14 +151,14 @@ def finds_everything(machine: LockMachine, last_index: int) -> None:
             ],
         ),
     )
-    granted, queued = after.replies
+    granted, queued = outcomes.replies
     assert isinstance(granted, Acquired)
     assert granted.fencing_token == 6
     assert isinstance(queued, Queued)
-    assert found(machine) == EXPECTED
+    assert describe_locks(machine) == EXPECTED
 
 
-def found(machine: LockMachine) -> dict[str, object]:
+def describe_locks(machine: LockMachine) -> dict[str, object]:
     locks = [views.lock_view(machine, name, machine.now_ms) for name in machine.table.locks]
     return {
         lock.lock_name: (

@@ -25,7 +25,7 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.storage import CorruptStoreError, Store, StoreError, StoreFailedError
-from lock_manager.storage import store as storing
+from lock_manager.storage import store as store_module
 from lock_manager.storage.disk_reserve import DiskFullError
 from lock_manager.storage.high_water import CommitCounter
 from lock_manager.vendor.nodekit.config.settings import ConfigError
@@ -46,9 +46,9 @@ async def write(store: Store, writes: Iterable[Persist]) -> None:
             finished.set_exception(error)
 
     store.start(done, failed)
-    for one in writes:
-        last = one.seq
-        store.submit(one)
+    for item in writes:
+        last = item.seq
+        store.submit(item)
     async with asyncio.timeout(20):
         await finished
 
@@ -71,25 +71,25 @@ def sample_writes() -> list[Persist]:
     ]
 
 
-async def test_a_reopened_store_holds_what_was_written(tmp_path: Path) -> None:
+async def test_reopened_store_contains_all_writes(tmp_path: Path) -> None:
     image = DiskImage()
-    for cut in range(1, 7):
-        path = tmp_path / str(cut)
+    for count in range(1, 7):
+        path = tmp_path / str(count)
         store = Store.open(path, OWNER)
         assert store.restored == RestoredState()
-        writes = sample_writes()[:cut]
+        writes = sample_writes()[:count]
         await write(store, writes)
         await store.close()
         image = DiskImage()
-        for one in writes:
-            image.apply(one)
-        again = Store.open(path, OWNER)
-        assert again.restored == image.restored
-        assert again.store_id == store.store_id
-        await again.close()
+        for item in writes:
+            image.apply(item)
+        reopened = Store.open(path, OWNER)
+        assert reopened.restored == image.restored
+        assert reopened.store_id == store.store_id
+        await reopened.close()
 
 
-async def test_all_that_waits_shares_one_transaction(tmp_path: Path) -> None:
+async def test_queued_writes_share_one_transaction(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     commits = 0
 
@@ -106,7 +106,7 @@ async def test_all_that_waits_shares_one_transaction(tmp_path: Path) -> None:
     assert commits <= 3
 
 
-async def test_a_snapshot_reaches_the_disk_in_steps_that_nobody_waits_for(tmp_path: Path) -> None:
+async def test_snapshot_is_saved_in_steps_between_writes(tmp_path: Path) -> None:
     store = Store.open(tmp_path / "live", OWNER)
     entries = tuple(entry(i, 1) for i in range(1, 21))
     store._commit([Persist(seq=1, hard_state=HardState(1, 1), entries=entries)])
@@ -122,12 +122,12 @@ async def test_a_snapshot_reaches_the_disk_in_steps_that_nobody_waits_for(tmp_pa
         # Other writes continue. After a crash at any step, one of the two snapshots is complete.
         store._commit([Persist(seq=3 + step, entries=(entry(21 + step, 1),))])
         shutil.copytree(tmp_path / "live", tmp_path / str(step))
-        cut = await asyncio.to_thread(Store.open, tmp_path / str(step), OWNER)
-        restored = cut.restored
-        await cut.close()
+        copy = await asyncio.to_thread(Store.open, tmp_path / str(step), OWNER)
+        restored = copy.restored
+        await copy.close()
         assert restored.snapshot in (Snapshot(5, 1, MEMBERS, b"old"), big)
         first = restored.snapshot.index + 1
-        indices = [one.index for one in restored.entries if one.index >= first]
+        indices = [item.index for item in restored.entries if item.index >= first]
         assert indices == list(range(first, 22 + step))
         seen.append(restored.snapshot.index)
     assert step >= 5
@@ -135,7 +135,7 @@ async def test_a_snapshot_reaches_the_disk_in_steps_that_nobody_waits_for(tmp_pa
     await store.close()
 
 
-async def test_a_newer_snapshot_supersedes_one_that_is_being_written(tmp_path: Path) -> None:
+async def test_newer_snapshot_supersedes_unfinished_one(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     entries = tuple(entry(i, 1) for i in range(1, 21))
     store._commit([Persist(seq=1, entries=entries)])
@@ -145,39 +145,39 @@ async def test_a_newer_snapshot_supersedes_one_that_is_being_written(tmp_path: P
     store._commit([])
     await write(store, [Persist(seq=3, snapshot=second, compact_to=12)])
     await store.close()
-    again = Store.open(tmp_path, OWNER)
-    assert again.restored.snapshot == second
-    assert [one.index for one in again.restored.entries] == list(range(13, 21))
-    await again.close()
+    reopened = Store.open(tmp_path, OWNER)
+    assert reopened.restored.snapshot == second
+    assert [item.index for item in reopened.restored.entries] == list(range(13, 21))
+    await reopened.close()
 
 
-async def test_peers_are_remembered(tmp_path: Path) -> None:
+async def test_peer_bindings_are_persisted(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     store.bind_peer(PeerIdentity(2, "node2", "abc"))
     await write(store, [Persist(seq=1, hard_state=HardState(1, None))])
     await store.close()
-    again = Store.open(tmp_path, OWNER)
-    assert again.peers == {2: PeerIdentity(2, "node2", "abc")}
-    await again.close()
+    reopened = Store.open(tmp_path, OWNER)
+    assert reopened.peers == {2: PeerIdentity(2, "node2", "abc")}
+    await reopened.close()
 
 
-async def test_a_slow_disk_is_the_threads_affair_and_the_order_stays(
+async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store.open(tmp_path, OWNER)
     done: asyncio.Queue[int] = asyncio.Queue()
     commit = store._commit
-    by_the_loop: list[bool] = []
+    ran_inline: list[bool] = []
     slow = False
 
-    def slowly(batch: list[Persist]) -> int:
-        by_the_loop.append(threading.current_thread() is threading.main_thread())
+    def slow_commit(batch: list[Persist]) -> int:
+        ran_inline.append(threading.current_thread() is threading.main_thread())
         if slow:
             time.sleep(0.005)  # Simulate the disk's latency.
         return commit(batch)
 
-    monkeypatch.setattr(store, "_commit", slowly)
-    monkeypatch.setattr(storing, "LEADER_SLOW_COMMIT_S", 0.002)
+    monkeypatch.setattr(store, "_commit", slow_commit)
+    monkeypatch.setattr(store_module, "LEADER_SLOW_COMMIT_S", 0.002)
     store.start(done.put_nowait, pytest.fail)
     seq = 0
 
@@ -190,55 +190,55 @@ async def test_a_slow_disk_is_the_threads_affair_and_the_order_stays(
                 pass
 
     slow = True
-    await write_some(storing.THREAD_COMMITS_WHEN_SLOW // 2)
-    assert not all(by_the_loop)
+    await write_some(store_module.THREAD_COMMITS_WHEN_SLOW // 2)
+    assert not all(ran_inline)
     slow = False
-    del by_the_loop[:]
-    await write_some(storing.THREAD_COMMITS_WHEN_SLOW * 2)
-    assert any(by_the_loop)  # The event loop tried inline commits again.
+    del ran_inline[:]
+    await write_some(store_module.THREAD_COMMITS_WHEN_SLOW * 2)
+    assert any(ran_inline)  # The event loop tried inline commits again.
     for _ in range(500):  # Submit a burst, which either path may commit.
         seq += 1
         store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_leader=True)
-    told = [0]
-    while told[-1] < seq:
-        told.append(await asyncio.wait_for(done.get(), 20))
-    assert told == sorted(told)
+    reported = [0]
+    while reported[-1] < seq:
+        reported.append(await asyncio.wait_for(done.get(), 20))
+    assert reported == sorted(reported)
     await store.close()
-    again = Store.open(tmp_path, OWNER)
-    assert [one.index for one in again.restored.entries] == list(range(1, seq + 1))
-    await again.close()
+    reopened = Store.open(tmp_path, OWNER)
+    assert [item.index for item in reopened.restored.entries] == list(range(1, seq + 1))
+    await reopened.close()
 
 
 @pytest.mark.parametrize(
-    ("broken", "write"),
+    ("failing_statement", "write"),
     [
         pytest.param("INSERT", Persist(seq=1, entries=(entry(1, 1),)), id="lone entry"),
         pytest.param("COMMIT", Persist(seq=1, entries=(entry(1, 1), entry(2, 1))), id="loop"),
         pytest.param("COMMIT", Persist(seq=1, snapshot=Snapshot(1, 1, MEMBERS, b"")), id="thread"),
     ],
 )
-async def test_a_failed_commit_is_reported_once_and_nothing_is_written_after_it(
-    tmp_path: Path, broken: str, write: Persist
+async def test_failed_commit_is_reported_once_and_stops_all_writes(
+    tmp_path: Path, failing_statement: str, write: Persist
 ) -> None:
     store = Store.open(tmp_path, OWNER)
-    told: list[object] = []
+    reports: list[object] = []
     first = asyncio.Event()
 
-    def tell(what: object) -> None:
-        told.append(what)
+    def record(report: object) -> None:
+        reports.append(report)
         first.set()
 
-    store.start(tell, tell)
+    store.start(record, record)
     connection = store._connection
 
-    class Failing:
+    class FailingConnection:
         """A connection whose statement fails once and then appears to succeed, like a bad fsync."""
 
         def __init__(self) -> None:
             self.failures = 1
 
         def execute(self, statement: str, *arguments: object) -> sqlite3.Cursor:
-            if statement.startswith(broken) and self.failures:
+            if statement.startswith(failing_statement) and self.failures:
                 self.failures -= 1
                 raise sqlite3.OperationalError("disk I/O error")
             return connection.execute(statement, *arguments)
@@ -246,11 +246,11 @@ async def test_a_failed_commit_is_reported_once_and_nothing_is_written_after_it(
         def executemany(self, statement: str, rows: Iterable[object]) -> sqlite3.Cursor:
             return connection.executemany(statement, rows)  # type: ignore[arg-type]
 
-    store._connection = Failing()  # type: ignore[assignment]
+    store._connection = FailingConnection()  # type: ignore[assignment]
     store.submit(write)
     async with asyncio.timeout(20):
         await first.wait()
-    assert isinstance(told[0], StoreFailedError)
+    assert isinstance(reports[0], StoreFailedError)
     # These writes are valid. The first would be committed inline and the others by the thread.
     store.submit(Persist(seq=2, hard_state=HardState(7, 1)))
     store.submit(Persist(seq=3, hard_state=HardState(8, 1), snapshot=Snapshot(1, 1, MEMBERS, b"")))
@@ -259,47 +259,47 @@ async def test_a_failed_commit_is_reported_once_and_nothing_is_written_after_it(
     await asyncio.sleep(0)  # Run any callbacks that the thread has scheduled.
     assert store._extent.hard_state == HardState()
     connection.close()
-    assert len(told) == 1
+    assert len(reports) == 1
 
 
-def content(folder: Path) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in folder.iterdir()}
+def content(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-async def test_a_directory_has_one_owner_and_one_user(tmp_path: Path) -> None:
+async def test_directory_is_exclusive_to_one_process_and_node(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     with pytest.raises(ConfigError, match="in use"):
         Store.open(tmp_path, OWNER)
     await write(store, sample_writes())
     await store.close()
-    for wrong in (
+    for wrong_owner in (
         msgspec.structs.replace(OWNER, node_id="node2"),
         msgspec.structs.replace(OWNER, position=2),
     ):
         before = content(tmp_path)
         with pytest.raises(ConfigError, match="belongs to node"):
-            Store.open(tmp_path, wrong)
+            Store.open(tmp_path, wrong_owner)
         assert content(tmp_path) == before
 
 
-async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
+async def test_full_disk_blocks_writes_until_space_is_available(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storing, "SPACE_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(store_module, "SPACE_CHECK_INTERVAL_S", 0.01)
     store = Store.open(tmp_path, OWNER)
     done: list[int] = []
     failed: list[StoreFailedError] = []
     full: list[bool] = []
     store.start(done.append, failed.append, full.append)
     pages = store._connection.execute("PRAGMA page_count").fetchone()[0]
-    more, commit = 0, store._commit
+    extra_pages, commit = 0, store._commit
 
-    def limited(batch: list[Persist]) -> int:
+    def commit_with_limit(batch: list[Persist]) -> int:
         """Set the limit in the committing thread. Another thread would disrupt a checkpoint."""
-        store._connection.execute(f"PRAGMA max_page_count = {pages + more}").fetchall()
+        store._connection.execute(f"PRAGMA max_page_count = {pages + extra_pages}").fetchall()
         return commit(batch)
 
-    monkeypatch.setattr(store, "_commit", limited)
+    monkeypatch.setattr(store, "_commit", commit_with_limit)
     writes = [
         Persist(seq=1, hard_state=HardState(1, 1), entries=(entry(1, 1, 50_000),)),
         Persist(seq=2, entries=(entry(2, 1),)),
@@ -307,73 +307,73 @@ async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
         Persist(seq=4, entries=(entry(3, 1, 50_000),)),
     ]
     async with asyncio.timeout(20):
-        for one in writes[:2]:
-            store.submit(one)
+        for item in writes[:2]:
+            store.submit(item)
         while not full:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
-        for one in writes[2:]:
-            store.submit(one)
+        for item in writes[2:]:
+            store.submit(item)
         await asyncio.sleep(0.05)
         assert (full, done, failed) == ([True], [], [])
-        more = 60  # Enough for the log entries, but only part of the snapshot.
+        extra_pages = 60  # Enough for the log entries, but only part of the snapshot.
         await asyncio.sleep(0.1)
-        more = 100_000
+        extra_pages = 100_000
         while full[-1] or done[-1:] != [4]:
             assert not failed
             await asyncio.sleep(0.01)
     await store.close()
     image = DiskImage()
-    for one in writes:
-        image.apply(one)
-    again = Store.open(tmp_path, OWNER)
-    assert again.restored == image.restored
-    await again.close()
+    for item in writes:
+        image.apply(item)
+    reopened = Store.open(tmp_path, OWNER)
+    assert reopened.restored == image.restored
+    await reopened.close()
 
 
-async def test_a_write_without_room_gets_a_checkpoint_and_then_a_little_of_the_reserve(
+async def test_full_disk_triggers_checkpoint_and_then_uses_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storing, "SPACE_CHECK_INTERVAL_S", 3600)
+    monkeypatch.setattr(store_module, "SPACE_CHECK_INTERVAL_S", 3600)
     store = Store.open(tmp_path, OWNER)
     reserve, commit = tmp_path / "reserve", store._commit
-    kept: list[int] = []  # Recorded at each checkpoint.
+    reserve_sizes: list[int] = []  # Recorded at each checkpoint.
 
-    def needs_room(batch: list[Persist]) -> int:
-        if len(set(kept)) < 2:
+    def commit_if_reserve_was_used(batch: list[Persist]) -> int:
+        if len(set(reserve_sizes)) < 2:
             raise DiskFullError
         return commit(batch)
 
-    monkeypatch.setattr(store, "_commit", needs_room)
-    monkeypatch.setattr(store, "_checkpoint", lambda: kept.append(reserve.stat().st_size))
+    monkeypatch.setattr(store, "_commit", commit_if_reserve_was_used)
+    monkeypatch.setattr(store, "_checkpoint", lambda: reserve_sizes.append(reserve.stat().st_size))
     await write(store, [Persist(seq=1, entries=(entry(1, 1),))])
     await store.close()
-    assert [kept[0] - size for size in kept] == [0, 16 << 10]
+    assert [reserve_sizes[0] - size for size in reserve_sizes] == [0, 16 << 10]
 
 
-def test_a_store_that_has_no_room_to_open_is_not_called_corrupt(
+def test_full_disk_at_startup_is_not_reported_as_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE
-    monkeypatch.setattr(storing, "_connect", Mock(side_effect=error))
-    with pytest.raises(StoreError, match="is the disk full") as refusal:
+    monkeypatch.setattr(store_module, "_connect", Mock(side_effect=error))
+    with pytest.raises(StoreError, match="is the disk full") as raised:
         Store.open(tmp_path, OWNER)
-    assert not isinstance(refusal.value, CorruptStoreError)
+    assert not isinstance(raised.value, CorruptStoreError)
 
 
-async def test_a_node_may_move_and_knows_that_it_did(tmp_path: Path) -> None:
+async def test_address_change_is_remembered(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     await write(store, sample_writes())
     await store.close()
-    elsewhere = msgspec.structs.replace(OWNER, raft_addr="10.0.0.1:1", http_addr="10.0.0.1:2")
-    for owner, moved in ((OWNER, False), (elsewhere, True), (elsewhere, True), (OWNER, True)):
+    moved_owner = msgspec.structs.replace(OWNER, raft_addr="10.0.0.1:1", http_addr="10.0.0.1:2")
+    for owner, moved in ((OWNER, False), (moved_owner, True), (moved_owner, True), (OWNER, True)):
         store = Store.open(tmp_path, owner)
         assert store.moved is moved
         assert store.restored.entries
         await store.close()
 
 
-async def test_flags_can_be_corrected_while_a_node_took_part_in_nothing(tmp_path: Path) -> None:
+async def test_position_can_change_only_before_first_write(tmp_path: Path) -> None:
     await Store.open(tmp_path, OWNER).close()
     corrected = msgspec.structs.replace(OWNER, position=3, raft_addr="127.0.0.1:7002")
     store = Store.open(tmp_path, corrected)
@@ -387,7 +387,7 @@ async def test_flags_can_be_corrected_while_a_node_took_part_in_nothing(tmp_path
         Store.open(tmp_path, OWNER)
 
 
-def test_a_store_that_vanished_is_a_loss_and_not_a_fresh_start(tmp_path: Path) -> None:
+def test_missing_database_is_reported_as_corruption(tmp_path: Path) -> None:
     asyncio.run(Store.open(tmp_path, OWNER).close())
     (tmp_path / "raft.sqlite3").rename(tmp_path / "elsewhere")
     with pytest.raises(CorruptStoreError, match="missing"):
@@ -397,7 +397,7 @@ def test_a_store_that_vanished_is_a_loss_and_not_a_fresh_start(tmp_path: Path) -
         Store.open(tmp_path, OWNER)
 
 
-def test_an_interrupted_first_start_is_a_fresh_start(tmp_path: Path) -> None:
+def test_interrupted_first_start_is_discarded(tmp_path: Path) -> None:
     (tmp_path / "raft.sqlite3").write_bytes(b"half a file")
     store = Store.open(tmp_path, OWNER)
     assert store.restored == RestoredState()
@@ -409,8 +409,8 @@ def test_an_interrupted_first_start_is_a_fresh_start(tmp_path: Path) -> None:
 
 def everything_written() -> RestoredState:
     image = DiskImage()
-    for one in small_writes():
-        image.apply(one)
+    for item in small_writes():
+        image.apply(item)
     return image.restored
 
 
@@ -427,18 +427,18 @@ def small_writes() -> list[Persist]:
     return writes
 
 
-async def killed_store(path: Path, *, checkpointed: bool) -> None:
+async def create_crashed_store(path: Path, *, checkpointed: bool) -> None:
     """Create a data directory as `kill -9` leaves it, with one transaction per write."""
     store = Store.open(path / "live", OWNER)
-    for one in small_writes():
-        store._commit([one])
+    for item in small_writes():
+        store._commit([item])
     if checkpointed:
         store._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     shutil.copytree(path / "live", path / "killed")
     await store.close()
 
 
-def outcome(path: Path) -> RestoredState | None:
+def try_open(path: Path) -> RestoredState | None:
     """Open a store and return its state, or `None` if it is rejected with a one-line error."""
     try:
         store = Store.open(path, OWNER)
@@ -453,44 +453,46 @@ def outcome(path: Path) -> RestoredState | None:
 
 
 @pytest.mark.parametrize("checkpointed", [False, True])
-async def test_damage_anywhere_is_refused_or_harmless(tmp_path: Path, checkpointed: bool) -> None:
+async def test_damage_is_rejected_or_harmless(tmp_path: Path, checkpointed: bool) -> None:
     """After any cut or bit flip, the store loads all commits or raises `CorruptStoreError`."""
-    await killed_store(tmp_path, checkpointed=checkpointed)
-    everything = everything_written()
-    chance = random.Random(7)
+    await create_crashed_store(tmp_path, checkpointed=checkpointed)
+    expected = everything_written()
+    rng = random.Random(7)
     killed = tmp_path / "killed"
-    refused = 0
+    rejected = 0
 
     def start_with(name: str, content: bytes) -> None:
-        nonlocal refused
+        nonlocal rejected
         damaged = tmp_path / "damaged"
         shutil.copytree(killed, damaged)
         (damaged / name).write_bytes(content)
-        state = outcome(damaged)
+        state = try_open(damaged)
         shutil.rmtree(damaged)
-        refused += state is None
-        assert state is None or state == everything, "data was lost without an error"
+        rejected += state is None
+        assert state is None or state == expected, "data was lost without an error"
 
-    places = int(os.environ.get("DAMAGE_PLACES", "25"))
+    samples = int(os.environ.get("DAMAGE_PLACES", "25"))
     for name in ("raft.sqlite3", "raft.sqlite3-wal", "commits"):
         if not (killed / name).exists():
             continue
         content = (killed / name).read_bytes()
         if not content:
             continue
-        for _ in range(places):
-            await asyncio.to_thread(start_with, name, content[: chance.randrange(len(content))])
-            at = chance.randrange(len(content))
-            flipped = bytes([content[at] ^ (1 << chance.randrange(8))])
-            await asyncio.to_thread(start_with, name, content[:at] + flipped + content[at + 1 :])
+        for _ in range(samples):
+            await asyncio.to_thread(start_with, name, content[: rng.randrange(len(content))])
+            offset = rng.randrange(len(content))
+            flipped = bytes([content[offset] ^ (1 << rng.randrange(8))])
+            await asyncio.to_thread(
+                start_with, name, content[:offset] + flipped + content[offset + 1 :]
+            )
         page = 4096
         for start in range(0, len(content), page):
             zeroed = content[:start] + bytes(page) + content[start + page :]
             await asyncio.to_thread(start_with, name, zeroed[: len(content)])
-    assert refused >= 10
+    assert rejected >= 10
 
 
-async def test_a_power_cut_may_leave_an_older_high_water_mark(tmp_path: Path) -> None:
+async def test_outdated_commit_count_is_accepted(tmp_path: Path) -> None:
     """The count is written without an fsync, so a low value does not indicate data loss."""
     store = Store.open(tmp_path, OWNER)
     older = (tmp_path / "commits").read_bytes()
@@ -498,12 +500,12 @@ async def test_a_power_cut_may_leave_an_older_high_water_mark(tmp_path: Path) ->
     await store.close()
     assert (tmp_path / "commits").read_bytes() != older
     (tmp_path / "commits").write_bytes(older)
-    again = Store.open(tmp_path, OWNER)
-    assert [one.index for one in again.restored.entries] == [1]
-    await again.close()
+    reopened = Store.open(tmp_path, OWNER)
+    assert [item.index for item in reopened.restored.entries] == [1]
+    await reopened.close()
 
 
-def test_a_commit_means_an_fsync(tmp_path: Path) -> None:
+def test_every_commit_is_fsynced(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     (synchronous,) = store._connection.execute("PRAGMA synchronous").fetchone()
     (journal,) = store._connection.execute("PRAGMA journal_mode").fetchone()

@@ -12,7 +12,7 @@ import pytest
 from lock_manager.core.peer_registry import PROTOCOL, Hello
 from lock_manager.core.raft import AppendEntries, EntryKind, LogEntry, Message
 from lock_manager.metrics import Metrics
-from lock_manager.transport import peers as module
+from lock_manager.transport import peers as peers_module
 from lock_manager.transport.peers import LINK_PATH, PeerTransport
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.routes import Route
@@ -32,7 +32,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.002)
 
 
-class End:
+class Endpoint:
     """One node's transport and HTTP server, which records the callbacks that it receives."""
 
     def __init__(self, position: int) -> None:
@@ -55,21 +55,21 @@ class End:
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[None]:
-        listening = socket.create_server(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{listening.getsockname()[1]}"
-        front = HttpServer("lock_manager")
-        link = Route("GET", LINK_PATH, self.peers.accept, "", None, streams=True)
-        front.serve(Api("lock_manager", (link,), Metrics()))
-        await front.listen(listening, None)
+        sock = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{sock.getsockname()[1]}"
+        server = HttpServer("lock_manager")
+        route = Route("GET", LINK_PATH, self.peers.accept, "", None, streams=True)
+        server.serve(Api("lock_manager", (route,), Metrics()))
+        await server.listen(sock, None)
         try:
             yield
         finally:
             await self.peers.stop()
-            await front.stop(1.0)
+            await server.stop(1.0)
 
 
-async def test_messages_arrive_in_order_and_only_from_who_may_say_them() -> None:
-    one, two = End(1), End(2)
+async def test_messages_arrive_in_order_and_wrong_sender_closes_link() -> None:
+    one, two = Endpoint(1), Endpoint(2)
     async with one.serving(), two.serving():
         one.peers.connect({2: ("127.0.0.1:1", two.address)})
         await until(lambda: one.peers.connected)
@@ -82,9 +82,11 @@ async def test_messages_arrive_in_order_and_only_from_who_may_say_them() -> None
         assert len(two.received) == 500
 
 
-async def test_a_removed_member_is_heard_out_and_then_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "REMOVED_PEER_GRACE_S", 0.1)
-    one, two = End(1), End(2)
+async def test_link_to_removed_peer_closes_after_grace_period(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(peers_module, "REMOVED_PEER_GRACE_S", 0.1)
+    one, two = Endpoint(1), Endpoint(2)
     async with one.serving(), two.serving():
         one.peers.connect({2: (two.address,)})
         await until(lambda: one.peers.connected)
@@ -95,10 +97,10 @@ async def test_a_removed_member_is_heard_out_and_then_left(monkeypatch: pytest.M
         assert one.peers.missing == {}
 
 
-async def test_who_cannot_be_reached_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "CHECK_INTERVAL_S", 0.01)
-    monkeypatch.setattr(module, "UNREACHABLE_REPORT_DELAY_S", 0.05)
-    one = End(1)
+async def test_unreachable_peer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers_module, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(peers_module, "UNREACHABLE_REPORT_DELAY_S", 0.05)
+    one = Endpoint(1)
     async with one.serving():
         one.peers.connect({2: ("127.0.0.1:1",)})
         await until(lambda: one.missed)
