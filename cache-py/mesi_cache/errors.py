@@ -42,9 +42,9 @@ class CacheUnavailable(CacheError):
         key: The affected key.
     """
 
-    def __init__(self, response: Unavailable, key: str) -> None:
-        super().__init__(f"{key!r}: {response.reason}")
-        self.definite = response.definite
+    def __init__(self, answer: Unavailable, key: str) -> None:
+        super().__init__(f"{key!r}: {answer.reason}")
+        self.definite = answer.definite
         self.key = key
 
 

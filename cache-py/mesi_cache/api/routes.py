@@ -71,9 +71,8 @@ class Handlers:
 
     def read(self, request: Request) -> None:
         """Handle `GET /read`."""
-        plain = _PLAIN_READ.fullmatch(
-            request.target
-        )  # Fast path: no decoding or validation needed.
+        # Fast path: no decoding or validation needed.
+        plain = _PLAIN_READ.fullmatch(request.target)
         key = plain[1] if plain else check_key(convert(request.query(), schemas.KeyQuery).key)
         found = self._service.lookup(key)
         if found is not None:

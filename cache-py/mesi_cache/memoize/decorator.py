@@ -228,9 +228,8 @@ class _Computations(Generic[T]):
                     # If the token is ours but nothing is running, the claim was orphaned by an
                     # outage and can be replaced.
                     if token and not token.startswith(self._token_prefix):
-                        await self._node.changed(
-                            key, RECHECK_INTERVAL_S
-                        )  # Claimed by another process.
+                        # Claimed by another process.
+                        await self._node.changed(key, RECHECK_INTERVAL_S)
                         continue
                     computation = await asyncio.shield(self._start_claim(key, version, compute))
                 if computation is not None:

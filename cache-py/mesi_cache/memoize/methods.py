@@ -34,7 +34,7 @@ class MemoizedMethod:
         return getattr(self.__wrapped__, name)
 
 
-class BoundMemoized:
+class BoundMemoized:  # noqa: D101 - see the comment below
     # A memoized method that is bound to an instance. It behaves like a regular bound method. The
     # class has no docstring because `__doc__` returns that of the function.
     __slots__ = ("__func__", "__self__")

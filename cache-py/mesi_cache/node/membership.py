@@ -265,7 +265,7 @@ class MembershipChanges:
             log.info("handover complete (member list %d)", members.version)
 
     async def _clean_up(self, members: Members) -> None:
-        """After a change, disconnect departed members and delete the keys that moved away."""
+        """Disconnect departed members and delete the keys that moved away in a change."""
         await asyncio.sleep(LEAVE_GRACE_S)
         if self._machine.membership.members == members and self._adopting is None:
             self._connect_members(members)

@@ -532,9 +532,8 @@ class NodeDriver:
                 self.halt()
                 return
         else:
-            position = (
-                self._commit_queue.last_position
-            )  # It may reveal an earlier, uncommitted write.
+            # It may reveal an earlier, uncommitted write.
+            position = self._commit_queue.last_position
         if position <= self._memory.committed:
             self._release(step)
             return

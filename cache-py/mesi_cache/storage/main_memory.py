@@ -451,11 +451,10 @@ class MainMemory:
 
     async def _load(self, keys: Sequence[str]) -> None:
         records: Sequence[LoadResult]
+        # The versions of the loaded values could not be recorded.
         try:
             records = await self._store.load(keys)
-        except (
-            StoreUnavailableError
-        ) as e:  # The versions of the loaded values could not be recorded.
+        except StoreUnavailableError as e:
             records = [e] * len(keys)
         self._log_outage_change()
         for key, record in zip(keys, records, strict=True):

@@ -36,9 +36,8 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     joined_at: dict[str, str]  # Member name -> URL in the agreed list.
     previous: list[str] = msgspec.field(name="before", default_factory=list)
     lost: list[str] = []
-    received_from: list[str] = msgspec.field(
-        name="taken", default_factory=list
-    )  # Old homes that have finished their handover under this list.
+    # Old homes that have finished their handover under this list.
+    received_from: list[str] = msgspec.field(name="taken", default_factory=list)
     # Every peer that has connected -> its incarnation at the first connection.
     known_peers: dict[str, int] = msgspec.field(name="met", default_factory=dict)
 

@@ -256,9 +256,8 @@ class OriginStore(FileStore):
         for key, record in client_records.items():
             previous = due.get(key)
             sent = previous.sent if previous is not None else ()
-            if (
-                previous is not None and previous.accepted
-            ):  # The origin has the previous value until then.
+            if previous is not None and previous.accepted:
+                # The origin keeps the previous value until the new one arrives.
                 sent += ((digest(previous.record.value) or ABSENT_DIGEST, 0),)
             writes[key] = PendingWriteBack(record, False, 0, now_ms, sent)
         for key in writes.keys() & self._maybe_sent.keys():
@@ -354,9 +353,8 @@ class OriginStore(FileStore):
             results += await self._origin.put(changes[start : start + PUT_CHUNK_SIZE])
         if self._retain_ms and None in results:
             result.marker = max(now_ms, self._file.marker + 1)
-            with suppress(
-                StoreUnavailableError
-            ):  # Without the marker, these writes will be sent again.
+            # Without the marker, these writes will be sent again.
+            with suppress(StoreUnavailableError):
                 await self._origin.set_marker(self._owner, result.marker)
         for (key, write), error in zip(writes.items(), results, strict=True):
             if isinstance(error, WriteRejectedError):

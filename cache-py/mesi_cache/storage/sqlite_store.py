@@ -106,9 +106,8 @@ class OriginVersion:
     expires_ms: int
 
 
-SentWrite = tuple[
-    bytes, int
-]  # A value's digest (b"" for a delete), and until when it may still arrive.
+# A value's digest (b"" for a delete), and until when it may still arrive.
+SentWrite = tuple[bytes, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,9 +301,8 @@ class SqliteFile:
             for start in range(0, len(removed), _MAX_PARAMETERS):
                 chunk = removed[start : start + _MAX_PARAMETERS]
                 self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
-            if (
-                self._known_count > MAX_ORIGIN_VERSIONS
-            ):  # The estimate also counts overwritten rows.
+            if self._known_count > MAX_ORIGIN_VERSIONS:
+                # The estimate also counts overwritten rows.
                 self._known_count = self._count(_COUNT_KNOWN)
             if self._known_count > MAX_ORIGIN_VERSIONS:  # Remove the least recently written rows.
                 oldest = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
@@ -500,7 +498,10 @@ class SqliteFile:
         if self._tombstone_count > MAX_TOMBSTONES:  # The estimate also counts overwritten rows.
             self._tombstone_count = self._count(_COUNT_TOMBSTONES)
         if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
-            lowest = f"SELECT key FROM main_memory WHERE {condition} value IS NULL ORDER BY version LIMIT ?"  # noqa: S608 - constants
+            lowest = (
+                f"SELECT key FROM main_memory WHERE {condition} "  # noqa: S608 - constants
+                "value IS NULL ORDER BY version LIMIT ?"
+            )
             self._tombstone_count -= self._remove_rows(
                 "main_memory", f"key IN ({lowest})", (SWEEP_BATCH_SIZE,)
             )

@@ -43,9 +43,8 @@ class Load:
         self.retry_count = 0
         self._cluster = cluster
         self._seed = seed
-        self._keys = [
-            f"{seed}-h{number}" for number in range(KEYS)
-        ]  # Fresh keys, because the checker assumes that they start absent.
+        # Fresh keys, because the checker assumes that they start absent.
+        self._keys = [f"{seed}-h{number}" for number in range(KEYS)]
         self._retired: list[str] = []  # Keys that are no longer written.
         self._stop = False
         self._name_count = 0

@@ -58,7 +58,7 @@ Script = Sequence[tuple[str, ScriptOperation]]
 
 @dataclass(frozen=True)
 class FaultBudget:
-    """How many more faults of each kind may occur.
+    """The number of remaining faults of each kind.
 
     `time` lists clock jumps in milliseconds, in order. 720 triggers all resends, 975 expires a
     lease at the cache only, and 1100 expires it at the home too.
@@ -255,7 +255,9 @@ class World:
                 self.budget = replace(budget, crash=budget.crash - 1)
                 epoch = self._mutable_machine(subject).epoch
                 self.machines[subject] = self._machine(subject, epoch + 1)
-                self.waiting = {c: asked for c, asked in self.waiting.items() if c[0] != subject}
+                self.waiting = {
+                    key: call for key, call in self.waiting.items() if key[0] != subject
+                }
             case "evict":
                 self.budget = replace(budget, evict=budget.evict - 1)
                 step = self._step()

@@ -101,9 +101,10 @@ async def test_idempotency_key_applies_write_once_across_nodes(
         with pytest.raises(ValueError, match="once"):
             await a.incr("n", once="")
         assert await a.get("n") == 5
+        # Claims on idempotency keys occupy no slot.
         assert [
             key for key in a._member.require_node().machine.cache.lines if key.startswith("\x00")
-        ] == []  # Claims on idempotency keys occupy no slot.
+        ] == []
 
 
 async def test_ttl_is_visible_on_every_node(tmp_path: Path) -> None:
@@ -245,9 +246,8 @@ async def test_reads_fail_after_home_stops_and_lease_expires(
         started = asyncio.get_running_loop().time()
 
         async def reads() -> None:
-            while (
-                asyncio.get_running_loop().time() < started + 10
-            ):  # Raises once the lease expires.
+            # Raises once the lease expires.
+            while asyncio.get_running_loop().time() < started + 10:
                 assert await a.get(key) == 1
                 await asyncio.sleep(0.01)
 

@@ -25,9 +25,8 @@ async def in_another_thread(function: Callable[[], Coroutine[Any, Any, Any]]) ->
 async def test_calls_from_another_loop_are_forwarded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0
-    )  # Keep a slow machine from opening the circuit breaker.
+    # Keep a slow machine from opening the circuit breaker.
+    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     async with nodes(2, tmp_path) as (a, b):
         calls = 0
 

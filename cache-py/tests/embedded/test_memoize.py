@@ -31,9 +31,8 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[CacheNode]]:
-    monkeypatch.setattr(
-        "mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0
-    )  # Keep a slow machine from opening the circuit breaker.
+    # Keep a slow machine from opening the circuit breaker.
+    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     async with nodes(2, tmp_path, lease_ms=500) as started:
         yield started
 
@@ -284,14 +283,14 @@ async def test_pydantic_models_as_arguments_and_results(pair: list[CacheNode]) -
 
     class Item(pydantic.BaseModel):
         name: str = pydantic.Field(alias="itemName")
-        made: dt.date
+        created: dt.date
 
     calls = 0
 
     async def search(by: Search) -> list[Item]:
         nonlocal calls
         calls += 1
-        return [Item(itemName=by.text, made=dt.date(2026, 12, 18))]
+        return [Item(itemName=by.text, created=dt.date(2026, 12, 18))]
 
     search.__annotations__["return"] = list[Item]
     for node in pair:

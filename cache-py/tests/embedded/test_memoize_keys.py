@@ -541,9 +541,9 @@ def test_memoized_method_binds_like_a_method(cache: CacheNode) -> None:
             """Return one page."""
             return n
 
-        @cache.memoize(prefix="made")
+        @cache.memoize(prefix="create")
         @classmethod
-        async def made(cls, n: int = 1) -> int:
+        async def create(cls, n: int = 1) -> int:
             return n
 
         @staticmethod

@@ -109,10 +109,10 @@ def test_failing_key_does_not_delay_other_keys(workers: Workers, tmp_path: Path)
     class NodeWithFailingKey(CacheNode):
         """A node whose store fails for one key."""
 
-        bad = "f:[7]"
+        failing_key = "f:[7]"
 
         async def read(self, key: str) -> Found | None:
-            if key == self.bad:
+            if key == self.failing_key:
                 await asyncio.sleep(4)
                 raise CacheUnavailable(Unavailable(True, "The store is unavailable"), key)
             return await super().read(key)
@@ -130,7 +130,7 @@ def test_failing_key_does_not_delay_other_keys(workers: Workers, tmp_path: Path)
             assert await one.call(f.time_calls(range(10))) < 0.5
         # Three calls for the failing key, and two while the whole circuit was open.
         assert f.calls <= 2 + 3
-        cache.bad = ""
+        cache.failing_key = ""
         await asyncio.sleep(10)
         await one.call(f.time_calls(range(10)))
         f.calls = 0

@@ -111,9 +111,8 @@ def test_cache_with_s3fifo_matches_reference_model(capacity: int, keys: list[int
     for number, each in enumerate(keys):
         key = f"k{each}"
         if number % 7 == 6:
-            net.submit(
-                "a", key, Delete() if number % 2 else Write(b"0")
-            )  # Written by another node.
+            # Written by another node.
+            net.submit("a", key, Delete() if number % 2 else Write(b"0"))
             net.deliver_all()
             model.invalidate(key)
         if cache.lookup(key, net.now_ms) is None:

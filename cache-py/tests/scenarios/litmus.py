@@ -91,7 +91,8 @@ def _check(path: str, test: Any) -> None:
                 registers.add(register)
             case _:
                 raise InvalidFileError(
-                    f'{location}: expected ["w",key,integer] or ["r",key,register], not {operation!r}'
+                    f'{location}: expected ["w",key,integer] or ["r",key,register], '
+                    f"not {operation!r}"
                 )
     if not isinstance(forbidden, dict) or not all(map(_is_value, forbidden.values())):
         raise InvalidFileError(f"{location}: forbidden must map names to integers")

@@ -33,7 +33,7 @@ class InvalidFileError(Exception):
 
 
 class Player:
-    """An interpreter for one scenario. Step `x` is implemented by the method `_x`.
+    """An interpreter for one scenario. Each step is a method, such as `_read` for "read".
 
     A failed expectation raises AssertionError.
     """

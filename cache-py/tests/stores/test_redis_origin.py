@@ -94,9 +94,8 @@ async def test_key_of_other_type_is_not_absent_or_overwritten(
     await _save(store, ("list", Record(b"1", 1)), ("k", Record(b"1", 1)))
     assert await redis_command(port, "TYPE", "mesi_cache:list") == b"+list\r\n"
     assert await redis_command(port, "GET", "mesi_cache:k") == b"$1\r\n1\r\n"
-    assert await _load_one(store, "list") == Record(
-        b"1", 1
-    )  # The acknowledged write is kept locally.
+    # The acknowledged write is kept locally.
+    assert await _load_one(store, "list") == Record(b"1", 1)
     await store.stop()
     store.close()
 
@@ -110,9 +109,8 @@ async def test_durability_warnings_and_failure_reasons(
     await redis_command(port, "FLUSHALL")
     assert await _load_one(store, "k") == Record(b"1", 1)
     await redis_command(port, "SET", "mesi_cache:k", "0")  # Simulate a rollback to an old snapshot.
-    assert await _load_one(store, "k") == Record(
-        b"1", 1
-    )  # With --fsync=always, the local copy wins.
+    # With --fsync=always, the local copy wins.
+    assert await _load_one(store, "k") == Record(b"1", 1)
     await redis_command(port, "FLUSHALL")
     await store.stop()
     store.close()

@@ -58,9 +58,8 @@ class Requester:
         self._settings = settings
         self._placement = placement
         self._counts = counts
-        self.lines: Slots = create_slots(
-            settings.policy, settings.capacity
-        )  # Lines that occupy a slot.
+        # Lines that occupy a slot.
+        self.lines: Slots = create_slots(settings.policy, settings.capacity)
         self.bytes = 0  # Total size of the values in `lines`.
         self.owned = {"M": 0, "E": 0}  # Number of lines in each owning state.
         self.table: dict[str, Line] = {}  # All lines that are not in state I.

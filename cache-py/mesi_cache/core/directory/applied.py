@@ -44,9 +44,9 @@ class AppliedOperations:
         # O(1).
         if len(outcomes) > 2 * self._size_after_sweep.get(source, 0) + 64:
             floor = self._floors.get(source, 0)
-            kept = {id: outcome for id, outcome in outcomes.items() if id >= floor}
-            self._outcomes[source] = kept
-            self._size_after_sweep[source] = len(kept)
+            retained = {id: outcome for id, outcome in outcomes.items() if id >= floor}
+            self._outcomes[source] = retained
+            self._size_after_sweep[source] = len(retained)
 
     def rows(self) -> Iterator[tuple[str, int, int, Outcome | None]]:
         """Yield the state to persist, as (member, floor, operation ID, outcome) rows."""

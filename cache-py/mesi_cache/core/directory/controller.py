@@ -97,9 +97,8 @@ class Directory:
         # Invalidations and fetches that each member has not acknowledged. They outlive their
         # transaction, because a renewal must deliver them before it extends the member's lease.
         self.unacked: dict[str, dict[str, Inv | Fetch]] = {}
-        self._deferred: OrderedDict[tuple[str, str], QueuedRequest] = (
-            OrderedDict()
-        )  # Until grants_from_ms.
+        # Until grants_from_ms.
+        self._deferred: OrderedDict[tuple[str, str], QueuedRequest] = OrderedDict()
         # A heap of (due time, sequence number, key).
         self._timers: list[tuple[float, int, str]] = []
 
@@ -116,8 +115,8 @@ class Directory:
     def has_remote_copies(self) -> bool:
         """Return whether another member may still be serving a copy that this home granted."""
         me = self._settings.me
-        held = any(source != me for entry in self.entries.values() for source in entry.copies)
-        return held or any(self.unacked.values())
+        granted = any(source != me for entry in self.entries.values() for source in entry.copies)
+        return granted or any(self.unacked.values())
 
     def reset(self, epoch: int, grants_from_ms: float, possible_holders: Iterable[str]) -> None:
         """Start a new epoch as a restart would. Only the outcomes of operations are kept."""
@@ -221,8 +220,8 @@ class Directory:
             return Event.NO_CHANGE
         if record.value is None or isinstance(message.operation, Claim):
             return Event.ERASE  # Neither operation grants a copy.
-        alone = entry.state is State.S and set(entry.copies) == {request.source}
-        return Event.CHANGE_ALONE if alone else Event.CHANGE
+        only_sharer = entry.state is State.S and set(entry.copies) == {request.source}
+        return Event.CHANGE_ALONE if only_sharer else Event.CHANGE
 
     # --- Messages that are never queued ---
 

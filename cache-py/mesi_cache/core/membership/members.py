@@ -46,8 +46,10 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
         """Return the members that hand over keys to `me`."""
         if me not in self.names or not self.previous:
             return ()
-        gone = {*self.previous} - {*self.names}
-        return tuple(sorted(({*self.previous} if me not in self.previous else gone) - {*self.lost}))
+        leaving = {*self.previous} - {*self.names}
+        return tuple(
+            sorted(({*self.previous} if me not in self.previous else leaving) - {*self.lost})
+        )
 
     def with_member(self, name: str, url: str) -> "Members":
         """Return the next list, which adds member `name` at `url`."""

@@ -364,7 +364,7 @@ def test_restarts_keep_outcomes_and_void_copies() -> None:
     net.submit("c", key)
     net.deliver_all()
     net.start("c", 2)
-    net.receive("c", "a", Renew(1))  # Tells a about c's new incarnation.
+    net.receive("c", "a", Renew(1))  # Announces c's new incarnation to a.
     writer = net.submit("b", key, Incr(1))
     net.deliver("b", "a", GetM)
     assert not any(isinstance(m, Inv | Fetch) for m in net.in_flight["a", "c"])

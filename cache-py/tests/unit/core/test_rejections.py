@@ -23,9 +23,8 @@ def test_only_calls_that_need_unreachable_home_fail() -> None:
     net.submit("b", cached, Write(b"1"))
     net.deliver_all()
     mark_unreachable(net, "b", "a")
-    assert net.responses[net.submit("b", cached)] == Found(
-        b"1", 1, "M", True
-    )  # The lease is still valid.
+    # The lease is still valid.
+    assert net.responses[net.submit("b", cached)] == Found(b"1", 1, "M", True)
     for key, operation in (
         (cached, Write(b"2")),
         (other, None),

@@ -87,9 +87,8 @@ async def test_long_expired_value_is_removed_and_keeps_version(
     expires_ms = int(NOW_MS) + 1000
     await save(backend, ("short", Record(b"1", 7, expires_ms)), ("ever", Record(b"1", 1)))
     await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS - 1)
-    assert await load_one(backend, "short") == Record(
-        b"1", 7, expires_ms
-    )  # Still within the grace period.
+    # Still within the grace period.
+    assert await load_one(backend, "short") == Record(b"1", 7, expires_ms)
     await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert await load_one(backend, "short") == Record(None, 7)
     assert await load_one(backend, "ever") == Record(b"1", 1)
@@ -374,16 +373,16 @@ async def test_expiry_deletes_only_own_values(
 ) -> None:
     backend, origin = origin_store
     expires_ms = int(NOW_MS) + 1_000
-    names = ("asked", "unasked", "mine", "unasked mine")
+    names = ("read", "unread", "own", "own unread")
     await save(backend, *((name, Record(b"1", 1, expires_ms)) for name in names))
-    origin.values |= {"asked": b'"theirs"', "unasked": b'"theirs"'}
+    origin.values |= {"read": b'"theirs"', "unread": b'"theirs"'}
     expiry = Record(None, 2, expires_ms)  # What the home logs when the key is read.
-    await save(backend, ("asked", expiry), ("mine", expiry), wall_ms=expires_ms + 1)
+    await save(backend, ("read", expiry), ("own", expiry), wall_ms=expires_ms + 1)
     await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
-    assert origin.values == {"asked": b'"theirs"', "unasked": b'"theirs"'}
-    for name, version in (("asked", 3), ("unasked", 2)):
+    assert origin.values == {"read": b'"theirs"', "unread": b'"theirs"'}
+    for name, version in (("read", 3), ("unread", 2)):
         assert await load_one(backend, name) == Record(b'"theirs"', version)
-    assert await load_one(backend, "mine") == Record(None, 2)
+    assert await load_one(backend, "own") == Record(None, 2)
 
 
 async def test_ttl_is_written_to_and_read_from_origin(
