@@ -32,7 +32,7 @@ def test_rejection_shows_field_and_detail(monkeypatch: pytest.MonkeyPatch) -> No
     body = {"error": "Invalid field", "field": "lock_name", "detail": "too short"}
     result, _ = run(monkeypatch, [""], Refused(400, body))
     assert result.exit_code == 1
-    assert "'' cannot be had: 400: Invalid field; lock_name: too short" in result.output
+    assert "cannot acquire '': 400: Invalid field; lock_name: too short" in result.output
 
 
 @pytest.mark.parametrize("args", [["caf\udce9"], ["a", "--ttl=inf"], ["a", "--wait=nan"]])

@@ -1,4 +1,4 @@
-"""`lock-manager`: the service from a shell."""
+"""The `lock-manager` command."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ A_DAY_S = 86_400
 
 
 def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
+    """Return the specs of a local development cluster whose HTTP ports start at `port`."""
     http = [f"{dev_cluster.HOST}:{port + place}" for place in range(count)]
     raft = [f"{dev_cluster.HOST}:{port + 50 + place}" for place in range(count)]
     return [
@@ -54,15 +55,15 @@ main = command.create_program(
     dev_cluster.ClusterSpec(
         package="lock_manager",
         plan=_plan,
-        example_command='lock-manager run hello -- echo "nobody else runs this now"',
+        example_command='lock-manager run hello -- echo "running with the lock held"',
     ),
-    "Locks that survive their nodes.",
+    "A fault-tolerant lock service.",
 )
 
 
 def _seconds(_: click.Context, __: click.Parameter, value: float | None) -> float | None:
     if value is not None and not math.isfinite(value):
-        raise click.BadParameter(f"{value} is no number of seconds")
+        raise click.BadParameter(f"{value} is not a finite number of seconds")
     return value
 
 
@@ -70,7 +71,7 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise click.BadParameter("it is not UTF-8") from None
+        raise click.BadParameter("must be valid UTF-8") from None
     return value
 
 
@@ -85,8 +86,8 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
     "wait_s",
     type=click.FloatRange(0, A_DAY_S),
     callback=_seconds,
-    help="Seconds to wait for the lock; 0: not at all. (Default: a day, if a node "
-    "answers within 30 s.)",
+    help="Seconds to wait for the lock. With 0, fail if it is held. Default: one day, "
+    "provided that a node responds within 30 s.",
 )
 @click.option(
     "--ttl",
@@ -95,9 +96,10 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
     default=10.0,
     show_default=True,
     callback=_seconds,
-    help="Seconds after which others may have it if this machine dies.",
+    help="Duration of the lease in seconds. If this machine dies, the lock is freed after "
+    "this time.",
 )
-@click.option("--shared", is_flag=True, help="Others may hold it as well, if they share it, too.")
+@click.option("--shared", is_flag=True, help="Acquire a shared lock instead of an exclusive one.")
 @click.argument("name", callback=_text)
 @click.argument(
     "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
@@ -128,7 +130,8 @@ def run(
         client = LockClient(url, client_id=me, token=token, ssl=command.tls_context())
         async with client, AsyncExitStack() as stack:
             lock = partial(client.lock, name, lock_type=kind, ttl_ms=round(ttl_s * 1000))
-            try:  # by default a try first: a wait would look for the nodes of a wrong URL all day
+            # By default, try once without waiting. Otherwise a wrong URL would be retried all day.
+            try:
                 held = await stack.enter_async_context(lock(wait_ms=round((wait_s or 0) * 1000)))
             except LockHeld:
                 if wait_s is not None:
@@ -143,25 +146,27 @@ def run(
         holders = ", ".join(str(holder.get("client_id")) for holder in e.holders)
         command.fail(f"{name} is held by {holders}", command.EXIT_TEMPFAIL)
     except LockTimeout:
-        command.fail(f"{name} was not free within {wait_s or A_DAY_S:g} s", command.EXIT_TEMPFAIL)
+        command.fail(
+            f"timed out after {wait_s or A_DAY_S:g} s waiting for {name}", command.EXIT_TEMPFAIL
+        )
     except LeaseLost:
-        command.fail(f"{name} was lost before the command had ended", LOST)
+        command.fail(f"{name} was lost before the command finished", LOST)
     except Unavailable as e:
-        command.fail(f"{name} cannot be had: {e}", command.EXIT_UNAVAILABLE)
+        command.fail(f"cannot acquire {name}: {e}", command.EXIT_UNAVAILABLE)
     except Refused as e:
         why = "; ".join([str(e), *getattr(e, "__notes__", ())])
-        command.fail(f"{name!r} cannot be had: {why}", 1)
+        command.fail(f"cannot acquire {name!r}: {why}", 1)
     except LockError as e:
-        command.fail(f"{name} cannot be had: {e}", 1)
+        command.fail(f"cannot acquire {name}: {e}", 1)
     sys.exit(code)
 
 
-@main.command(short_help="Who holds which lock, and who waits.")
+@main.command(short_help="List the locks with their holders and waiters.")
 @command.url_option(main)
 @command.auth_options(main)
 @command.as_json
 def locks(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
-    """Who holds which lock, and who waits."""
+    """List the locks in use, with their holders and the number of waiters."""
     found = command.run_or_exit(admin_client.list_all(url, "locks", token, command.tls_context()))
     if not as_json:
         for lock in found:

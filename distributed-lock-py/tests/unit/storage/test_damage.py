@@ -142,7 +142,7 @@ def encode_commit_count(commits: int) -> bytes:
 def test_damaged_wal_is_rejected_or_rolled_back_to_a_commit(
     crashed_store: Path, history: list[RestoredState]
 ) -> None:
-    """With an exact commit count, no loss is allowed. With an older one, later commits may be."""
+    """Only commits above the stored commit count may be lost without an error."""
     content = (crashed_store / WAL).read_bytes()
     used = len(content.rstrip(b"\0"))  # Ignore the zero padding at the end.
     seen = set()
