@@ -99,7 +99,7 @@ export class Copies {
     }, ARROW_MS);
   }
 
-  // --- Key details------------------------------------------------------------------------------------
+  // --- Key details ---
 
   #toggleDetails(key) {
     this.#opened = this.#opened?.key === key ? null : { key };
@@ -143,7 +143,7 @@ export class Copies {
     if (this.#opened?.key === body.key) delete this.#opened.value;
   }
 
-  // --- Rendering ---------------------------------------------------------------------------------------
+  // --- Rendering ---
 
   #search(event) {
     this.#searchText = event.target.value.trim();

@@ -331,7 +331,7 @@ def resolve_annotations(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def expected_types(annotation: Any) -> ExpectedTypes:
-    """Return the types that `annotation` leads us to expect."""
+    """Return the expected types for a position that has `annotation`."""
     try:
         return _expected_types_cached(annotation)
     except TypeError:  # An unhashable annotation, such as Annotated[int, {}].

@@ -144,9 +144,7 @@ async def test_killing_all_nodes_loses_no_acknowledged_write(cluster: Cluster) -
         assert recreated.json["version"] > 1  # Versions are not reused.
 
 
-async def test_paused_sharer_delays_write_by_one_lease(
-    cluster: Cluster,
-) -> None:
+async def test_paused_sharer_delays_write_by_one_lease(cluster: Cluster) -> None:
     key = await key_at(cluster, 0)
     async with cluster.client(1) as b, cluster.client(2) as c:
         await ok(await b.post("/write", {"key": key, "value": "old"}))
@@ -197,9 +195,7 @@ class LatencyMonitor:
             await asyncio.sleep(0.05)
 
 
-async def test_every_request_gets_result_or_503_within_five_seconds(
-    cluster: Cluster,
-) -> None:
+async def test_every_request_gets_result_or_503_within_five_seconds(cluster: Cluster) -> None:
     """Node 1 is killed, and messages from node 0 to node 2 are dropped."""
     cut_off, dead = await key_at(cluster, 0), [await key_at(cluster, 1) for _ in range(6)]
     async with cluster.client(0) as a, cluster.client(2) as c:
@@ -254,9 +250,7 @@ async def test_every_request_gets_result_or_503_within_five_seconds(
         assert await until(lambda: value_of(dead[0]), "the killed home is back") == "old"
 
 
-async def test_lru_line_is_evicted_and_reloaded(
-    tmp_path: Path,
-) -> None:
+async def test_lru_line_is_evicted_and_reloaded(tmp_path: Path) -> None:
     # Use a long lease, so that no copy expires on a slow machine.
     long_lease = Cluster(argv("--lease_ms=60000"), 3, root=tmp_path, proxied=("http",))
     async with long_lease as cluster, cluster.client(1) as b:
@@ -284,9 +278,7 @@ async def test_lru_line_is_evicted_and_reloaded(
         assert after["writebacks"] - before["writebacks"] >= 3
 
 
-async def test_node_with_wrong_peers_is_rejected(
-    tmp_path: Path,
-) -> None:
+async def test_node_with_wrong_peers_is_rejected(tmp_path: Path) -> None:
     def two_lists(view: object) -> list[str]:
         command = argv()(view)  # type: ignore[arg-type]  # a NodeView
         if view.index == 2:  # type: ignore[attr-defined]

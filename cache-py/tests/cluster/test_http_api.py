@@ -52,9 +52,7 @@ def post_idempotent(client: HttpClient, path: str, body: object, name: str) -> A
     )
 
 
-async def test_idempotent_write_gets_same_response_on_every_node(
-    nodes: list[HttpClient],
-) -> None:
+async def test_idempotent_write_gets_same_response_on_every_node(nodes: list[HttpClient]) -> None:
     calls: list[tuple[str, dict[str, object]]] = [
         ("/incr", {"key": "named-n", "by": 5}),
         ("/write", {"key": "named-w", "value": [1]}),
@@ -71,9 +69,7 @@ async def test_idempotent_write_gets_same_response_on_every_node(
     await json_of(nodes[0].get("/read?key=named-w"), 404)
 
 
-async def test_idempotency_key_reuse_returns_422(
-    nodes: list[HttpClient],
-) -> None:
+async def test_idempotency_key_reuse_returns_422(nodes: list[HttpClient]) -> None:
     await json_of(post_idempotent(nodes[0], "/write", {"key": "r", "value": 1}, "used"))
     others: list[tuple[str, dict[str, object]]] = [
         ("/write", {"key": "r", "value": 2}),
@@ -139,9 +135,7 @@ async def test_idempotency_key_survives_killing_all_nodes(
         assert (await json_of(c.get("/read?key=killed-delete")))["value"] == 1
 
 
-async def test_cas_and_version_numbers(
-    nodes: list[HttpClient],
-) -> None:
+async def test_cas_and_version_numbers(nodes: list[HttpClient]) -> None:
     a, b, c = nodes
 
     def cas(client: HttpClient, version: int, value: object) -> Any:
@@ -187,9 +181,7 @@ async def test_concurrent_increments_are_atomic(nodes: list[HttpClient]) -> None
     }
 
 
-async def test_batch_results_are_in_request_order(
-    nodes: list[HttpClient],
-) -> None:
+async def test_batch_results_are_in_request_order(nodes: list[HttpClient]) -> None:
     items = [
         {"key": "twice", "value": 1}, {"key": "null", "value": None}, {"key": "twice", "value": 2},
         {"key": "soon", "value": 0, "ttl_ms": 1},
@@ -254,9 +246,7 @@ async def test_batch_needs_few_peer_frames(nodes: list[HttpClient]) -> None:
     assert await frames(nodes[1]) - before_read < 40
 
 
-async def test_directory_reports_owner_sharers_and_version(
-    nodes: list[HttpClient],
-) -> None:
+async def test_directory_reports_owner_sharers_and_version(nodes: list[HttpClient]) -> None:
     for number in range(6):  # Enough keys to cover all three homes.
         key = f"directory{number}"
         idle = await json_of(nodes[0].get(f"/directory?key={key}"))
@@ -304,9 +294,7 @@ async def test_directory_reports_version_of_uncached_key(
         assert (found["state"], found["hit"], found["source"]) == ("M", True, "cache")
 
 
-async def test_lines_are_listed_in_lru_order(
-    nodes: list[HttpClient],
-) -> None:
+async def test_lines_are_listed_in_lru_order(nodes: list[HttpClient]) -> None:
     for number in range(3):
         await json_of(nodes[2].post("/write", {"key": f"line{number}", "value": 1}))
     await json_of(nodes[2].get("/read?key=line0"))

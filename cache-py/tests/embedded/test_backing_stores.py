@@ -141,9 +141,7 @@ async def test_back_unsafe_saves_everything_on_graceful_stop(tmp_path: Path) -> 
         }
 
 
-async def test_log_is_recovered_after_switch_to_back_unsafe(
-    tmp_path: Path,
-) -> None:
+async def test_log_is_recovered_after_switch_to_back_unsafe(tmp_path: Path) -> None:
     async with nodes(1, tmp_path / "n", lease_ms=200) as (a,):
         config = a._member.config
         assert a._member.node is not None

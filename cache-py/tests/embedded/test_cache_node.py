@@ -84,9 +84,7 @@ async def test_basic_operations(tmp_path: Path) -> None:
         assert await b.get("none", "instead") is None
 
 
-async def test_idempotency_key_applies_write_once_across_nodes(
-    tmp_path: Path,
-) -> None:
+async def test_idempotency_key_applies_write_once_across_nodes(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (a, b):
         assert [await each.incr("n", 5, once="one") for each in (a, b, a)] == [5, 5, 5]
         assert [await each.set("k", "x", once="two") for each in (b, a)] == [1, 1]

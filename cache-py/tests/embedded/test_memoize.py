@@ -97,9 +97,7 @@ async def test_none_is_cached(pair: list[CacheNode]) -> None:
     assert source.calls == 1
 
 
-async def test_exception_reaches_waiters_and_is_not_cached(
-    pair: list[CacheNode],
-) -> None:
+async def test_exception_reaches_waiters_and_is_not_cached(pair: list[CacheNode]) -> None:
     source = Source()
     source.value = LookupError("no such thing")
     load = pair[0].memoize()(source.load)
@@ -114,9 +112,7 @@ async def test_exception_reaches_waiters_and_is_not_cached(
     assert await load("x") == "now there"
 
 
-async def test_canceling_one_caller_does_not_affect_others(
-    pair: list[CacheNode],
-) -> None:
+async def test_canceling_one_caller_does_not_affect_others(pair: list[CacheNode]) -> None:
     source = Source()
     load = pair[0].memoize()(source.load)
     source.proceed.clear()
@@ -299,9 +295,7 @@ async def test_pydantic_models_as_arguments_and_results(pair: list[CacheNode]) -
     assert calls == 3  # One memoized call and two direct ones.
 
 
-async def test_unannotated_objects_are_returned_as_dicts(
-    pair: list[CacheNode],
-) -> None:
+async def test_unannotated_objects_are_returned_as_dicts(pair: list[CacheNode]) -> None:
     source = Source()
     plain = pair[0].memoize(prefix="plain")(source.load)
     as_dict = pair[0].memoize(prefix="as dict", type=dict)(source.load)
@@ -369,9 +363,7 @@ async def test_oversized_result_is_returned_but_not_cached(
     assert source.calls == 3
 
 
-async def test_expired_claim_is_taken_over(
-    pair: list[CacheNode],
-) -> None:
+async def test_expired_claim_is_taken_over(pair: list[CacheNode]) -> None:
     source = Source()
     load = pair[0].memoize(prefix="dead")(source.load)
     await pair[1].set(load.key("x"), {"pending": "token of a dead process"}, ttl=0.5)

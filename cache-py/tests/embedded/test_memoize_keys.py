@@ -396,9 +396,7 @@ def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def test_closures_with_different_values_have_different_keys(
-    cache: CacheNode,
-) -> None:
+def test_closures_with_different_values_have_different_keys(cache: CacheNode) -> None:
     captured: list[Any] = [
         "users",
         "orders",
@@ -450,9 +448,7 @@ def test_indistinguishable_functions_are_rejected(cache: CacheNode) -> None:
     "make",
     [lambda name: [name], lambda name: {"t": name}, lambda name: SimpleNamespace(table=name)],
 )
-def test_name_is_not_reused_with_different_data(
-    make: Callable[[str], Any],
-) -> None:
+def test_name_is_not_reused_with_different_data(make: Callable[[str], Any]) -> None:
     cache = CacheNode(addr="127.0.0.1:9000")
     key = key_function(loader(make("users")), cache)(1)
     assert key_function(loader(make("users")), cache)(1) == key

@@ -97,7 +97,7 @@ class Directory:
         # Invalidations and fetches that each member has not acknowledged. They outlive their
         # transaction, because a renewal must deliver them before it extends the member's lease.
         self.unacked: dict[str, dict[str, Inv | Fetch]] = {}
-        # Until grants_from_ms.
+        # Requests that wait until `grants_from_ms`, by member and key.
         self._deferred: OrderedDict[tuple[str, str], QueuedRequest] = OrderedDict()
         # A heap of (due time, sequence number, key).
         self._timers: list[tuple[float, int, str]] = []

@@ -143,9 +143,7 @@ async def test_stop_saves_records_and_empties_log(tmp_path: Path) -> None:
     await second.crash()
 
 
-async def test_recent_records_load_synchronously_and_are_current(
-    tmp_path: Path,
-) -> None:
+async def test_recent_records_load_synchronously_and_are_current(tmp_path: Path) -> None:
     running = RunningMemory(_config(tmp_path))
     memory = running.memory
     memory.append([_entry(1)])

@@ -17,9 +17,7 @@ MAX_BYTES = 40 * OVERHEAD_BYTES
         max_size=60,
     )
 )
-def test_returns_latest_record_within_size_limit(
-    puts: list[tuple[str, int | None]],
-) -> None:
+def test_returns_latest_record_within_size_limit(puts: list[tuple[str, int | None]]) -> None:
     cache, newest = ReadCache(MAX_BYTES), dict[str, Record]()
     for version, (key, size) in enumerate(puts):
         newest[key] = Record(None if size is None else b"x" * size, version)

@@ -81,9 +81,7 @@ async def test_collected_tombstones_raise_version_floor(
     assert await load_one(backend, "never written") is None
 
 
-async def test_long_expired_value_is_removed_and_keeps_version(
-    backend: Store,
-) -> None:
+async def test_long_expired_value_is_removed_and_keeps_version(backend: Store) -> None:
     expires_ms = int(NOW_MS) + 1000
     await save(backend, ("short", Record(b"1", 7, expires_ms)), ("ever", Record(b"1", 1)))
     await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS - 1)
@@ -368,9 +366,7 @@ async def test_origin_failures_are_reported_without_reads(
 # --- Origins shared with other applications ---
 
 
-async def test_expiry_deletes_only_own_values(
-    origin_store: tuple[OriginStore, FakeOrigin],
-) -> None:
+async def test_expiry_deletes_only_own_values(origin_store: tuple[OriginStore, FakeOrigin]) -> None:
     backend, origin = origin_store
     expires_ms = int(NOW_MS) + 1_000
     names = ("read", "unread", "own", "own unread")
