@@ -26,48 +26,48 @@ from lock_manager.vendor.nodekit.cli import commands as command
 from lock_manager.vendor.nodekit.cli import dev_cluster, subprocesses, terminal
 from lock_manager.vendor.nodekit.client import admin_client
 
-LOST = 70
-A_DAY_S = 86_400
+EXIT_LOCK_LOST = 70
+MAX_WAIT_S = 86_400
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
+def _plan_cluster(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
     """Return the specs of a local development cluster whose HTTP ports start at `port`."""
-    http = [f"{dev_cluster.HOST}:{port + place}" for place in range(count)]
-    raft = [f"{dev_cluster.HOST}:{port + 50 + place}" for place in range(count)]
+    http_addrs = [f"{dev_cluster.HOST}:{port + index}" for index in range(count)]
+    raft_addrs = [f"{dev_cluster.HOST}:{port + 50 + index}" for index in range(count)]
     return [
         dev_cluster.NodeSpec(
-            f"node{place + 1}",
-            (port + place, port + 50 + place),
+            f"node{index + 1}",
+            (port + index, port + 50 + index),
             (
-                f"--id=node{place + 1}",
-                f"--raft_addr={raft[place]}",
-                f"--http_addr={http[place]}",
-                f"--peers={','.join(raft)}",
-                f"--peer_http_addrs={','.join(http)}",
-                f"--data_dir={folder / f'node{place + 1}'}",
+                f"--id=node{index + 1}",
+                f"--raft_addr={raft_addrs[index]}",
+                f"--http_addr={http_addrs[index]}",
+                f"--peers={','.join(raft_addrs)}",
+                f"--peer_http_addrs={','.join(http_addrs)}",
+                f"--data_dir={directory / f'node{index + 1}'}",
             ),
         )
-        for place in range(count)
+        for index in range(count)
     ]
 
 
 main = command.create_program(
     dev_cluster.ClusterSpec(
         package="lock_manager",
-        plan=_plan,
+        plan=_plan_cluster,
         example_command='lock-manager run hello -- echo "running with the lock held"',
     ),
     "A fault-tolerant lock service.",
 )
 
 
-def _seconds(_: click.Context, __: click.Parameter, value: float | None) -> float | None:
+def _check_finite(_: click.Context, __: click.Parameter, value: float | None) -> float | None:
     if value is not None and not math.isfinite(value):
         raise click.BadParameter(f"{value} is not a finite number of seconds")
     return value
 
 
-def _text(_: click.Context, __: click.Parameter, value: str) -> str:
+def _check_utf8(_: click.Context, __: click.Parameter, value: str) -> str:
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -84,8 +84,8 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
 @click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(0, A_DAY_S),
-    callback=_seconds,
+    type=click.FloatRange(0, MAX_WAIT_S),
+    callback=_check_finite,
     help="Seconds to wait for the lock. With 0, fail if it is held. Default: one day, "
     "provided that a node responds within 30 s.",
 )
@@ -95,12 +95,12 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
     type=click.FloatRange(0.5),
     default=10.0,
     show_default=True,
-    callback=_seconds,
+    callback=_check_finite,
     help="Duration of the lease in seconds. If this machine dies, the lock is freed after "
     "this time.",
 )
 @click.option("--shared", is_flag=True, help="Acquire a shared lock instead of an exclusive one.")
-@click.argument("name", callback=_text)
+@click.argument("name", callback=_check_utf8)
 @click.argument(
     "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
 )
@@ -124,40 +124,40 @@ def run(
     Exit codes of ours: 75 somebody else has the lock, 70 it was lost, 69 no node answers, 126 and
     127 as in shells."""
 
-    async def hold(commands: subprocesses.CommandRunner) -> int:
-        kind = "shared" if shared else "exclusive"
-        me = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        client = LockClient(url, client_id=me, token=token, ssl=command.tls_context())
+    async def hold(runner: subprocesses.CommandRunner) -> int:
+        lock_type = "shared" if shared else "exclusive"
+        client_id = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
+        client = LockClient(url, client_id=client_id, token=token, ssl=command.tls_context())
         async with client, AsyncExitStack() as stack:
-            lock = partial(client.lock, name, lock_type=kind, ttl_ms=round(ttl_s * 1000))
+            lock = partial(client.lock, name, lock_type=lock_type, ttl_ms=round(ttl_s * 1000))
             # By default, try once without waiting. Otherwise a wrong URL would be retried all day.
             try:
                 held = await stack.enter_async_context(lock(wait_ms=round((wait_s or 0) * 1000)))
             except LockHeld:
                 if wait_s is not None:
                     raise
-                held = await stack.enter_async_context(lock(wait_ms=A_DAY_S * 1000))
-            fence = str(held.fencing_token)
-            return await commands.run(words, {"LOCK_NAME": name, "LOCK_FENCING_TOKEN": fence})
+                held = await stack.enter_async_context(lock(wait_ms=MAX_WAIT_S * 1000))
+            fencing_token = str(held.fencing_token)
+            return await runner.run(words, {"LOCK_NAME": name, "LOCK_FENCING_TOKEN": fencing_token})
 
     try:
         code = subprocesses.run(hold)
-    except LockHeld as e:
-        holders = ", ".join(str(holder.get("client_id")) for holder in e.holders)
+    except LockHeld as error:
+        holders = ", ".join(str(holder.get("client_id")) for holder in error.holders)
         command.fail(f"{name} is held by {holders}", command.EXIT_TEMPFAIL)
     except LockTimeout:
         command.fail(
-            f"timed out after {wait_s or A_DAY_S:g} s waiting for {name}", command.EXIT_TEMPFAIL
+            f"timed out after {wait_s or MAX_WAIT_S:g} s waiting for {name}", command.EXIT_TEMPFAIL
         )
     except LeaseLost:
-        command.fail(f"{name} was lost before the command finished", LOST)
-    except Unavailable as e:
-        command.fail(f"cannot acquire {name}: {e}", command.EXIT_UNAVAILABLE)
-    except Refused as e:
-        why = "; ".join([str(e), *getattr(e, "__notes__", ())])
-        command.fail(f"cannot acquire {name!r}: {why}", 1)
-    except LockError as e:
-        command.fail(f"cannot acquire {name}: {e}", 1)
+        command.fail(f"{name} was lost before the command finished", EXIT_LOCK_LOST)
+    except Unavailable as error:
+        command.fail(f"cannot acquire {name}: {error}", command.EXIT_UNAVAILABLE)
+    except Refused as error:
+        reason = "; ".join([str(error), *getattr(error, "__notes__", ())])
+        command.fail(f"cannot acquire {name!r}: {reason}", 1)
+    except LockError as error:
+        command.fail(f"cannot acquire {name}: {error}", 1)
     sys.exit(code)
 
 
@@ -167,9 +167,9 @@ def run(
 @command.as_json
 def locks(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """List the locks in use, with their holders and the number of waiters."""
-    found = command.run_or_exit(admin_client.list_all(url, "locks", token, command.tls_context()))
+    rows = command.run_or_exit(admin_client.list_all(url, "locks", token, command.tls_context()))
     if not as_json:
-        for lock in found:
-            lock["holders"] = ", ".join(each["client_id"] for each in lock["holders"])
+        for lock in rows:
+            lock["holders"] = ", ".join(holder["client_id"] for holder in lock["holders"])
             lock["waiters"] = len(lock["waiters"])
-    terminal.print_table(("lock_name", "holders", "waiters"), found, always_json=as_json)
+    terminal.print_table(("lock_name", "holders", "waiters"), rows, always_json=as_json)
