@@ -159,7 +159,7 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
     checked = [operation for operation in history if operation.key in (*UNLEASED, SEMAPHORE)]
     linearizable.check(checked, linearizable.Lock()).require()
     required = ("exclusive", "shared", "semaphore", "exclusive and exclusive", "retries", "reads")
-    assert all(counts[label] for label in (*required, "renewals", "bodies")), counts
+    assert all(counts[label] for label in (*required, "renewals", "blocks")), counts
 
 
 async def wait_until_nodes_agree(cluster: LockCluster) -> None:
@@ -171,7 +171,7 @@ async def wait_until_nodes_agree(cluster: LockCluster) -> None:
             return False
         held = []
         for index in sorted(ALL_NODES):
-            lock_views = (await cluster.ask(index, "/locks?consistency=stale")).json["locks"]
+            lock_views = (await cluster.request(index, "/locks?consistency=stale")).json["locks"]
             held.append(
                 {
                     (lock["lock_name"], hold["client_id"], hold["fencing_token"])

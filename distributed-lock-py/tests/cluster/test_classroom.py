@@ -15,7 +15,7 @@ async def test_classroom_mode_logs_election_steps(tmp_path: Path) -> None:
     flags = ("--classroom", "--heartbeat_ms=200", "--election_timeout_ms=1500")
     async with make_cluster(tmp_path, extra_flags=flags) as cluster:
         first = await cluster.leader()
-        reply = await cluster.ask(first, "/acquire", {"lock_name": "a", "client_id": "klien-A"})
+        reply = await cluster.request(first, "/acquire", {"lock_name": "a", "client_id": "klien-A"})
         assert reply.status == 200
         cluster.kill(first)
         others = tuple(index for index in range(3) if index != first)

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.cluster
 
 
 async def holders(cluster: LockCluster, name: str) -> list[str]:
-    reply = await cluster.ask(await cluster.leader(), f"/locks/{name}")
+    reply = await cluster.request(await cluster.leader(), f"/locks/{name}")
     return [holder["client_id"] for holder in reply.json["holders"]]
 
 
@@ -69,7 +69,7 @@ async def _check_contention_and_renewal(
             leader = await cluster.leader()
 
             async def queued() -> bool:
-                return bool((await cluster.ask(leader, path)).json["waiters"])
+                return bool((await cluster.request(leader, path)).json["waiters"])
 
             await until(queued)
             with pytest.raises(DeadlockDetected) as deadlock:
@@ -95,7 +95,7 @@ async def _check_forced_release(cluster: LockCluster, ann: LockClient) -> None:
         async with ann.lock("l", ttl_ms=600) as held:
             handles.append(held)
             body = {"lock_name": "l", "reason": "test"}
-            await cluster.ask(await cluster.leader(), "/admin/force_release", body)
+            await cluster.request(await cluster.leader(), "/admin/force_release", body)
             await asyncio.Event().wait()
 
     with pytest.raises(LeaseLost):
@@ -147,7 +147,7 @@ async def _check_leader_failure(cluster: LockCluster, ann: LockClient, bob: Lock
         leader = await cluster.leader()
 
         async def queued() -> bool:
-            return bool((await cluster.ask(leader, "/locks/k")).json["waiters"])
+            return bool((await cluster.request(leader, "/locks/k")).json["waiters"])
 
         await until(queued)
         cluster.kill(leader)

@@ -50,7 +50,7 @@ async def acquire(
     cluster: LockCluster, leader: int, client: str, lock: str, **fields: Any
 ) -> Reply:
     body = {"client_id": client, "lock_name": lock, "ttl_ms": 600_000, **fields}
-    return await cluster.ask(leader, "/acquire", body)
+    return await cluster.request(leader, "/acquire", body)
 
 
 async def test_shows_nodes_locks_waits_and_deadlock(visitor: Visitor, cluster: LockCluster) -> None:
@@ -79,14 +79,14 @@ async def test_shows_nodes_locks_waits_and_deadlock(visitor: Visitor, cluster: L
     await expect(page.locator("svg .client.lit")).to_have_count(2)
     await page.get_by_role("button", name="orders").click()
     await expect(page.get_by_role("table", name="waiters")).to_contain_text("<b>bob</b>")
-    await cluster.ask(leader, "/release_all", {"client_id": "ann"})
+    await cluster.request(leader, "/release_all", {"client_id": "ann"})
     await waiting
 
     # Reverse the wait. The old deadlock must now be drawn separately from the current waits.
     waiting = asyncio.create_task(acquire(cluster, leader, "ann", "orders", wait_ms=60_000))
     await expect(edge_list).to_have_text("ann waits for <b>bob</b> (orders)")
     await expect(page.locator("svg.waits")).to_have_count(2)
-    await cluster.ask(leader, "/release_all", {"client_id": "<b>bob</b>"})
+    await cluster.request(leader, "/release_all", {"client_id": "<b>bob</b>"})
     await waiting
 
 
@@ -119,7 +119,7 @@ async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockC
     page, leader = await open_dashboard(visitor, cluster, phone=True, dark=True)
     for batch in range(4):
         locks = [{"lock_name": f"shelf/{batch}/{i:02}"} for i in range(60)]
-        await cluster.ask(leader, "/acquire", {"client_id": f"clerk{batch}", "locks": locks})
+        await cluster.request(leader, "/acquire", {"client_id": f"clerk{batch}", "locks": locks})
     rows = page.get_by_role("table", name="locks").locator("tbody tr")
     await expect(rows).to_have_count(100)
     await expect(page.get_by_text("The first 100 of")).to_be_visible()
@@ -138,7 +138,7 @@ async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockC
     # Create more waits than the graph can show, and then a deadlock with a long name. The graph
     # ignores the search.
     held = [{"lock_name": name} for name in ("..", LONG_NAME)]
-    await cluster.ask(leader, "/acquire", {"client_id": LONG_NAME, "locks": held})
+    await cluster.request(leader, "/acquire", {"client_id": LONG_NAME, "locks": held})
     await asyncio.gather(*(acquire(cluster, leader, f"has{n}", f"desk{n}") for n in range(41)))
     waiting = [
         asyncio.create_task(acquire(cluster, leader, client, lock, wait_ms=60_000))
@@ -195,7 +195,7 @@ async def test_searches_many_locks_and_stops_polling_when_idle(
     for batch in range(200):
         locks = [{"lock_name": f"many/{50 * batch + i:04}"} for i in range(50)]
         body = {"client_id": f"one-of-many{batch}", "locks": locks}
-        assert (await cluster.ask(leader, "/acquire", body)).status == 200
+        assert (await cluster.request(leader, "/acquire", body)).status == 200
     page, _ = await open_dashboard(visitor, cluster)
     await expect(page.get_by_text("The first 100 of 10,")).to_be_visible()
     await page.get_by_role("searchbox", name="Search locks").fill("many/9876")
@@ -203,5 +203,5 @@ async def test_searches_many_locks_and_stops_polling_when_idle(
     await expect(rows).to_have_count(1)
     await expect(rows).to_contain_text("one-of-many197")
     await wait_until_idle(page, "/overview", poll_path="/nodes")
-    await cluster.ask(await cluster.leader(), "/release_all", {"client_id": "one-of-many197"})
+    await cluster.request(await cluster.leader(), "/release_all", {"client_id": "one-of-many197"})
     await expect(page.get_by_text("No rows match")).to_be_visible()

@@ -36,7 +36,7 @@ async def test_wiped_node_does_not_count_until_added_again(
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         wiped, other = (index for index in range(3) if index != leader)
-        token = (await cluster.ask(leader, "/acquire", LOCK)).json["fencing_token"]
+        token = (await cluster.request(leader, "/acquire", LOCK)).json["fencing_token"]
         await until(lambda: is_fully_replicated(cluster, leader))
         cluster.kill(wiped)
         shutil.rmtree(cluster.views[wiped].data_dir)
@@ -52,10 +52,10 @@ async def test_wiped_node_does_not_count_until_added_again(
         # After it is removed and added again, the node catches up and becomes a voter.
         name, view = f"node{wiped + 1}", cluster.views[wiped]
         members = "/admin/members"
-        removed = await cluster.ask(leader, members, {"action": "remove", "id": name})
+        removed = await cluster.request(leader, members, {"action": "remove", "id": name})
         assert removed.status == 200, removed
         addresses = {"raft_addr": view.bind("raft"), "http_addr": view.bind("http")}
-        added = await cluster.ask(leader, members, {"action": "add", "id": name, **addresses})
+        added = await cluster.request(leader, members, {"action": "add", "id": name, **addresses})
         assert added.status == 200, added
         await until(lambda: is_voter(cluster, leader, wiped))
         other = next(index for index in range(3) if index not in (leader, wiped))
@@ -64,10 +64,10 @@ async def test_wiped_node_does_not_count_until_added_again(
             lambda: try_acquire(cluster, {"lock_name": "y", "client_id": "c"}, (leader, wiped))
         )
         leader = await cluster.leader((leader, wiped))
-        view_of_lock = (await cluster.ask(leader, "/locks/kept")).json
+        view_of_lock = (await cluster.request(leader, "/locks/kept")).json
         assert [holder["fencing_token"] for holder in view_of_lock["holders"]] == [token]
         for index in (other, leader):  # A leader that removes itself must respond before it stops.
-            removal = await cluster.ask(
+            removal = await cluster.request(
                 leader, members, {"action": "remove", "id": f"node{index + 1}"}
             )
             assert removal.status == 200, removal
@@ -76,7 +76,7 @@ async def test_wiped_node_does_not_count_until_added_again(
 async def test_corrupt_store_prevents_startup_with_one_line_error(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
-        await cluster.ask(leader, "/acquire", LOCK)
+        await cluster.request(leader, "/acquire", LOCK)
         victim = (leader + 1) % 3
         store = cluster.views[victim].data_dir / "raft.sqlite3"
         wal = store.with_name(store.name + "-wal")
@@ -112,7 +112,7 @@ async def test_node_survives_full_disk_and_recovers(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         full_node = await cluster.leader()
         others = tuple(index for index in range(3) if index != full_node)
-        token = (await cluster.ask(full_node, "/acquire", LOCK)).json["fencing_token"]
+        token = (await cluster.request(full_node, "/acquire", LOCK)).json["fencing_token"]
         limit_file_size(
             cluster.nodes[full_node].pid, 16_000
         )  # Leave enough for the node's log output.
@@ -127,7 +127,7 @@ async def test_node_survives_full_disk_and_recovers(tmp_path: Path) -> None:
         cluster.kill(next(index for index in others if index != leader))
         attempt["lock_name"], attempt["request_id"] = "again", "r2"
         await until(lambda: try_acquire(cluster, attempt, (full_node, *others)))
-        view_of_lock = (await cluster.ask(await cluster.leader(), "/locks/kept")).json
+        view_of_lock = (await cluster.request(await cluster.leader(), "/locks/kept")).json
         assert [holder["fencing_token"] for holder in view_of_lock["holders"]] == [token]
 
 

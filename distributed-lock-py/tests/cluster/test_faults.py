@@ -51,7 +51,7 @@ async def test_leader_crash_preserves_locks_and_token_order(tmp_path: Path) -> N
             await cluster.ready(leader)
         stop.set()
         assert sum(await asyncio.gather(*tasks)) > 50
-        reply = await cluster.ask(await cluster.leader(), "/locks/kept")
+        reply = await cluster.request(await cluster.leader(), "/locks/kept")
         assert [h["fencing_token"] for h in reply.json["holders"]] == [kept_token]
         keeper.close()
     history.save(tmp_path / "history.jsonl")
@@ -61,26 +61,26 @@ async def test_leader_crash_preserves_locks_and_token_order(tmp_path: Path) -> N
 async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
-        held = (await cluster.ask(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
-        leased = await cluster.ask(leader, "/acquire", _body("b", "bob", ttl_ms=60_000))
+        held = (await cluster.request(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
+        leased = await cluster.request(leader, "/acquire", _body("b", "bob", ttl_ms=60_000))
         leased_at = asyncio.get_running_loop().time()
-        released = await cluster.ask(leader, "/acquire", _body("c", "cyd"))
-        await cluster.ask(leader, "/release", {"lock_name": "c", "client_id": "cyd"})
+        released = await cluster.request(leader, "/acquire", _body("c", "cyd"))
+        await cluster.request(leader, "/release", {"lock_name": "c", "client_id": "cyd"})
         first = asyncio.create_task(_post(cluster, leader, _body("a", "dan", request_id="r1")))
         await until(lambda: _has_waiters(cluster, leader, 1))
         second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
         await until(lambda: _has_waiters(cluster, leader, 2))
         # Wait until the idle leader has written the cluster time to the log.
         await until(lambda: asyncio.get_running_loop().time() > leased_at + 1.6)
-        before_ms = (await cluster.ask(leader, "/locks/b")).json["holders"][0]["expires_in_ms"]
+        before_ms = (await cluster.request(leader, "/locks/b")).json["holders"][0]["expires_in_ms"]
         cluster.power_cut()
         assert all(isinstance(reply, NoReply) for reply in (await first, await second))
         await cluster.start_all()
         leader = await cluster.leader()
-        view = (await cluster.ask(leader, "/locks/a")).json
+        view = (await cluster.request(leader, "/locks/a")).json
         assert [h["fencing_token"] for h in view["holders"]] == [held]
         assert [w["client_id"] for w in view["waiters"]] == ["dan", "eve"]
-        lease = (await cluster.ask(leader, "/locks/b")).json["holders"][0]
+        lease = (await cluster.request(leader, "/locks/b")).json["holders"][0]
         assert lease["fencing_token"] == leased.json["fencing_token"]
         # The remaining time is preserved to within a second, because cluster time is in the log and
         # does not advance without a leader.
@@ -88,12 +88,12 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         # A waiter that retries keeps its position, even if the one behind it retries first.
         second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
         first = asyncio.create_task(_post(cluster, leader, _body("a", "dan", request_id="r1")))
-        await cluster.ask(leader, "/release", {"lock_name": "a", "client_id": "ann"})
+        await cluster.request(leader, "/release", {"lock_name": "a", "client_id": "ann"})
         granted = await first
         assert isinstance(granted, Reply)
         assert granted.json["fencing_token"] > released.json["fencing_token"]
         assert not second.done()
-        await cluster.ask(leader, "/release", {"lock_name": "a", "client_id": "dan"})
+        await cluster.request(leader, "/release", {"lock_name": "a", "client_id": "dan"})
         assert (await second).status == 200
 
 
@@ -102,10 +102,12 @@ async def test_lagging_and_restarted_nodes_recover_from_snapshot(tmp_path: Path)
         leader = await cluster.leader()
         lagging = (leader + 1) % 3
         cluster.kill(lagging)
-        held = (await cluster.ask(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
+        held = (await cluster.request(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
         for i in range(60):
-            await cluster.ask(leader, "/acquire", _body(f"lock-{i}", "ann", ttl_ms=600_000))
-            await cluster.ask(leader, "/release", {"lock_name": f"lock-{i}", "client_id": "ann"})
+            await cluster.request(leader, "/acquire", _body(f"lock-{i}", "ann", ttl_ms=600_000))
+            await cluster.request(
+                leader, "/release", {"lock_name": f"lock-{i}", "client_id": "ann"}
+            )
         assert (await cluster.status(leader))["snapshot_index"] >= 40
         cluster.start(lagging)
         await cluster.ready(lagging)
@@ -113,7 +115,7 @@ async def test_lagging_and_restarted_nodes_recover_from_snapshot(tmp_path: Path)
         assert (await cluster.status(lagging))["snapshot_index"] >= 40
         cluster.power_cut()
         await cluster.start_all()
-        after = await cluster.ask(await cluster.leader(), "/acquire", _body("b", "bob"))
+        after = await cluster.request(await cluster.leader(), "/acquire", _body("b", "bob"))
         assert after.json["fencing_token"] == held + 61
         for index in range(3):
             assert await until(lambda index=index: _local_holder_token(cluster, index)) == held
@@ -122,15 +124,15 @@ async def test_lagging_and_restarted_nodes_recover_from_snapshot(tmp_path: Path)
 async def test_resumed_leader_serves_no_stale_read(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         old = await cluster.leader()
-        first = await cluster.ask(old, "/acquire", _body("a", "ann", ttl_ms=30_000))
+        first = await cluster.request(old, "/acquire", _body("a", "ann", ttl_ms=30_000))
         async with cluster.client(old) as client:
             await client.get("/healthz")
             cluster.pause(old)
             read = asyncio.create_task(client.get("/locks/a", timeout_s=30))
             others = tuple(i for i in range(3) if i != old)
             new = await cluster.leader(others)
-            await cluster.ask(new, "/release", {"lock_name": "a", "client_id": "ann"})
-            second = await cluster.ask(new, "/acquire", _body("a", "bob"))
+            await cluster.request(new, "/release", {"lock_name": "a", "client_id": "ann"})
+            second = await cluster.request(new, "/acquire", _body("a", "bob"))
             assert second.json["fencing_token"] > first.json["fencing_token"]
             cluster.resume(old)
             outcome = await read
@@ -149,9 +151,9 @@ async def test_partitioned_leader_serves_no_writes_or_reads(tmp_path: Path) -> N
             assert isinstance(minority_reply, Reply)
             assert minority_reply.status == 503, minority_reply.text
         new = await cluster.leader(others)
-        token = (await cluster.ask(new, "/acquire", _body("a", "bob"))).json["fencing_token"]
+        token = (await cluster.request(new, "/acquire", _body("a", "bob"))).json["fencing_token"]
         await until(lambda: _state_is(cluster, old, {"FOLLOWER", "CANDIDATE"}))
-        reply = await cluster.ask(old, "/locks/a")
+        reply = await cluster.request(old, "/locks/a")
         assert (reply.status, reply.json["error"]) == (503, "No leader")
         assert "retry-after" in reply.headers
         cluster.heal()
@@ -170,7 +172,7 @@ async def _post(cluster: LockCluster, index: int, body: dict[str, object]) -> Re
 
 
 async def _has_waiters(cluster: LockCluster, index: int, count: int) -> bool:
-    return len((await cluster.ask(index, "/locks/a")).json["waiters"]) == count
+    return len((await cluster.request(index, "/locks/a")).json["waiters"]) == count
 
 
 async def _state_is(cluster: LockCluster, index: int, states: set[str]) -> bool:
@@ -184,7 +186,7 @@ async def _follows(cluster: LockCluster, index: int, leader: int | None) -> bool
 
 
 async def _local_holder_token(cluster: LockCluster, index: int) -> int | None:
-    holders = (await cluster.ask(index, "/locks/a?consistency=stale")).json["holders"]
+    holders = (await cluster.request(index, "/locks/a?consistency=stale")).json["holders"]
     return holders[0]["fencing_token"] if holders else None
 
 
@@ -202,5 +204,5 @@ async def test_idle_connections_to_peer_port_do_not_exhaust_descriptors(
             with suppress(ConnectionError):
                 # Wait until the node has responded or closed the connection.
                 await reader.readline()
-        reply = await cluster.ask(0, "/acquire", {"lock_name": "a", "client_id": "ann"})
+        reply = await cluster.request(0, "/acquire", {"lock_name": "a", "client_id": "ann"})
         assert reply.status == 200

@@ -24,10 +24,10 @@ class LockApi:
         self.leader = leader
 
     async def post(self, path: str, **body: Any) -> Reply:
-        return await self.cluster.ask(self.leader, path, body)
+        return await self.cluster.request(self.leader, path, body)
 
     async def get(self, path: str) -> Any:
-        reply = await self.cluster.ask(self.leader, path)
+        reply = await self.cluster.request(self.leader, path)
         assert reply.status == 200, reply
         return reply.json
 
@@ -233,7 +233,7 @@ async def _check_followers(api: LockApi) -> None:
     follower = LockApi(api.cluster, (api.leader + 1) % 3)
     leader = api.cluster.url(api.leader)
     for path in ("/locks", "/locks/a", "/wait-graph", "/validate?lock_name=a&fencing_token=1"):
-        reply = await api.cluster.ask(follower.leader, path)
+        reply = await api.cluster.request(follower.leader, path)
         assert reply.status == 307, path
         assert reply.headers["location"] == leader + path
         assert reply.json["leader"] == leader
@@ -287,7 +287,7 @@ async def _check_invalid_requests(api: LockApi) -> None:
         ("/validate?fencing_token=1", "lock_name"),
         ("/locks/a?limit=3", "limit"),
     ):
-        reply = await api.cluster.ask(api.leader, path)
+        reply = await api.cluster.request(api.leader, path)
         assert (reply.status, reply.json.get("field")) == (400, field), (path, reply.text)
 
 

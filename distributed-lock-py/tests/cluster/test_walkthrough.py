@@ -35,7 +35,7 @@ async def _check_walkthrough(cluster: LockCluster, leader: int) -> None:
     assert "WON election" in output
     assert "starting heartbeats" in output
     body = {"lock_name": "kunci-raft", "lock_type": "exclusive", "client_id": "klien-A"}
-    reply = await cluster.ask(leader, "/acquire", body)
+    reply = await cluster.request(leader, "/acquire", body)
     assert reply.status == 200
     assert reply.json == {
         "status": "acquired",
@@ -46,9 +46,9 @@ async def _check_walkthrough(cluster: LockCluster, leader: int) -> None:
         "expires_in_ms": None,
     }
     del body["lock_type"]
-    reply = await cluster.ask(leader, "/release", body)
+    reply = await cluster.request(leader, "/release", body)
     assert (reply.status, reply.json["status"]) == (200, "released")
-    reply = await cluster.ask(leader, "/release", body)
+    reply = await cluster.request(leader, "/release", body)
     assert (reply.status, reply.json["error"]) == (409, "Lock not held")
 
 
@@ -57,36 +57,36 @@ async def _check_follower_redirects(cluster: LockCluster, leader: int) -> None:
     url, leader_id = cluster.url(leader), f"node{leader + 1}"
     body = {"lock_name": "a", "client_id": "c"}
     for reply, path in (
-        (await cluster.ask(follower, "/acquire", body), "/acquire"),
-        (await cluster.ask(follower, "/locks/a%2Fb?consistency=linearizable"), "/locks/a%2Fb"),
+        (await cluster.request(follower, "/acquire", body), "/acquire"),
+        (await cluster.request(follower, "/locks/a%2Fb?consistency=linearizable"), "/locks/a%2Fb"),
     ):
         assert reply.status == 307
         assert reply.headers["location"].startswith(url + path)
         assert reply.json == {"error": "Not the leader", "leader_id": leader_id, "leader": url}
-    assert (await cluster.ask(follower, "/locks?consistency=stale")).json == {"locks": []}
-    status = (await cluster.ask(follower, "/status")).json
+    assert (await cluster.request(follower, "/locks?consistency=stale")).json == {"locks": []}
+    status = (await cluster.request(follower, "/status")).json
     assert (status["state"], status["leader_id"], status["leader"]) == ("FOLLOWER", leader_id, url)
 
 
 async def _check_waiting_and_handoff(cluster: LockCluster, leader: int) -> None:
-    first = await cluster.ask(leader, "/acquire", {"lock_name": "w", "client_id": "c0"})
+    first = await cluster.request(leader, "/acquire", {"lock_name": "w", "client_id": "c0"})
     waiting = []
     for i in range(1, 4):
         body = {"lock_name": "w", "client_id": f"c{i}"}
-        waiting.append(asyncio.create_task(cluster.ask(leader, "/acquire", body)))
+        waiting.append(asyncio.create_task(cluster.request(leader, "/acquire", body)))
         await until(lambda i=i: _has_waiters(cluster, leader, "w", i))
-    view = (await cluster.ask(leader, "/locks/w")).json
+    view = (await cluster.request(leader, "/locks/w")).json
     assert [w["client_id"] for w in view["waiters"]] == ["c1", "c2", "c3"]
     assert [w["position"] for w in view["waiters"]] == [1, 2, 3]
-    edges = (await cluster.ask(leader, "/wait-graph")).json["edges"]
+    edges = (await cluster.request(leader, "/wait-graph")).json["edges"]
     assert {"waiter": "c1", "blocker": "c0", "lock_name": "w"} in edges
     tokens = [first.json["fencing_token"]]
     for i in range(3):
         assert not waiting[i].done()
-        await cluster.ask(leader, "/release", {"lock_name": "w", "client_id": f"c{i}"})
+        await cluster.request(leader, "/release", {"lock_name": "w", "client_id": f"c{i}"})
         tokens.append((await waiting[i]).json["fencing_token"])
     assert tokens == sorted(set(tokens))
-    timed_out = await cluster.ask(
+    timed_out = await cluster.request(
         leader, "/acquire", {"lock_name": "w", "client_id": "c9", "wait_ms": 150}
     )
     assert (timed_out.status, timed_out.json["error"], timed_out.json["status"]) == (
@@ -94,7 +94,7 @@ async def _check_waiting_and_handoff(cluster: LockCluster, leader: int) -> None:
         "Timed out waiting for lock",
         "timeout",
     )
-    held = await cluster.ask(
+    held = await cluster.request(
         leader, "/acquire", {"lock_name": "w", "client_id": "c9", "wait_ms": 0}
     )
     assert (held.status, held.json["error"], held.json["status"]) == (409, "Lock is held", "held")
@@ -106,12 +106,12 @@ async def _check_waiting_and_handoff(cluster: LockCluster, leader: int) -> None:
             "expires_in_ms": None,
         }
     ]
-    await cluster.ask(leader, "/acquire", {"lock_name": "v", "client_id": "c9"})
+    await cluster.request(leader, "/acquire", {"lock_name": "v", "client_id": "c9"})
     blocked = asyncio.create_task(
-        cluster.ask(leader, "/acquire", {"lock_name": "v", "client_id": "c3"})
+        cluster.request(leader, "/acquire", {"lock_name": "v", "client_id": "c3"})
     )
     await until(lambda: _has_waiters(cluster, leader, "v", 1))
-    deadlock = await cluster.ask(leader, "/acquire", {"lock_name": "w", "client_id": "c9"})
+    deadlock = await cluster.request(leader, "/acquire", {"lock_name": "w", "client_id": "c9"})
     assert deadlock.status == 409
     assert deadlock.json == {
         "error": "Deadlock detected",
@@ -119,42 +119,42 @@ async def _check_waiting_and_handoff(cluster: LockCluster, leader: int) -> None:
         "cycle": ["c9", "c3"],
     }
     for client in ("c9", "c3"):
-        await cluster.ask(leader, "/release_all", {"client_id": client})
+        await cluster.request(leader, "/release_all", {"client_id": client})
     assert (await blocked).status == 200
-    await cluster.ask(leader, "/release_all", {"client_id": "c3"})
+    await cluster.request(leader, "/release_all", {"client_id": "c3"})
 
 
 async def _has_waiters(cluster: LockCluster, leader: int, lock: str, count: int) -> bool:
-    return len((await cluster.ask(leader, f"/locks/{lock}")).json["waiters"]) == count
+    return len((await cluster.request(leader, f"/locks/{lock}")).json["waiters"]) == count
 
 
 async def _check_disconnect_cancels_wait(cluster: LockCluster, leader: int) -> None:
-    await cluster.ask(leader, "/acquire", {"lock_name": "x", "client_id": "ann"})
+    await cluster.request(leader, "/acquire", {"lock_name": "x", "client_id": "ann"})
     async with cluster.client(leader) as connection:
         body = {"lock_name": "x", "client_id": "bob", "wait_ms": 60_000}
         waiting = asyncio.create_task(connection.post("/acquire", body, timeout_s=60))
         await until(lambda: _has_waiters(cluster, leader, "x", 1))
     await until(lambda: _has_waiters(cluster, leader, "x", 0))
     waiting.cancel()
-    assert (await cluster.ask(leader, "/release_all", {"client_id": "ann"})).json["count"] == 1
+    assert (await cluster.request(leader, "/release_all", {"client_id": "ann"})).json["count"] == 1
 
 
 async def _check_leases(cluster: LockCluster, leader: int) -> None:
     body = {"lock_name": "l", "client_id": "ann", "ttl_ms": 400, "request_id": "r1"}
-    token = (await cluster.ask(leader, "/acquire", body)).json["fencing_token"]
-    renewed = await cluster.ask(leader, "/keepalive", {"client_id": "ann"})
+    token = (await cluster.request(leader, "/acquire", body)).json["fencing_token"]
+    renewed = await cluster.request(leader, "/keepalive", {"client_id": "ann"})
     assert renewed.json == {"status": "renewed", "locks": 1}
     validate_path = f"/validate?lock_name=l&fencing_token={token}"
-    assert (await cluster.ask(leader, validate_path)).json == {"valid": True}
+    assert (await cluster.request(leader, validate_path)).json == {"valid": True}
     next_request = {"lock_name": "l", "client_id": "bob"}
-    assert (await cluster.ask(leader, "/acquire", next_request)).json["fencing_token"] > token
-    assert (await cluster.ask(leader, validate_path)).json == {"valid": False}
-    lost = await cluster.ask(leader, "/keepalive", {"client_id": "ann"})
+    assert (await cluster.request(leader, "/acquire", next_request)).json["fencing_token"] > token
+    assert (await cluster.request(leader, validate_path)).json == {"valid": False}
+    lost = await cluster.request(leader, "/keepalive", {"client_id": "ann"})
     assert (lost.status, lost.json["error"], lost.json["lost"]) == (409, "Lease lost", ["l"])
-    retry = await cluster.ask(leader, "/acquire", body)
+    retry = await cluster.request(leader, "/acquire", body)
     assert (retry.status, retry.json["error"], retry.json["status"]) == (409, "Lease lost", "lost")
     body["lock_name"] = "m"
-    assert (await cluster.ask(leader, "/acquire", body)).status == 422
+    assert (await cluster.request(leader, "/acquire", body)).status == 422
 
 
 async def _check_reads(cluster: LockCluster, leader: int) -> None:
@@ -162,15 +162,15 @@ async def _check_reads(cluster: LockCluster, leader: int) -> None:
         "client_id": "eve",
         "locks": [{"lock_name": "s1"}, {"lock_name": "s2", "lock_type": "shared"}],
     }
-    grant = (await cluster.ask(leader, "/acquire", multi_lock_body)).json
+    grant = (await cluster.request(leader, "/acquire", multi_lock_body)).json
     assert [lock["lock_name"] for lock in grant["locks"]] == ["s1", "s2"]
     permits = {"lock_name": "p", "client_id": "eve", "lock_type": "semaphore", "permits": 2}
-    reply = await cluster.ask(leader, "/acquire", {**permits, "limit": 3})
+    reply = await cluster.request(leader, "/acquire", {**permits, "limit": 3})
     assert (reply.json["permits"], reply.json["limit"]) == (2, 3)
-    assert (await cluster.ask(leader, "/acquire", {**permits, "limit": 4})).status == 409
-    names = {row["lock_name"] for row in (await cluster.ask(leader, "/locks")).json["locks"]}
+    assert (await cluster.request(leader, "/acquire", {**permits, "limit": 4})).status == 409
+    names = {row["lock_name"] for row in (await cluster.request(leader, "/locks")).json["locks"]}
     assert {"s1", "s2", "p", "l"} <= names
-    assert (await cluster.ask(leader, "/locks/unknown")).json == {
+    assert (await cluster.request(leader, "/locks/unknown")).json == {
         "lock_name": "unknown",
         "holders": [],
         "waiters": [],
@@ -192,28 +192,28 @@ async def _check_invalid_requests(cluster: LockCluster, leader: int) -> None:
         ({"request_id": ""}, "request_id"),
         ({"unknown": 1}, "unknown"),
     ):
-        reply = await cluster.ask(leader, "/acquire", {**valid_body, **change})
+        reply = await cluster.request(leader, "/acquire", {**valid_body, **change})
         assert (reply.status, reply.json.get("field")) == (400, field), reply.text
     twice = {"client_id": "c", "locks": [{"lock_name": "b"}, {"lock_name": "b"}]}
-    assert (await cluster.ask(leader, "/acquire", twice)).json["field"] == "locks"
-    assert (await cluster.ask(leader, "/locks/a?consistency=no")).json["field"] == "consistency"
-    assert (await cluster.ask(leader, "/validate?lock_name=a")).json["field"] == "fencing_token"
+    assert (await cluster.request(leader, "/acquire", twice)).json["field"] == "locks"
+    assert (await cluster.request(leader, "/locks/a?consistency=no")).json["field"] == "consistency"
+    assert (await cluster.request(leader, "/validate?lock_name=a")).json["field"] == "fencing_token"
 
 
 async def _check_admin_operations(cluster: LockCluster, leader: int) -> None:
-    released = await cluster.ask(
+    released = await cluster.request(
         leader, "/admin/force_release", {"lock_name": "p", "reason": "holder is gone"}
     )
     assert released.json == {"status": "released", "count": 1}
     assert "holder is gone" in cluster.nodes[leader].output()
     target = (leader + 1) % 3
-    transferred = await cluster.ask(leader, "/admin/transfer", {"target": f"node{target + 1}"})
+    transferred = await cluster.request(leader, "/admin/transfer", {"target": f"node{target + 1}"})
     assert transferred.json == {"status": "transferred", "leader_id": f"node{target + 1}"}
     assert await cluster.leader() == target
     code = await cluster.nodes[target].terminate()
     assert code == 0
     others = tuple(i for i in range(3) if i != target)
     assert await cluster.leader(others) in others
-    reply = await cluster.ask(await cluster.leader(others), "/locks/l")
+    reply = await cluster.request(await cluster.leader(others), "/locks/l")
     assert isinstance(reply, Reply)
     assert [holder["client_id"] for holder in reply.json["holders"]] == ["bob"]

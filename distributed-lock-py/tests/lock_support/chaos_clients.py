@@ -261,7 +261,7 @@ async def use_lock_client(
                         operation.argument = {"ttl_ms": max(0.0, remaining_ms)}
                         # The library does not expose the result.
                         history.invoke(name, "release", "k")
-                counts["bodies"] = counts.get("bodies", 0) + 1
+                counts["blocks"] = counts.get("bodies", 0) + 1
             except LeaseLost:
                 counts["LeaseLost"] = counts.get("LeaseLost", 0) + 1
             except (LockHeld, LockTimeout):

@@ -218,7 +218,7 @@ class SimulatedNode:
         try:
             return await future
         except asyncio.CancelledError:
-            self.service.coverage.hit("hung up")
+            self.service.coverage.hit("disconnects")
             self._follow_up(self._proposals.abandon(pending))
             raise
 

@@ -84,7 +84,7 @@ class LockCluster(Cluster):
 
         return await until(find)
 
-    async def ask(self, index: int, path: str, body: dict[str, Any] | None = None) -> Reply:
+    async def request(self, index: int, path: str, body: dict[str, Any] | None = None) -> Reply:
         """Send one request to one node, and assert that it responds."""
         async with self.client(index) as client:
             reply = await (client.get(path) if body is None else client.post(path, body))

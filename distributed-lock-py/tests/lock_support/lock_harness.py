@@ -124,19 +124,19 @@ class SimulatedLockNode(RaftNode):
 
     # Requests
 
-    def ask(self, command: Command, connection: Connection) -> None:
+    def submit(self, command: Command, connection: Connection) -> None:
         if not self.is_leader:
             connection.set_exception(LookupError("not the leader"))
             return
         connection.pending = self.proposals.submit(command, connection)
         self._flush()
 
-    def hang_up(self, connection: Connection) -> None:
+    def disconnect(self, connection: Connection) -> None:
         """Handle the closing of a client's connection."""
         if connection.pending is not None:
             for command in self.proposals.abandon(connection.pending):
                 self.proposals.submit(command, None)
-            self.host.cover("hung up")
+            self.host.cover("disconnects")
             self._flush()
 
     # Flushing
@@ -215,7 +215,7 @@ class SimulatedLockNode(RaftNode):
         outcomes = locks.apply(entry.index, decode_batch(entry.payload))
         invariants.check(locks, lagging=bool(outcomes.expired))
         if (due := locks.next_due_ms()) is not None and due <= locks.now_ms:
-            self.host.cover("leases that must wait for their end")
+            self.host.cover("deferred expirations")
         follow_up: list[Command] = []
         if proposed is not None:
             follow_up += self.proposals.complete(proposed.requests, outcomes)
@@ -362,20 +362,24 @@ class LockHarness(Harness[SimulatedLockNode]):
             target = self.probable_leader()
             promise = world.promise(timeout_ms=world.rng.choice([150, 700, 4_000]))
             connection = Connection(promise)
-            world.submit(target, lambda node, connection=connection: node.ask(command, connection))
+            world.submit(
+                target, lambda node, connection=connection: node.submit(command, connection)
+            )
             reply = await promise
             if reply is TIMED_OUT:
-                world.submit(target, lambda node, connection=connection: node.hang_up(connection))
+                world.submit(
+                    target, lambda node, connection=connection: node.disconnect(connection)
+                )
                 world.coverage.hit("retries")
             elif isinstance(reply, Exception):
-                world.coverage.hit("turned away")
+                world.coverage.hit("rejected requests")
             else:
                 return reply
             await world.sleep_ms(world.rng.uniform(5, 60))
         return None
 
     def probable_leader(self) -> str:
-        leaders = [name for name in sorted(self.world.nodes) if self.world.nodes[name].leads]
+        leaders = [name for name in sorted(self.world.nodes) if self.world.nodes[name].is_leader]
         if leaders and self.world.rng.random() < 0.95:
             return self.world.rng.choice(leaders)
         return self.world.rng.choice(self.world.names)
@@ -386,7 +390,7 @@ class LockHarness(Harness[SimulatedLockNode]):
         machine.MAX_EXPIRATIONS_PER_BATCH = DEFAULT_MAX_EXPIRATIONS
         locks.check(self.world.history, slack_ms=SLACK_MS).require()
         nodes = list(self.world.nodes.values())
-        leaders = [node for node in nodes if node.leads]
+        leaders = [node for node in nodes if node.is_leader]
         assert leaders, "there is no leader although all faults have healed"
         last_applied = max(node._applied for node in nodes)
         snapshots = {node.machine.snapshot() for node in nodes if node._applied == last_applied}
@@ -437,7 +441,7 @@ class VanishingHarness(LockHarness):
 
         def submit_acquire(node: SimulatedLockNode) -> None:
             connection.node = node
-            node.ask(Acquire(client_id, (request,), 60_000, 0), connection)
+            node.submit(Acquire(client_id, (request,), 60_000, 0), connection)
 
         world.submit(self.probable_leader(), submit_acquire)
         self.vanished.add(client_id)
@@ -450,10 +454,10 @@ class VanishingHarness(LockHarness):
         Otherwise the grant counts as delivered (see "Undelivered grants" in DESIGN.md).
         """
         world, node = self.world, connection.node
-        world.coverage.hit(f"never heard: {type(reply).__name__}")
+        world.coverage.hit(f"undelivered: {type(reply).__name__}")
         await world.sleep_ms(DELIVERY_TIMEOUT_S * 1_000)
         if node is not None and node in world.nodes.values() and node.is_leader:
-            node.hang_up(connection)
+            node.disconnect(connection)
         else:
             self.vanished.discard(client_id)
 

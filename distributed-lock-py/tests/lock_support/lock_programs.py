@@ -152,7 +152,7 @@ class ClientSimulation:
                 if holder_id.startswith(client.client_id)
             ]:
                 self.record_block_end(holder_id)
-            self.coverage.hit("programs killed")
+            self.coverage.hit("applications killed")
 
     async def run_worker(self, client: LockClient, leased: bool) -> None:
         for _ in range(self.rng.randrange(4, 12)):
@@ -195,16 +195,16 @@ class ClientSimulation:
                         await self.run_block(client, held)
                     finally:
                         self.record_block_end(holder_id)
-            self.coverage.hit("bodies")
+            self.coverage.hit("blocks")
         except (LockHeld, LockTimeout, LeaseLost, Unavailable) as error:
             # DeadlockDetected is not expected, because a task holds no lock while it waits.
             self.coverage.hit(type(error).__name__)
         except TimeoutError:
-            self.coverage.hit("timed out by the program")
+            self.coverage.hit("application timeouts")
         except RuntimeError as error:
             if "LockClient" not in str(error):
                 raise
-            self.coverage.hit("told that it is closed")
+            self.coverage.hit("interrupted by close")
         for operation in operations:
             if operation.completed_us is None:
                 self.history.fail(operation)
@@ -261,7 +261,7 @@ class ClientSimulation:
                     name = rng.choice(LOCKS)
                     self.history.invoke("operator", "force_release", name)
                     self.service.force_release(name)
-                    self.coverage.hit("forced free")
+                    self.coverage.hit("forced releases")
 
     async def run(self) -> None:
         shared = LockClient(self.service.urls[:2], persist_s=3)

@@ -49,7 +49,7 @@ class MovingNode(IdentifiedNode):
         if self._harness.addresses[message.to] in candidates:
             super()._send(message)
         else:
-            self.host.cover("looked for in vain")
+            self.host.cover("messages sent to an old address")
 
 
 class MovingHarness(RegisterHarness):
@@ -94,7 +94,7 @@ class MovingHarness(RegisterHarness):
                 return
             if world.rng.random() < 0.3:
                 self.move(generation, list(self.voters), self.addresses)
-                world.coverage.hit("all moved at once")
+                world.coverage.hit("simultaneous moves")
                 continue
             for node in world.rng.sample(self.voters, len(self.voters)):
                 if not await self.wait_until_ready_to_move():
@@ -102,7 +102,7 @@ class MovingHarness(RegisterHarness):
                 self.move(
                     generation, [node], world.rng.choice([self.addresses, self.original_addresses])
                 )
-                world.coverage.hit("one moved")
+                world.coverage.hit("single moves")
 
     async def wait_until_ready_to_move(self) -> bool:
         """Wait until all nodes know of the last move.

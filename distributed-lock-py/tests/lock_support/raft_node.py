@@ -148,7 +148,7 @@ class RaftNode:
                 self._waiting[index] = (term, callback)
                 self._flush()
             case Rejected(reason=reason):
-                self.host.cover(f"refused: {reason}")
+                self.host.cover(f"rejected: {reason}")
                 callback(NOT_LEADER)
 
     def read(self, view: Callable[[], Any], callback: Callable[[Any], None]) -> None:
@@ -266,7 +266,7 @@ class RaftNode:
                 cover("configurations")
                 self.removed = not included
             case TransferAborted():
-                cover("transfers given up")
+                cover("aborted transfers")
             case InvalidMessage(sender=sender, problem=problem):
                 raise AssertionError(
                     f"n{self._me} received an invalid message from n{sender}: it {problem}"

@@ -125,7 +125,7 @@ class RegisterHarness(Harness[RaftNode]):
             result = await reply
             if result is NOT_LEADER or result is LOST:
                 history.fail(operation)
-                world.coverage.hit(f"answers: {result}")
+                world.coverage.hit(f"results: {result}")
             elif result is TIMED_OUT or result is UNKNOWN:
                 history.unknown(operation)
                 world.coverage.hit("unknown outcomes")
@@ -172,7 +172,7 @@ class RegisterHarness(Harness[RaftNode]):
                 if len(core.configuration.voters) <= 2:
                     return
                 result = core.remove(other)
-        self.world.coverage.hit(f"{action}: {getattr(result, 'reason', 'taken')}")
+        self.world.coverage.hit(f"{action}: {getattr(result, 'reason', 'accepted')}")
         node.flush()
 
     # Final checks

@@ -79,7 +79,7 @@ class IdentifiedNode(RaftNode):
             hello_of(position, 0), store_id=message.store_id, raft_addr=message.raft_addr
         )
         if self.registry.validate(hello) is not None:
-            self.host.cover("strangers refused")
+            self.host.cover("rejected peers")
             return
         super().on_message(source, message.message)
 
@@ -116,7 +116,7 @@ def hello_of(position: int, generation: int) -> Hello:
         protocol=PROTOCOL,
         position=position,
         node_id=f"node{position}",
-        store_id=f"store {position}, life {generation}",
+        store_id=f"store {position}, generation {generation}",
     )
 
 
@@ -186,7 +186,7 @@ class WipeHarness(RegisterHarness):
             return
         else:
             return
-        self.world.coverage.hit(f"replacing: {getattr(result, 'reason', 'taken')}")
+        self.world.coverage.hit(f"replacing: {getattr(result, 'reason', 'accepted')}")
         node.flush()
 
     def finish(self) -> None:
@@ -237,7 +237,7 @@ class MajorityWipeHarness(WipeHarness):
             for member in members
         )
         has_leader = any(node.core.role is Role.LEADER for node in self.world.nodes.values())
-        self.world.coverage.hit(f"disks that the survivor misses: {lost}")
+        self.world.coverage.hit(f"lost disks known to the survivor: {lost}")
         if lost == 2:
             assert not has_leader, "the wiped nodes formed a new cluster"
             assert len(self.checker.leaders) == self.elections

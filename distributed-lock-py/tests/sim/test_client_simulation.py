@@ -17,15 +17,15 @@ def test_blocks_are_mutually_exclusive_and_all_locks_are_released() -> None:
     for seed in seed_values:
         coverage.update(run_client_simulation(seed))
     for event in (
-        "bodies",
+        "blocks",
         "cancelled",
-        "timed out by the program",
+        "application timeouts",
         "blocked loops",
-        "hung up",
+        "disconnects",
         "elections",
         "closed while in use",
         "LeaseLost",
         "LockTimeout",
-        "programs killed",
+        "applications killed",
     ):
         coverage.require(event, len(seed_values) // 2)

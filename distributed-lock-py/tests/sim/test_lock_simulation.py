@@ -19,13 +19,13 @@ def test_exclusion_and_fencing_hold_under_all_faults() -> None:
         ("retries", 3),
         ("expired leases", 2),
         ("renewals", 2),
-        ("hung up", 1),
+        ("disconnects", 1),
         ("LockBusy", 1),
         ("TimedOut", 1),
         ("Deadlock", 0.05),
         ("released too late", 0.1),
         ("stamps", 2),
-        ("leases that must wait for their end", 0.1),
+        ("deferred expirations", 0.1),
         ("snapshots restored", 0.5),
     ):
         coverage.require(event, int(per_seed * len(seed_values)))
@@ -34,5 +34,5 @@ def test_exclusion_and_fencing_hold_under_all_faults() -> None:
 def test_undelivered_grant_is_reclaimed() -> None:
     seed_values = seeds(8)
     coverage = run_many(VANISHING, seed_values)
-    coverage.require("never heard: Acquired", len(seed_values))
+    coverage.require("undelivered: Acquired", len(seed_values))
     coverage.require("reaped grants", len(seed_values))

@@ -38,9 +38,9 @@ def test_membership_changes_and_transfers_are_safe() -> None:
     coverage = run_many(MEMBERSHIP, seed_values)
     for event, per_seed in (
         ("operations", 30),
-        ("add: taken", 1),
-        ("remove: taken", 1),
-        ("transfer: taken", 1),
+        ("add: accepted", 1),
+        ("remove: accepted", 1),
+        ("transfer: accepted", 1),
         ("configurations", 3),
         ("snapshots restored", 0.5),
     ):

@@ -15,7 +15,7 @@ def test_wiped_node_is_rejected_until_added_again() -> None:
     coverage = run_many(WIPE, seed_values)
     coverage.require("wiped disks", len(seed_values))
     coverage.require("disks replaced", len(seed_values))
-    coverage.require("strangers refused", 10 * len(seed_values))
+    coverage.require("rejected peers", 10 * len(seed_values))
     coverage.require("operations", 50 * len(seed_values))
     coverage.require("elections", 2 * len(seed_values))
 
@@ -23,5 +23,5 @@ def test_wiped_node_is_rejected_until_added_again() -> None:
 def test_wiped_majority_does_not_form_new_cluster() -> None:
     seed_values = seeds(25)
     coverage = run_many(EMPTIED, seed_values)
-    coverage.require("disks that the survivor misses: 2", len(seed_values) // 2)
-    coverage.require("disks that the survivor misses: 0", 1)
+    coverage.require("lost disks known to the survivor: 2", len(seed_values) // 2)
+    coverage.require("lost disks known to the survivor: 0", 1)

@@ -22,8 +22,7 @@ from lock_manager.client import (
     Refused,
     Unavailable,
 )
-from lock_manager.vendor.nodekit.cli import commands as command
-from lock_manager.vendor.nodekit.cli import dev_cluster, subprocesses, terminal
+from lock_manager.vendor.nodekit.cli import commands, dev_cluster, subprocesses, terminal
 from lock_manager.vendor.nodekit.client import admin_client
 
 EXIT_LOCK_LOST = 70
@@ -51,7 +50,7 @@ def _plan_cluster(port: int, count: int, directory: Path) -> list[dev_cluster.No
     ]
 
 
-main = command.create_program(
+main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="lock_manager",
         plan=_plan_cluster,
@@ -76,11 +75,11 @@ def _check_utf8(_: click.Context, __: click.Parameter, value: str) -> str:
 
 
 @main.command(
-    cls=command.WrapperCommand,
+    cls=commands.WrapperCommand,
     short_help="Run a command while holding a lock.",
 )
-@command.url_option(main)
-@command.auth_options(main)
+@commands.url_option(main)
+@commands.auth_options(main)
 @click.option(
     "--wait",
     "wait_s",
@@ -102,7 +101,7 @@ def _check_utf8(_: click.Context, __: click.Parameter, value: str) -> str:
 @click.option("--shared", is_flag=True, help="Acquire a shared lock instead of an exclusive one.")
 @click.argument("name", callback=_check_utf8)
 @click.argument(
-    "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
+    "command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]..."
 )
 def run(
     url: tuple[str, ...],
@@ -111,23 +110,27 @@ def run(
     ttl_s: float,
     shared: bool,
     name: str,
-    words: tuple[str, ...],
+    command: tuple[str, ...],
 ) -> None:
     """Wait for the lock NAME, run COMMAND while holding it, and exit with its exit code.
 
     \b
     lock-manager run nightly-backup --wait 0 -- ./backup.sh   # in the crontab of every machine
 
-    If the lock is lost (this machine was cut off for longer than --ttl), COMMAND and all that it
-    has started are ended. It finds LOCK_NAME and LOCK_FENCING_TOKEN in its environment.
+    Put options before COMMAND. Everything after its first word is passed to it unchanged. COMMAND
+    receives LOCK_NAME and LOCK_FENCING_TOKEN in its environment.
 
-    Exit codes of ours: 75 somebody else has the lock, 70 it was lost, 69 no node answers, 126 and
-    127 as in shells."""
+    If the lock is lost, for example because this machine was disconnected for longer than --ttl,
+    COMMAND and its child processes are terminated.
+
+    Other exit codes: 75 if the lock is held by another client, 70 if it was lost, 69 if no node is
+    available, and 126 or 127 if COMMAND cannot be run or found.
+    """
 
     async def hold(runner: subprocesses.CommandRunner) -> int:
         lock_type = "shared" if shared else "exclusive"
         client_id = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        client = LockClient(url, client_id=client_id, token=token, ssl=command.tls_context())
+        client = LockClient(url, client_id=client_id, token=token, ssl=commands.tls_context())
         async with client, AsyncExitStack() as stack:
             lock = partial(client.lock, name, lock_type=lock_type, ttl_ms=round(ttl_s * 1000))
             # By default, try once without waiting. Otherwise a wrong URL would be retried all day.
@@ -138,36 +141,38 @@ def run(
                     raise
                 held = await stack.enter_async_context(lock(wait_ms=MAX_WAIT_S * 1000))
             fencing_token = str(held.fencing_token)
-            return await runner.run(words, {"LOCK_NAME": name, "LOCK_FENCING_TOKEN": fencing_token})
+            return await runner.run(
+                command, {"LOCK_NAME": name, "LOCK_FENCING_TOKEN": fencing_token}
+            )
 
     try:
         code = subprocesses.run(hold)
     except LockHeld as error:
         holders = ", ".join(str(holder.get("client_id")) for holder in error.holders)
-        command.fail(f"{name} is held by {holders}", command.EXIT_TEMPFAIL)
+        commands.fail(f"{name} is held by {holders}", commands.EXIT_TEMPFAIL)
     except LockTimeout:
-        command.fail(
-            f"timed out after {wait_s or MAX_WAIT_S:g} s waiting for {name}", command.EXIT_TEMPFAIL
+        commands.fail(
+            f"timed out after {wait_s or MAX_WAIT_S:g} s waiting for {name}", commands.EXIT_TEMPFAIL
         )
     except LeaseLost:
-        command.fail(f"{name} was lost before the command finished", EXIT_LOCK_LOST)
+        commands.fail(f"{name} was lost before the command finished", EXIT_LOCK_LOST)
     except Unavailable as error:
-        command.fail(f"cannot acquire {name}: {error}", command.EXIT_UNAVAILABLE)
+        commands.fail(f"cannot acquire {name}: {error}", commands.EXIT_UNAVAILABLE)
     except Refused as error:
         reason = "; ".join([str(error), *getattr(error, "__notes__", ())])
-        command.fail(f"cannot acquire {name!r}: {reason}", 1)
+        commands.fail(f"cannot acquire {name!r}: {reason}", 1)
     except LockError as error:
-        command.fail(f"cannot acquire {name}: {error}", 1)
+        commands.fail(f"cannot acquire {name}: {error}", 1)
     sys.exit(code)
 
 
 @main.command(short_help="List the locks with their holders and waiters.")
-@command.url_option(main)
-@command.auth_options(main)
-@command.as_json
+@commands.url_option(main)
+@commands.auth_options(main)
+@commands.as_json
 def locks(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """List the locks in use, with their holders and the number of waiters."""
-    rows = command.run_or_exit(admin_client.list_all(url, "locks", token, command.tls_context()))
+    rows = commands.run_or_exit(admin_client.list_all(url, "locks", token, commands.tls_context()))
     if not as_json:
         for lock in rows:
             lock["holders"] = ", ".join(holder["client_id"] for holder in lock["holders"])

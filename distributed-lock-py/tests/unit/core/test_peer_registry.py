@@ -51,13 +51,13 @@ def test_wiped_node_is_rejected_until_added_again() -> None:
 
 def test_no_peer_is_bound_before_bootstrap() -> None:
     stored: list[PeerIdentity] = []
-    registry = PeerRegistry(hello(1, founders=3), {}, stored.append)
+    registry = PeerRegistry(hello(1, initial_size=3), {}, stored.append)
     registry.update_configuration(Configuration())
     # Its --peers is in the wrong order.
-    assert registry.validate(hello(2, node_id="node3", founders=3)) is None
-    assert registry.validate(hello(3, node_id="node3", founders=3)) is None
-    assert registry.validate(hello(2, founders=3)) is None
-    assert "lists 2 nodes" in (registry.validate(hello(2, founders=2)) or "")
+    assert registry.validate(hello(2, node_id="node3", initial_size=3)) is None
+    assert registry.validate(hello(3, node_id="node3", initial_size=3)) is None
+    assert registry.validate(hello(2, initial_size=3)) is None
+    assert "lists 2 nodes" in (registry.validate(hello(2, initial_size=2)) or "")
     assert stored == []
 
 
