@@ -1,14 +1,18 @@
-"""Access to earlier releases through the repository's git history."""
+"""Run clusters of earlier releases, which are extracted from the repository's git history."""
 
 from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from scripts.tests.sandbox import ROOT
+from testkit.cluster import Cluster, NodeView, Reply, until
+from testkit.fixtures.services import LAYOUTS, TOKEN
 
 MAIN = {
     "lock": "distributed-lock-py/src/main.py",
@@ -39,3 +43,43 @@ def extract_release(commit: str, main: str, root: Path) -> Path:
         pytest.skip(f"the git history is not available: {result.stderr.strip()}")
     shutil.unpack_archive(root / "old.zip", root / "released")
     return root / "released" / main
+
+
+def service_cluster(service: str, main: Path, root: Path) -> Cluster:
+    """Return a cluster, not yet started, whose nodes run `main` and keep their data in `root`."""
+    layout = LAYOUTS[service]
+
+    def argv(view: NodeView) -> list[str]:
+        return [sys.executable, str(main), *layout.flags(layout.nodes[view.index], view)]
+
+    return Cluster(
+        argv,
+        len(layout.nodes),
+        root=root,
+        channels=layout.channels,
+        cwd=root,
+        scheme=layout.scheme,
+        headers={"Authorization": f"Bearer {TOKEN}"} if layout.scheme == "https" else None,
+    )
+
+
+async def send(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
+    """Send a request and return the JSON response, following redirects and retrying on 503."""
+
+    async def attempt() -> tuple[Any] | None:
+        index = node
+        for _ in range(3):
+            async with cluster.client(index) as client:
+                reply = await (client.get(path) if body is None else client.post(path, body))
+            if not isinstance(reply, Reply) or reply.status == 503:
+                return None
+            redirect = (
+                reply.json["primary"] if reply.status == 421 else reply.headers.get("location")
+            )
+            if not redirect:
+                assert reply.status < 300, reply
+                return (None if reply.status == 204 else reply.json,)
+            index = next(i for i, url in enumerate(cluster.urls) if str(redirect).startswith(url))
+        return None
+
+    return (await until(attempt, f"a response to {path}"))[0]

@@ -5,21 +5,18 @@ After each upgrade, requests go to every node, so old and new nodes must exchang
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from scripts.tests.releases import MAIN, extract_release
+from scripts.tests.releases import MAIN, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
-from testkit.cluster import Cluster, NodeView, Reply, until
-from testkit.fixtures.services import LAYOUTS, TOKEN
+from testkit.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-# For each service, the oldest commit whose nodes can be mixed with current ones, and the last release.
+# The oldest commits whose nodes can be mixed with current ones, and the last release.
 RELEASES = [
     ("lock", "8ff807f"),
     ("queue", "3fbfeb0"),
@@ -27,28 +24,6 @@ RELEASES = [
     ("secure", "5eb4ce0"),
     *((service, "0cb3cf2") for service in MAIN),
 ]
-
-
-async def send(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
-    """Send a request and return the JSON response, following redirects and retrying on 503."""
-
-    async def attempt() -> tuple[Any] | None:
-        index = node
-        for _ in range(3):
-            async with cluster.client(index) as client:
-                reply = await (client.get(path) if body is None else client.post(path, body))
-            if not isinstance(reply, Reply) or reply.status == 503:
-                return None
-            redirect = (
-                reply.json["primary"] if reply.status == 421 else reply.headers.get("location")
-            )
-            if not redirect:
-                assert reply.status < 300, reply
-                return (reply.json,)
-            index = next(i for i, url in enumerate(cluster.urls) if str(redirect).startswith(url))
-        return None
-
-    return (await until(attempt, f"a response to {path}"))[0]
 
 
 async def use_lock(cluster: Cluster, step: int) -> None:
@@ -101,28 +76,11 @@ WORKLOADS: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
 
 @pytest.mark.parametrize(("service", "commit"), RELEASES)
 async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> None:
-    released, current, layout = (
-        extract_release(commit, MAIN[service], tmp_path),
-        ROOT / MAIN[service],
-        LAYOUTS[service],
-    )
-
-    def argv(view: NodeView) -> list[str]:
-        flags = layout.flags(layout.nodes[view.index], view)
-        return [sys.executable, str(released), *flags]
-
-    async with Cluster(
-        argv,
-        len(layout.nodes),
-        root=tmp_path,
-        channels=layout.channels,
-        cwd=tmp_path,
-        scheme=layout.scheme,
-        headers={"Authorization": f"Bearer {TOKEN}"} if layout.scheme == "https" else None,
-    ) as cluster:
+    released = extract_release(commit, MAIN[service], tmp_path)
+    async with service_cluster(service, released, tmp_path) as cluster:
         for index, node in enumerate(cluster.nodes):
             assert await node.terminate() == 0
-            node.argv[1] = str(current)
+            node.argv[1] = str(ROOT / MAIN[service])
             node.start()
             await cluster.ready(index)
             await WORKLOADS[service](cluster, index)

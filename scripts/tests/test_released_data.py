@@ -1,0 +1,19 @@
+"""Clusters start on the data directories that the last release left after kill -9."""
+
+import tarfile
+
+import pytest
+
+from scripts.tests.released_data import CHECKS, fixture_path
+from scripts.tests.releases import MAIN, service_cluster
+from scripts.tests.sandbox import ROOT
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.mark.parametrize("service", MAIN)
+async def test_data_of_the_last_release_opens(service, tmp_path):
+    with tarfile.open(fixture_path(service, "0cb3cf2")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    async with service_cluster(service, ROOT / MAIN[service], tmp_path) as cluster:
+        await CHECKS[service](cluster)
