@@ -1,5 +1,5 @@
-# The same verbs as CI (.ci/run) and the Makefile; nothing is fetched from elsewhere.
-# pre-commit install; or by hand: make check
+# These hooks run the same make targets as CI, and download no hook repositories.
+# Enable them with `pre-commit install -t pre-commit -t pre-push`, or run `make check` by hand.
 repos:
   - repo: local
     hooks:
@@ -27,7 +27,7 @@ repos:
         pass_filenames: false
         files: '(\.sh|^\.ci/run)$'
       - id: test
-        name: every test (make test)
+        name: quick tests (make test)
         entry: make test
         language: system
         pass_filenames: false

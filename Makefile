@@ -1,20 +1,23 @@
-# The contributor's verbs. CI (.ci/run) and pre-commit (.pre-commit-config.yaml) run the same ones.
-# LINT_PYTHON=/path/to/python uses tools that are installed already instead of making .run/lint.
+# Make targets for contributors. CI (.ci/run) and pre-commit run the same targets.
+# Set LINT_PYTHON=/path/to/python to use installed linters instead of creating .run/lint.
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 SERVICES := distributed-lock-py queue-py cache-py secure-app-py
 PACKAGES := nodekit lock_manager message_queue mesi_cache secure_store testkit
-MAINS := distributed-lock-py/src queue-py cache-py secure-app-py
+MAIN_DIRECTORIES := distributed-lock-py/src queue-py cache-py secure-app-py
+PYTHON_PATH := .:scripts:distributed-lock-py/src:queue-py:cache-py:secure-app-py
 REQUIREMENTS := $(SERVICES:%=%/requirements.txt) testkit/requirements.txt
+FULL_REQUIREMENTS := $(REQUIREMENTS) testkit/requirements-full.txt
 
-# A service by its short name or its folder; every folder when none is named.
-FOLDER_lock := distributed-lock-py
-FOLDER_queue := queue-py
-FOLDER_cache := cache-py
-FOLDER_secure := secure-app-py
-folders = $(if $(1),$(or $(FOLDER_$(1)),$(1)),$(SERVICES))
+# $(call directories,NAME) accepts a service's short name or its directory. Without a name, it
+# returns the directories of all services.
+DIRECTORY_lock := distributed-lock-py
+DIRECTORY_queue := queue-py
+DIRECTORY_cache := cache-py
+DIRECTORY_secure := secure-app-py
+directories = $(if $(1),$(or $(DIRECTORY_$(1)),$(1)),$(SERVICES))
 
 ifdef LINT_PYTHON
 LINT := $(LINT_PYTHON)
@@ -23,92 +26,97 @@ else
 LINT := .run/lint/bin/python
 LINT_READY := lint-environment
 endif
-PYTHON_PATH := .:scripts:distributed-lock-py/src:queue-py:cache-py:secure-app-py
+LINT_ABSOLUTE = $(if $(filter /%,$(LINT)),$(LINT),"$(CURDIR)/$(LINT)")
+MYPY = $(LINT_ABSOLUTE) -m mypy --config-file "$(CURDIR)/pyproject.toml"
 
-.PHONY: help exercise story nodekit style format types layers security shell test sim mutations teeth bench windows start stop demo pictures check lint-environment environment
+# The words after `make exercise` and `make story` are arguments, not further targets.
+ARGUMENTS :=
+ifneq (,$(filter exercise story,$(firstword $(MAKECMDGOALS))))
+ARGUMENTS := $(wordlist 2,9,$(MAKECMDGOALS))
+$(ARGUMENTS): ; @:
+endif
 
-help: ## show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+.PHONY: help lint-environment environment full-environment nodekit style format types layers \
+	security shell test sim mutations teeth exercise story bench windows start stop demo pictures check
+
+help: ## Show this list.
+	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 lint-environment:
-	@set -euo pipefail; . scripts/lib.sh; prepare .run/lint $(REQUIREMENTS) .ci/requirements.txt
+	@set -euo pipefail; . scripts/lib.sh; prepare .run/lint $(FULL_REQUIREMENTS) .ci/requirements.txt
 
 environment:
 	@set -euo pipefail; . scripts/lib.sh; prepare .venv $(REQUIREMENTS)
 
-nodekit: ## copy nodekit/ into the four packages, byte for byte (nodekit/tests fail on a difference)
+full-environment:
+	@set -euo pipefail; . scripts/lib.sh; prepare .venv $(FULL_REQUIREMENTS)
+
+nodekit: ## Update the generated copies of nodekit/ after editing the original.
 	@set -euo pipefail; . scripts/lib.sh; helper vendor_nodekit.py
 
-style: $(LINT_READY) ## ruff: rules and formatting
+style: $(LINT_READY) ## Check lint rules, docstrings and formatting with ruff.
 	$(LINT) -m ruff check .
 	$(LINT) -m ruff format --check .
 
-format: $(LINT_READY) ## ruff: mend what it can, format everything
+format: $(LINT_READY) ## Apply ruff's automatic fixes and format all code.
 	$(LINT) -m ruff check --fix .
 	$(LINT) -m ruff format .
 
-types: $(LINT_READY) ## mypy --strict: nodekit, the four packages, testkit, each main.py, the scripts
-	$(LINT) -m mypy $(PACKAGES:%=-p %)
-	set -e; for main in $(MAINS); do (cd $$main && $(abspath_lint) -m mypy --config-file "$(CURDIR)/pyproject.toml" main.py); done
-	cd scripts && MYPYPATH=. $(abspath_lint) -m mypy --config-file "$(CURDIR)/pyproject.toml" clusters.py environment.py faults.py
+types: $(LINT_READY) ## Type-check the packages, each main.py and the scripts with mypy --strict.
+	$(MYPY) $(PACKAGES:%=-p %)
+	set -e; for directory in $(MAIN_DIRECTORIES); do (cd $$directory && $(MYPY) main.py); done
+	cd scripts && MYPYPATH=. $(MYPY) *.py
 
-abspath_lint = $(if $(filter /%,$(LINT)),$(LINT),"$(CURDIR)/$(LINT)")
-
-layers: $(LINT_READY) ## import-linter: rooms stack one way, cores are pure, services stand alone
+layers: $(LINT_READY) ## Check the import rules: layers, pure cores and independent services.
 	PYTHONPATH=$(PYTHON_PATH) $(LINT) -c 'from importlinter.cli import lint_imports_command; lint_imports_command()'
 
-security: $(LINT_READY) ## bandit (each finding answered where it is) and pip-audit (what is not looked up is said)
+security: $(LINT_READY) ## Run bandit and pip-audit.
 	$(LINT) .ci/bandit_findings.py
 	$(LINT) .ci/vulnerabilities.py
 
-shell: ## shellcheck: the machine's, else PyPI's
+shell: ## Check the shell scripts with shellcheck, which is installed from PyPI if it is missing.
 	@set -euo pipefail; . scripts/lib.sh; command -v shellcheck >/dev/null || prepare .run/shellcheck scripts/shellcheck.txt
 	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/run
 
-test: ## every test; ARGS="queue-py -k recovery" narrows
+test: ## Run the quick tests: [ARGS="--full"] [ARGS="queue-py -k recovery"]
 	./scripts/test.sh $(ARGS)
 
-sim: environment ## simulation: make sim SERVICE=lock [SEED=42, replayed event by event] [ARGS="--seeds 500"]
-	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error SERVICE=lock|queue|cache|secure is needed)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)
+sim: environment ## Run a simulation: SERVICE=lock [SEED=42 to replay one run] [ARGS="--seeds 500"]
+	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error set SERVICE to lock, queue, cache or secure)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)
 
-teeth: mutations # the earlier name of this target
+mutations: full-environment ## Check that the tests catch deliberate bugs: [SERVICE=lock] [ARGS="mutation-id"]
+	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python -m testkit.mutations $$directory $(ARGS); done
 
-mutations: environment ## planted bugs, each must be caught: [SERVICE=lock] [ARGS="a-bug's-id"]
-	set -e; for each in $(call folders,$(SERVICE)); do .venv/bin/python -m testkit.mutations $$each $(ARGS); done
+# The earlier name of `mutations`.
+teeth: mutations
 
-exercise: environment ## a service with a mistake in it, to be found: make exercise 7, then 7 check, 7 solution; make exercise sheet
-	@.venv/bin/python -m testkit.exercise $(WORDS)
+exercise: environment ## Find a deliberate bug: make exercise 7, then "7 check" or "7 solution"; make exercise sheet
+	@.venv/bin/python -m testkit.exercise $(ARGUMENTS)
 
-story: ## a run step by step: make story lists them; make story figure-8 [HTML=page.html]
+story: ## Replay a scenario step by step: make story figure-8 [HTML=page.html]; make story lists them.
 	@set -euo pipefail; . scripts/lib.sh; prepare .venv "$${SERVICE_REQUIREMENTS[@]}"
-	@.venv/bin/python -m testkit.story $(WORDS) $(if $(HTML),--html "$(HTML)") $(ARGS)
+	@.venv/bin/python -m testkit.story $(ARGUMENTS) $(if $(HTML),--html "$(HTML)") $(ARGS)
 
-# What follows these two verbs is their arguments, not further verbs: `check` below knows that too.
-WORDS :=
-ifneq (,$(filter exercise story,$(firstword $(MAKECMDGOALS))))
-WORDS := $(wordlist 2,9,$(MAKECMDGOALS))
-$(WORDS): ; @:
-endif
+bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
+	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python $$directory/bench/run.py $(ARGS); done
 
-bench: environment ## measurements: [SERVICE=queue] [ARGS=...]
-	set -e; for each in $(call folders,$(SERVICE)); do .venv/bin/python $$each/bench/run.py $(ARGS); done
-
-windows: ## the tests on Windows' own Python, where `windows` runs it (Wine): ARGS="queue-py -k recovery" narrows
-	@command -v windows >/dev/null || { echo "error: no 'windows' here, which runs Windows programs"; exit 1; }
-	windows python scripts/environment.py .run/windows $(REQUIREMENTS)
-	TEST_PATIENCE=6 windows .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -o faulthandler_timeout=600 \
+windows: ## Run the tests on Python for Windows under Wine: [ARGS="queue-py -k recovery"]
+	@command -v windows >/dev/null || { echo "error: the 'windows' command, which runs Windows programs, is not installed"; exit 1; }
+	windows python scripts/environment.py .run/windows $(FULL_REQUIREMENTS)
+	TEST_TIMEOUT_SCALE=6 windows .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -o faulthandler_timeout=600 \
 	  --max-worker-restart=0 -n $(or $(TEST_WORKERS),2) --dist loadfile $(ARGS)
 
-start: ## start every cluster, or SERVICE=lock
+start: ## Start all clusters, or one: [SERVICE=lock]
 	./scripts/start.sh $(SERVICE)
 
-stop: ## stop every cluster, or SERVICE=lock
+stop: ## Stop all clusters, or one: [SERVICE=lock]
 	./scripts/stop.sh $(SERVICE)
 
-demo: ## play the walkthrough, or SERVICE=lock
+demo: ## Run the walkthrough: [SERVICE=lock]
 	./scripts/demo.sh $(SERVICE)
 
-pictures: environment ## the pages as pictures, for README and manuals, or SERVICE=lock
+pictures: full-environment ## Take the screenshots of the dashboards for the manuals: [SERVICE=lock]
 	.venv/bin/python -m testkit.pictures $(SERVICE)
 
-check: $(if $(WORDS),,style types layers security shell test) ## what must be green before a commit is pushed
+# In `make exercise 7 check`, the word `check` is an argument and must not run anything.
+check: $(if $(ARGUMENTS),,style types layers security shell test) ## Run the linters and the quick tests.

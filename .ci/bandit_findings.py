@@ -81,10 +81,8 @@ def main() -> int:
     ignored = ignored_by_ruff()
     results = findings()
     unjustified = [finding for finding in results if not is_justified(finding, ignored)]
-    for finding in unjustified:
-        print(
-            f"{finding['filename']}:{finding['line_number']}: {finding['test_id']} {finding['issue_text']}"
-        )
+    for item in unjustified:
+        print(f"{item['filename']}:{item['line_number']}: {item['test_id']} {item['issue_text']}")
     print(f"bandit: {len(results)} findings, {len(results) - len(unjustified)} justified")
     return 1 if unjustified else 0
 
