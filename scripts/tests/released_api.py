@@ -42,9 +42,12 @@ def parameters(function):
     if not inspect.isroutine(function):
         return []
     try:
-        return [name for name in inspect.signature(function).parameters if name != "self"]
+        signature = inspect.signature(function)
     except ValueError:  # Some built-in functions have no signature.
         return []
+    # Callers cannot use the names of *args and **kwargs, so only the stars are recorded.
+    stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+    return [stars.get(p.kind, name) for name, p in signature.parameters.items() if name != "self"]
 
 
 def members(cls):
