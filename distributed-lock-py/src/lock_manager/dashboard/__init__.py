@@ -1,1 +1,1 @@
-"""The page at /: its own files (nodekit/page has what all services share)."""
+"""Static files of the dashboard. The files that all services share are in nodekit."""
