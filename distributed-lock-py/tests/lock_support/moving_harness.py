@@ -142,5 +142,5 @@ MOVING = scenario(
     Faults(crash=2, partition=2, every_ms=(100, 900), down_ms=(20, 400), cut_ms=(20, 500)),
     duration_ms=4_000,
     settle_ms=4_000,
-    wire=lambda signed: _decode(_encode(signed)),
+    wire=lambda envelope: _decode(_encode(envelope)),
 )

@@ -125,7 +125,7 @@ def run(
 
     Other exit codes: 75 if the lock is held by another client, 70 if it was lost, 69 if no node is
     available, and 126 or 127 if COMMAND cannot be run or found.
-    """
+    """  # noqa: D301 - click needs the backspace character
 
     async def hold(runner: subprocesses.CommandRunner) -> int:
         lock_type = "shared" if shared else "exclusive"

@@ -80,10 +80,10 @@ class Store:
         self.store_id = tables.load_store_id(connection)
         if data_dir.identity is None or data_dir.identity.store_id != self.store_id:
             raise CorruptStoreError("its store ID does not match identity.json")
-        self.restored, self._extent = tables.load(connection)
-        if self._extent.commits < commit_counter.commits:
+        self.restored, self._state = tables.load(connection)
+        if self._state.commits < commit_counter.commits:
             raise CorruptStoreError(
-                f"it lost its last {commit_counter.commits - self._extent.commits} commits"
+                f"it lost its last {commit_counter.commits - self._state.commits} commits"
             )
         self.moved = False
         self.peers = {peer.position: peer for peer in tables.load_peers(connection)}
@@ -297,10 +297,10 @@ class Store:
             self._is_full = full
             self._on_full(full)
 
-    def _set_blocked(self, is_stuck: bool) -> None:
+    def _set_blocked(self, is_blocked: bool) -> None:
         """Record whether the writer thread is waiting for disk space. Runs on the event loop."""
-        self._is_blocked = is_stuck
-        if is_stuck:
+        self._is_blocked = is_blocked
+        if is_blocked:
             self._set_full(True)
 
     async def close(self) -> None:
@@ -325,7 +325,7 @@ class Store:
     # The writer thread
 
     def _run_writer(self) -> None:
-        stuck = False
+        blocked = False
         space_errors = 0  # Consecutive failures for lack of space.
         while True:
             with self._condition:
@@ -344,8 +344,8 @@ class Store:
                 writes = [item for item in batch if not isinstance(item, _Checkpoint)]
                 seq = self._commit(writes) if writes or self._snapshot_job else 0
                 space_errors = 0
-                if stuck:
-                    stuck = False
+                if blocked:
+                    blocked = False
                     _call_on_loop(self._loop, self._set_blocked, False)
                 self._charge_wal_budget(writes)
                 saving = self._snapshot_job is not None
@@ -374,7 +374,7 @@ class Store:
                     continue
                 with self._condition:
                     if not self._stopping:
-                        stuck = True
+                        blocked = True
                         _call_on_loop(self._loop, self._set_blocked, True)
                         self._condition.wait(SPACE_CHECK_INTERVAL_S)
                         continue
@@ -403,7 +403,7 @@ class Store:
         Raises:
             DiskFullError: The transaction was rolled back and can be retried.
         """
-        saved_extent, saving = self._extent.copy(), self._snapshot_job
+        saved_state, saving = self._state.copy(), self._snapshot_job
         try:
             return self._transact(batch)
         except sqlite3.Error as error:
@@ -411,7 +411,7 @@ class Store:
                 raise
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
-            self._extent = saved_extent
+            self._state = saved_state
             self._snapshot_job = saving and self._start_snapshot_job(
                 saving.snapshot, saving.compact_to
             )
@@ -422,20 +422,20 @@ class Store:
         connection = self._connection
         write = batch[0] if len(batch) == 1 else None
         if isinstance(write, Persist) and _is_single_append(write) and self._snapshot_job is None:
-            tables.append(connection, self._extent, write.entries[0])
-            self._commit_counter.record(self._extent.commits)
+            tables.append(connection, self._state, write.entries[0])
+            self._commit_counter.record(self._state.commits)
             return write.seq
         connection.execute("BEGIN IMMEDIATE")
         for item in batch:
             if isinstance(item, PeerIdentity):
                 tables.bind_peer(connection, item)
             else:
-                tables.apply(connection, self._extent, self._defer_local_snapshot(item))
+                tables.apply(connection, self._state, self._defer_local_snapshot(item))
                 seq = item.seq
         self._advance_snapshot_job()
-        self._extent.save(connection)
+        self._state.save(connection)
         connection.execute("COMMIT")
-        self._commit_counter.record(self._extent.commits)
+        self._commit_counter.record(self._state.commits)
         return seq
 
     def _defer_local_snapshot(self, write: Persist) -> Persist:
@@ -447,7 +447,7 @@ class Store:
         if write.snapshot is None:
             return write
         self._snapshot_job = None  # The new snapshot supersedes an unfinished one.
-        if write.truncate_from is not None or write.snapshot.index > self._extent.last_index:
+        if write.truncate_from is not None or write.snapshot.index > self._state.last_index:
             return write
         self._snapshot_job = self._start_snapshot_job(write.snapshot, write.compact_to)
         return msgspec.structs.replace(write, snapshot=None, compact_to=None)
@@ -462,7 +462,7 @@ class Store:
         self._wal_budget -= tables.SNAPSHOT_CHUNK_BYTES
         if next(self._snapshot_job.steps, _DONE) is _DONE:
             if self._snapshot_job.compact_to is not None:
-                tables.compact(self._connection, self._extent, self._snapshot_job.compact_to)
+                tables.compact(self._connection, self._state, self._snapshot_job.compact_to)
             self._snapshot_job = None
 
     def _charge_wal_budget(self, batch: Sequence[Persist | PeerIdentity]) -> None:

@@ -78,7 +78,7 @@ waits = st.sampled_from([0, 300, 5_000, 30_000, 30_000])
 ttls = st.sampled_from([0, 0, 200, 2_000])
 
 
-def to_model_reply(reply: Any, births: dict[tuple[str, str], list[int]]) -> tuple[Any, ...]:
+def to_model_reply(reply: Any) -> tuple[Any, ...]:
     """Convert a reply to the model's format. Tokens are checked separately."""
     match reply:
         case Acquired():
@@ -163,7 +163,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             self.assert_same_reply(reply, expected)
 
     def assert_same_reply(self, reply: Any, expected: Any) -> None:
-        actual = to_model_reply(reply, {})
+        actual = to_model_reply(reply)
         if actual[0] == expected[0] == "acquired":
             assert [lock for lock, _ in actual[1]] == [lock for lock, _ in expected[1]]
             for (_, origin), (_, grant_id) in zip(actual[1], expected[1], strict=True):

@@ -257,7 +257,7 @@ async def test_failed_commit_is_reported_once_and_stops_all_writes(
     store.bind_peer(PeerIdentity(2, "node2", "abc"))
     await store.close()
     await asyncio.sleep(0)  # Run any callbacks that the thread has scheduled.
-    assert store._extent.hard_state == HardState()
+    assert store._state.hard_state == HardState()
     connection.close()
     assert len(reports) == 1
 

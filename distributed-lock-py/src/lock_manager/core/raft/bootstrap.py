@@ -96,7 +96,7 @@ def _coordinate(state: RaftState, bootstrap: BootstrapState) -> None:
     """Take the coordinator's next step, if the other nodes are ready for it."""
     since_ms = state.now_ms - state.config.election_timeout_ms
     statuses = [
-        message for heard_ms, message in bootstrap.statuses.values() if heard_ms >= since_ms
+        message for received_ms, message in bootstrap.statuses.values() if received_ms >= since_ms
     ]
     if not state.log.last_index:
         if len(statuses) == len(bootstrap.others) and not any(

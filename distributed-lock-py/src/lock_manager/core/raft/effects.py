@@ -85,7 +85,7 @@ class VoteReason(StrEnum):
     LOG_IS_BEHIND = "log_is_behind"
 
 
-class VoteDecided(msgspec.Struct, frozen=True, tag="VoteAsked"):
+class VoteDecided(msgspec.Struct, frozen=True, tag=True):
     """This node granted or denied a vote. Each log is given as (last term, last index)."""
 
     term: int
@@ -160,7 +160,7 @@ class ConfigurationCommitted(msgspec.Struct, frozen=True, tag=True):
     included: bool
 
 
-class TransferAborted(msgspec.Struct, frozen=True, tag="TransferEnded"):
+class TransferAborted(msgspec.Struct, frozen=True, tag=True):
     """A leadership transfer was abandoned, and this node accepts proposals again.
 
     A successful transfer results in `SteppedDown` instead.
@@ -169,14 +169,14 @@ class TransferAborted(msgspec.Struct, frozen=True, tag="TransferEnded"):
     target: int
 
 
-class InvalidMessage(msgspec.Struct, frozen=True, tag="Suspicious"):
+class InvalidMessage(msgspec.Struct, frozen=True, tag=True):
     """A message that violates the protocol was ignored. This should be logged as an error."""
 
     sender: int
     problem: str
 
 
-class PeerLostEntries(msgspec.Struct, frozen=True, tag="Forgetful"):
+class PeerLostEntries(msgspec.Struct, frozen=True, tag=True):
     """A peer lacks entries that it acknowledged as durable. This should be logged as an error.
 
     Either the peer's disk lost the entries, or the network duplicated an old message.
@@ -198,7 +198,7 @@ class CommitAdvanced(msgspec.Struct, frozen=True, tag=True):
     stored_by: tuple[int, ...]
 
 
-class EntriesAppended(msgspec.Struct, frozen=True, tag="EntriesTaken"):
+class EntriesAppended(msgspec.Struct, frozen=True, tag=True):
     """This follower appended the leader's entries. Emitted only with `RaftConfig.explain`.
 
     The logs matched at `after`. `replaced` is the first conflicting index that was overwritten.
@@ -210,7 +210,7 @@ class EntriesAppended(msgspec.Struct, frozen=True, tag="EntriesTaken"):
     replaced: int | None
 
 
-class EntriesRejected(msgspec.Struct, frozen=True, tag="EntriesRefused"):
+class EntriesRejected(msgspec.Struct, frozen=True, tag=True):
     """This follower lacks the entry `after`, so the leader must send earlier entries (§5.3).
 
     Emitted only with `RaftConfig.explain`.

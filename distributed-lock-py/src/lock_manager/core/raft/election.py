@@ -63,10 +63,10 @@ def start_election(state: RaftState, *, transfer: bool) -> None:
 
 def _forget_leader(state: RaftState) -> tuple[int | None, int | None]:
     """Clear the current leader, and return its ID and how long it has been silent."""
-    leader_id, heard_ms = state.leader_id, state.follower_state.last_contact_ms
+    leader_id, last_contact_ms = state.leader_id, state.follower_state.last_contact_ms
     state.follower_state = FollowerState(state.commit_index)
     roles.set_leader(state, None)
-    return leader_id, None if heard_ms is None else state.now_ms - heard_ms
+    return leader_id, None if last_contact_ms is None else state.now_ms - last_contact_ms
 
 
 def _request_votes(state: RaftState, term: int, *, pre_vote: bool, transfer: bool) -> None:
