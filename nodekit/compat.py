@@ -11,13 +11,13 @@ from types import ModuleType
 
 
 def alias_modules(package: str, moved: Mapping[str, Sequence[str]]) -> None:
-    """Make the earlier names of a package's modules importable.
+    """Make the former names of a package's modules importable.
 
-    Nothing is imported until a program uses an earlier name.
+    Nothing is imported until a program uses a former name.
 
     Args:
         package: Name of the top-level package.
-        moved: For each earlier module name, the modules that now hold its contents. All names are
+        moved: For each former module name, the modules that now hold its contents. All names are
             relative to `package`.
     """
     aliases = {
@@ -29,7 +29,7 @@ def alias_modules(package: str, moved: Mapping[str, Sequence[str]]) -> None:
 
 
 class _AliasImporter(MetaPathFinder, Loader):
-    """An import hook that builds an earlier module from the modules that replaced it."""
+    """An import hook that builds a former module from the modules that replaced it."""
 
     def __init__(self, aliases: Mapping[str, Sequence[str]]) -> None:
         self._aliases = aliases

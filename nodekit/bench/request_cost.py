@@ -131,6 +131,7 @@ def run_server(name: str, listener: socket.socket) -> None:
 
 
 def cpu_s(pid: int) -> float:
+    """Return the user and system CPU time that a process has used, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 

@@ -65,19 +65,25 @@ class NodeSpec:
 class ClusterSpec:
     """A description of how to run a local cluster of one service.
 
-    `plan` takes the first port, the number of nodes and the data directory, and returns the nodes.
+    Attributes:
+        package: The name of the service's Python package.
+        plan: Takes the first port, the number of nodes and the data directory, and returns the
+            nodes to start.
+        example_command: A command to suggest to the user once the cluster is ready.
+        count: The default number of nodes.
+        count_range: The minimum and maximum number of nodes.
+        scheme: The scheme of the nodes' URLs.
+        variables: Takes the data directory and returns the environment variables that the service's
+            commands need in addition to the URLs.
     """
 
     package: str
     plan: Callable[[int, int, Path], Sequence[NodeSpec]]
-    example_command: str  # Suggested to the user once the cluster is ready.
+    example_command: str
     count: int = 3
     count_range: tuple[int, int] = (1, 7)
     scheme: str = "http"
     variables: Callable[[Path], Mapping[str, str]] = field(default=lambda _: {})
-    """Takes the data directory and returns the variables that commands need in addition to the
-    URLs.
-    """
 
     @property
     def command(self) -> str:

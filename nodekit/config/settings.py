@@ -92,7 +92,9 @@ def load(
     prefix: str,
     description: str,
 ) -> C:
-    """Build a configuration from flags, `<prefix>_<NAME>` variables and defaults, in that order.
+    """Build a configuration from flags, `<prefix>_<NAME>` variables and defaults.
+
+    A flag takes precedence over a variable, and a variable over the default.
 
     Raises:
         ConfigError: A setting is unknown, missing or invalid.
@@ -185,6 +187,7 @@ def settings_table(config_class: type) -> str:
 
 
 def _rows(config_class: type) -> list[tuple[str, str, str]]:
+    """Return the flag name, the default value as text, and the help text of each setting."""
     rows = []
     for f in dataclasses.fields(config_class):
         if f.metadata:

@@ -40,9 +40,9 @@ class Subscriber:
         self.wake = asyncio.Event()
 
     def wants(self, kind: str, explicit_only: bool = False) -> bool:
-        """Return whether to send this kind.
+        """Return whether the subscriber should receive events of this kind.
 
-        `explicit_only` kinds must have been requested by name.
+        If `explicit_only` is true, the subscriber must have requested the kind by name.
         """
         return not explicit_only if self.kinds is None else kind in self.kinds
 
@@ -89,7 +89,7 @@ S = TypeVar("S", bound=Subscriber)
 
 
 class Streams(Generic[S]):
-    """The open event streams of one route, up to a maximum number."""
+    """The open event streams of one route, with a limit on their number."""
 
     def __init__(
         self, limit: int = MAX_SUBSCRIBERS, limit_message: str = "Too many event streams"

@@ -57,6 +57,7 @@ class FakeNode:
             raise KeyError(request.target)
 
         async def waits(request: Request) -> None:
+            """Wait forever without a query. Otherwise respond, fail or forget to respond."""
             self.pending.append(request)
             try:
                 await asyncio.sleep(0 if request.query() else 3600)

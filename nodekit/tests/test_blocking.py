@@ -28,7 +28,7 @@ from nodekit.client.blocking import (
     wrap_iterator,
 )
 
-_held_names: ContextVar[tuple[str, ...]] = ContextVar("around", default=())
+_held_names: ContextVar[tuple[str, ...]] = ContextVar("held_names", default=())
 
 
 class LostError(Exception):
@@ -55,7 +55,7 @@ class Client:
     async def greet(self, whom: str) -> str:
         await asyncio.sleep(0)
         if not whom:
-            raise ValueError("whom?")
+            raise ValueError("the recipient is empty")
         return f"{self.name} greets {whom}"
 
     async def disconnect(self) -> None:
@@ -98,19 +98,19 @@ class BlockingClient(Blocking[Client]):
 
 @pytest.fixture
 def client() -> Iterator[BlockingClient]:
-    with BlockingClient("it") as client:
+    with BlockingClient("Ann") as client:
         yield client
 
 
 def test_method_returns_result_or_raises(client: BlockingClient) -> None:
-    assert client.greet("you") == "it greets you"
-    with pytest.raises(ValueError, match=r"whom\?"):
+    assert client.greet("you") == "Ann greets you"
+    with pytest.raises(ValueError, match="the recipient is empty"):
         client.greet("")
 
 
 def test_threads_share_one_client(client: BlockingClient) -> None:
     with ThreadPoolExecutor(8) as pool:
-        assert set(pool.map(client.greet, "abcdefgh")) == {f"it greets {x}" for x in "abcdefgh"}
+        assert set(pool.map(client.greet, "abcdefgh")) == {f"Ann greets {x}" for x in "abcdefgh"}
     assert client.inner().log == ["opened"]
 
 
@@ -161,7 +161,7 @@ def test_canceled_block_raises_on_exit(client: BlockingClient) -> None:
     def work() -> None:
         with client.hold("a", lost=True):
             run(asyncio.sleep(0.01))
-            ran.append("to its end")
+            ran.append("block finished")
 
     with pytest.raises(LostError):
         work()
@@ -179,7 +179,7 @@ def test_call_from_background_loop_is_rejected(client: BlockingClient) -> None:
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
 def test_forked_child_reconnects_and_closes_inherited_sockets() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        client = BlockingClient("it", port=server.getsockname()[1])
+        client = BlockingClient("Ann", port=server.getsockname()[1])
         client.greet("you")
         parent_socket = server.accept()[0]
         read, write = os.pipe()

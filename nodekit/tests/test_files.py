@@ -110,7 +110,7 @@ def test_sync_uses_full_fsync_and_falls_back_only_if_unsupported(
         if error_number is not None:
             raise OSError(error_number, os.strerror(error_number))
 
-    monkeypatch.setattr(files, "_FULL_SYNC", 51)
+    monkeypatch.setattr(files, "_FULL_SYNC", 51)  # The value of F_FULLFSYNC on macOS.
     monkeypatch.setattr("fcntl.fcntl", full_sync)
     monkeypatch.setattr(os, "fdatasync", lambda _: calls.append("fdatasync"), raising=False)
     with (tmp_path / "file").open("wb") as file:

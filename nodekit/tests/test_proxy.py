@@ -65,7 +65,7 @@ async def test_proxy_queries_and_forwards_with_client_token() -> None:
             assert nodes["nodes"] == [
                 {"id": "a", "url": "http://a", "status": {"id": "a"}},
                 {"id": "b", "url": peer_urls["b"], "status": {"id": "b"}},
-                {"id": "c", "url": unreachable_url, "error": "connection refused"},
+                {"id": "c", "url": unreachable_url, "error": "nobody listens there"},
             ]
             assert await send("POST /b/do") == (201, {"id": "b"})
             assert received == ["Bearer x /status ", "Bearer x /do {}"]

@@ -18,12 +18,12 @@ posix_only = pytest.mark.skipif(sys.platform == "win32", reason="requires sh and
 # Starts a child that ignores SIGTERM and stays connected to the port in argv[1] until it dies.
 SPAWN_STUBBORN_CHILD = """
 import subprocess, sys
-stays = '''
+child_script = '''
 import signal, socket, sys
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 socket.create_connection(("127.0.0.1", int(sys.argv[1]))).recv(1)
 '''
-subprocess.run([sys.executable, "-c", stays, sys.argv[1]])
+subprocess.run([sys.executable, "-c", child_script, sys.argv[1]])
 """
 
 
