@@ -36,7 +36,7 @@ POST = (
     b"POST /write HTTP/1.1\r\nHost: a:1\r\nUser-Agent: bench\r\nAccept: */*\r\n"
     b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s" % (len(BODY), BODY)
 )
-SPLIT_POST = POST.partition(BODY)
+SPLIT_POST = POST.partition(BODY)  # The head and the body, to send as separate packets.
 
 
 class Write(msgspec.Struct):
@@ -141,7 +141,7 @@ async def load(port: int, kind: str, seconds: float) -> int:
     deadline_s = time.monotonic() + seconds
     completed = 0
 
-    async def client(number: int) -> None:
+    async def client() -> None:
         nonlocal completed
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         while time.monotonic() < deadline_s:
@@ -161,7 +161,7 @@ async def load(port: int, kind: str, seconds: float) -> int:
             completed += 1
         writer.close()
 
-    await asyncio.gather(*(client(n) for n in range(CONNECTIONS)))
+    await asyncio.gather(*(client() for _ in range(CONNECTIONS)))
     return completed
 
 

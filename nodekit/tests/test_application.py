@@ -211,7 +211,7 @@ async def test_content_headers_of_empty_and_json_responses() -> None:
 
     api = Api("node", [Route("POST", "/", empty, "")], Counters())
     async with serving(api) as (_, port):
-        for extra_headers in ((), ("Colour: red",)):
+        for extra_headers in ((), ("X-Unknown: 1",)):  # An unknown header forces aiohttp.
             status, head, body = await get(port, "/", *extra_headers, method="POST")
             assert (status, body) == (204, "")
             assert "Content-" not in head.replace("X-Content-", "")
@@ -248,11 +248,10 @@ async def test_periodic_and_past_events_require_explicit_subscription() -> None:
         await until(lambda: calls > 2)
         hub.publish("frequent", n=1)
         hub.close()
-        assert [kind in (await all_events)[2] for kind in ("frequent", "regular", "past")] == [
-            True,
-            False,
-            False,
-        ]
+        default_stream = (await all_events)[2]
+        assert "frequent" in default_stream
+        assert "regular" not in default_stream
+        assert "past" not in default_stream
         stream = (await selected_events)[2]
         assert '"events":[{"kind":"rare","at_ms":' in stream
         assert 'event: regular\ndata: {"n":1}' in stream

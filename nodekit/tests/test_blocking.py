@@ -192,7 +192,7 @@ def test_forked_child_reconnects_and_closes_inherited_sockets() -> None:
             finally:
                 os._exit(0)
         try:
-            assert os.read(read, 100) == b"it greets me"
+            assert os.read(read, 100) == b"Ann greets me"
             child_socket = server.accept()[0]
             client.disconnect()
             parent_socket.settimeout(10)

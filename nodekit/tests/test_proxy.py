@@ -44,13 +44,12 @@ async def test_proxy_queries_and_forwards_with_client_token() -> None:
         proxy = PeerProxy(lambda: peer_urls)
 
         async def forward(request: Request) -> None:
-            await proxy.forward(
-                request, peer_urls[request.path_params["to"]] + "/" + request.path_params["what"]
-            )
+            peer, path = request.path_params["peer"], request.path_params["path"]
+            await proxy.forward(request, f"{peer_urls[peer]}/{path}")
 
         routes = [
             proxy.route("a", "http://a", lambda: {"id": "a"}),
-            Route("POST", "/{to}/{what}", forward, ""),
+            Route("POST", "/{peer}/{path}", forward, ""),
         ]
         async with serving(Api("node", routes, Counters())) as (_, port):
 

@@ -103,7 +103,7 @@ CORPUS = {
     "handler raises": get(b"/broken"),
     "unknown expectation": post(b"abc", b"Expect: foo"),
     "list": get(b"/read?key=a").replace(b"GET", b"LIST"),
-    "LIST with unknown header": get(b"/read", b"Colour: red").replace(b"GET", b"LIST"),
+    "LIST with unknown header": get(b"/read", b"X-Unknown: 1").replace(b"GET", b"LIST"),
     "leading empty line": b"\r\n" + get(b"/read?key=a"),
     "pipelined": post(b"a") + get(b"/read?key=b"),
 }
@@ -151,8 +151,8 @@ async def test_websocket_route_is_served_by_aiohttp() -> None:
         aiohttp.ClientSession() as session,
         session.ws_connect(f"http://127.0.0.1:{port}/websocket") as socket,
     ):
-        await socket.send_str("halo")
-        assert await socket.receive_str() == "halo!"
+        await socket.send_str("hello")
+        assert await socket.receive_str() == "hello!"
 
 
 async def test_tls_handshake_on_plain_port_fails_immediately() -> None:

@@ -56,10 +56,8 @@ def test_exit_code_follows_shell_convention(command: str, code: int) -> None:
 def test_unrunnable_and_missing_commands_exit_with_126_and_127(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    async def main(runner: subprocesses.CommandRunner) -> int:
-        return await runner.run([str(tmp_path)], {}) * 1000 + await runner.run(["no-such"], {})
-
-    assert subprocesses.run(main) == 126_127
+    assert subprocesses.run(lambda runner: runner.run([str(tmp_path)], {})) == 126
+    assert subprocesses.run(lambda runner: runner.run(["no-such"], {})) == 127
     assert capfd.readouterr().err.splitlines()[-1] == "no-such: No such file or directory"
 
 
