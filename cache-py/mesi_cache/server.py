@@ -40,7 +40,7 @@ def run(argv: Sequence[str]) -> int:
 
 async def serve(resources: MemberResources, max_connections: int) -> int:
     """Serve until a stop is requested or a fatal error occurs. Return the exit status."""
-    stop, halted = process.stop_requested(), asyncio.Event()
+    stop, halted = process.create_stop_event(), asyncio.Event()
 
     def halt() -> None:
         halted.set()

@@ -39,12 +39,12 @@ POST = (
 SPLIT_POST = POST.partition(BODY)  # The head and the body, to send as separate packets.
 
 
-class Write(msgspec.Struct):
+class WriteRequest(msgspec.Struct):
     key: str
     value: msgspec.Raw
 
 
-_write, _encode = msgspec.json.Decoder(Write), msgspec.json.Encoder().encode
+_write_decoder, _encode = msgspec.json.Decoder(WriteRequest), msgspec.json.Encoder().encode
 
 
 async def serve_nodekit(listener: socket.socket) -> None:
@@ -58,7 +58,7 @@ async def serve_nodekit(listener: socket.socket) -> None:
         request.respond(_encode({"key": request.query()["key"], "value": "Bandung", "hit": True}))
 
     def write(request: Request) -> None:
-        body = decode(request.body, _write)
+        body = decode(request.body, _write_decoder)
         request.respond(_encode({"status": "ok", "key": body.key, "value": body.value}))
 
     counters: Any = SimpleNamespace(requests=0, errors=0)
@@ -71,13 +71,13 @@ async def serve_nodekit(listener: socket.socket) -> None:
     )
 
 
-def application() -> web.Application:
+def create_aiohttp_app() -> web.Application:
     async def read(request: web.Request) -> web.Response:
         payload = {"key": request.query["key"], "value": "Bandung", "hit": True}
         return web.Response(body=_encode(payload), content_type="application/json")
 
     async def write(request: web.Request) -> web.Response:
-        body = _write.decode(await request.read())
+        body = _write_decoder.decode(await request.read())
         payload = {"status": "ok", "key": body.key, "value": body.value}
         return web.Response(body=_encode(payload), content_type="application/json")
 
@@ -93,7 +93,7 @@ def application() -> web.Application:
 
 
 async def serve_aiohttp(listener: socket.socket) -> None:
-    runner = web.AppRunner(application(), access_log=None)
+    runner = web.AppRunner(create_aiohttp_app(), access_log=None)
     await runner.setup()
     await web.SockSite(runner, listener).start()
 
@@ -103,7 +103,7 @@ async def serve_constant(listener: socket.socket) -> None:
     body = _encode({"key": "kota", "value": "Bandung", "hit": True})
     response = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
 
-    class Constant(asyncio.Protocol):
+    class ConstantProtocol(asyncio.Protocol):
         def connection_made(self, transport: Any) -> None:
             self.transport = transport
 
@@ -111,7 +111,7 @@ async def serve_constant(listener: socket.socket) -> None:
             if data != SPLIT_POST[0]:
                 self.transport.write(response)
 
-    await asyncio.get_running_loop().create_server(Constant, sock=listener)
+    await asyncio.get_running_loop().create_server(ConstantProtocol, sock=listener)
 
 
 SERVERS: dict[str, Callable[[socket.socket], Awaitable[None]]] = {
@@ -122,26 +122,26 @@ SERVERS: dict[str, Callable[[socket.socket], Awaitable[None]]] = {
 
 
 def run_server(name: str, listener: socket.socket) -> None:
-    async def forever() -> None:
+    async def serve_forever() -> None:
         await SERVERS[name](listener)
         await asyncio.Event().wait()
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(forever())
+        runner.run(serve_forever())
 
 
-def cpu_s(pid: int) -> float:
+def read_cpu_time_s(pid: int) -> float:
     """Return the user and system CPU time that a process has used, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-async def load(port: int, kind: str, seconds: float) -> int:
+async def generate_load(port: int, kind: str, seconds: float) -> int:
     """Send requests for `seconds` and return how many completed."""
     deadline_s = time.monotonic() + seconds
     completed = 0
 
-    async def client() -> None:
+    async def run_client() -> None:
         nonlocal completed
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         while time.monotonic() < deadline_s:
@@ -161,7 +161,7 @@ async def load(port: int, kind: str, seconds: float) -> int:
             completed += 1
         writer.close()
 
-    await asyncio.gather(*(client() for _ in range(CONNECTIONS)))
+    await asyncio.gather(*(run_client() for _ in range(CONNECTIONS)))
     return completed
 
 
@@ -181,11 +181,11 @@ def main() -> None:
             server.start()
             port = listener.getsockname()[1]
             for kind in kinds:
-                uvloop.run(load(port, kind, 0.2))
-                before_s = cpu_s(server.pid or 0)
-                completed = uvloop.run(load(port, kind, options.seconds))
-                us = (cpu_s(server.pid or 0) - before_s) / completed * 1e6
-                samples.setdefault((name, kind), []).append(us)
+                uvloop.run(generate_load(port, kind, 0.2))
+                before_s = read_cpu_time_s(server.pid or 0)
+                completed = uvloop.run(generate_load(port, kind, options.seconds))
+                cost_us = (read_cpu_time_s(server.pid or 0) - before_s) / completed * 1e6
+                samples.setdefault((name, kind), []).append(cost_us)
             server.terminate()
             server.join()
             listener.close()

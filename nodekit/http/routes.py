@@ -28,7 +28,7 @@ PATH_PARAMS = web.RequestKey("path_params", dict[str, str])
 # The headers of every response. A streaming handler writes its own head and must include them.
 COMMON_HEADERS: web.RequestKey[Headers] = web.RequestKey("common_headers", tuple)
 
-_REF = "#/components/schemas/{name}"
+_REF_TEMPLATE = "#/components/schemas/{name}"
 _RETRY_AFTER_STATUSES = frozenset({429, 503, 507})
 
 
@@ -173,8 +173,8 @@ def openapi_document(
     }
     for route in routes:
         structs += route.response_types
-        structs += [s for s in (route.body, route.query) if s is not None]
-    _, components = msgspec.json.schema_components(structs, ref_template=_REF)
+        structs += [struct for struct in (route.body, route.query) if struct is not None]
+    _, components = msgspec.json.schema_components(structs, ref_template=_REF_TEMPLATE)
     paths: dict[str, dict[str, object]] = {}
     for route in routes:
         if route.body is not None and route.body_variants:
@@ -200,7 +200,8 @@ def _operation(
         "summary": route.summary,
         "operationId": route.handler.__name__,
         "responses": {
-            str(s): _response(route, s, text, error_content) for s, text in route.responses.items()
+            str(status): _response(route, status, description, error_content)
+            for status, description in route.responses.items()
         },
     }
     if route.description:
@@ -218,13 +219,15 @@ def _operation(
     return operation
 
 
-def _response(route: Route, status: int, text: str, error_content: object) -> dict[str, object]:
+def _response(
+    route: Route, status: int, description: str, error_content: object
+) -> dict[str, object]:
     headers: dict[str, dict[str, object]] = {"X-Request-Id": {"schema": {"type": "string"}}}
     if status in _RETRY_AFTER_STATUSES:
         headers["Retry-After"] = {"schema": {"type": "integer"}}
     for name, is_required in route.response_headers.get(status, {}).items():
         headers.setdefault(name, {"schema": {"type": "string"}})["required"] = is_required
-    response: dict[str, object] = {"description": text, "headers": headers}
+    response: dict[str, object] = {"description": description, "headers": headers}
     if status >= 400:
         response["content"] = error_content
     elif status not in (101, 204, 304):
@@ -234,7 +237,9 @@ def _response(route: Route, status: int, text: str, error_content: object) -> di
             if references
             else {}
         )
-        response["content"] = {route.media_type: schema} | {t: {} for t in route.other_media_types}
+        response["content"] = {route.media_type: schema} | {
+            media_type: {} for media_type in route.other_media_types
+        }
     return response
 
 
@@ -252,12 +257,12 @@ def _parameters(route: Route, components: Mapping[str, Any]) -> list[object]:
                 "name": name,
                 "in": "query",
                 "required": name in schema.get("required", ()),
-                "schema": s,
+                "schema": property_schema,
             }
-            for name, s in schema["properties"].items()
+            for name, property_schema in schema["properties"].items()
         ]
     return parameters
 
 
 def _reference(struct: Struct) -> dict[str, object]:
-    return {"$ref": _REF.format(name=struct.__name__)}
+    return {"$ref": _REF_TEMPLATE.format(name=struct.__name__)}

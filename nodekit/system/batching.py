@@ -34,19 +34,19 @@ class BatchScheduler:
         self._last_batch_size = 0
         self._last_count = 0
         self._iterations = 0  # 0 while no batch is being collected.
-        self._done = False
+        self._is_released = False
 
-    def proposed(self, commands: int) -> None:
+    def record_batch(self, size: int) -> None:
         """Record that a batch of `size` requests was submitted."""
-        self._last_batch_size = commands
-        self._done = False
+        self._last_batch_size = size
+        self._is_released = False
 
     def is_ready(self) -> bool:
         """Return whether the next batch may be submitted now.
 
         If not, `release` is called within `MAX_ITERATIONS` loop iterations.
         """
-        if self._done or self._last_batch_size <= 1:
+        if self._is_released or self._last_batch_size <= 1:
             return True
         if not self._iterations:
             self._iterations, self._last_count = 1, self._pending_count()
@@ -72,5 +72,5 @@ class BatchScheduler:
             self._loop.call_soon(self._poll)
             return
         self._iterations = 0
-        self._done = True
+        self._is_released = True
         self._release()

@@ -69,7 +69,7 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
         return None
 
 
-def stop_requested() -> asyncio.Event:
+def create_stop_event() -> asyncio.Event:
     """Return an event that is set on SIGTERM or SIGINT, including Ctrl-C on Windows."""
     event = asyncio.Event()
     loop = asyncio.get_running_loop()

@@ -139,7 +139,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 async def serve(config: Config, listener: socket.socket, tls: TlsContexts | None) -> int:
-    stop, hub = process.stop_requested(), EventHub()
+    stop, hub = process.create_stop_event(), EventHub()
     server = HttpServer(NAME, process.raise_descriptor_limit())
     await server.listen(listener, tls.server if tls else None)  # Responds with 503 for now.
     server.serve_not_ready("reading its log")

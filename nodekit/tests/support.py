@@ -56,7 +56,7 @@ class FakeNode:
         def broken(request: Request) -> None:
             raise KeyError(request.target)
 
-        async def waits(request: Request) -> None:
+        async def coroutine_handler(request: Request) -> None:
             """Wait forever without a query. Otherwise respond, fail or forget to respond."""
             self.pending.append(request)
             try:
@@ -69,7 +69,7 @@ class FakeNode:
             if "forget" not in request.query():
                 request.respond(b'"waited"')
 
-        def nothing(request: Request) -> None:
+        def no_content(request: Request) -> None:
             request.respond(b"", 204)
 
         async def streaming(request: web.BaseRequest) -> web.StreamResponse:
@@ -89,8 +89,8 @@ class FakeNode:
             Route("GET", "/locks/{name}", lock, ""),
             Route("GET", "/slow", slow, "", None),
             Route("GET", "/broken", broken, ""),
-            Route("GET", "/nothing", nothing, "", is_safe=False),
-            Route("GET", "/waits", waits, "", None),
+            Route("GET", "/nothing", no_content, "", is_safe=False),
+            Route("GET", "/waits", coroutine_handler, "", None),
             Route("GET", "/aiohttp", streaming, "", streams=True),
         )
         return Api("node", routes, self.counters, tokens=tokens, max_body_bytes=100_000)

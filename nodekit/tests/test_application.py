@@ -43,7 +43,9 @@ class FakeMonitoredNode:
         return b"hits_total 1\n"
 
 
-async def get(port: int, target: str, *headers: str, method: str = "GET") -> tuple[int, str, str]:
+async def send_request(
+    port: int, target: str, *headers: str, method: str = "GET"
+) -> tuple[int, str, str]:
     """Send a request and return the status, head and body of the response."""
     lines = "".join(f"{header}\r\n" for header in ("Host: a", "Connection: close", *headers))
     response = await send_raw(port, f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode())
@@ -65,23 +67,23 @@ async def test_common_routes() -> None:
     node, hub = FakeMonitoredNode(), EventHub()
     routes = health.with_common_routes(node, hub, STATIC_FILES, (), "A node", "1.2")
     async with serving(Api("node", routes, Counters())) as (_, port):
-        assert (await get(port, "/status"))[::2] == (200, '{"id":"n1"}')
-        assert (await get(port, "/healthz"))[2] == '{"status":"alive"}'
-        assert (await get(port, "/readyz"))[::2] == (
+        assert (await send_request(port, "/status"))[::2] == (200, '{"id":"n1"}')
+        assert (await send_request(port, "/healthz"))[2] == '{"status":"alive"}'
+        assert (await send_request(port, "/readyz"))[::2] == (
             503,
             '{"error":"Not ready","reason":"no leader"}',
         )
         node.reason = None
-        assert (await get(port, "/readyz"))[::2] == (200, '{"status":"ready"}')
-        _, head, page = await get(port, "/")
+        assert (await send_request(port, "/readyz"))[::2] == (200, '{"status":"ready"}')
+        _, head, page = await send_request(port, "/")
         assert "text/html; charset=utf-8" in head
         assert "script-src 'self'" in head
         for asset in re.findall(r'(?:src|href)="(page/[^"]+)"', page):
-            assert (await get(port, f"/{asset}"))[0] == 200
-        assert (await get(port, "/page/preact.LICENSE"))[0] == 404
-        document = json.loads((await get(port, "/openapi.json"))[2])
+            assert (await send_request(port, f"/{asset}"))[0] == 200
+        assert (await send_request(port, "/page/preact.LICENSE"))[0] == 404
+        document = json.loads((await send_request(port, "/openapi.json"))[2])
         assert set(document["paths"]) == {route.path for route in routes}
-        status, head, body = await get(port, "/healthz", method="HEAD")
+        status, head, body = await send_request(port, "/healthz", method="HEAD")
         assert (status, body) == (200, "")
         assert "Content-Length: 18" in head
 
@@ -109,9 +111,9 @@ async def test_metrics_format_follows_accept_header(accept: str, is_text: bool) 
     )
     async with serving(Api("node", routes, Counters())) as (_, port):
         for target, expected in (("/metrics", is_text), ("/metrics?format=prometheus", True)):
-            body = (await get(port, target, f"Accept: {accept}"))[2]
+            body = (await send_request(port, target, f"Accept: {accept}"))[2]
             assert body == ("hits_total 1\n" if expected else '{"hits":1}')
-        assert (await get(port, "/metrics?format=xml"))[0] == 400
+        assert (await send_request(port, "/metrics?format=xml"))[0] == 400
 
 
 async def test_token_grants_only_its_permission(tmp_path: Path) -> None:
@@ -119,14 +121,16 @@ async def test_token_grants_only_its_permission(tmp_path: Path) -> None:
         for cookie in ((), ("Cookie: a=b",)):  # A cookie forces the aiohttp path.
             for name, permission in TOKENS.items():
                 bearer = f"Authorization: Bearer {name}"
-                assert (await get(port, "/read?key=a", bearer, *cookie))[0] == 200
-                response = await get(port, "/echo", bearer, *cookie, method="POST")
+                assert (await send_request(port, "/read?key=a", bearer, *cookie))[0] == 200
+                response = await send_request(port, "/echo", bearer, *cookie, method="POST")
                 assert response[0] == (403 if permission == "read" else 200)
-            status, head, body = await get(port, "/read?key=a", *cookie)
+            status, head, body = await send_request(port, "/read?key=a", *cookie)
             assert (status, body) == (401, '{"error":"Authorization token required or invalid"}')
             assert 'WWW-Authenticate: Bearer realm="node"' in head
-            wrong = await get(port, "/read?key=a", "Authorization: Bearer wrong", *cookie)
-            assert 'error="invalid_token"' in wrong[1]
+            invalid_response = await send_request(
+                port, "/read?key=a", "Authorization: Bearer wrong", *cookie
+            )
+            assert 'error="invalid_token"' in invalid_response[1]
 
 
 def test_invalid_tokens_file_is_rejected(tmp_path: Path) -> None:
@@ -167,9 +171,9 @@ def test_query_parsing_is_strict() -> None:
         "café": "&",
     }
     assert parse_query("/a") == {}
-    for wrong, error in (("a=1&a=2", "Duplicate query parameter"), ("a=%ff", "Invalid URL")):
+    for query, error in (("a=1&a=2", "Duplicate query parameter"), ("a=%ff", "Invalid URL")):
         with pytest.raises(ApiError, match=error):
-            parse_query(f"/a?{wrong}")
+            parse_query(f"/a?{query}")
 
 
 def test_route_lookup() -> None:
@@ -212,10 +216,10 @@ async def test_content_headers_of_empty_and_json_responses() -> None:
     api = Api("node", [Route("POST", "/", empty, "")], Counters())
     async with serving(api) as (_, port):
         for extra_headers in ((), ("X-Unknown: 1",)):  # An unknown header forces aiohttp.
-            status, head, body = await get(port, "/", *extra_headers, method="POST")
+            status, head, body = await send_request(port, "/", *extra_headers, method="POST")
             assert (status, body) == (204, "")
             assert "Content-" not in head.replace("X-Content-", "")
-            status, head, _ = await get(port, "/", *extra_headers)
+            status, head, _ = await send_request(port, "/", *extra_headers)
             assert status == 405
             assert "Content-Type: application/json; charset=utf-8\r\n" in head
 
@@ -241,10 +245,10 @@ async def test_periodic_and_past_events_require_explicit_subscription() -> None:
     hub.publish("rare", n=0)
     routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")
     async with serving(Api("node", routes, Counters())) as (_, port):
-        all_events = asyncio.create_task(get(port, "/events"))
+        all_events = asyncio.create_task(send_request(port, "/events"))
         await until(lambda: hub.has_subscribers)
         assert not hub.wants("regular")
-        selected_events = asyncio.create_task(get(port, "/events?kinds=past,rare,regular"))
+        selected_events = asyncio.create_task(send_request(port, "/events?kinds=past,rare,regular"))
         await until(lambda: calls > 2)
         hub.publish("frequent", n=1)
         hub.close()
@@ -266,7 +270,7 @@ async def test_event_stream_runs_until_shutdown() -> None:
     routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")
     async with serving(Api("node", routes, Counters())) as (_, port):
         hub.publish("before", n=0)
-        stream = asyncio.create_task(get(port, "/events"))
+        stream = asyncio.create_task(send_request(port, "/events"))
         await until(lambda: hub.has_subscribers)
         hub.publish("change", n=1)
         hub.close()
@@ -275,4 +279,4 @@ async def test_event_stream_runs_until_shutdown() -> None:
         assert "Server: node" in head
         assert 'event: change\ndata: {"n":1}\n\n' in body
         assert "before" not in body
-        assert (await get(port, "/events"))[0] == 503
+        assert (await send_request(port, "/events"))[0] == 503

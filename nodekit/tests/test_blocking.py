@@ -52,18 +52,18 @@ class Client:
     async def __aexit__(self, *_: object) -> None:
         self.log.append("closed")
 
-    async def greet(self, whom: str) -> str:
+    async def greet(self, recipient: str) -> str:
         await asyncio.sleep(0)
-        if not whom:
+        if not recipient:
             raise ValueError("the recipient is empty")
-        return f"{self.name} greets {whom}"
+        return f"{self.name} greets {recipient}"
 
     async def disconnect(self) -> None:
         self.stream[1].close()
 
-    async def count(self, to: int) -> AsyncIterator[int]:
+    async def count(self, stop: int) -> AsyncIterator[int]:
         try:
-            for number in range(to):
+            for number in range(stop):
                 yield number
         finally:
             self.log.append("count ended")
@@ -169,11 +169,11 @@ def test_canceled_block_raises_on_exit(client: BlockingClient) -> None:
 
 
 def test_call_from_background_loop_is_rejected(client: BlockingClient) -> None:
-    async def inside() -> str:
+    async def call_on_loop() -> str:
         return client.greet("me")
 
     with pytest.raises(RuntimeError, match="own event loop"):
-        run(inside())
+        run(call_on_loop())
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
@@ -182,17 +182,17 @@ def test_forked_child_reconnects_and_closes_inherited_sockets() -> None:
         client = BlockingClient("Ann", port=server.getsockname()[1])
         client.greet("you")
         parent_socket = server.accept()[0]
-        read, write = os.pipe()
+        result_read, result_write = os.pipe()
         exit_read, exit_write = os.pipe()
         pid = os.fork()
         if not pid:
             try:
-                os.write(write, client.greet("me").encode())
+                os.write(result_write, client.greet("me").encode())
                 os.read(exit_read, 1)  # Stay alive until the parent has checked its connection.
             finally:
                 os._exit(0)
         try:
-            assert os.read(read, 100) == b"Ann greets me"
+            assert os.read(result_read, 100) == b"Ann greets me"
             child_socket = server.accept()[0]
             client.disconnect()
             parent_socket.settimeout(10)

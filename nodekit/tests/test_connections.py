@@ -168,7 +168,7 @@ async def test_link_reconnects_after_abort(caplog: pytest.LogCaptureFixture) -> 
 
 
 @pytest.mark.parametrize(
-    ("other", "reason"),
+    ("peer_options", "reason"),
     [
         ({"secret": b"other"}, "the cluster secrets differ"),
         ({"secret": None}, "the cluster secrets differ"),
@@ -179,9 +179,9 @@ async def test_link_reconnects_after_abort(caplog: pytest.LogCaptureFixture) -> 
     ids=lambda value: " ".join(value) if isinstance(value, dict) else "",
 )
 async def test_handshake_failure_is_logged_on_both_sides(
-    other: dict[str, object], reason: str, caplog: pytest.LogCaptureFixture
+    peer_options: dict[str, object], reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one, two = Peer("one"), Peer("two", **other)  # type: ignore[arg-type]
+    one, two = Peer("one"), Peer("two", **peer_options)  # type: ignore[arg-type]
     async with pair(one, two):
         await until(lambda: len(one.rejections) > 3)
         assert reason in one.links.missing["two"]
@@ -274,10 +274,14 @@ async def test_candidate_urls_are_tried_in_turn(unused_url: str) -> None:
 
 async def test_untrusted_certificate_error_mentions_tls_ca(tmp_path: Path) -> None:
     files = [save_pem(tmp_path, name, make_certificate(name)) for name in ("a", "b")]
-    trusted, other = (TlsContexts(TlsFiles(pem, pem, None)) for pem in files)
+    trusted, untrusted = (TlsContexts(TlsFiles(pem, pem, None)) for pem in files)
     async with pair(Peer("one", tls=trusted), Peer("two", tls=trusted)) as _:
         pass
-    one, two, three = Peer("one", tls=trusted), Peer("two", tls=trusted), Peer("three", tls=other)
+    one, two, three = (
+        Peer("one", tls=trusted),
+        Peer("two", tls=trusted),
+        Peer("three", tls=untrusted),
+    )
     async with three.serving(), pair(one, two):
         await until(lambda: one.up)
         one.links.connect({"three": three.url})

@@ -55,8 +55,8 @@ def test_incarnation_increases_even_if_clock_goes_back(tmp_path: Path) -> None:
 
 
 def test_bind_error_names_flag_and_address() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = Address("127.0.0.1", taken.getsockname()[1])
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = Address("127.0.0.1", listener.getsockname()[1])
         with pytest.raises(process.PortInUseError, match=f"--addr: {address} is already in use"):
             process.bind(address, "--addr")
     with pytest.raises(ConfigError, match="--addr: cannot"):
@@ -73,7 +73,7 @@ def test_config_error_prints_one_line_and_exits_with_2(capsys: pytest.CaptureFix
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no descriptor limit")
 @pytest.mark.parametrize(
-    ("soft", "hard", "requested", "clients"),
+    ("soft", "hard", "requested", "max_connections"),
     [
         (1024, 1 << 20, 1 << 16, 49152),
         (1024, 1024, None, 768),
@@ -82,12 +82,16 @@ def test_config_error_prints_one_line_and_exits_with_2(capsys: pytest.CaptureFix
     ],
 )
 def test_descriptor_limit_is_raised_with_a_reserve(
-    soft: int, hard: int, requested: int | None, clients: int, monkeypatch: pytest.MonkeyPatch
+    soft: int,
+    hard: int,
+    requested: int | None,
+    max_connections: int,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     limits_set: list[int] = []
     monkeypatch.setattr("resource.getrlimit", lambda _: (soft, hard))
     monkeypatch.setattr("resource.setrlimit", lambda _, limits: limits_set.append(limits[0]))
-    assert process.raise_descriptor_limit() == clients
+    assert process.raise_descriptor_limit() == max_connections
     assert limits_set == ([requested] if requested else [])
 
 

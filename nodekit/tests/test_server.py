@@ -109,18 +109,18 @@ CORPUS = {
 }
 
 
-@pytest.mark.parametrize("request_", CORPUS.values(), ids=CORPUS.keys())
+@pytest.mark.parametrize("sample_request", CORPUS.values(), ids=CORPUS.keys())
 async def test_fast_path_matches_aiohttp_for_every_packet_split(
-    request_: bytes, monkeypatch: pytest.MonkeyPatch
+    sample_request: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    raw_request = request_ + FINAL_REQUEST
+    raw_request = sample_request + FINAL_REQUEST
     async with serving(FakeNode().api()) as (_, port):
         expected = normalize(await send_raw(port, raw_request))
         assert expected.endswith(b'"last"')
         split_responses = await asyncio.gather(
             *(
                 send_raw(port, raw_request[:offset], raw_request[offset:])
-                for offset in range(1, len(request_))
+                for offset in range(1, len(sample_request))
             )
         )
         assert {normalize(response) for response in split_responses} == {expected}
@@ -134,8 +134,8 @@ async def test_simple_request_does_not_reach_aiohttp(monkeypatch: pytest.MonkeyP
     async with serving(FakeNode().api()) as (_, port):
         for name in ("read", "path parameter", "post", "idempotency key", "signed", "pipelined"):
             raw_request = CORPUS[name]
-            head, empty, body = raw_request.partition(b"\r\n\r\n")
-            response = await send_raw(port, head + empty, body, end=b"\r\n\r\n")
+            head, separator, body = raw_request.partition(b"\r\n\r\n")
+            response = await send_raw(port, head + separator, body, end=b"\r\n\r\n")
             assert response.startswith(b"HTTP/1.1 200 OK")
 
 
@@ -416,21 +416,21 @@ async def test_on_undelivered_runs_only_if_client_is_unreachable(
         request.on_undelivered = lambda: undo.append("grant")
         request.respond(b"{}")
 
-    lost: list[Callable[[], None]] = []
+    lose_connection: list[Callable[[], None]] = []
     original_track = UnconfirmedResponses.track
 
     def recording_track(
         self: UnconfirmedResponses, transport: asyncio.BaseTransport, undo: Callable[[], object]
     ) -> None:
         original_track(self, transport, undo)
-        lost.append(lambda: self.connection_lost(transport, error))
+        lose_connection.append(lambda: self.connection_lost(transport, error))
 
     monkeypatch.setattr(UnconfirmedResponses, "track", recording_track)
     raw_request = b"GET /grant HTTP/1.1\r\n" + HOST + extra_header + b"\r\n"
     async with serving(Api("node", (Route("GET", "/grant", grant, ""),), Counters())) as (_, port):
         await send_raw(port, raw_request, end=b"{}")
-        lost[0]()
+        lose_connection[0]()
         assert len(undo) == undo_count
         await send_raw(port, raw_request, FINAL_REQUEST)  # A further request confirms the delivery.
-        lost[1]()
+        lose_connection[1]()
         assert len(undo) == undo_count

@@ -67,10 +67,10 @@ def test_signal_reaches_command_and_descendants(tmp_path: Path) -> None:
     script = f"({inner}; for i in $(seq 500); do sleep 0.01; done) & wait"
 
     async def main(runner: subprocesses.CommandRunner) -> int:
-        running = asyncio.create_task(runner.run(["sh", "-c", script], {}, b""))
+        run_task = asyncio.create_task(runner.run(["sh", "-c", script], {}, b""))
         await _wait_for_line(tmp_path / "up")
         os.kill(os.getpid(), signal.SIGTERM)
-        code = await running
+        code = await run_task
         assert await _wait_for_line(tmp_path / "inner") == "got"
         assert runner.signaled.is_set()
         return code
@@ -107,14 +107,14 @@ def test_cancellation_kills_all_descendants(
             SPAWN_STUBBORN_CHILD,
             str(server.sockets[0].getsockname()[1]),
         ]
-        running = asyncio.create_task(runner.run(command, {}, b""))
+        run_task = asyncio.create_task(runner.run(command, {}, b""))
         reader, writer = await connections.get()
         server.close()
-        running.cancel()
-        await asyncio.wait((running,))
+        run_task.cancel()
+        await asyncio.wait((run_task,))
         with closing(writer), suppress(ConnectionResetError):  # Windows reports a reset, not EOF.
             await asyncio.wait_for(reader.read(), 30)
-        return running.cancelled()
+        return run_task.cancelled()
 
     assert subprocesses.run(main)
 

@@ -89,7 +89,7 @@ async def start_node(
         log.info("requesting admission to the ring")
         await report_unavailable("waiting to be admitted to the ring")
         assignment = await bootstrap.wait_for_admission(
-            config, client_ssl, process.stop_requested()
+            config, client_ssl, process.create_stop_event()
         )
         if assignment is None:
             await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
@@ -180,7 +180,7 @@ async def serve(
         )
     )
     await http_server.listen(listener, tls.server if tls else None)
-    stop = asyncio.ensure_future(process.stop_requested().wait())
+    stop = asyncio.ensure_future(process.create_stop_event().wait())
     process.tune_garbage_collector()
     retain_freed_memory()
     node.start()

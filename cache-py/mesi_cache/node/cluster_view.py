@@ -309,5 +309,5 @@ class _LatencySampler:
         new, self._seen[kind] = latency.count - self._seen[kind], latency.count
         if not new:
             return None
-        percentiles = latency.latest(new)
+        percentiles = latency.recent_percentiles(new)
         return Percentiles(percentiles["p50"], percentiles["p99"])

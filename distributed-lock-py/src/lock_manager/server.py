@@ -103,7 +103,7 @@ async def serve(
         client_ssl=tls.client if tls else None,
         slow_motion=config.classroom,
     )
-    stop = process.stop_requested()
+    stop = process.create_stop_event()
     connections = process.raise_descriptor_limit()
     peer_proxy = PeerProxy(node.peer_urls, tls.client if tls else None)
     service_routes = (

@@ -180,7 +180,7 @@ class Engine:
 
     def _submit_arrivals(self) -> None:
         arrived, self._arriving = tuple(self._arriving), []
-        self._batching.proposed(len(arrived))
+        self._batching.record_batch(len(arrived))
         self.feed(WritesArrived(arrived, monotonic_ms()))
 
     async def promote(self, *, force: bool) -> PromotionResult:

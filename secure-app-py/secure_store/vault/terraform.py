@@ -84,7 +84,7 @@ def find_token(headers: Mapping[str, str]) -> str:
 
 def error_response(request: RequestContext, error: ApiError) -> Response:
     """Render an error in the store's own format."""
-    return Response(error.body(), error.status, error.headers)
+    return Response(error.to_json(), error.status, error.headers)
 
 
 DIALECT = Dialect(find_token, error_response)

@@ -38,6 +38,6 @@ def test_latest_returns_most_recent_samples(before: int) -> None:
         latency.observe(1.0)
     for ms in (7.0, 9.0):
         latency.observe(ms)
-    assert latency.latest(2) == {"p50": 9.0, "p95": 9.0, "p99": 9.0}
-    assert latency.latest(1)["p50"] == 9.0
-    assert latency.latest(10_000) == latency.percentiles()
+    assert latency.recent_percentiles(2) == {"p50": 9.0, "p95": 9.0, "p99": 9.0}
+    assert latency.recent_percentiles(1)["p50"] == 9.0
+    assert latency.recent_percentiles(10_000) == latency.percentiles()

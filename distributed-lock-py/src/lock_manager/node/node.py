@@ -379,7 +379,7 @@ class LockNode:
         result = self._core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self._last_stamp_ms = cluster_ms
-            self._batching.proposed(len(requests))
+            self._batching.record_batch(len(requests))
             self._proposals.add_proposed(
                 result.first_index, ProposedBatch(result.term, batch, requests, perf_counter())
             )

@@ -33,13 +33,13 @@ async def run_iterations(count: int) -> None:
 async def test_no_delay_after_batch_of_one() -> None:
     inbox = Inbox(arriving=0)
     assert inbox.batching.is_ready()
-    inbox.batching.proposed(1)
+    inbox.batching.record_batch(1)
     assert inbox.batching.is_ready()
 
 
 async def test_batch_is_flushed_once_when_requests_stop_arriving() -> None:
     inbox = Inbox(arriving=5)
-    inbox.batching.proposed(2)
+    inbox.batching.record_batch(2)
     inbox.arrive()
     assert not inbox.batching.is_ready()
     assert not inbox.batching.is_ready()  # A second call must not start a second wait.
@@ -48,13 +48,13 @@ async def test_batch_is_flushed_once_when_requests_stop_arriving() -> None:
     await run_iterations(10)
     assert (inbox.flushes, inbox.waiting) == (1, 6)
     assert inbox.batching.is_ready()
-    inbox.batching.proposed(6)
+    inbox.batching.record_batch(6)
     assert not inbox.batching.is_ready()
 
 
 async def test_continuous_requests_do_not_delay_batch_forever() -> None:
     inbox = Inbox(arriving=10 * MAX_ITERATIONS)
-    inbox.batching.proposed(2)
+    inbox.batching.record_batch(2)
     inbox.arrive()
     assert not inbox.batching.is_ready()
     await run_iterations(MAX_ITERATIONS + 2)

@@ -14,7 +14,7 @@ async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() 
 
     def go() -> None:
         left.append(len(waiting))
-        batching.proposed(len(waiting))
+        batching.record_batch(len(waiting))
         waiting.clear()
 
     batching = BatchScheduler(loop, lambda: len(waiting), go)
