@@ -29,7 +29,7 @@ def check_state(state: PartitionState) -> None:
 
 
 def check_node(node: Replicator) -> None:
-    """Assert that a node's roles and positions agree with its stored state."""
+    """Assert that a node's roles and sequence numbers agree with its stored state."""
     for partition, replica in node.replicas.items():
         where = f"node {node.config.node}, partition {partition}"
         leadership, state = replica.leadership, replica.state
@@ -101,7 +101,8 @@ class CommitHistory:
         }
         for group in groups:
             assert sum(node in durable_nodes for node in group) > len(group) // 2, (
-                f"partition {partition}: {span} committed, durable on {durable_nodes} of {group} only"
+                f"partition {partition}: {span} is committed, "
+                f"but durable only on {durable_nodes} of {group}"
             )
         self._committed.setdefault(partition, Intervals()).add(*span)
         for seq in range(first, upto + 1):

@@ -103,8 +103,7 @@ def leader_of(epoch: int) -> int:
 
 @final
 class Put(Struct, frozen=True, array_like=True, tag=1):
-    """An entry that stores a message, or other data that is held until acked, such as a dedupe
-    mark.
+    """An entry that stores a message or a dedupe mark until it is acked.
 
     `meta` is small and may stay in memory, while `body` may exist only on disk. Replication treats
     both as opaque.
@@ -281,9 +280,7 @@ class Vote(Struct, frozen=True, array_like=True, tag=6):
 
 
 class Refusal(Struct, frozen=True, array_like=True, tag=7):
-    """A rejection of a `RequestVote`, `Seal` or `Append` because of a higher epoch or a valid
-    lease.
-    """
+    """A rejection of a vote request, seal or append, due to a higher epoch or a lease."""
 
     partition: PartitionId
     epoch: Count
@@ -400,7 +397,7 @@ class Release(Struct, frozen=True, array_like=True, tag=18):
 
 @final
 class RingUpdate(Struct, frozen=True, array_like=True, tag=19):
-    """A ring that is newer than the receiver's and was committed by a majority of the old members."""
+    """A committed ring that is newer than the receiver's."""
 
     ring: Membership
 

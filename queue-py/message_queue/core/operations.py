@@ -213,7 +213,7 @@ Operation = (
 
 
 def target_partition(op: Operation) -> int:
-    """Return the partition that handles an operation, or `RING_PARTITION` if no queue is involved."""
+    """Return an operation's partition, or `RING_PARTITION` if no queue is involved."""
     if type(op) is Produce or type(op) is Consume:
         return partition_of(op.queue)
     if type(op) is Settle or isinstance(op, (SettleRuns, Nack, Extend)):

@@ -81,8 +81,8 @@ class SequenceSet:
             return False
         for number in range(first >> 10, (last >> 10) + 1):
             base = number << 10
-            wanted = mask(first - base, last - base)
-            if chunks.get(number, 0) & wanted != wanted:
+            range_bits = mask(first - base, last - base)
+            if chunks.get(number, 0) & range_bits != range_bits:
                 return False
         return True
 
@@ -127,10 +127,10 @@ class SequenceSet:
         chunks = self._epochs.setdefault(epoch, {})
         for number in range(first >> 10, (last >> 10) + 1):
             base = number << 10
-            wanted = mask(first - base, last - base)
+            range_bits = mask(first - base, last - base)
             bits = chunks.get(number, 0)
-            self._count += (wanted & ~bits).bit_count()
-            chunks[number] = bits | wanted
+            self._count += (range_bits & ~bits).bit_count()
+            chunks[number] = bits | range_bits
 
     def remove_range(self, epoch: int, first: int, last: int) -> Spans:
         """Remove the LSNs `first` to `last` of an epoch and return those that were present."""
@@ -486,9 +486,7 @@ def gaps(span: Span, inside: Spans) -> Iterator[Span]:
 
 
 def well_formed(spans: Spans) -> bool:
-    """Check that spans from a peer or a file are sorted, disjoint, nonempty and start at seq 1 or
-    later.
-    """
+    """Check that untrusted spans are sorted, disjoint, nonempty and exclude seq 0."""
     epoch, last = 0, 0
     for span_epoch, span_first, span_last in spans:
         if (

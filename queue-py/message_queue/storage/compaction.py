@@ -164,7 +164,7 @@ class Compactor:
         """Estimate the size of a snapshot with `count` puts."""
         return _ROW_BYTES * count + self._index.extra_bytes + (1 << 20)
 
-    # ── snapshots ───────────────────────────────────────────────────────────────────────────────
+    # Snapshots
 
     async def snapshot(self, without: Container[int] = ()) -> bool:
         """Write a snapshot that does not depend on the segments in `without`.
@@ -220,7 +220,7 @@ class Compactor:
         await wrap(segments.sync_directory)(self._path.parent)
         self._snapshot_segments = frozenset()
 
-    # ── compaction ──────────────────────────────────────────────────────────────────────────────
+    # Compaction
 
     def _live_bytes(self, segment: int) -> int:
         """Return the number of live bytes in a segment."""

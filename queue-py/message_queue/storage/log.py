@@ -63,11 +63,11 @@ SYNC_INTERVAL_S = 0.1
 SPACE_CHECK_INTERVAL_S = 0.5
 MAX_INLINE_WRITE_BYTES = 256 * 1024
 SLOW_SYNC_S = 0.0007
-"""The event loop writes and syncs small batches itself, because handing them to a thread costs more
-(see DESIGN.md).
+"""The duration above which a sync counts as slow.
 
-It switches to the thread if most syncs take longer than this. Their mean is not used, because it
-would also rise when the CPUs are merely busy.
+The event loop writes and syncs small batches itself, because handing them to a thread costs more
+(see DESIGN.md). It switches to the thread if most syncs are slow. The mean duration is not used,
+because it would also rise when the CPUs are merely busy.
 """
 MAX_SLOW_SYNC_FRACTION = 0.75
 STALLED_SYNC_S = 0.02
@@ -84,7 +84,7 @@ _RESERVE_FILE = "reserve"
 
 
 class Fsync(StrEnum):
-    """When a record counts as stored.
+    """The sync policy, which determines when a record counts as stored.
 
     ALWAYS waits for the sync. INTERVAL reports the record after the write and syncs within 100 ms.
     NEVER leaves syncing to the kernel.
@@ -267,7 +267,7 @@ class SegmentLog(Generic[T]):
         self._write_thread.shutdown(wait=False)
         self._read_thread.shutdown(wait=False)
 
-    # ── the writer ──────────────────────────────────────────────────────────────────────────────
+    # The writer
 
     def _schedule_flush(self) -> None:
         """Schedule `_flush` instead of writing immediately.

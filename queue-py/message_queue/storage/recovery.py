@@ -37,8 +37,13 @@ from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
 from message_queue.storage import segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
-from message_queue.storage.records import Moved, UnreadableRecordError, decode, replay_cost
-from message_queue.storage.records import stored_runs as runs_stored
+from message_queue.storage.records import (
+    Moved,
+    UnreadableRecordError,
+    decode,
+    replay_cost,
+    stored_runs,
+)
 from message_queue.storage.segments import (
     HEADER,
     Damage,
@@ -225,7 +230,7 @@ def _replay(
             recovered.clock = record
         return
     locator = pack_locator(segment, frame.start, frame.end - frame.start)
-    for run in runs_stored(record):
+    for run in stored_runs(record):
         # Index every put now and prune at the end. If older segments were deleted, the state is
         # incomplete until the next checkpoint and could mistake a held put for a dead one.
         recovered.index.put_run(run.partition, run.first, locator, run.meta, run.sizes)

@@ -1,4 +1,4 @@
-"""The format of segment files, and the file system calls that read and write them.
+r"""The format of segment files, and the file system calls that read and write them.
 
 ```
 segment  = header frame*

@@ -206,7 +206,7 @@ class Store:
         """Run one round of compaction now."""
         await self.compactor.compact()
 
-    # ── records ─────────────────────────────────────────────────────────────────────────────────
+    # Records
 
     def persist(self, batch: int, records: Sequence[LogRecord]) -> None:
         """Append records to the log. `on_durable(batch)` is called once they are durable."""
@@ -273,7 +273,7 @@ class Store:
         """Return a view of the index for one partition."""
         return PartitionIndexView(self._index, partition)
 
-    # ── bodies ──────────────────────────────────────────────────────────────────────────────────
+    # Bodies
 
     def location(self, partition: int, epoch: int, seq: int) -> Location | None:
         """Return the location of a put, or None if it is not held or not yet on disk."""

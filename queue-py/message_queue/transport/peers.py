@@ -65,7 +65,7 @@ class PeerTransport(Generic[M]):
         secret: The cluster secret, if any.
         client_ssl: The TLS context for outgoing links, if any.
         on_left: Called with a peer's position when it reports that this node has left.
-        has_left: Returns whether a position has left the cluster for good.
+        has_left: Returns whether a position has left permanently.
         may_be_new: Returns whether a ring change that this node has missed could have assigned a
             position. Such a peer is admitted, because it may bring the new ring.
         on_incoming: Called when a peer connects to this node.
@@ -123,7 +123,7 @@ class PeerTransport(Generic[M]):
             slow_motion=slow_motion,
         )
 
-    # --- sending -------------------------------------------------------------------------------
+    # Sending
 
     def send(self, position: int, message: M) -> bool:
         """Queue a message to be sent when the current step ends.
@@ -216,7 +216,7 @@ class PeerTransport(Generic[M]):
         self._started = False
         await self._links.stop()
 
-    # --- receiving -----------------------------------------------------------------------------
+    # Receiving
 
     async def accept(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle `GET /peer/link`."""

@@ -106,7 +106,7 @@ class Model:
         ready = [
             message
             for message in self.messages
-            if message.queue == queue and message.where == "ready" and not self.is_blocked(message)
+            if message.queue == queue and message.state == "ready" and not self.is_blocked(message)
         ]
         return sorted(ready, key=lambda message: (-message.priority, message.lsn))
 
@@ -405,12 +405,12 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: any(message.state == "settling" for message in self.model.messages))
     @rule()
     def commit_all_removals(self) -> None:
-        ended = [message.lsn for message in self.model.messages if message.where == "settling"]
+        ended = [message.lsn for message in self.model.messages if message.state == "settling"]
         self.queues.remove_all(
             merge_lsn_spans((lsn, lsn) for lsn in (*ended, self.next_lsn)), self.now
         )
         self.model.messages = [
-            message for message in self.model.messages if message.where != "settling"
+            message for message in self.model.messages if message.state != "settling"
         ]
         self.check_removals()
 
@@ -419,7 +419,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     def commit_one_removal(self, data: st.DataObject) -> None:
         message = data.draw(
             st.sampled_from(
-                [message for message in self.model.messages if message.where == "settling"]
+                [message for message in self.model.messages if message.state == "settling"]
             )
         )
         self.model.messages.remove(message)
@@ -432,7 +432,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     def release(self, data: st.DataObject) -> None:
         message = data.draw(
             st.sampled_from(
-                [message for message in self.model.messages if message.where == "leased"]
+                [message for message in self.model.messages if message.state == "leased"]
             )
         )
         assert (
@@ -455,7 +455,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         expected = [
             message
             for message in self.model.messages
-            if message.queue == queue and message.where != "settling"
+            if message.queue == queue and message.state != "settling"
         ]
         spans, waiting, _ = self.queues.purge(queue, self.next_lsn, 1 << 30)
         lsns = [lsn for first, last in spans for lsn in range(first, last + 1)]

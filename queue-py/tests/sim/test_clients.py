@@ -455,7 +455,7 @@ def test_wrong_server_is_reported_immediately(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         async def work() -> None:
             async with QueueClient(f"{world.machines[0].addr}/elsewhere") as client:
-                with pytest.raises(Unavailable, match=r"elsewhere is no node .* 404"):
+                with pytest.raises(Unavailable, match=r"elsewhere is not a message queue .* 404"):
                     await client.produce("jobs", 1)
 
         await world.request("GET", "/readyz")

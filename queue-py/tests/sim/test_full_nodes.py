@@ -36,7 +36,7 @@ def test_nodes_lose_nothing_and_keep_stream_order(tmp_path: Path) -> None:
         total.require(name, SEEDS)
     if SEEDS >= 10:
         for name in (
-            "sessions_across_owners",
+            "sessions_across_leaders",
             "acked_as_a_run",
             "overtaken",
             "redriven",

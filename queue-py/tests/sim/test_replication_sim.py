@@ -89,8 +89,8 @@ def test_ring_changes_under_faults_lose_nothing() -> None:
     for name, times in {
         "join_finished": 200,
         "leave_finished": 120,
-        "join_turned_round_started": 1,
-        "leave_turned_round_started": 4,
+        "join_reversed_started": 1,
+        "leave_reversed_started": 4,
         "owner_killed_in_a_move": 50,
         "coordinator_elected_during_a_change": 200,
         "elected_during_a_change": 800,

@@ -50,7 +50,7 @@ _first = attrgetter("first")
 
 
 class IndexEntry(NamedTuple):
-    """What the index knows about a stored plain message without reading it from disk."""
+    """The indexed fields of a stored plain message, available without a disk read."""
 
     queue: str
     priority: int
@@ -176,7 +176,7 @@ def _in_order(heap: list[tuple[int, MessageEntry]]) -> Iterator[tuple[int, Messa
         yield heappop(rest)
 
 
-# --- the backlog ----------------------------------------------------------------------------------
+# The backlog
 
 
 class PurgedBacklog(NamedTuple):
@@ -332,13 +332,13 @@ class Backlog:
         return min(firsts, default=None)
 
     def chunks(self, upto: int) -> Iterator[tuple[int, int, int]]:
-        """Yield (first LSN of the chunk, priority, bits) for the messages up to an LSN, in order."""
+        """Yield (chunk base LSN, priority, bits) for the messages up to an LSN, in order."""
 
         def level_chunks(priority: int, level: SequenceSet) -> Iterator[tuple[int, int, int]]:
             for epoch, number, bits in level.iter_chunks():
                 base = pack_lsn(epoch, number << _BLOCK_BITS)
-                if base <= upto and (wanted := bits & mask(0, upto - base)):
-                    yield base, priority, wanted
+                if base <= upto and (selected := bits & mask(0, upto - base)):
+                    yield base, priority, selected
 
         return merge(
             *[level_chunks(priority, level) for priority, level in enumerate(self._levels) if level]
@@ -497,7 +497,7 @@ class WaitingBatches:
         return None
 
     def next_batch_start(self, lsn: int) -> int:
-        """Return the first LSN of the next batch after `lsn`, or else the start of the next chunk."""
+        """Return where the next batch after `lsn` starts, or else where the next chunk does."""
         block = self._blocks.get(lsn >> _BLOCK_BITS, ())
         index = bisect_right(block, lsn, key=_first)
         return block[index].first if index < len(block) else (lsn | _OFFSET_MASK) + 1

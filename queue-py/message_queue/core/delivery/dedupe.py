@@ -62,7 +62,7 @@ class DedupeWindow:
         return self._order[0][0] if self._order else None
 
     def expire(self, now_ms: int) -> list[int]:
-        """Forget expired dedupe IDs and return the LSNs of their marks, which the caller must ack."""
+        """Forget expired IDs and return the LSNs of their marks, which the caller must ack."""
         closed = []
         while self._order and self._order[0][0] <= now_ms:
             until_ms, key = self._order.popleft()

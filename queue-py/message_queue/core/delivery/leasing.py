@@ -50,7 +50,7 @@ class LeasingQueues(QueueTable):
     This is the middle layer of `PartitionQueues`.
     """
 
-    # ── consumers ───────────────────────────────────────────────────────────────────────────────
+    # Consumers
 
     def take(
         self,
@@ -171,10 +171,10 @@ class LeasingQueues(QueueTable):
     def drain(self) -> tuple[list[Grant], list[Removal]]:
         """Return and clear the pending grants and the removals that must be made durable."""
         grants, self.grants = self.grants, []
-        endings, self.removals = self.removals, []
-        return grants, endings
+        removals, self.removals = self.removals, []
+        return grants, removals
 
-    # ── acks, nacks, extensions ─────────────────────────────────────────────────────────────────
+    # Acks, nacks, extensions
 
     def settle(self, lsn: int, receipt: Receipt | None) -> Verdict:
         """Start acking a message. If the verdict is DONE, the message is now SETTLING."""
@@ -185,7 +185,7 @@ class LeasingQueues(QueueTable):
         return DONE
 
     def settle_span(self, first: int, last: int, receipt_text: str | None) -> list[SpanVerdict]:
-        """Start acking consecutive messages with one receipt, and return a verdict for each part."""
+        """Start acking a span with one receipt, and return a verdict for each part."""
         receipt = parse_receipt(receipt_text) if receipt_text is not None else None
         verdicts: list[SpanVerdict] = []
         lsn = first

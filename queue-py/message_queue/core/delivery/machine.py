@@ -199,11 +199,11 @@ class PartitionMachine:
             match meta:
                 case MessageMeta():
                     self.queues.put(build_entry(lsn, meta, None, body_bytes), now_ms)
-                case DedupeMark(queue, dedupe_id, back, until_ms, moved):
+                case DedupeMark(queue, dedupe_id, distance, until_ms, moved):
                     # It expired during downtime, when no client could retry.
                     if until_ms <= now_ms:
                         until_ms = now_ms + DEDUPE_WINDOW_MS
-                    self.window.add((queue, dedupe_id, moved), Mark(lsn - back, lsn, until_ms))
+                    self.window.add((queue, dedupe_id, moved), Mark(lsn - distance, lsn, until_ms))
         return unreadable
 
     def restore_chunk(self, chunk: IndexChunk, now_ms: int) -> list[str]:
@@ -227,7 +227,7 @@ class PartitionMachine:
         for lsn, attempts in letters:
             self.queues.exhaust(lsn, attempts)
 
-    # ── operations ──────────────────────────────────────────────────────────────────────────────
+    # Operations
 
     def produce(self, token: int, op: Produce, now_ms: int, wall_ms: int) -> Response | None:
         """Add messages to the next batch. Return a response only if they are rejected."""
@@ -349,7 +349,7 @@ class PartitionMachine:
         return None
 
     def purge(self, token: int, op: Purge, now_ms: int) -> None:
-        """Start removing all messages and dedupe IDs of a queue, and its settings if `op.delete`."""
+        """Start removing a queue's messages and dedupe IDs, and its settings if `op.delete`."""
         self.queues.begin_purge(op.queue)
         upto = pack_lsn(self.epoch, self._committed_seq)
         self._purge_slice(PurgeProgress(token, op, upto, self.window.keys()), now_ms)
@@ -381,7 +381,7 @@ class PartitionMachine:
             item.responses.append((token, Response(200, body)))
 
     def remove(self, lsns: Sequence[int], note: str | None = None) -> None:
-        """Remove SETTLING messages that were stored in their target queue, with their move's note."""
+        """Remove messages that were moved to another queue, and the note about the move."""
         self._add_removal(0, single_spans(lsns), None)
         if note is not None:
             self.store_note(0, note, b"")
@@ -407,7 +407,7 @@ class PartitionMachine:
             item.responses.append((token, response))
         self.batched += 1
 
-    # ── time ────────────────────────────────────────────────────────────────────────────────────
+    # Time
 
     def tick(self, now_ms: int) -> None:
         """Process expired timers and dedupe IDs.
@@ -453,7 +453,7 @@ class PartitionMachine:
         return pack_lsn(self.epoch, self.last_seq)
 
     def leases(self) -> bytes | None:
-        """Return the encoded consumer leases, or None if they have not changed since the last call."""
+        """Return the encoded consumer leases, or None if unchanged since the last call."""
         if self.queues.deliveries_changed == self._leases_sent:
             return None
         self._leases_sent = self.queues.deliveries_changed
@@ -486,7 +486,7 @@ class PartitionMachine:
         return tuple(drafts), batched
 
     def proposed(self, batched: list[Proposal], first: int, now_ms: int) -> None:
-        """Record that a batch received the sequence numbers from `first`, or 0 if it had no drafts."""
+        """Record a batch's first sequence number, which is 0 if it had no drafts."""
         seq = first or self.last_seq + 1
         for item in batched:
             seq += item.proposed(pack_lsn(self.epoch, seq)) if type(item) is ProduceBatch else 1
@@ -516,7 +516,7 @@ class PartitionMachine:
             self._finish(item, None)
 
     def committed(self, upto: int, now_ms: int) -> None:
-        """Apply the proposals whose records up to `upto` are committed, and queue their responses."""
+        """Apply the proposals that are committed up to `upto`, and queue their responses."""
         self._committed_seq = upto
         proposed = self._proposed
         while proposed and proposed[0][0] <= upto:

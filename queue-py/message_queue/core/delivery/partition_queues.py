@@ -280,7 +280,7 @@ class PartitionQueues(LeasingQueues):
             self.deliveries_changed += 1
             self._begin_removal(self.by_name[entry.queue], entry, EXHAUSTED)
 
-    # ── purges ──────────────────────────────────────────────────────────────────────────────────
+    # Purges
 
     def purge(
         self, queue_name: str, upto: int, budget: int
@@ -336,7 +336,7 @@ class PartitionQueues(LeasingQueues):
         return purged, budget
 
     def begin_purge(self, queue_name: str) -> None:
-        """Suspend delivery from a queue, so that messages of later purge slices are not delivered."""
+        """Suspend delivery from a queue until all slices of a purge have been taken."""
         self._get_or_create_queue(queue_name).purges += 1
 
     def end_purge(self, queue_name: str, now_ms: int) -> None:
@@ -363,7 +363,7 @@ class PartitionQueues(LeasingQueues):
         self._watch_retention(queue)
         self._serve(queue, now_ms)
 
-    # ── time ────────────────────────────────────────────────────────────────────────────────────
+    # Time
 
     def next_due_ms(self) -> int | None:
         """Return the earliest time at which `tick` may have work to do, or None."""
@@ -447,7 +447,7 @@ class PartitionQueues(LeasingQueues):
                 del self._needs_retention_timer[name]
 
     def _activate_expired(self, now_ms: int) -> None:
-        """Give entries to backlog messages whose retention has ended, so that timers remove them."""
+        """Activate backlog messages whose retention has ended, so that timers remove them."""
         budget = SLICE_SIZE // 2  # Each message is processed here and again by its timer.
         for name in [name for name, due_ms in self._retention_due_ms.items() if due_ms <= now_ms]:
             queue = self.by_name[name]

@@ -229,7 +229,7 @@ Proposal = ProduceBatch | RemovalBatch | SettingChange
 """A change that waits for its drafts to commit."""
 
 
-# --- spans of LSNs --------------------------------------------------------------------------------
+# Spans of LSNs
 
 
 def merge_lsn_spans(spans: LsnSpans) -> list[tuple[int, int]]:

@@ -209,7 +209,7 @@ class QueueTable:
             self.timers.replace(self._required_timers())
 
     def _required_timers(self) -> Iterator[tuple[int, int]]:
-        """Yield all timers that are needed, including for SETTLING messages that may be restored."""
+        """Yield all required timers. SETTLING messages count, because they may be restored."""
         for entry in self.entries.values():
             if entry.state is DELAYED or entry.state is LEASED:
                 yield entry.due_ms, entry.lsn
@@ -378,7 +378,7 @@ class QueueTable:
         return messages
 
     def _split_spans(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
-        """Yield the active messages in (first, last) spans as batches split to fit, or single LSNs."""
+        """Yield the active messages in the spans, as batches split to fit or as single LSNs."""
         for lsn, last in spans:
             while lsn <= last:
                 batch = self.in_flight.find(lsn) if lsn not in self.entries else None

@@ -71,7 +71,7 @@ def with_announced(ring: Membership, announced: Mapping[int, Member]) -> Members
 
 
 def has_departed(ring: Membership, position: int) -> bool:
-    """Return whether a position belonged to a node that has left for good.
+    """Return whether a position belonged to a node that has left permanently.
 
     A joining node that has no position yet uses -1.
     """

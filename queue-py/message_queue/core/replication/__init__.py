@@ -7,7 +7,7 @@ or change a setting (`Set`).
 
 ```
 client ─▶ leader: (epoch, seq) ─▶ own log ────────────────────┐
-              └─▶ Append ─▶ follower: log, sync ─▶ AppendReply ─┴▶ majority ─▶ Committed
+              └▶ Append ─▶ follower: sync ─▶ AppendReply ─────┴▶ majority ─▶ Committed
 ```
 
 The protocol is Viewstamped Replication (Liskov and Cowling, "Viewstamped Replication Revisited",
@@ -26,13 +26,16 @@ The protocol is Viewstamped Replication (Liskov and Cowling, "Viewstamped Replic
   the partition.
 
 ```
-This package                  Raft                      Viewstamped Replication epoch (implies its
-leader)    term                      view number current_epoch                 currentTerm and
-votedFor  view number sealed                        term of the last entry    last normal view
-RequestVote, Vote             the same                  StartViewChange, DoViewChange Seal
-InstallSnapshot           StartView Append, AppendReply           AppendEntries             Prepare,
-PrepareOk RecoveryRequest               (none)                    Recovery Seal with old_replicas
-C-old,new                 (none) LeaveJoint                    C-new                     (none)
+This package                  Raft                      Viewstamped Replication
+epoch (implies its leader)    term                      view number
+current_epoch                 currentTerm and votedFor  view number
+sealed                        term of the last entry    last normal view
+RequestVote, Vote             the same                  StartViewChange, DoViewChange
+Seal                          InstallSnapshot           StartView
+Append, AppendReply           AppendEntries             Prepare, PrepareOk
+RecoveryRequest               (none)                    Recovery
+Seal with old_replicas        C-old,new                 (none)
+LeaveJoint                    C-new                     (none)
 ```
 
 Read the modules in this order:
@@ -57,9 +60,9 @@ returned effects:
 ```
 core = Replicator(config, states, restored_ms, now_ms)  # states come from the log
 
-effects = core.receive_all(sender, incarnation, messages, now_ms)  # for each frame effects =
-core.tick(now_ms)                                        # every 50 ms effects =
-core.propose(partition, drafts, now_ms).effects          # for client requests
+effects = core.receive_all(sender, incarnation, messages, now_ms)  # for each frame
+effects = core.tick(now_ms)                                        # every 50 ms
+effects = core.propose(partition, drafts, now_ms).effects          # for client requests
 
 log.write(effects.persist)  # when it is synced, call core.durable(effects.batch, now_ms)
 send(effects.send)          # then handle the other effects in the order given in step.py

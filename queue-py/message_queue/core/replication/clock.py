@@ -90,7 +90,7 @@ class ClusterClock:
             self.ms = cluster_ms
 
     def take_jump(self) -> int:
-        """Return and reset the accumulated jumps, or return 0 while they are below `MIN_JUMP_MS`."""
+        """Return and reset the accumulated jumps, or 0 while they are below `MIN_JUMP_MS`."""
         if self.jumped_ms < MIN_JUMP_MS:
             return 0
         jumped_ms, self.jumped_ms = self.jumped_ms, 0

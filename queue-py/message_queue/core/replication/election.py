@@ -170,7 +170,7 @@ class Election:
             self.phase = Phase.LOST  # This node is no longer a replica.
         return self.quorum != current
 
-    # -- pre-votes -------------------------------------------------------------------------------
+    # Pre-votes
 
     def _send_pre_votes(self) -> None:
         for peer in self.quorum.others(self._step.me):
@@ -217,7 +217,7 @@ class Election:
         if bootstrap_rule is BootstrapRule.MAJORITY and empty and self.quorum.has_majority(granted):
             self._start_voting(unanimous=True, bootstrapping=True)
 
-    # -- votes -----------------------------------------------------------------------------------
+    # Votes
 
     def _start_voting(self, *, unanimous: bool, bootstrapping: bool) -> None:
         step, state = self._step, self._state
@@ -411,9 +411,9 @@ class Fetch:
     `remaining` only shrinks, and a source is asked only for puts that it may have.
     """
 
-    def __init__(self, step: Step, state: PartitionState, epoch: int, wanted: SequenceSet) -> None:
+    def __init__(self, step: Step, state: PartitionState, epoch: int, lsns: SequenceSet) -> None:
         self.epoch = epoch
-        self.remaining = wanted
+        self.remaining = lsns
         self._step = step
         self._state = state
         self._sources: dict[int, SequenceSet] = {}
@@ -439,11 +439,11 @@ class Fetch:
     def request_page(self) -> None:
         """Request the next page from a source that holds some of the remaining puts."""
         for peer, held in self._sources.items():
-            wanted = self.remaining.intersection(held)
-            if wanted:
+            lsns = self.remaining.intersection(held)
+            if lsns:
                 self._source = peer
                 self._last_request_ms = self._step.now_ms
-                spans = tuple(islice(wanted.runs(), MAX_PULL_SPANS))
+                spans = tuple(islice(lsns.runs(), MAX_PULL_SPANS))
                 self._step.send(peer, Pull(self._state.partition, self.epoch, spans))
                 return
         self._source = None

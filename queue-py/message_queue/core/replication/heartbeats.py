@@ -52,7 +52,7 @@ class Heartbeats:
         """Make the next tick send a round, because there is a change to announce."""
         self._due_ms = 0
 
-    # -- sending ---------------------------------------------------------------------------------
+    # Sending
 
     def send(self, nodes: tuple[int, ...]) -> None:
         """Send one round of heartbeats to `nodes`.
@@ -123,10 +123,10 @@ class Heartbeats:
         if 0 < version < ring.version:
             self._step.send(peer, RingUpdate(ring))
 
-    # -- the follower's side ---------------------------------------------------------------------
+    # The follower's side
 
     def on_heartbeat(self, sender: int, message: Heartbeat) -> None:
-        """Renew the sender's leases, except where this node has a higher epoch or is not a replica."""
+        """Renew the sender's leases where possible, and reply with those that are refused."""
         step, peer = self._step, self._step.peers[sender]
         if message.beat <= peer.beat:
             return
@@ -196,9 +196,7 @@ class Heartbeats:
         self._record_in_place(message.leads, message.moving, message.ring)
 
     def _record_disk_loss(self) -> None:
-        """Mark all empty partitions as lost, because a peer knows an earlier incarnation of this
-        node.
-        """
+        """Mark empty partitions as lost, because a peer knows an earlier incarnation."""
         step = self._step
         for partition, replica in self._replicas.items():
             state = replica.state
@@ -208,9 +206,7 @@ class Heartbeats:
                 step.emit("disk_lost", partition, epoch)
 
     def _is_participant(self, replica: Replica, epoch: int) -> bool:
-        """Return whether this node is a replica or a learner of the partition, and may renew
-        leases.
-        """
+        """Return whether this node is a replica or a learner of the partition."""
         state = replica.state
         return (
             state.status is ReplicaStatus.VOTER and state.sealed == epoch
@@ -236,7 +232,7 @@ class Heartbeats:
         replica.grant_lease(epoch, beat)
         return True
 
-    # -- the leader's side -----------------------------------------------------------------------
+    # The leader's side
 
     def on_reply(self, sender: int, message: HeartbeatReply) -> None:
         """Extend the leases that a peer renewed, measured from when the heartbeat was sent."""

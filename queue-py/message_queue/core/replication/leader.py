@@ -122,7 +122,7 @@ class Leadership:
         self.paused = False
         """Whether delivery has stopped for a transfer and `leases` is final."""
 
-    # -- the lease -------------------------------------------------------------------------------
+    # The lease
 
     def update_lease(self) -> None:
         """Recompute `lease_until_ms` after a renewal or a change of quorum."""
@@ -134,7 +134,7 @@ class Leadership:
                 until_ms = min(until_ms, renewed[-needed] + config.lease_ms - config.drift_ms)
         self.lease_until_ms = until_ms
 
-    # -- followers -------------------------------------------------------------------------------
+    # Followers
 
     def _add_follower(self, peer: int, lease_start_ms: int | None = None) -> None:
         now_ms = self._step.now_ms
@@ -174,7 +174,7 @@ class Leadership:
         self.set_learners(())
         self._step.emit("settled", self._state.partition, self.epoch, f"{self.quorum.replicas}")
 
-    # -- records ---------------------------------------------------------------------------------
+    # Records
 
     def propose(self, drafts: tuple[Draft, ...]) -> int:
         """Append the drafts as one atomic batch and return the first sequence number.
@@ -229,9 +229,7 @@ class Leadership:
         return first
 
     def _trim_window(self, stored: int) -> None:
-        """Drop the batches that all followers have stored, and the oldest ones beyond the size
-        limit.
-        """
+        """Drop batches that all followers have stored or that exceed the size limit."""
         window, limit = self._window, self._step.config.window_bytes
         while window and (window[0][0] <= stored or self._window_bytes > limit):
             self._window_bytes -= window.popleft()[2]
@@ -312,7 +310,7 @@ class Leadership:
             self.send_missing(peer)
 
     def on_refusal(self, peer: int, current_epoch: int) -> None:
-        """Handle a rejection by a follower that has a higher epoch or has lost this epoch's seal."""
+        """Handle a follower that has a higher epoch or has lost this epoch's seal."""
         follower = self.followers.get(peer)
         if current_epoch > self.epoch:
             self.higher_epoch = max(self.higher_epoch, current_epoch)
@@ -327,16 +325,16 @@ class Leadership:
         self._commit(upto)
 
     def _commit(self, upto: int) -> None:
-        """Advance the commit position after some node has reached `upto`.
+        """Advance `committed` after some node has reached `upto`.
 
         The leader starts serving when a majority has the seal.
         """
         if self.serving and upto <= self.committed:
             return
-        positions = {self._step.me: self.own_match}
+        stored_seqs = {self._step.me: self.own_match}
         for peer, follower in self.followers.items():
-            positions[peer] = follower.match
-        reached = self.quorum.majority_position(positions)
+            stored_seqs[peer] = follower.match
+        reached = self.quorum.majority_seq(stored_seqs)
         if reached < 0:
             return
         effects, partition = self._step.effects, self._state.partition
@@ -348,7 +346,7 @@ class Leadership:
                 self._leave_joint()
         if reached > self.committed:
             self.committed = reached
-            self._spare = [peer for peer in self.followers if positions[peer] < reached]
+            self._spare = [peer for peer in self.followers if stored_seqs[peer] < reached]
             self._spare_until_ms = self._step.now_ms + BUSY_INTERVAL_MS
             effects.committed.append(Committed(partition, self.epoch, reached))
 

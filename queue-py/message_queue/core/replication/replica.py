@@ -121,7 +121,7 @@ class Replica:
             if leader_of(state.current_epoch) != step.me:
                 self.election_due_ms += step.config.lease_ms
 
-    # -- following -------------------------------------------------------------------------------
+    # Following
 
     def grant_lease(self, epoch: int, beat: int) -> None:
         """Grant or renew a lease for the leader of `epoch`."""
@@ -235,7 +235,7 @@ class Replica:
     # Requests from leaders
 
     def on_seal(self, sender: int, message: Seal) -> None:
-        """Start installing the state of a new leader, or of the current one after falling behind."""
+        """Start installing the state of a new leader, or catching up with the current one."""
         step, state = self.step, self.state
         if message.epoch < state.current_epoch or message.ring < state.ring:
             self._reject(sender, message.epoch)
@@ -539,7 +539,7 @@ class Replica:
         self.election = None
         self._step_down(clean=False)
 
-    # -- leadership transfer ---------------------------------------------------------------------
+    # Leadership transfer
 
     def transfer(self, to: int, target: tuple[int, ...] = ()) -> None:
         """Stop serving, and hand leadership to node `to` once nothing is in flight.
@@ -580,9 +580,7 @@ class Replica:
                 self._finish_transfer()
 
     def _finish_transfer(self) -> None:
-        """Complete the transfer once nothing is in flight, so that no request has an unknown
-        outcome.
-        """
+        """Complete the transfer once nothing is in flight, so that every outcome is known."""
         leadership, step = self.leadership, self.step
         if leadership is None or leadership.transfer_to is None:
             return
@@ -607,7 +605,7 @@ class Replica:
             self._start_election()
 
 
-# --- state transfer -------------------------------------------------------------------------------
+# State transfer
 
 
 def _is_duplicate_seal(state: PartitionState, message: Seal) -> bool:
@@ -656,15 +654,15 @@ class CatchUp:
     def _start_fetch(self) -> Fetch:
         state, seal = self._state, self._seal
         held = SequenceSet.from_chunks(seal.summary.held)
-        wanted = held.difference(state.bodies())
+        missing = held.difference(state.bodies())
         if seal.epoch == state.sealed:
             # Skip puts that this node saw acked in the same epoch, after the summary was made.
-            for span in wanted.spans():
+            for span in missing.spans():
                 for known in state.records.context.within(span):
-                    wanted.remove_range(*known)
-        fetch = Fetch(self._step, state, seal.epoch, wanted)
+                    missing.remove_range(*known)
+        fetch = Fetch(self._step, state, seal.epoch, missing)
         fetch.add_source(leader_of(seal.epoch), held)
-        if wanted:
+        if missing:
             fetch.request_page()
         return fetch
 

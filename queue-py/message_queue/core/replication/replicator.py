@@ -160,7 +160,7 @@ class Replicator:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """How many partitions the current ring change has moved, and the total to move."""
+        """The number of partitions that the current ring change has moved, and the total."""
         return self._step.placement.progress()
 
     def cluster_ms(self, now_ms: int) -> int:
@@ -170,7 +170,7 @@ class Replicator:
             clock.advance(now_ms)
         return clock.ms
 
-    # -- steps -----------------------------------------------------------------------------------
+    # Steps
 
     def tick(self, now_ms: int) -> Effects:
         """Run all timers.
@@ -229,9 +229,7 @@ class Replicator:
         return self._end(effects)
 
     def peer_disconnected(self, peer: int, now_ms: int) -> Effects:
-        """Handle a broken connection by scheduling elections for the partitions that the peer
-        leads.
-        """
+        """Schedule elections for the partitions of a peer whose connection broke."""
         effects = self._begin(now_ms)
         self._on_peer_lost(peer)
         return self._end(effects)
@@ -254,9 +252,7 @@ class Replicator:
         return Accepted(leadership.epoch, first, self._end(effects))
 
     def durable(self, batch: int, now_ms: int) -> Effects:
-        """Record that all batches up to `batch` are synced, and run the actions that waited for
-        them.
-        """
+        """Record that batches up to `batch` are synced, and run the deferred actions."""
         effects = self._begin(now_ms)
         if batch > self._step.durable:
             self._step.durable = batch
@@ -279,7 +275,7 @@ class Replicator:
         return self._end(effects)
 
     def damaged(self, partition: int, lost: Spans, now_ms: int) -> Effects:
-        """Withdraw records that failed their checksum, so that they are fetched from peers again."""
+        """Withdraw records that failed their checksum, so that they are fetched again."""
         effects = self._begin(now_ms)
         if partition in self.replicas:
             self.replicas[partition].withdraw(lost)
@@ -397,7 +393,7 @@ class Replicator:
             if any(replica.state.held for replica in self.replicas.values()):
                 self._step.persist(ClockRecord(self._clock.ms))
 
-    # -- peers -----------------------------------------------------------------------------------
+    # Peers
 
     def _receive_from_unknown_node(self, sender: int, messages: Sequence[PeerMessage]) -> None:
         """Accept only ring updates from a node that is not a known peer.

@@ -212,7 +212,7 @@ class PartitionState:
         return bodies
 
     def apply(self, record: LogRecord) -> Spans:
-        """Apply a record of this partition and return the LSNs whose bodies are no longer needed."""
+        """Apply a record and return the LSNs whose bodies are no longer needed."""
         match record:
             case AppendRecord():
                 epoch = record.epoch
@@ -264,7 +264,7 @@ class PartitionState:
                 self.sealed, self.origin = epoch, summary.origin
                 self.replicas, self.old_replicas = (
                     summary.replicas,
-                    () if left_joint else summary.before,
+                    () if left_joint else summary.old_replicas,
                 )
                 self._raise_epoch(epoch, ring)
                 self.copied = SequenceSet()
@@ -272,7 +272,7 @@ class PartitionState:
             case CheckpointRecord(_, epoch, ring, status, summary, copied):
                 self.records = RecordSet.from_summary(summary)
                 self.sealed, self.origin = summary.sealed, summary.origin
-                self.replicas, self.old_replicas = summary.replicas, summary.before
+                self.replicas, self.old_replicas = summary.replicas, summary.old_replicas
                 self.current_epoch, self.ring = epoch, ring
                 self.copied = SequenceSet.from_chunks(copied)
                 self.status = status

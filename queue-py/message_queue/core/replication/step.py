@@ -89,11 +89,11 @@ class ReplicationConfig(Struct, frozen=True):
 
     @property
     def drift_ms(self) -> int:
-        """How much earlier a leader's lease ends than its followers', to allow 10% clock drift."""
+        """The margin by which a leader ends its lease early, to allow for 10% clock drift."""
         return self.lease_ms // 10
 
 
-# --- proposals ------------------------------------------------------------------------------------
+# Proposals
 
 
 @final
@@ -150,7 +150,7 @@ class NotLeader(Struct, frozen=True):
     leader: int | None
 
 
-# --- effects --------------------------------------------------------------------------------------
+# Effects
 
 
 class ReadRequest(Struct, frozen=True):
@@ -199,7 +199,7 @@ class LeadershipLost(Struct, frozen=True):
 
 
 class CoreEvent(Struct, frozen=True):
-    """An event for operators, which the node turns into a log line, an /events entry or a counter."""
+    """An event that the node reports in its log, on /events or in its metrics."""
 
     name: str  # For example "takeover_started", "owner_elected" or "sealed".
     partition: int
@@ -272,17 +272,19 @@ class Quorum(Struct, frozen=True):
         """Return whether some group cannot reach a majority without the nodes in `refused`."""
         return any(len(g) - sum(n in refused for n in g) <= len(g) // 2 for g in self.groups)
 
-    def majority_position(self, positions: Mapping[int, int]) -> int:
-        """Return the highest position that a majority of each group has reached."""
+    def majority_seq(self, stored_seqs: Mapping[int, int]) -> int:
+        """Return the highest seq that a majority of each group has stored."""
         if not self.old_replicas:
-            return sorted(map(positions.__getitem__, self.replicas))[(len(self.replicas) - 1) // 2]
+            return sorted(map(stored_seqs.__getitem__, self.replicas))[
+                (len(self.replicas) - 1) // 2
+            ]
         return min(
-            sorted((positions[n] for n in g), reverse=True)[len(g) // 2] for g in self.groups
+            sorted((stored_seqs[n] for n in g), reverse=True)[len(g) // 2] for g in self.groups
         )
 
     @property
     def required_witnesses(self) -> int:
-        """The smallest number of replicas that must include a voter of every past election."""
+        """The number of replicas that is sure to include a voter from every past election."""
         return len(self.replicas) - len(self.replicas) // 2
 
 
@@ -352,9 +354,7 @@ class ReplicaPlacement:
     def sealed_quorum(
         self, partition: int, replicas: tuple[int, ...], old_replicas: tuple[int, ...] = ()
     ) -> Quorum:
-        """Return the quorum of a seal that names these replicas, or the initial one if it names
-        none.
-        """
+        """Return the quorum that a seal names, or the initial quorum if it names none."""
         if not replicas:
             return Quorum(self._initial_placement[partition])
         return Quorum(self.ranked(partition, replicas), old_replicas)

@@ -223,7 +223,7 @@ class Steps(Cluster):
         if core is not None:
             self.run(i, core.damaged(PARTITION, ((epoch, seq, seq),), self.now_ms))
 
-    # -- expectations ----------------------------------------------------------------------------
+    # Expectations
 
     def expect(self, expected: dict[str, Any]) -> None:
         """Raise `ScenarioError` unless the cluster matches every expectation."""

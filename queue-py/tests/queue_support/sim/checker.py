@@ -243,7 +243,7 @@ class QueueHarness(Harness[SimNode]):
         )
         verdict.require()
         for cause in total_queue.CAUSES & verdict.counts.keys():
-            self.world.coverage.hit(f"again: {cause}", verdict.counts[cause])
+            self.world.coverage.hit(f"redelivered: {cause}", verdict.counts[cause])
         self.world.coverage.hit(
             "acked", sum(op.kind == "ack" and op.status == "ok" for op in self.world.history)
         )

@@ -259,4 +259,4 @@ class ClientWorkload:
             done = sum(op.kind == kind and op.status == "ok" for op in self.history)
             self.coverage.hit(f"{kind} ok", done)
         for cause in total_queue.CAUSES & verdict.counts.keys():
-            self.coverage.hit(f"again: {cause}", verdict.counts[cause])
+            self.coverage.hit(f"redelivered: {cause}", verdict.counts[cause])

@@ -22,8 +22,7 @@ import pytest
 
 from message_queue.api.routes import NAME, build_api
 from message_queue.api.stream import Streams
-from message_queue.client import QueueClient, delivery
-from message_queue.client import leases as client_leases
+from message_queue.client import QueueClient, delivery, leases
 from message_queue.client.leases import LeaseKeeper
 from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http.server import HttpServer, ProtocolFactory
@@ -118,11 +117,11 @@ class World(SimCluster):
         """Create a client for all nodes, preceded by any extra addresses in `others`."""
         return QueueClient([*others, *(machine.addr for machine in self.machines)], **options)
 
-    def start_lease_thread(self, leases: LeaseKeeper) -> None:
+    def start_lease_thread(self, keeper: LeaseKeeper) -> None:
         """Replace `LeaseKeeper.start`, running the lease thread as a simulated process."""
         [program] = [program for program in self.programs if program.main is current_process()]
         program.threads.append(self._loop.process(f"{program.main.name}'s leases"))
-        program.threads[-1].spawn(leases.run())
+        program.threads[-1].spawn(keeper.run())
 
     async def request(self, method: str, path: str, body: object = None) -> Any:
         """Send an HTTP request to random nodes until it succeeds, and return the JSON body."""
@@ -170,8 +169,8 @@ def simulate(
     async def main(loop: StreamLoop) -> T:
         world = World(loop, rng, root, founders)
         with simulated_environment(loop, world.disks, rng), pytest.MonkeyPatch.context() as patch:
-            patch.setattr(LeaseKeeper, "start", lambda leases: world.start_lease_thread(leases))
-            for module in (delivery, client_leases):
+            patch.setattr(LeaseKeeper, "start", lambda keeper: world.start_lease_thread(keeper))
+            for module in (delivery, leases):
                 patch.setattr(module, "monotonic_ms", lambda: int(loop.time() * 1000))
             for machine in world.machines:
                 machine.start()

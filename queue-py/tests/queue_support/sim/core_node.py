@@ -227,7 +227,7 @@ class SimNode:
             self.host.cover("clean_in_doubt" if lost.clean else "in_doubt")
             reply.resolve("unknown")
 
-    # -- storage ---------------------------------------------------------------------------------
+    # Storage
 
     def keep_bodies(self, record: LogRecord) -> None:
         match record:
@@ -297,7 +297,7 @@ class SimNode:
         if self.core is not None:
             self.run(self.core.transfer_all(self.host.now_ms()))
 
-    # -- clients -----------------------------------------------------------------------------------
+    # Clients
 
     def propose(self, partition: int, drafts: tuple[Any, ...], response: Any, reply: Any) -> None:
         """Propose drafts. Reply with `response(epoch, first)` on commit, or ("moved", leader)."""

@@ -188,7 +188,7 @@ class DeliveryNode(SimNode):
             if leases is not None:
                 self.run(self.core.share_leases(partition, leases))
 
-    # -- clients ---------------------------------------------------------------------------------
+    # Clients
 
     def perform(self, partition: int, op: Operation, reply: Any) -> None:
         now_ms = self.host.now_ms()

@@ -28,7 +28,7 @@ from message_queue import config as configuration
 from message_queue.core.delivery.invariants import check as check_delivery
 from message_queue.core.invariants import check_leaders, check_node
 from message_queue.metrics import Metrics
-from message_queue.node import membership as ring_changes
+from message_queue.node import membership
 from message_queue.node import node as node_module
 from message_queue.node.bootstrap import (
     JoinRequest,
@@ -276,10 +276,10 @@ class SimCluster:
         if member.node is None or process is None or (joiner.index, member.index) in self._cut:
             return None
         future: asyncio.Future[RingAssignment | None] = self.loop.create_future()
-        membership = member.node.membership
+        node_membership = member.node.membership
 
         async def admit() -> None:
-            result = await membership.admit(JoinRequest(f"n{joiner.index}", joiner.addr))
+            result = await node_membership.admit(JoinRequest(f"n{joiner.index}", joiner.addr))
             if not future.done():
                 future.set_result(result if isinstance(result, RingAssignment) else None)
 
@@ -313,9 +313,9 @@ class SimCluster:
         assert target.node is not None
         assert target.process is not None
         key = source.index, target.index
-        membership = target.node.membership
-        known = source.position in target.links.peers or membership.may_be_new(source.position)
-        if membership.has_left(source.position):
+        node_membership = target.node.membership
+        known = source.position in target.links.peers or node_membership.may_be_new(source.position)
+        if node_membership.has_left(source.position):
             source.run(source.node.membership.on_rejected_as_departed, position)
         if key in self._cut or key in self._stalled or target.process.paused or not known:
             self.connect_soon(source, position)
@@ -375,7 +375,7 @@ class SimCluster:
         if target.node is not None and target.position == position:
             target.run(target.node.on_batch, sender, incarnation, _decoder.decode(data))
 
-    # -- faults ----------------------------------------------------------------------------------
+    # Faults
 
     def reset(self, a: Machine, b: Machine) -> None:
         """Reset the connection from `a` to `b`."""
@@ -426,7 +426,7 @@ class SimCluster:
                 self.coverage.hit("retries_waiting")
             for leader in node.leaders.values():
                 if len(leader.batches) > 1:
-                    self.coverage.hit("two_batches_under_way")
+                    self.coverage.hit("two_batches_in_flight")
                 if leader.machine.queues.waiting_batches.bytes:
                     self.coverage.hit("waiting_batches")
 
@@ -485,7 +485,7 @@ def simulated_environment(loop: VirtualLoop, disks: Disks, rng: Random) -> Itera
     elapsed_s = 0.0
     _rng.seed(rng.random())
     with pytest.MonkeyPatch.context() as patch:
-        for module in (node_module, ring_changes, store_module):
+        for module in (node_module, membership, store_module):
             patch.setattr(module, "monotonic_ms", clock_ms)
         for module in (node_module, store_module):
             patch.setattr(module, "wall_ms", wall_ms)

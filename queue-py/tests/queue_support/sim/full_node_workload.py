@@ -118,7 +118,7 @@ class FullNodeWorkload:
             await self.cluster.sleep(0.1)
         raise AssertionError(f"no response to {op}")
 
-    # -- producers -------------------------------------------------------------------------------
+    # Producers
 
     async def stream(self, client_name: str) -> None:
         """Pipeline produces through one machine at a time, as a streaming client does."""
@@ -165,7 +165,7 @@ class FullNodeWorkload:
             assert stored == sorted(stored), f"order lost: {stored}"
             self.coverage.hit("ordered_sessions")
             if len({lsn >> 40 for lsn, _ in stored}) > 1:
-                self.coverage.hit("sessions_across_owners")
+                self.coverage.hit("sessions_across_leaders")
 
     def _record(self, operation: HistoryOperation, response: Response | None, field: str) -> None:
         info = {"batch": True}
@@ -179,7 +179,7 @@ class FullNodeWorkload:
             self.coverage.hit(f"{operation.kind}_refused")
             self.history.fail(operation, info=info)
 
-    # -- consumers -------------------------------------------------------------------------------
+    # Consumers
 
     async def consumer(self, client_name: str) -> None:
         rng = self.rng
@@ -280,7 +280,7 @@ class FullNodeWorkload:
         response: Response | None = await self.call(begin_on)
         return response
 
-    # -- dead letters ----------------------------------------------------------------------------
+    # Dead letters
 
     async def poison_producer(self) -> None:
         """Produce messages that all become dead letters, and redrive them repeatedly."""
@@ -305,7 +305,7 @@ class FullNodeWorkload:
                     self.coverage.hit("redriven", json.loads(redriven.body)["messages"])
             await self.cluster.sleep(rng.uniform(0, 0.3))
 
-    # -- faults ----------------------------------------------------------------------------------
+    # Faults
 
     async def inject_faults(self) -> None:
         cluster, rng = self.cluster, self.rng
@@ -323,7 +323,7 @@ class FullNodeWorkload:
                     "reset",
                     "reset",
                     "cut",
-                    "swallow",
+                    "stall",
                     "isolate",
                     "wipe",
                 )
@@ -351,7 +351,7 @@ class FullNodeWorkload:
                     self.loop.call_later(duration_s / 2, self.wipeable.start)
                 case "reset":
                     cluster.reset(victim, other)
-                case "cut" | "swallow":
+                case "cut" | "stall":
                     action = cluster.cut if kind == "cut" else cluster.stall
                     action(victim, other)
                     if rng.random() < 0.5:
@@ -388,7 +388,7 @@ class FullNodeWorkload:
             f"cluster did not recover: {len(owned)} partitions have a leader, rings: {rings}"
         )
 
-    # -- the ring --------------------------------------------------------------------------------
+    # The ring
 
     async def operator(self) -> None:
         """Add and remove machines at random. A machine that has left rejoins as a new node."""
@@ -460,7 +460,7 @@ class FullNodeWorkload:
             done = sum(op.kind == kind and op.status == "ok" for op in self.history)
             self.coverage.hit(f"{kind}_ok", done)
         for cause in total_queue.CAUSES & verdict.counts.keys():
-            self.coverage.hit(f"again: {cause}", verdict.counts[cause])
+            self.coverage.hit(f"redelivered: {cause}", verdict.counts[cause])
         # Each poison message must be in exactly one of the two queues.
         await self.cluster.sleep(8)
         await self.configure(POISON_QUEUE, max_deliveries=None)
@@ -472,7 +472,7 @@ class FullNodeWorkload:
             allowed = {"ok": (1,), "fail": (0,), "unknown": (0, 1)}[status]
             assert count in allowed, f"{body}: produce was {status}, but {count} copies exist"
         assert not body_counts, f"never produced: {body_counts}"
-        self.coverage.hit("letters", len(self.poison_outcomes))
+        self.coverage.hit("dead_letters", len(self.poison_outcomes))
 
     async def drain(self, queue: str) -> list[dict[str, Any]]:
         """Wait for leases to expire, then consume and ack all messages of a queue."""

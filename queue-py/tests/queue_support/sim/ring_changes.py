@@ -194,7 +194,7 @@ class RingChangeHarness(StoppingHarness):
             if is_changing(ring):
                 kind = "join" if ring.joining is not None else "leave"
                 if is_changing(previous):
-                    kind = f"{kind}_turned_round"
+                    kind = f"{kind}_reversed"
                 node.host.cover(f"{kind}_started")
             else:
                 node.host.cover(

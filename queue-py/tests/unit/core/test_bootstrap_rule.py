@@ -5,8 +5,7 @@ from __future__ import annotations
 from message_queue.core.messages import Heartbeat
 from message_queue.core.placement.membership import initial_ring
 from message_queue.core.replication import ReplicationConfig, Replicator
-from message_queue.core.replication.election import BootstrapRule
-from message_queue.core.replication.election import current_bootstrap_rule
+from message_queue.core.replication.election import BootstrapRule, current_bootstrap_rule
 
 INCARNATION = 10
 

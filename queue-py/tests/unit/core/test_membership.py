@@ -128,7 +128,7 @@ def test_join_moves_a_fair_share_of_partitions() -> None:
         assert len(set(new[p]) - set(old[p])) <= 1
 
 
-# --- quorums --------------------------------------------------------------------------------------
+# Quorums
 
 
 @pytest.mark.parametrize(
@@ -150,10 +150,10 @@ def test_joint_quorum_needs_both_majorities(old: tuple[int, ...], new: tuple[int
 
 @settings(deadline=None)
 @given(st.dictionaries(st.integers(0, 3), st.integers(-1, 5), min_size=4, max_size=4))
-def test_joint_position_is_the_lower_of_both_majorities(positions: dict[int, int]) -> None:
+def test_joint_seq_is_the_lower_of_both_majorities(stored_seqs: dict[int, int]) -> None:
     old, new = (0, 1, 2), (1, 2, 3)
-    reached = Quorum(new, old).majority_position(positions)
+    reached = Quorum(new, old).majority_seq(stored_seqs)
     assert reached == min(
-        Quorum(old).majority_position(positions), Quorum(new).majority_position(positions)
+        Quorum(old).majority_seq(stored_seqs), Quorum(new).majority_seq(stored_seqs)
     )
-    assert Quorum(new, old).has_majority([n for n, mark in positions.items() if mark >= reached])
+    assert Quorum(new, old).has_majority([n for n, mark in stored_seqs.items() if mark >= reached])

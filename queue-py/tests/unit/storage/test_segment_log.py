@@ -58,7 +58,7 @@ class Harness:
         await self.until(lambda: len(self.durable) >= count)
 
 
-INLINE_AND_THREADED = pytest.mark.parametrize("slow", [False, True], ids=["inline", "threaded"])
+INLINE_AND_THREADED = pytest.mark.parametrize("threaded", [False, True], ids=["inline", "threaded"])
 
 
 def on_disk(directory: Path) -> list[bytes]:
@@ -187,11 +187,11 @@ async def test_failing_callback_halts_the_node(tmp_path: Path) -> None:
 
 @INLINE_AND_THREADED
 async def test_unexpected_write_error_halts_the_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, threaded: bool
 ) -> None:
     harness = Harness(tmp_path)
     await harness.log.start({}, {})
-    harness.use_thread(slow)
+    harness.use_thread(threaded)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
 
     def write_all(descriptor: int, data: bytes) -> None:
@@ -245,11 +245,11 @@ async def test_corrupt_record_is_not_returned(tmp_path: Path) -> None:
 
 @INLINE_AND_THREADED
 async def test_full_disk_releases_reserve_and_recovers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, threaded: bool
 ) -> None:
     harness = Harness(tmp_path)
     await harness.log.start({}, {})
-    harness.use_thread(slow)
+    harness.use_thread(threaded)
     harness.log.append(b"before", 0)
     await harness.wait_written(1)
     reserve = tmp_path / "reserve"
@@ -301,11 +301,11 @@ async def test_file_size_limit_only_starts_a_new_segment(
 
 @INLINE_AND_THREADED
 async def test_failed_sync_moves_batch_to_new_segment(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, threaded: bool
 ) -> None:
     harness = Harness(tmp_path)
     await harness.log.start({}, {})
-    harness.use_thread(slow)
+    harness.use_thread(threaded)
     harness.log.append(b"one", 0)
     await harness.wait_written(1)
     first = harness.log.segment

@@ -16,7 +16,7 @@ from message_queue.transport.peers import LINK_PATH, SECRET_HEADER, Hello, PeerT
 from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
-from message_queue.vendor.nodekit.peers import connections as module
+from message_queue.vendor.nodekit.peers import connections
 from testkit.cluster import free_port
 
 
@@ -160,7 +160,7 @@ async def test_broken_link_is_reported_and_reconnected() -> None:
 
 async def test_incoming_link_triggers_immediate_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     """The reconnection backoff from earlier failures must not apply."""
-    monkeypatch.setattr(module, "RECONNECT_S", (60.0, 60.0))
+    monkeypatch.setattr(connections, "RECONNECT_BACKOFF_S", (60.0, 60.0))
     ports = [free_port(), free_port()]
     first, second = Endpoint(0, ports), Endpoint(1, ports)
     attempts: list[bool] = []
@@ -247,7 +247,7 @@ async def test_outbox_is_bounded_and_ordered_when_peer_stalls() -> None:
         [incoming] = b.links.incoming
         assert incoming.stream.transport is not None
         incoming.stream.transport.pause_reading()
-        payload, sent = bytes(module.OUTBOX_BYTES // 8), 0
+        payload, sent = bytes(connections.OUTBOX_BYTES // 8), 0
         while a.links.send(1, ConsumerLeases(sent, 64, payload)):
             sent += 1
             await asyncio.sleep(0)  # Let the event loop write what it can.
