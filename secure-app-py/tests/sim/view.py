@@ -15,13 +15,13 @@ LEGEND = (
 def knows(node: Any) -> Row:
     state = node.state
     durable = state.durable
-    in_step = durable.in_step if state.is_primary else durable.told_in_step
+    in_step = durable.in_step if state.is_primary else durable.confirmed_in_step
     return {
         "state": (Box(durable.role.name.lower(), 3 if state.is_primary else 0),),
         "epoch": str(durable.epoch),
         "appended": str(state.last.seq),
         "on disk": str(state.durable_seq),
-        "visible": str(state.shown_seq),
+        "visible": str(state.visible_seq),
         "in step": "yes" if in_step else "no",
     }
 

@@ -34,16 +34,16 @@ class StubAudit:
         self.failure: str | None = None
         self.told = asyncio.Event()
 
-    def unavailable(self) -> str | None:
+    def unavailable_reason(self) -> str | None:
         return self.failure
 
-    def refuse(self) -> None:
+    def count_rejection(self) -> None:
         pass
 
-    def note_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
+    def append_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
         self.lines.append((action, addr, "allowed", request_id, 200, who, key))
 
-    def note(
+    def append(
         self,
         action: str,
         *,
@@ -97,7 +97,7 @@ class StubService:
     def has_unconfirmed_writes(self) -> bool:
         return self.unsettled
 
-    async def settled(self, key: str) -> None:
+    async def wait_until_decided(self, key: str) -> None:
         await self.settle.wait()
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
