@@ -1,4 +1,4 @@
-"""These tests need testkit/, which a copy of this folder alone lacks."""
+"""Fail early if `testkit` is missing, as it is when this directory is copied alone."""
 
 from importlib.util import find_spec
 

@@ -1,4 +1,4 @@
-"""The common contract, checked from outside on the real main.py (testkit.contract)."""
+"""The contract that all services share (`testkit.contract`), tested against the real `main.py`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FOLDER = Path(__file__).resolve().parents[1]
 
 
 def flags(view: NodeView) -> list[str]:
-    """As in the seed: the primary knows its replica, the replica knows nobody."""
+    """Return a node's flags. As in the walkthrough, only the primary is given its peer's URL."""
     argv = [f"--id=node{view.index}", f"--addr={view.bind()}", f"--data_dir={view.data_dir}"]
     if view.index == 0 and view.size > 1:
         argv.append(f"--replica=https://{view.real(1)}")

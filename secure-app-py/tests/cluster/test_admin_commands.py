@@ -1,4 +1,4 @@
-"""The operator's commands as they are typed, on real nodes: tokens, policies, keys, backups."""
+"""Tests of the admin commands and the Python client against real nodes."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from testkit.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
 TOKEN = "token-admin-123"
-HAS_MODES = sys.platform != "win32"  # its access lists: nodekit/tests/test_files.py
+HAS_MODES = sys.platform != "win32"  # Windows ACLs are tested in nodekit.
 
 
 async def run(root: Path, *words: str, token: str = TOKEN) -> subprocess.CompletedProcess[str]:
-    """A command, in a thread: the pair's clients go on meanwhile."""
+    """Run an admin command in a thread, so that the test's clients keep running."""
     return await asyncio.to_thread(run_command, root, *words, SECURE_STORE_TOKEN=token)
 
 
@@ -40,7 +40,8 @@ def client_of(cluster: Cluster, root: Path, token: str = TOKEN, **settings) -> S
 
 async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
-        urls = ["--url", cluster.url(1), "--url", cluster.url(0)]  # the primary is found
+        # The command must find the primary.
+        urls = ["--url", cluster.url(1), "--url", cluster.url(0)]
         made = await run(
             tmp_path,
             "token",
@@ -61,7 +62,7 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
         refused = await run(
             tmp_path, "token", "create", "--role", "admin", "--out", "none/x", *urls
         )
-        assert refused.returncode == 2, "where it cannot be written none is made"
+        assert refused.returncode == 2, "no token may be created if --out is not writable"
         listed = await run(tmp_path, "token", "list", "--json", *urls)
         (row,) = [json.loads(line) for line in listed.stdout.splitlines()]
         assert (row["accessor"], row["name"], row["roles"]) == (accessor, "ci", ["user"])
@@ -74,7 +75,9 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
         assert put.returncode == 0, put.stderr
         (tmp_path / "others.json").write_text('{"raeder":[]}')
         put = await run(tmp_path, "policy", "put", "reader", "others.json", *urls)
-        assert (put.returncode, "'reader'" in put.stderr) == (2, True), "its rules are not erased"
+        assert (put.returncode, "'reader'" in put.stderr) == (2, True), (
+            "the rules must not be erased"
+        )
         await asyncio.to_thread(_by_variables, tmp_path, ",".join(urls[1::2]))
         for extra in (urls, ["--file", "rules.json"]):
             yes = await run(tmp_path, "policy", "check", "reader", "read", "a/b", *extra)
@@ -87,7 +90,7 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
 
 
 def _by_variables(root: Path, urls: str) -> None:
-    """`secure-store`, with what `dev` prints, in another folder than the nodes'."""
+    """Run `secure-store` from another directory, configured by the variables that `dev` prints."""
     variables = {
         "SECURE_STORE_URL": urls,
         "SECURE_STORE_CERT": str(root / "server.crt"),
@@ -95,7 +98,7 @@ def _by_variables(root: Path, urls: str) -> None:
     }
 
     def said(*words: str) -> str:
-        with mock.patch.object(process, "program"):  # (which is put back afterwards)
+        with mock.patch.object(process, "program"):  # The command overwrites it.
             return CliRunner().invoke(main, words, env=variables).output
 
     assert "reader" in said("policy", "list")
@@ -105,7 +108,7 @@ def _by_variables(root: Path, urls: str) -> None:
     assert said("get", "n") == f"{numbers}\n"
     assert said("get", "n", "--json") == f'{{"key":"n","value":{numbers},"version":1}}\n'
     assert "absent: 404" in said("run", "--env", "A=absent", "--", "never-run")
-    if sys.platform != "win32":  # where the command is a child, and there is no SIGPIPE
+    if sys.platform != "win32":  # Windows has neither exec nor SIGPIPE.
         with mock.patch("os.execvpe") as execute, mock.patch("signal.signal") as handle:
             said("run", "--env", "N=n", "--", "true")
         assert execute.call_args.args[2]["N"] == numbers
@@ -198,7 +201,7 @@ async def test_keys_rotate_while_the_node_serves_and_old_ones_are_not_needed(tmp
         raw.close()
         await cluster.start_all()
         async with client_of(cluster, tmp_path, made.token) as reader:
-            assert (await reader.get("k29")).value["n"] == 119, "tokens are not affected"
+            assert (await reader.get("k29")).value["n"] == 119, "rotation must not affect tokens"
         assert await cluster.nodes[1].terminate() == 0
         stopped = await run(tmp_path, "key", "rotate", "--id", "nodeB", "--master")
         assert stopped.returncode == 0, stopped.stderr
@@ -272,13 +275,13 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
         assert failing(done) == {"master-key", "audit"}, done.stdout
         shutil.move(tmp_path / "data" / "nodeA" / "master.key", tmp_path / "moved.key")
         done = await run(tmp_path, *asked, "--master_key_file", "moved.key", token=token)
-        assert failing(done) == {"audit"}, "one disk only, here"
+        assert failing(done) == {"audit"}, "the test has only one disk"
         (tmp_path / "server.key").chmod(0o644)
         (tmp_path / "data" / "nodeA" / "quarantine-epoch1-seq1.db").touch()
         done = await run(tmp_path, *asked, "--master_key_file", "moved.key", token=token)
         assert failing(done) == {"audit", "data"} | ({"certificate"} if HAS_MODES else set())
         plain = ["doctor", "--id", "nodeA", "--master_key_file", "moved.key", "--key", "b.pem"]
-        assert "not this certificate's" in (await run(tmp_path, *plain)).stdout
+        assert "does not match the certificate" in (await run(tmp_path, *plain)).stdout
 
 
 async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> None:
@@ -296,12 +299,14 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
         master = tmp_path / "a.key"
         shutil.copy2(tmp_path / "data" / "nodeA" / "master.key", master)
         flags = ["--id", "nodeA", "--from", "b1", "--master_key_file", "a.key"]
-        assert (await run(tmp_path, "restore", *flags)).returncode == 1, "it overwrites nothing"
+        assert (await run(tmp_path, "restore", *flags)).returncode == 1, (
+            "restore must not overwrite data"
+        )
         whole = (tmp_path / "b1").read_bytes()
         shutil.rmtree(tmp_path / "data" / "nodeA")
         (tmp_path / "b1").write_bytes(whole[:5000] + bytes([whole[5000] ^ 1]) + whole[5001:])
         refused = await run(tmp_path, "restore", *flags)
-        assert (refused.returncode, "damaged" in refused.stderr) == (1, True)
+        assert (refused.returncode, "corrupt" in refused.stderr) == (1, True)
         assert not (tmp_path / "data" / "nodeA").exists()
         (tmp_path / "b1").write_bytes(whole)
         checked = await run(tmp_path, "backup", "--verify", "b1", "--master_key_file", "a.key")
@@ -309,7 +314,7 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
         restored = await run(tmp_path, "restore", *flags)
         assert restored.returncode == 0, restored.stderr
         shutil.copy2(master, tmp_path / "data" / "nodeA" / "master.key")
-        # The old replica and the restored primary do not know each other.
+        # The old replica and the restored primary reject each other.
         cluster.start(0)
         cluster.start(1)
         await cluster.nodes[0].wait_log("Replica belongs to another cluster")
@@ -319,7 +324,7 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
             await eventually(lambda: _reached(lambda: "restored" in audit.read_text()))
         async with cluster.client(1) as old:
             assert (await http_get(old, "/get?key=kept")).json["value"] == "after"
-        # An empty one joins, though nothing was written since.
+        # An empty node can join, even though nothing has been written since the restore.
         assert await cluster.nodes[1].terminate() == 0
         shutil.rmtree(tmp_path / "data" / "nodeB")
         cluster.start(1)
@@ -360,7 +365,7 @@ async def test_the_client_follows_a_killed_and_a_promoted_primary(tmp_path: Path
             nonlocal acknowledged
             version = 0
             while acknowledged < 60:
-                # A repeated write happens once, or this would be a conflict.
+                # If a retry were applied twice, this would raise Conflict.
                 written = await store.set("n", acknowledged + 1, expected_version=version)
                 version = written.version or 0
                 acknowledged += 1
@@ -373,14 +378,14 @@ async def test_the_client_follows_a_killed_and_a_promoted_primary(tmp_path: Path
         cluster.kill(1)
         promoted = await run(tmp_path, "promote", "--url", cluster.url(0))
         cluster.start(1)
-        if promoted.returncode:  # it was not told yet that it is in step: rightly refused
+        if promoted.returncode:  # A 409 is correct if the replica is not in step yet.
             assert "409" in promoted.stderr
         await asyncio.wait_for(counting, 60)
         assert (await store.get("n")).value == 60
         assert len(await store.history("n")) == 20
         await eventually(lambda: _reached(lambda: seen[-1:] == [60]))
         watching.cancel()
-        assert seen == sorted(set(seen)), "in order, nothing twice"
+        assert seen == sorted(set(seen)), "events must be ordered and unique"
 
 
 async def _reached(what) -> bool:

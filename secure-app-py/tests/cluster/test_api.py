@@ -1,4 +1,4 @@
-"""The HTTP table on one running pair: versions, lists, transactions, tokens, policies, streams."""
+"""Tests of the HTTP API against one running pair."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ async def test_bodies_are_read_as_people_send_them(admin: HttpClient) -> None:
         wrong = await admin.request("POST", "/set", body=body)
         assert (wrong.status, wrong.json["error"]) == (400, "Invalid JSON")
         assert said in wrong.json["detail"], wrong.json
-        assert "near" not in wrong.json, "a value is nobody's to repeat"
+        assert "near" not in wrong.json, "errors must not quote the body"
 
 
 async def test_a_rule_that_stands_twice_is_refused(admin: HttpClient) -> None:
@@ -218,11 +218,11 @@ async def test_a_request_for_one_version_meets_no_other(admin: HttpClient) -> No
     in_two_lines = {"If_None_Match": '"1"', "if_none_match": '"2"'}
     assert (await ask("POST", "/set", new, **in_two_lines))[0] == 412
     assert (await ask("GET", "/get?key=etag", If_Match='"1"'))[0] == 412
-    assert (await ask("POST", "/set", new, If_Match="2"))[0] == 400, "an ETag has quotes"
+    assert (await ask("POST", "/set", new, If_Match="2"))[0] == 400, "an ETag must be quoted"
     ops = {"ops": [{"op": "set", "key": "etag", "value": 2}]}
     assert (await ask("POST", "/txn", ops, If_Match='"1"'))[0] == 400
     once = {"If_Match": '"2"', "Idempotency_Key": "conditional"}
-    for _ in range(2):  # repeated, it is answered as the first time
+    for _ in range(2):  # The retry gets the original response.
         assert await ask("POST", "/set", new, **once) == (200, '"3"')
 
 
@@ -415,7 +415,7 @@ async def test_a_watch_gets_what_its_token_may_read_and_ends_when_it_is_revoked(
         seen = await reader.readuntil(b"}\n\n")
         assert b'data: {"key":"w/yes","version":1,"value":[1]}' in seen
         await call(admin, "DELETE", "/tokens", {"accessor": made["accessor"]})
-        async with asyncio.timeout(10):  # at once, and not at the next keep-alive
+        async with asyncio.timeout(10):  # Shorter than the keep-alive interval.
             rest = await reader.read()
         assert b"event: end" in rest
     writer.close()

@@ -1,5 +1,4 @@
-"""The page at /, as people see it in a browser: a real pair, and tokens that may see different
-things."""
+"""Browser tests of the dashboard against a real pair, with tokens of different permissions."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ async def ask(cluster: Pair, method: str, path: str, body: object = None, node: 
 
 
 async def entered(visitor: Visitor, cluster: Pair, node: int, token: str, **how: Any) -> Page:
-    """The page of a node, with a token."""
+    """Open a node's dashboard and enter a token."""
     page = await visitor.open(cluster.url(node), **how)
     await expect(page.get_by_label("Token")).to_be_focused()
     await page.keyboard.insert_text(token)
@@ -77,7 +76,7 @@ async def test_either_node_shows_the_pair_and_how_far_the_replica_is(
     replica = await entered(visitor, cluster, 1, USERS, dark=True, phone=True)
     record = (await ask(cluster, "GET", "/status"))["last_seq"]
     for page in (primary, replica):
-        shown = page.get_by_role("region", name="The pair")
+        shown = page.get_by_role("region", name="Replication")
         for text in ("nodeA primary", "nodeB replica", "in step"):
             await expect(shown).to_contain_text(text)
         await expect(shown.get_by_text(f"record {record}")).to_have_count(2)
@@ -85,10 +84,10 @@ async def test_either_node_shows_the_pair_and_how_far_the_replica_is(
     state = replica.get_by_role("banner").get_by_role("status")
     cluster.kill(1)
     await expect(state).to_contain_text("Connection lost")
-    await expect(primary.get_by_text("last heard of")).to_be_visible()
+    await expect(primary.get_by_text("last contact")).to_be_visible()
     await cluster.start_all()
     await expect(state).to_have_text("Live")
-    await expect(primary.get_by_role("region", name="The pair")).to_contain_text("in step")
+    await expect(primary.get_by_role("region", name="Replication")).to_contain_text("in step")
 
 
 async def test_a_value_is_hidden_until_somebody_asks_for_it(
@@ -104,7 +103,8 @@ async def test_a_value_is_hidden_until_somebody_asks_for_it(
     await history.get_by_role("button", name="Hide version 1").press("Enter")
     await expect(history.locator("pre")).to_have_count(0)
     await history.get_by_role("button", name="Show version 2").press("Enter")
-    await expect(history.locator("pre")).to_have_text(str(2**64 - 1))  # not rounded
+    # The number must not be rounded.
+    await expect(history.locator("pre")).to_have_text(str(2**64 - 1))
     await key(page, "wifi/guests").click()
     guests = page.get_by_role("table", name="History of wifi/guests")
     await guests.get_by_role("button", name="Show version 1").click()
@@ -120,7 +120,8 @@ async def test_nothing_is_shown_that_the_token_may_not_see(visitor: Visitor, clu
     await expect(key(page, "wifi/guests")).to_be_visible()
     await ask(cluster, "POST", "/set", {"key": "shop/other", "value": 1})
     await ask(cluster, "POST", "/set", {"key": "wifi/staff", "value": 1})
-    await expect(key(page, "wifi/staff")).to_be_visible()  # and what came before it is not
+    # So the earlier write has been processed too.
+    await expect(key(page, "wifi/staff")).to_be_visible()
     await expect(page.get_by_text("may not see the policies")).to_be_visible()
     await expect(page.get_by_text("may not read the audit log")).to_be_visible()
     assert "shop/" not in await page.content()
@@ -141,7 +142,7 @@ async def test_roles_and_patterns_are_a_table(visitor: Visitor, cluster: Pair) -
     ]
     page = await entered(visitor, cluster, 1, ADMINS)
     await ask(cluster, "PUT", "/policies/bookkeeper", {"rules": rules})
-    rights = page.get_by_role("table", name="Who may do what")
+    rights = page.get_by_role("table", name="Permissions")
     first = rights.get_by_role("row").filter(has_text="bookkeeper")
     await expect(first.get_by_role("img")).to_have_count(2)
     await expect(first.get_by_role("img", name="allow write")).to_be_visible()
@@ -160,8 +161,8 @@ async def test_the_audit_log_of_both_nodes_is_shown_as_it_is_written_and_can_be_
     await expect(line).to_contain_text("failed (404)nodeB")
     search = page.get_by_role("searchbox", name="Search the audit log")
     await search.fill("pair.started")
-    await page.get_by_role("button", name="Look in the whole log").click()
-    await expect(page.get_by_text("That is the whole log.")).to_be_visible()
+    await page.get_by_role("button", name="Search the whole log").click()
+    await expect(page.get_by_text("The whole log has been searched.")).to_be_visible()
     for node in ("nodeA", "nodeB"):
         started = log.get_by_role("row").filter(has_text=f"system{node}").first
         await expect(started).to_contain_text("demo tokens on")
@@ -176,7 +177,7 @@ async def test_of_ten_thousand_keys_the_first_hundred_are_shown_and_any_is_found
     page = await entered(visitor, cluster, 1, USERS)
     await expect(key(page, "many/0099")).to_be_visible()
     await expect(key(page, "many/0100")).to_have_count(0)
-    await expect(page.get_by_text("The first 100;")).to_be_visible()
+    await expect(page.get_by_text("Showing the first 100 keys")).to_be_visible()
     await page.get_by_role("searchbox").fill("many/987")
     await expect(key(page, "many/9876")).to_be_visible()
     await expect(page.get_by_role("table", name="Keys").get_by_role("row")).to_have_count(11)

@@ -1,5 +1,8 @@
-"""Real nodes whose disk seems nearly full while their folder has a file `full`, and whose commits
-find no room while it has a file `brimful`."""
+"""Tests of real nodes with a simulated full disk.
+
+A marker file in the data directory controls the simulation. With `nearly_full`, free space is below
+the reserve. With `no_space`, commits fail.
+"""
 
 from __future__ import annotations
 

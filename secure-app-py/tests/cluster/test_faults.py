@@ -1,4 +1,4 @@
-"""Kill, pause, cut, promote: what was acknowledged is there, and the answers say what holds."""
+"""Tests of a real pair under kills, pauses, promotions, disk failures and tampering."""
 
 from __future__ import annotations
 
@@ -70,12 +70,12 @@ async def test_a_killed_replica_degrades_the_primary_and_catches_up(tmp_path: Pa
         began = time.monotonic()
         reply = await set_value(admin, "a", 2)
         assert (reply.status, reply.headers["x-replication"]) == (200, "degraded")
-        assert time.monotonic() - began > 0.5, "it waits for a link in the making first"
+        assert time.monotonic() - began > 0.5, "the write must first wait for the replica"
         ready = await http_get(admin, "/readyz")
         assert (ready.status, ready.headers["x-replication"]) == (200, "degraded")
         for i in range(20):
             await set_value(admin, f"b{i}", i)
-        for i in range(40):  # more than one window of bytes
+        for i in range(40):  # More data than the send window holds.
             await set_value(admin, f"big{i}", "x" * 900_000)
         cluster.start(1)
 
@@ -135,7 +135,7 @@ async def test_a_primary_restarted_in_step_waits_for_its_replica(tmp_path: Path)
         await cluster.nodes[0].wait_log("listening")
         async with cluster.client(0) as admin:
             ready = await http_get(admin, "/readyz")
-            assert ready.status == 503, "a client's write would meet the same"
+            assert ready.status == 503, "readiness must match what a write would get"
             assert ready.json["reason"] == "Replica is not reached since this primary restarted"
             reply = await set_value(admin, "a", 2)
             assert reply.status == 503
@@ -165,7 +165,7 @@ async def test_promotion_hands_over_and_the_old_primary_follows(tmp_path: Path) 
             await eventually(moved)
             assert (await set_value(admin, "a", 3)).status == 421
             assert (await http_get(admin, "/get?key=a")).json["value"] == 2
-        # A clean stop is sealed: the other may take over without force.
+        # After a clean shutdown, the peer can be promoted without force.
         assert await cluster.nodes[1].terminate() == 0
         async with cluster.client(0) as admin:
             back = await admin.post("/admin/promote", {})
@@ -225,7 +225,7 @@ async def test_a_wiped_primary_is_refused_by_both(tmp_path: Path) -> None:
 
 
 async def test_an_older_database_that_was_put_back_is_refused_at_start(tmp_path: Path) -> None:
-    """On a lone node: no replica could tell."""
+    """Use a single node, so that only the audit log can reveal the rollback."""
 
     def argv(view: NodeView) -> list[str]:
         return [sys.executable, str(MAIN), "--id=nodeA", f"--addr={view.bind()}"]
@@ -252,10 +252,10 @@ async def test_an_older_database_that_was_put_back_is_refused_at_start(tmp_path:
         put(older)
         refused = run_command(tmp_path, *argv(cluster.views[0])[2:])
         assert refused.returncode == 2
-        assert "an older copy of the database was put back" in refused.stderr
+        assert "the database was replaced with an older copy" in refused.stderr
         assert len(refused.stderr.splitlines()) == 1
         examined = run_command(tmp_path, "doctor", "--id", "nodeA")
-        assert (examined.returncode, "put back" in examined.stdout) == (1, True)
+        assert (examined.returncode, "older copy" in examined.stdout) == (1, True)
         put(newer)
         await cluster.start_all()
         async with cluster.client(0) as admin:
@@ -315,7 +315,7 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
         assert word == names[code]
         number = int(said.removeprefix("entry "))
         assert number == named.get(code, number)
-    # A fork: two heads of one entry, both signed by the node.
+    # A fork: the node has signed two different checkpoints for one entry.
     path.write_bytes(b"".join(lines))
     pin, *_ = kept_checkpoints.read_bytes().splitlines(keepends=True)
     head = Checkpoint(derive_log_id(keyring), "0" * 64, "nodeA", 3)
@@ -331,7 +331,7 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
 
 
 def rewritten(lines: list[bytes], key: bytes) -> list[bytes]:
-    """The same log with entry 5 told differently, chained anew by somebody who has the key."""
+    """Change entry 5 and recompute the chain, as an attacker who has the key could."""
     made, mac = list(lines[:4]), bytes.fromhex(json.loads(lines[3])["mac"])
     for raw in lines[4:]:
         parsed = parse_line(raw)
@@ -381,7 +381,7 @@ async def test_a_disk_that_fails_ends_the_node_and_nothing_acknowledged_is_lost(
             if isinstance(lost, Reply):
                 assert lost.json["definite"] is False
         assert await cluster.nodes[0].wait() == 1
-        assert "halted: the database cannot be written" in cluster.nodes[0].output()
+        assert "halted: cannot write to the database" in cluster.nodes[0].output()
         cluster.start(0)
         await cluster.ready(0)
         async with cluster.client(0) as admin:
@@ -405,7 +405,7 @@ def test_a_mistake_in_a_command_is_exit_code_2_and_one_line(tmp_path: Path) -> N
         assert done.stderr.count("\n") == 1, done.stderr
     assert not list(tmp_path.iterdir())
     assert run_command(tmp_path, "cert").returncode == 0
-    assert run_command(tmp_path, "cert").returncode == 2, "nothing is overwritten"
+    assert run_command(tmp_path, "cert").returncode == 2, "existing files must not be overwritten"
     assert run_command(tmp_path, "key", "m.key").returncode == 0
 
 
@@ -423,5 +423,5 @@ def test_beyond_loopback_nothing_is_made_up(tmp_path: Path) -> None:
     assert "server.crt" in run_command(tmp_path, *flags).stderr
     run_command(tmp_path, "cert")
     refused = run_command(tmp_path, *flags)
-    assert refused.returncode == 2, "the demo token in a token file"
+    assert refused.returncode == 2, "a demo token must be rejected in a tokens file"
     assert "22 characters" in refused.stderr or "demo token" in refused.stderr

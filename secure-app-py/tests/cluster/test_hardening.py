@@ -1,5 +1,4 @@
-"""At the edges: secrets that must stand nowhere, input that must do nothing, audit lines that must
-survive a kill."""
+"""Tests that secrets do not leak, bad input has no effect, and audit entries survive kills."""
 
 from __future__ import annotations
 
@@ -115,7 +114,7 @@ async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more
 
 @pytest.mark.timeout(120 * TIMEOUT_SCALE + 90 * float(os.environ.get("SOAK", "0")))
 async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_path: Path) -> None:
-    """SOAK=5 (minutes) goes on for longer."""
+    """Set SOAK to a number of minutes for a longer run."""
     acknowledged: list[str] = []
     async with make_pair(tmp_path) as cluster:
 
@@ -137,7 +136,8 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
 
         rng = random.Random(6)
         until = time.monotonic() + 60 * float(os.environ.get("SOAK", "0"))
-        faults = ["power cut", "kill", "kill twice"]  # each once, then as they come
+        # Each runs once, then they are chosen at random.
+        faults = ["power cut", "kill", "kill twice"]
         round_number = 0
         while faults or time.monotonic() < until:
             fault = faults.pop() if faults else rng.choice(("power cut", "kill", "kill twice"))
@@ -155,9 +155,9 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
                 cluster.kill(0)
             await asyncio.gather(*tasks)
             path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
-            lines = path.read_bytes()  # as the kill left it
+            lines = path.read_bytes()  # Read before recovery can add entries.
             assert all(b'"%s"' % r.encode() in lines for r in acknowledged)
-            if fault == "kill twice":  # while it takes up what the first kill left
+            if fault == "kill twice":  # Kill the node again during its recovery.
                 cluster.start(0)
                 await cluster.ready(0)
                 await asyncio.sleep(rng.choice((0, 0.02, 0.1, 0.4)))
@@ -168,17 +168,17 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
     assert done.returncode == 0, done.stdout
     entries = [json.loads(line) for line in path.read_bytes().splitlines()]
     records = Counter(entry["record"] for entry in entries if entry.get("record"))
-    assert max(records.values()) == 1, "a record was told twice"
+    assert max(records.values()) == 1, "a record was audited twice"
     told = {entry["request_id"] for entry in entries if entry.get("record")}
     assert set(acknowledged) <= told
 
 
 async def test_a_client_that_goes_away_does_not_undo_what_it_began(tmp_path: Path) -> None:
-    """A cancelled wait is no rollback: the write is decided, readable, and has its line."""
+    """A disconnection does not roll back a write. It is decided, readable and audited."""
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         await set_value(admin, "k", "before")
         before = await last_seq(admin)
-        cluster.pause(1)  # the write is begun, and cannot be decided yet
+        cluster.pause(1)  # The write can start, but cannot be decided.
         host, port = cluster.views[0].bind().split(":")
         _, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
         body = b'{"key":"k","value":"after"}'
@@ -207,11 +207,11 @@ async def test_a_client_that_goes_away_does_not_undo_what_it_began(tmp_path: Pat
 async def test_the_first_write_of_a_lone_store_happens_once_however_often_it_is_sent(
     tmp_path: Path,
 ) -> None:
-    """It founds the store: the key of all hashes comes with it."""
+    """The first write creates the token key, which its own idempotency hash depends on."""
     alone = make_pair(tmp_path)
     alone.prepare()
     try:
-        alone.start(1)  # (without --replica)
+        alone.start(1)  # Node 1 has no --replica flag.
         await alone.nodes[1].wait_url(alone.url(1, "/healthz"), tls=alone.tls)
         async with alone.client(1, {**ADMIN, "Idempotency-Key": "first"}) as admin:
             assert (await set_value(admin, "k", 1)).status == 200

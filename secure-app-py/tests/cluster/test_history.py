@@ -1,6 +1,7 @@
-"""Clients write and read one pair while its nodes are killed and paused; the history is judged.
+"""A linearizability test of a real pair whose nodes are killed, paused and partitioned.
 
-SOAK=5 (minutes) goes on for longer. A failed history is saved beside the nodes' logs.
+Set SOAK to a number of minutes for a longer run. A failing history is saved next to the nodes'
+logs.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ KEYS = ("x", "y", "z")
 
 
 async def client(cluster: Cluster, history: History, name: str, until: float) -> None:
-    """Unique writes, compare-and-set and reads at the primary."""
+    """Send reads, unique writes and compare-and-set operations to the primary."""
     rng = random.Random(name)
     number = 0
     async with cluster.client(0) as http:
@@ -133,7 +134,7 @@ async def test_the_history_of_a_tormented_pair_is_linearizable(tmp_path: Path) -
             for key in KEYS:
                 operation = history.invoke("last", "read", key)
                 reply = await http_get(admin, f"/get?key={key}")
-                found = None  # a slow machine may not have come to write this key
+                found = None  # On a slow machine, this key may never have been written.
                 if reply.status != 404:
                     version = int(reply.headers["etag"].strip('"'))
                     found = {"value": reply.json["value"], "version": version}

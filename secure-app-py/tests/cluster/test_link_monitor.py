@@ -1,4 +1,4 @@
-"""Nodes that lose each other say so, and nodes that listen everywhere find each other again."""
+"""Tests of peer address discovery and of how a disconnection is reported."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.cluster
 async def test_writes_go_on_after_a_promotion_of_nodes_that_listen_everywhere(
     tmp_path: Path,
 ) -> None:
-    """`0.0.0.0` is a place to listen on; the other node sees where it is reached."""
+    """A node on `0.0.0.0` does not know its own address, so its peer must observe it."""
     made = run_command(tmp_path, "token", "bootstrap", "tokens.json")
     for words in (["cert"], ["key", "make", "m.key"]):
         run_command(tmp_path, *words)
@@ -46,7 +46,7 @@ async def test_writes_go_on_after_a_promotion_of_nodes_that_listen_everywhere(
         assert " WARNING " in line
         assert "Connection refused" in line
 
-        async def doctor_says() -> bool:  # soon: such a line is gathered with others
+        async def doctor_says() -> bool:  # The audit entry is written with a delay.
             words = ["--id", "nodeB", "--master_key_file", "m.key"]
             return "Connection refused" in run_command(tmp_path, "doctor", *words).stdout
 

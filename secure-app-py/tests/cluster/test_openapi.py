@@ -1,10 +1,10 @@
-"""A running pair against its own /openapi.json, by schemathesis: no server error, no status,
-header, media type or body that the document does not know, nothing accepted that it forbids; and
-what is refused changes nothing.
+"""Schemathesis tests of a running pair against its own `/openapi.json`.
 
-By default the *coverage* phase: the bounds of every parameter and field, one at a time, and what
-lies beyond them. FUZZ_EXAMPLES=200 adds as many drawn requests per operation; SCHEMATHESIS_SEED
-says which.
+Responses must match the documented statuses, headers, media types and bodies. Invalid requests must
+be rejected, and rejected requests must change nothing.
+
+By default, only the coverage phase runs, which tests the boundaries of each parameter and field.
+FUZZ_EXAMPLES=200 adds that many random requests per operation, and SCHEMATHESIS_SEED selects them.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
-STREAMS = ("/events", "/watch")  # they go on for ever
-ALIKE = ("/undelete", "/history")  # their schemas are those of /destroy and /get: only when asked
+STREAMS = ("/events", "/watch")  # These responses never end.
+ALIKE = ("/undelete", "/history")  # Same schemas as /destroy and /get, so only fuzzing covers them.
 METHODS = ["get", "put", "post", "delete", "options", "patch", "trace"]
-WITHOUT_RECORD = ("/admin/promote", "/admin/rotate")  # they change this node's own state
+WITHOUT_RECORD = ("/admin/promote", "/admin/rotate")  # These change only the node's own state.
 CHECKS = (
     "not_a_server_error",
     "status_code_conformance",
@@ -57,7 +57,7 @@ def ask(pair: Cluster, path: str) -> Any:
 
 
 def records(pair: Cluster) -> int:
-    """How many records clients have made. (The node destroys what has expired, in its own.)"""
+    """Count the records that clients have caused, excluding those of the expiry sweeper."""
     log = (pair.root / "data" / "nodeA" / "audit" / "audit.log").read_bytes()
     lines = [line for line in log.splitlines() if b'"record":' in line]
     return sum(not line.startswith(b'{"action":"expire"') for line in lines)
@@ -75,7 +75,7 @@ def test_every_answer_is_as_documented_and_what_is_refused_changes_nothing(pair:
             "generation": {"max-examples": EXAMPLES or 1, "deterministic": not EXAMPLES},
             "phases": {
                 "examples": {"enabled": False},
-                # (Wrong methods have a test of their own, see testkit.contract.)
+                # testkit.contract covers unsupported methods.
                 "coverage": {"enabled": True, "unexpected-methods": METHODS if EXAMPLES else []},
                 "fuzzing": {"enabled": bool(EXAMPLES)},
                 "stateful": {"enabled": False},

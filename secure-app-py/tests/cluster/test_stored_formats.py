@@ -1,8 +1,6 @@
-"""What earlier releases have stored opens, whole. (How the fixtures were made: fixtures/make.py.)
+"""Tests that data written by earlier releases can still be read.
 
-`first.tar.xz` was written by the code of commit fe99f0f, the first format: both nodes of a pair,
-nodeA stopped in order, nodeB killed. `second.tar.xz`, by cbf1110, and `third.tar.xz`, by c22a951,
-have what was new then.
+`fixtures/README.md` describes the archives, and `fixtures/make.py` creates them.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""The edges of TLS: plain HTTP on the port, certificates that change while serving, pins that
-overlap, and what a scanner has to say."""
+"""Tests of TLS: plain HTTP on the port, certificate renewal, pinning and an external scan."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ def address(cluster, index: int) -> tuple[str, int]:
 
 
 def presented(host: str, port: int) -> bytes:
-    """The certificate that a new connection gets (DER)."""
+    """Return the DER certificate that the server presents to a new connection."""
     return ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate((host, port)))
 
 
@@ -49,7 +48,7 @@ async def test_plain_http_on_the_port_is_told_what_is_wrong(tmp_path: Path) -> N
         silent = [await asyncio.open_connection(host, port) for _ in range(50)]
         halves = [await asyncio.open_connection(host, port) for _ in range(20)]
         for _, writer in halves:
-            writer.write(b"\x16\x03\x01")  # and then nothing: the handshake hangs
+            writer.write(b"\x16\x03\x01")  # Start a handshake and never finish it.
         async with cluster.client(0) as admin:
             assert (await set_value(admin, "a", 1)).status == 200
         for _, writer in silent + halves:
@@ -61,8 +60,7 @@ async def test_plain_http_on_the_port_is_told_what_is_wrong(tmp_path: Path) -> N
 async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_taken(
     tmp_path: Path,
 ) -> None:
-    """One pair, no restart: a broken file, then the replica's new certificate, then the primary's,
-    with the pins of old and new overlapping, and the link comes back each time."""
+    """Install a broken file, then renew each node's certificate while old and new are pinned."""
     for name in ("a", "b", "a2", "b2"):
         made = run_command(
             tmp_path, "cert", "--cert", f"{name}.crt", "--key", f"{name}.key", "--host", "127.0.0.1"
@@ -85,7 +83,7 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
         await shows(tmp_path / "a.crt")
         good = live["a.crt"].read_bytes()
         live["a.crt"].write_bytes(b"-----BEGIN CERTIFICATE-----\nbroken\n")
-        await cluster.nodes[0].wait_log("kept the old certificate")
+        await cluster.nodes[0].wait_log("keeping the old certificate")
         assert await asyncio.to_thread(presented, host, port) == der(tmp_path / "a.crt")
         assert (await set_value(admin, "k", 1)).status == 200
         live["a.crt"].write_bytes(good)
@@ -93,8 +91,8 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
             live[f"{name}.key"].write_bytes((tmp_path / f"{name}2.key").read_bytes())
             live[f"{name}.crt"].write_bytes((tmp_path / f"{name}2.crt").read_bytes())
             index = "ab".index(name)
-            await cluster.nodes[index].wait_log("took over the changed certificate files")
-            cluster.kill(1)  # the new ones are what the next link is made with
+            await cluster.nodes[index].wait_log("reloaded the changed certificate files")
+            cluster.kill(1)  # Force a new link, which uses the new certificates.
             await cluster.unlinked()
             cluster.start(1)
             await cluster.linked()

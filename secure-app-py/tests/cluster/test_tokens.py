@@ -1,4 +1,4 @@
-"""Tokens from birth to death, what they may do, and the streams that they opened; on one pair."""
+"""Tests of the lifecycle and permissions of tokens, and of the streams that they open."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def made(client: HttpClient, **fields: Any) -> dict[str, Any]:
 async def stream(
     cluster: Cluster, index: int, path: str, token: str, *headers: str
 ) -> AsyncIterator[asyncio.StreamReader]:
-    """An open stream, past its first comment. (HTTP/1.0: nothing is cut into chunks.)"""
+    """Open a stream and read past its first comment. HTTP/1.0 avoids chunked encoding."""
     host, port = cluster.views[index].bind().split(":")
     reader, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
     lines = [f"GET {path} HTTP/1.0", "Host: x", f"Authorization: Bearer {token}", *headers]
@@ -90,7 +90,7 @@ async def test_a_child_neither_outlives_nor_outranks_what_made_it(cluster, admin
     rows = {t["accessor"]: t for t in (await http_get(admin, "/tokens")).json["tokens"]}
     assert rows[child["accessor"]]["parent"] == lead["accessor"]
     assert rows[lead["accessor"]]["parent"] == "demo:admin"
-    # What the parent may do later bounds the child later: roles are looked up at every request.
+    # A later policy change cannot give the child more than its parent has.
     await set_value(admin, "team/docs/a", 1)
     await set_value(admin, "wider", 1)
     await put_policy(admin, "member", {"pattern": "*", "verbs": ["read"]})
@@ -145,7 +145,7 @@ async def test_a_use_limit_is_exact_under_requests_at_once_and_counts_at_the_pri
     limited = await made(admin, roles=["admin"], uses=5)
     async with cluster.client(0, headers=bearer(limited["token"])) as client:
         refused = await call(client, "POST", "/tokens", {"roles": ["user"]})
-        assert refused.status == 403, "it would make itself immortal"
+        assert refused.status == 403, "a child token would bypass the limit"
 
 
 async def test_what_a_static_token_made_is_revoked_by_its_name(cluster, admin) -> None:
@@ -166,7 +166,7 @@ async def test_a_stream_ends_when_its_token_is_revoked_and_when_it_expires(
     async def ends(index: int, path: str, held: str, opened: list[str]) -> None:
         async with stream(cluster, index, path, held) as reader:
             opened.append(path)
-            async with asyncio.timeout(10):  # at once, and not at the next keep-alive
+            async with asyncio.timeout(10):  # Shorter than the keep-alive interval.
                 assert (await reader.read()).endswith(b"event: end\ndata: {}\n\n")
 
     opened: list[str] = []
@@ -191,7 +191,7 @@ async def test_a_watch_goes_on_where_it_broke_at_either_node(cluster, admin) -> 
         _, last_id = [x[4:] for x in seen.decode().splitlines() if x.startswith("id: ")]
         await call(admin, "POST", "/txn", {"ops": [*ops, {"op": "delete", "key": "r/1"}]})
         both = await reader.readuntil(b'"version":1}\n\n')
-        assert both.count(b"id: ") == 1, "the last event of a record names it"
+        assert both.count(b"id: ") == 1, "only a record's last event has an ID"
         assert both.index(b"id: ") > both.index(b'"r/3"')
     for index in (0, 1):
         header = f"Last-Event-ID: {last_id}"
@@ -231,7 +231,7 @@ async def test_a_token_is_taken_from_one_authorization_header_only(cluster: Clus
             assert reply.status == 400
             assert 'error="invalid_request"' in reply.headers["www-authenticate"]
         ok = await http_get(client, "/list", Authorization="bEaReR token-user-ABC")
-        assert ok.status == 200, "the scheme's case does not matter"
+        assert ok.status == 200, "the scheme is case-insensitive"
 
 
 async def test_a_list_never_names_a_key_that_the_caller_may_not_list(cluster, admin) -> None:
@@ -288,7 +288,7 @@ async def test_policies_are_listed_and_tried_without_doing_anything(cluster, adm
         for path in ("/policies", "/policies/trial/check?verb=read&key=a"):
             assert (await http_get(user, path)).status == 403
 
-    # Changes are in the audit log, by role.
+    # Policy changes are audited with the role's name.
     async def told() -> bool:
         lines = (await http_get(admin, "/audit?limit=1000")).json["entries"]
         return any(x["action"] == "put_policy" and x["key"] == "policy trial" for x in lines)

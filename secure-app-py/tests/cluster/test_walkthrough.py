@@ -1,4 +1,4 @@
-"""The seed's walkthrough to the letter, on real nodes, with both kinds of certificate."""
+"""Tests of the README's walkthrough and of basic HTTP security, against real nodes."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def test_refusals_are_those_of_rfc_6750_and_every_answer_has_the_safe_head
         )
         assert isinstance(twice, Reply)
         assert twice.status == 400
-        # 401 before 400 before 403 before 421
+        # The checks run in the order 401, 400, 403, 421.
         bad = b'{"key":5}'
         assert (await client.request("POST", "/set", body=bad)).status == 401
         assert (await client.request("POST", "/set", body=bad, headers=USER)).status == 400

@@ -1,4 +1,7 @@
-"""The pair machine in a simulated world: scenarios (`make sim SERVICE=secure SEED=7` replays)."""
+"""Simulation scenarios for the replication state machine.
+
+Replay one with `make sim SERVICE=secure SEED=7`.
+"""
 
 from __future__ import annotations
 
@@ -22,23 +25,31 @@ FIFO = LinkSettings(delay_ms=(0.1, 1.0), slow=0.02, slow_ms=40.0, fifo=True)
 
 
 class StrictHarness(PairHarness):
+    """A pair in strict mode."""
+
     settings = Settings(Mode.STRICT)
 
 
 class PromotingHarness(PairHarness):
+    """A pair with unforced promotions."""
+
     settings = Settings(Mode.AVAILABLE, promotes=True)
 
 
 class StrictPromotingHarness(PairHarness):
+    """A pair in strict mode with unforced promotions."""
+
     settings = Settings(Mode.STRICT, promotes=True)
 
 
 class ForcedHarness(PairHarness):
+    """A pair with forced promotions."""
+
     settings = Settings(Mode.AVAILABLE, promotes=True, force=True)
 
 
 class WipedReplicaHarness(PairHarness):
-    """The replica's disk is lost, twice; the primary's has everything that was acknowledged."""
+    """A pair whose replica loses its disk twice. No acknowledged write may be lost."""
 
     def begin(self) -> None:
         super().begin()
@@ -55,8 +66,11 @@ class WipedReplicaHarness(PairHarness):
 
 
 class WipedPrimaryHarness(PairHarness):
-    """The primary's disk is lost. It founds a cluster of its own, both refuse, and the operator
-    does what the README says: promotes the replica by force, and empties the other one again."""
+    """A pair whose primary loses its disk.
+
+    The wiped node bootstraps a new cluster, which the replica rejects. The operator then follows
+    the manual: force the promotion of the replica, and wipe the other node again.
+    """
 
     def begin(self) -> None:
         super().begin()
@@ -65,7 +79,7 @@ class WipedPrimaryHarness(PairHarness):
     async def operator(self) -> None:
         world = self.world
         await world.sleep_ms(world.rng.uniform(300, 3_000))
-        self.forced = True  # what A alone had is gone with its disk
+        self.forced = True  # Writes that only A had are lost with its disk.
         world.wipe("A")
         await world.sleep_ms(world.rng.uniform(20, 600))
         world.start("A")
@@ -79,7 +93,7 @@ class WipedPrimaryHarness(PairHarness):
             answer = await reply
             world.coverage.hit("operator_asked")
             if answer is not TIMED_OUT and not answer.ok and "never had" in answer.reason:
-                return  # the pair had never met: A's new cluster takes B in by itself
+                return  # The nodes had never connected, so B simply joins A's new cluster.
             await world.sleep_ms(100)
         self.flagged.clear()
         world.wipe("A")

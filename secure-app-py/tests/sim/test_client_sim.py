@@ -1,7 +1,9 @@
-"""SecureClient on the virtual loop: callers that are cancelled, loops that are blocked, nodes and
-connections that die in the middle, addresses that lead nowhere. What it says must have an order.
+"""Simulation tests of `SecureClient` on a virtual event loop.
 
-SIM_SEEDS=2000 runs more; a failure prints its seed.
+Callers are canceled, event loops are blocked, nodes and connections fail, and redirects point to
+dead addresses. The results that the client reports must still be linearizable.
+
+Set SIM_SEEDS=2000 for a longer run. A failure prints its seed.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ SECONDS = 8.0
 
 
 class Run:
-    """One seed: clients, and what goes wrong meanwhile."""
+    """One seeded run of several clients with random faults."""
 
     def __init__(self, loop: StreamLoop, rng: Random, met: Counter[str]) -> None:
         self.loop, self.rng, self.met = loop, rng, met
@@ -65,7 +67,7 @@ class Run:
         verdict = linearizable.check(self.history, linearizable.VersionedRegister())
         assert verdict.valid, verdict
 
-    # --- clients ------------------------------------------------------------------------------
+    # Clients
 
     async def work(self, name: str, persist_s: float) -> None:
         async with SecureClient(fake_pair.URLS, "t", trust=TRUST, persist_s=persist_s) as store:
@@ -86,7 +88,7 @@ class Run:
         try:
             async with asyncio.timeout(patience_s):
                 await self.do(store, operation)
-        except TimeoutError:  # its caller has given up: it was cancelled
+        except TimeoutError:  # The caller canceled the operation.
             self.met["cancelled"] += 1
             self.history.unknown(operation)
         except (Unavailable, Refused) as e:
@@ -126,12 +128,12 @@ class Run:
                 history.ok(operation)
 
     async def read_all(self, name: str) -> None:
-        """The nodes are well again: whoever asks is answered."""
+        """Read every key after all faults have healed. Every read must succeed."""
         async with SecureClient(fake_pair.URLS[::-1], "t", trust=TRUST) as store:
             for key in KEYS:
                 await self.do(store, self.history.invoke(name, "read", key))
 
-    # --- what goes wrong ----------------------------------------------------------------------
+    # Faults
 
     async def trouble(self) -> None:
         pair, net, rng = self.pair, self.loop.net, self.rng
@@ -181,8 +183,8 @@ def test_what_a_client_says_has_an_order_whatever_happens_on_the_way() -> None:
     for what in (
         "repeated",
         "late",
-        "done, and not told",
-        "sent nowhere",
+        "committed with unknown outcome",
+        "bad redirect",
         "cancelled",
         "balancer 302",
         "Unavailable False",
@@ -192,11 +194,11 @@ def test_what_a_client_says_has_an_order_whatever_happens_on_the_way() -> None:
         assert met[what], (what, met)
 
 
-# --- one thing at a time --------------------------------------------------------------------------
+# Individual faults
 
 
 def simulated(play: Callable[[Any, StreamLoop], Coroutine[Any, Any, None]]) -> None:
-    """`play(pair, loop)` with both nodes up and nothing in the way."""
+    """Run `play(pair, loop)` with both nodes up and no random faults."""
 
     async def main(loop: StreamLoop) -> None:
         pair = fake_pair.PlayedPair(loop, Random(1), Counter())
@@ -240,7 +242,7 @@ def test_an_address_that_leads_nowhere_does_not_hide_the_primary() -> None:
             assert (await store.set("k", 1)).version == 1
             before_s = loop.time()
             assert (await store.get("k")).value == 1
-            assert loop.time() - before_s < 0.1, "the next request knows the way"
+            assert loop.time() - before_s < 0.1, "the client must remember the primary"
 
     simulated(play)
 
@@ -281,7 +283,7 @@ def test_a_client_that_is_closed_or_another_process_s_says_so_at_once(
         before_s = loop.time()
         with pytest.raises(Unavailable) as closed:
             await waiting
-        assert not closed.value.definite, "it was sent"
+        assert not closed.value.definite, "the request had already been sent"
         for call in (store.get("k"), store.set("k", 3), store.ask(fake_pair.URLS[0], "GET", "/")):
             with pytest.raises(Unavailable, match="closed") as closed:
                 await call

@@ -1,6 +1,6 @@
-"""The pair under crashes, pauses, partitions, power cuts and promotions, some hundred seeds a run.
+"""Simulation tests of the pair under crashes, pauses, partitions, power failures and promotions.
 
-SIM_SEEDS=2000 runs more; a failure prints its seed.
+Set SIM_SEEDS=2000 for a longer run. A failure prints its seed.
 """
 
 from __future__ import annotations

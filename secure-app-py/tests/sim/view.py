@@ -1,4 +1,4 @@
-"""The pair's nodes and messages as `--step` and `--html` show them (testkit/show)."""
+"""How `testkit.visualize` displays the pair's nodes and messages with `--step` and `--html`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Any
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
-    "Records are numbered: the last one appended, the last on disk, the last that readers see."
-    " In step: the primary acknowledges nothing that the replica lacks."
+    "Numbers are sequence numbers of the last record that is appended, on disk, and visible to "
+    "reads. In step: the primary acknowledges only writes that the replica has."
 )
 
 
@@ -27,7 +27,7 @@ def knows(node: Any) -> Row:
 
 
 def message(source: str, target: str, sent: Any) -> Message:
-    sent = getattr(sent, "message", sent)  # a part of a stream
+    sent = getattr(sent, "message", sent)  # Unwrap a stream segment.
     detail = format_fields(sent, "connection", "records", "rows", "cluster_id")
     if records := getattr(sent, "records", ()):
         detail = f"{records[0].seq} to {records[-1].seq} {detail}"

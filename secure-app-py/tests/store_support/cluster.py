@@ -1,4 +1,4 @@
-"""Two real nodes started as the seed starts them, in a folder of their own."""
+"""Helpers for tests that run a real pair of nodes in a temporary directory."""
 
 from __future__ import annotations
 
@@ -27,15 +27,18 @@ DEADLINE_S = 20.0 * TIMEOUT_SCALE
 
 
 class Pair(Cluster):
-    """Ready means in step here: a machine that is slow to start the replica must not turn a test of
-    something else into a test of a lone primary."""
+    """A cluster of two nodes that counts as started only when the replica is in step.
+
+    Otherwise a slow start of the replica would make a test run against a single primary.
+    """
 
     async def start_all(self, timeout_s: float = DEADLINE_S) -> None:
+        """Start both nodes and wait until the replica is in step."""
         await super().start_all(timeout_s)
         await self.linked()
 
     async def link(self, index: int = 0) -> str:
-        """What /status of a node says of its link; "unknown" if it does not say."""
+        """Return the `link` field of a node's status, or "unknown" if the request fails."""
         async with self.client(index) as client:
             reply = await client.get("/status")
         if not isinstance(reply, Reply):
@@ -43,12 +46,14 @@ class Pair(Cluster):
         return "unknown" if reply.status != 200 else str(reply.json["link"])
 
     async def linked(self, index: int = 0) -> None:
-        """Wait until the primary (`index`) has its replica in step."""
+        """Wait until the node at `index` reports a working link."""
         await eventually(lambda: self._says(index, "live", "following"))
 
     async def unlinked(self, index: int = 0) -> None:
-        """Wait until a node has noticed that the other one is away: a write that arrives before
-        that is begun, and its outcome is rightly unknown."""
+        """Wait until a node has noticed that its peer is gone.
+
+        A write that arrives earlier is started, so its outcome is unknown instead of rejected.
+        """
         await eventually(lambda: self._says(index, "down"))
 
     async def _says(self, index: int, *links: str) -> bool:
@@ -63,9 +68,16 @@ def make_pair(
     headers: dict[str, str] = ADMIN,
     everywhere: bool = False,
 ) -> Pair:
-    """nodeA (primary) and nodeB (replica); `proxied`: A reaches B through a proxy that can be
-    cut; `certificates`: each node's own (NAME.crt, NAME.key); `everywhere`: they
-    listen on 0.0.0.0. Ready when in step."""
+    """Configure nodeA as the primary and nodeB as its replica.
+
+    Args:
+        root: The working directory of both nodes.
+        *flags: Extra flags for both nodes.
+        proxied: Route the peer connection through a proxy that can be cut.
+        certificates: The base names of each node's `.crt` and `.key` files.
+        headers: Default headers of the test clients.
+        wildcard: Listen on 0.0.0.0.
+    """
 
     def argv(view: NodeView) -> list[str]:
         name = f"node{'AB'[view.index]}"
@@ -94,7 +106,7 @@ def make_pair(
 
 @contextmanager
 def running_pair(root: Path) -> Iterator[Cluster]:
-    """A pair in step, for a fixture that serves a whole module."""
+    """Run a pair for a module-scoped fixture."""
     cluster = make_pair(root)
     cluster.prepare()
     try:
@@ -105,6 +117,7 @@ def running_pair(root: Path) -> Iterator[Cluster]:
 
 
 async def set_value(client: HttpClient, key: str, value: Any, **fields: Any) -> Reply:
+    """Send `POST /set` and return the response."""
     reply = await client.post("/set", {"key": key, "value": value, **fields}, timeout_s=10)
     assert isinstance(reply, Reply), reply
     return reply
@@ -113,6 +126,7 @@ async def set_value(client: HttpClient, key: str, value: Any, **fields: Any) -> 
 async def http_request(
     client: HttpClient, method: str, path: str, body: Any = None, **headers: str
 ) -> Reply:
+    """Send a request with an optional JSON body and return the response."""
     raw = None if body is None else json.dumps(body).encode()
     reply = await client.request(method, path, body=raw, headers=headers)
     assert isinstance(reply, Reply), reply
@@ -120,22 +134,26 @@ async def http_request(
 
 
 async def http_get(client: HttpClient, path: str, **headers: str) -> Reply:
+    """Send a GET and return the response."""
     reply = await client.request("GET", path, headers=headers)
     assert isinstance(reply, Reply), reply
     return reply
 
 
 async def eventually(what: Callable[[], Awaitable[bool]]) -> None:
-    """Poll until `what` holds."""
+    """Poll until `predicate` returns true, or fail after `DEADLINE_S`."""
     deadline = time.monotonic() + DEADLINE_S
     while not await what():
-        assert time.monotonic() < deadline, "it did not come to pass"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.02)
 
 
 def run_command(root: Path, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """An operator's command in the nodes' folder, in this process: a new one costs a second. A node
-    (whose words begin with a flag) is a process of its own; here it is one that does not start."""
+    """Run `main.py` with these arguments in `root`.
+
+    Admin commands run in this process, which saves a second each. If the first argument is a flag,
+    a node runs in a subprocess, and is expected to fail at startup.
+    """
     if words[0].startswith("-"):
         return subprocess.run(
             [sys.executable, str(MAIN), *words],
@@ -150,25 +168,28 @@ def run_command(root: Path, *words: str, **environment: str) -> subprocess.Compl
         try:
             with redirect_stdout(out), redirect_stderr(err):
                 code = script.main(words)
-        except SystemExit as e:  # --help
+        except SystemExit as e:
             code = int(e.code or 0)
     return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
 
 
 def json_body(value: Any) -> bytes:
+    """Encode a value as JSON."""
     return json.dumps(value).encode()
 
 
 def remove_tree(path: Path) -> None:
+    """Delete a directory recursively."""
     shutil.rmtree(path)
 
 
 def files_under(path: Path) -> list[Path]:
+    """Return all files below a directory."""
     return [p for p in path.rglob("*") if p.is_file()]
 
 
 def make_openssl_certificate(path: Path) -> None:
-    """server.crt and server.key by the seed's own command, Enter pressed for every question."""
+    """Create `server.crt` and `server.key` with OpenSSL, accepting every default."""
     words = "req -x509 -newkey rsa:4096 -nodes -keyout server.key -out server.crt -days 365"
     subprocess.run(
         ["openssl", *words.split()],

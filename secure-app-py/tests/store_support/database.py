@@ -1,4 +1,4 @@
-"""A filled database, and everything that is read from one."""
+"""Helpers that create a sample database and read its contents."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ VALUE = b'"a secret value"'
 
 
 def make_records(*changes, start=ORIGIN) -> tuple[Record, ...]:
+    """Return a chain of records, one for each change."""
     made = []
     for change in changes:
         made.append(next_record("c", start, 1, encode_changes((change,))))
@@ -34,6 +35,7 @@ def make_records(*changes, start=ORIGIN) -> tuple[Record, ...]:
 
 
 def make_database(path: Path) -> tuple[Database, Keyring]:
+    """Create a database that contains values, a token and a policy."""
     keyring = Keyring.open_or_create(path / "keyring.json", MASTER)
     database = Database(path / "store.db", keyring, writable=True)
     some = make_records(
@@ -56,7 +58,7 @@ def make_database(path: Path) -> tuple[Database, Keyring]:
 
 
 def read_contents(database: Database) -> list[object]:
-    """Everything a node reads from a database."""
+    """Return everything that a node reads from a database, for comparison."""
     database.check_rows()
     return [
         database.load_state(),

@@ -1,6 +1,8 @@
-"""A pair of nodes played for its clients: the store's own rules, and all that can go wrong on the
-way to them. What is decided is in one place, so whatever a client sees that has no order is the
-client's fault."""
+"""A fake pair of nodes for simulation tests of the client.
+
+It uses the store's real planning logic and injects failures around it. Both nodes share one state,
+so any linearizability violation is the client's fault.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ NOWHERE = ["https://10.9.9.9:8000", "https://0.0.0.0:8000", "https://10.0.0.2:1"
 
 
 class Decided:
-    """What the pair has decided (`plan.HeadView`), and who is its primary."""
+    """The decided state of the pair, and the index of its primary. Implements `plan.HeadView`."""
 
     def __init__(self) -> None:
         self.primary = 0
@@ -61,13 +63,13 @@ class Decided:
 
 
 class PlayedPair:
-    """`rough`: how often something is in the way of a request (0 to 1)."""
+    """Two fake nodes. `fault_rate` is the probability of a fault at each step of a request."""
 
     def __init__(self, loop: StreamLoop, rng: Random, met: Counter[str]) -> None:
         self.rough = 0.0
         self.decided = Decided()
         self.nodes: list[Process] = []
-        self._behind = Decided()  # what the replica has
+        self._behind = Decided()
         self._loop = loop
         self._rng = rng
         self._met = met
@@ -84,7 +86,7 @@ class PlayedPair:
         async def answer(request: web.BaseRequest) -> web.StreamResponse:
             try:
                 return await self._answer(index, request)
-            except ConnectionError:  # there is nobody to answer
+            except ConnectionError:  # The client has disconnected.
                 return web.Response()
 
         runner = web.ServerRunner(web.Server(answer))
@@ -92,7 +94,7 @@ class PlayedPair:
         await web.TCPSite(runner, HOSTS[index], PORT, ssl_context=self._tls).start()
 
     def restart(self, index: int) -> None:
-        """kill -9, and a new life."""
+        """Kill a node and start it again."""
         self.nodes[index].kill()
         self.nodes[index] = self._start(index)
 
@@ -100,7 +102,7 @@ class PlayedPair:
         self._behind = self.decided
         self.decided.primary = 1 - self.decided.primary
 
-    # --- a request ----------------------------------------------------------------------------
+    # Request handling
 
     async def _answer(self, index: int, request: web.BaseRequest) -> web.StreamResponse:
         raw = await request.read()
@@ -112,10 +114,10 @@ class PlayedPair:
         if request.method == "GET":
             return self._found(self.decided, request)
         if self._rng.random() < self.rough:
-            self._met["definitely not"] += 1
+            self._met["definite rejection"] += 1
             return _json(503, {"error": "Replica is not reached", "definite": True})
         if self._rng.random() < self.rough / 4:
-            await asyncio.sleep(self._rng.uniform(4, 9))  # it is done when nobody waits any more
+            await asyncio.sleep(self._rng.uniform(4, 9))  # Commit after the client has timed out.
             self._met["late"] += 1
             if self.decided.primary != index:
                 return self._elsewhere(index, request)
@@ -127,12 +129,12 @@ class PlayedPair:
             return _json(404, {"error": "Key not found"})
         self._met["repeated"] += written.replayed
         if self._rng.random() < self.rough:
-            self._met["done, and not told"] += 1
+            self._met["committed with unknown outcome"] += 1
             return _json(503, {"error": "Replica did not confirm in time", "definite": False})
         return _json(200, {"status": "ok"}, written.version)
 
     def _in_between(self) -> web.StreamResponse | None:
-        """What a balancer in front of the nodes says when it has its own troubles."""
+        """Return a response such as a failing load balancer would send."""
         status = self._rng.choice((200, 301, 302, 404, 502, 503, 504))
         self._met[f"balancer {status}"] += 1
         headers = {"Location": "https://10.9.9.9/"} if status in (301, 302) else {}
@@ -144,7 +146,7 @@ class PlayedPair:
         told: Any = URLS[1 - index]
         if self._rng.random() < self.rough * 2:
             told = self._rng.choice(NOWHERE)
-            self._met["sent nowhere"] += 1
+            self._met["bad redirect"] += 1
         return _json(421, {"error": "Not the primary", "primary": told})
 
     def _found(self, decided: Decided, request: web.BaseRequest) -> web.StreamResponse:

@@ -1,5 +1,8 @@
-"""One node of the simulated pair: the machine, with persisting, sending and answering around it as
-in node/engine.py, storage/writer.py and transport/link.py, on a disk that loses what was not synced."""
+"""One node of the simulated pair.
+
+It surrounds the real state machine with simplified versions of `node/engine.py`,
+`storage/writer.py` and `transport/link.py`. The simulated disk loses unsynced data in a crash.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +39,12 @@ from testkit.sim import Disk, Host
 
 TICK_MS = 50
 DIAL_MS = 100
-GAP_MS = 300  # a hole in the stream that lasts is a broken connection
+GAP_MS = 300  # A gap in a stream that lasts this long breaks the connection.
 LOG_KEPT = 12
 
 
 class SimNode:
-    """Wraps the machine as node/engine.py does."""
+    """A simulated node that drives the state machine as `node/engine.py` does."""
 
     def __init__(self, host: Host, harness: Any) -> None:
         self.host = host
@@ -57,10 +60,10 @@ class SimNode:
         self.requests = 0
         self.promotions: dict[int, Any] = {}
         self.stepping = False
-        self.to_commit: list[Any] = []  # persist operations for the next transaction
+        self.to_commit: list[Any] = []  # Persist operations for the next transaction.
         self.committing = False
 
-    # --- life ---------------------------------------------------------------------------------
+    # Lifecycle
 
     def start(self, disk: Disk) -> None:
         self.disk = disk
@@ -87,7 +90,7 @@ class SimNode:
         self.run(fx)
         self.stepping = False
         self.drain()
-        self.harness.note_durable(self)  # what a start finds, it has made durable (Database.claim)
+        self.harness.note_durable(self)  # Startup syncs the disk, as Database.force_sync does.
         self.host.set_timer("tick", TICK_MS)
         self.host.set_timer("dial", 1)
 
@@ -114,12 +117,12 @@ class SimNode:
             self.harness.note_durable(self)
 
     def on_sync_failed(self, token: int) -> None:
-        self.host.halt("a failed fsync ends the node")
+        self.host.halt("fsync failed")
 
-    # --- connections --------------------------------------------------------------------------
+    # Connections
 
     def dial(self) -> None:
-        """As transport/link.py: only a primary dials, one connection at a time."""
+        """Connect to the peer if this node is the primary and has no connection."""
         mine = self.state.desired
         if mine.role is not Role.PRIMARY or not self.state.wants_replica:
             return
@@ -158,7 +161,7 @@ class SimNode:
         if stream is None:
             self.host.send(source, Reset(connection))
             return
-        if not stream.answered:  # the Syn's answer was overtaken
+        if not stream.answered:  # The data overtook the reply to the Syn.
             stream.answered = True
             self.feed(LinkUp(stream.link, True, self.host.now_ms()))
         stream.early[number] = message
@@ -186,7 +189,7 @@ class SimNode:
         for stream in list(self.streams.values()):
             self.lose(stream)
 
-    # --- the machine --------------------------------------------------------------------------
+    # The state machine
 
     def feed(self, event: Event) -> None:
         self.events.append(event)
@@ -254,7 +257,7 @@ class SimNode:
             self.commit()
 
     def commit(self) -> None:
-        """As storage/writer.py: one transaction at a time, applying what is decided first."""
+        """Start a transaction, unless one is in progress. Decided records are applied first."""
         if self.committing:
             return
         self.committing = True
@@ -286,7 +289,7 @@ class SimNode:
         self.host.cover("installed_snapshot")
 
     def write_fold(self) -> None:
-        """Apply what is decided; keep the log short, so that snapshots are needed."""
+        """Apply decided records, and trim the log aggressively so that snapshots are needed."""
         if not self.to_apply:
             return
         fold: tuple[bytes, ...] = self.disk.get("fold", ())
@@ -338,7 +341,7 @@ class SimNode:
         self.host.cover("sent_snapshot")
         self.events.append(SnapshotSent(wanted.link, position, self.host.now_ms()))
 
-    # --- what the harness asks ----------------------------------------------------------------
+    # Interface for the harness
 
     def submit(self, payload: bytes, reply: Any) -> None:
         self.requests += 1
@@ -351,6 +354,6 @@ class SimNode:
         self.feed(Promote(self.requests, force, self.host.now_ms()))
 
     def contents(self) -> list[bytes]:
-        """Everything this node shows, in order."""
+        """Return the payloads of all visible records, in order."""
         fold: tuple[bytes, ...] = self.disk.get("fold", ())
         return [*fold, *(r.payload for r in self.to_apply)]

@@ -1,5 +1,4 @@
-"""Writers and promoters around the simulated pair, and the judge: nothing acknowledged is lost, and
-there is one history."""
+"""The workload and the safety checks of the simulated pair."""
 
 from __future__ import annotations
 
@@ -13,11 +12,13 @@ from secure_store.core.records import Record
 from store_support.sim_node import SimNode
 from testkit.sim import TIMED_OUT, Harness, Host, World
 
-QUIET_MS = 8_000  # writers stop
+QUIET_MS = 8_000
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
+    """The parameters of a scenario."""
+
     mode: Mode
     promotes: bool = False
     force: bool = False
@@ -25,17 +26,17 @@ class Settings:
 
 
 class PairHarness(Harness[SimNode]):
-    """The judge: nothing acknowledged is lost, and there is one history."""
+    """A harness that checks that no acknowledged write is lost and that the log never forks."""
 
     settings = Settings(Mode.AVAILABLE)
 
     def __init__(self, world: World[SimNode]) -> None:
         super().__init__(world)
-        self.acked: list[tuple[bytes, int, int, bool]] = []  # payload, epoch, seq, degraded
+        self.acked: list[tuple[bytes, int, int, bool]] = []  # (payload, epoch, seq, degraded)
         self.durable: dict[str, set[bytes]] = {name: set() for name in world.names}
         self.shown_hash: dict[int, bytes] = {}
         self.last_shown: dict[str, int] = {}
-        self.flagged = {"A"}  # who is started with --replica
+        self.flagged = {"A"}  # The nodes that are started with --replica.
         self.forced = False
         self.newest_epoch = 0
         self.read_seq = 0
@@ -43,20 +44,20 @@ class PairHarness(Harness[SimNode]):
     def build(self, host: Host) -> SimNode:
         return SimNode(host, self)
 
-    # --- what nodes report --------------------------------------------------------------------
+    # Reports from the nodes
 
     def note_durable(self, node: SimNode) -> None:
-        """Remember what a disk has really got."""
+        """Record which log records are durable on a node."""
         name = node.host.name
         for record in node.disk.log():
             if record.seq <= node.state.durable_seq:
                 self.durable[name].add(record.hash)
 
     def shown(self, node: SimNode, record: Record) -> None:
-        """Reads at this node now see the record."""
+        """Check that no other record with this sequence number has ever been visible."""
         known = self.shown_hash.setdefault(record.seq, record.hash)
         if not self.forced:
-            assert known == record.hash, f"two histories shown at record {record.seq}"
+            assert known == record.hash, f"two different records were visible at {record.seq}"
 
     def forget_shown(self, node: SimNode) -> None:
         node.host.cover("reset")
@@ -75,13 +76,13 @@ class PairHarness(Harness[SimNode]):
         assert record.hash in self.durable[mine] or done.seq <= state.durable_seq
         if done.degraded:
             marked = not state.durable.in_step or done.seq <= state.barrier_seq
-            assert marked, "acknowledged alone without the durable mark that says so"
+            assert marked, "acknowledged alone while the in-step flag was durably set"
         else:
             assert record.hash in self.durable[peer], "acknowledged before both disks had it"
         if state.durable.mode is Mode.STRICT:
             assert not done.degraded, "strict mode acknowledged alone"
 
-    # --- the run ------------------------------------------------------------------------------
+    # Workload and checks
 
     def begin(self) -> None:
         for number in range(self.settings.writers):
@@ -99,8 +100,7 @@ class PairHarness(Harness[SimNode]):
             self.check_reads(states[name])
 
     def check_reads(self, state: PairState) -> None:
-        """What the primary of the newest epoch lets reads see never goes back, restarts included
-        (while its log's end is open, reads of it wait)."""
+        """Check that reads at the newest primary never go back, even across restarts."""
         if not state.is_primary or state.has_unconfirmed_tail():
             return
         self.newest_epoch = max(self.newest_epoch, state.durable.epoch)
@@ -149,7 +149,7 @@ class PairHarness(Harness[SimNode]):
         (primary,) = primaries
         assert not primary.state.conflict_reason, primary.state.refused
         replica = next(n for n in nodes.values() if n is not primary)
-        assert primary.state.session is not None, "the pair did not find together"
+        assert primary.state.session is not None, "the nodes did not reconnect"
         assert primary.state.session.phase.value == "live", primary.state.session.phase
         assert primary.contents() == replica.contents(), "the nodes hold different data"
         kept = set(primary.contents())
@@ -162,7 +162,7 @@ class PairHarness(Harness[SimNode]):
         assert len(kept) == len(primary.contents()), "a write was applied twice"
 
     def judge_lost(self, payload: bytes, degraded: bool, aside: set[bytes]) -> None:
-        """An acknowledged write that is not in the common history after a forced promotion."""
+        """Check an acknowledged write that is missing after a forced promotion."""
         assert degraded, f"{payload!r} was on both disks and was lost"
         assert payload in aside, f"{payload!r} was neither kept nor quarantined"
         self.world.coverage.hit("quarantined_ack")

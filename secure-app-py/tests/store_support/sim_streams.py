@@ -1,4 +1,4 @@
-"""Connections in the simulated network: ordered streams over something that orders nothing."""
+"""TCP-like ordered streams over the simulated network, which may reorder packets."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ _decoder = msgspec.msgpack.Decoder(Message)
 
 @dataclass(frozen=True, slots=True)
 class Syn:
-    """I dial you on this connection."""
+    """A request to open a connection, or the reply to one."""
 
     connection: tuple[str, int, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One message of a connection's stream."""
+    """One numbered message of a stream."""
 
     connection: tuple[str, int, int]
     number: int
@@ -31,11 +31,13 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
+    """A notice that a connection is closed."""
+
     connection: tuple[str, int, int]
 
 
 def wire(packet: Any) -> Any:
-    """Every message crosses the real codec."""
+    """Encode and decode a packet's message, so that the simulation exercises the real codec."""
     if isinstance(packet, Part):
         message = _decoder.decode(_encoder.encode(packet.message))
         return Part(packet.connection, packet.number, message)
@@ -43,7 +45,7 @@ def wire(packet: Any) -> Any:
 
 
 class Stream:
-    """One end of a connection: an ordered stream over a network that orders nothing."""
+    """One end of a connection, with a buffer for messages that arrive out of order."""
 
     def __init__(self, link: int, connection: tuple[str, int, int], *, dialed: bool) -> None:
         self.link = link

@@ -1,7 +1,6 @@
-"""The front with the store's api on it: plain requests are answered at once, the rest by aiohttp,
-with the same answers, and the same lines in the audit log.
+"""Tests that the fast path and the aiohttp path produce the same responses and audit entries.
 
-Real connections on loopback (without TLS, which is below this); only the store is a stub.
+The tests use real loopback connections without TLS. Only the node is a stub.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from secure_store.vendor.nodekit.http.server import HttpServer
 
 ADMIN, LIMITED = Principal("demo:admin", ("admin",)), Principal("token:l", ("admin",), "l", 3)
 GET = "GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer good\r\n"
-UNUSUAL = "Cookie: a=b\r\n"  # aiohttp's to read
+UNUSUAL = "Cookie: a=b\r\n"  # The fast path leaves requests with this header to aiohttp.
 
 
 class StubAudit:
@@ -60,7 +59,7 @@ class StubAudit:
 
 
 class StubService:
-    """Key "a" holds 1; "no" may not be read, "broken" does not open, "slow" is not settled."""
+    """A fake node. The key "a" exists, "no" is forbidden and "broken" is corrupt."""
 
     node_id = "nodeA"
 
@@ -109,12 +108,12 @@ class StubService:
         return self.degraded
 
     async def write(self, write: object) -> None:
-        """A use of the limited token is counted."""
+        """Count one use of the limited token."""
         self.spent += 1
 
 
 class Served:
-    """What a test talks to. `unusual`: how many requests aiohttp has read."""
+    """A handle on the server. `aiohttp_requests` counts the requests that left the fast path."""
 
     def __init__(self, service: StubService, port: int) -> None:
         self.service, self.port, self.unusual = service, port, 0
@@ -123,7 +122,7 @@ class Served:
         return await asyncio.open_connection("127.0.0.1", self.port)
 
     async def ask(self, *requests: str) -> list[tuple[str, bytes]]:
-        """Each on a connection of its own: (head without what changes, body)."""
+        """Send each request on its own connection, and return the responses."""
         found = []
         for request in requests:
             reader, writer = await self.open()
@@ -134,6 +133,7 @@ class Served:
 
 
 async def answer(reader: asyncio.StreamReader) -> tuple[str, bytes]:
+    """Read a response, and return its head, without the variable headers, and its body."""
     async with asyncio.timeout(20):
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
         size = int(re.findall(r"Content-Length: (\d+)", head)[0])
@@ -273,7 +273,7 @@ async def test_a_revocation_counts_at_once_on_a_connection_that_is_open() -> Non
 async def test_answers_come_in_the_order_of_requests_however_they_are_cut() -> None:
     async with served() as it:
         reader, writer = await it.open()
-        it.service.unsettled = True  # the first one waits, in its handler
+        it.service.unsettled = True  # The first request blocks in its handler.
         writer.write((GET + "\r\n").encode())
         await asyncio.sleep(0.05)
         it.service.unsettled = False

@@ -1,4 +1,4 @@
-"""JSON of many parts is another process's work, with the same outcome."""
+"""Tests that large JSON documents are parsed in a worker process, with the same result."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""GET /tokens with many of them."""
+"""Tests of `GET /tokens` with many tokens."""
 
 from __future__ import annotations
 

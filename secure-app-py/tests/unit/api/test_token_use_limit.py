@@ -1,4 +1,4 @@
-"""The race for a token's last use, which real requests meet only now and then."""
+"""A deterministic test of the race for a token's last use."""
 
 from unittest.mock import AsyncMock, Mock
 
