@@ -36,9 +36,6 @@ async def admin(cluster: Cluster):
         yield client
 
 
-call = http_request
-
-
 async def new_token(cluster: Cluster, admin: HttpClient, **fields: Any) -> tuple[HttpClient, str]:
     made = await call(admin, "POST", "/tokens", fields)
     assert made.status == 200, made.body
@@ -97,7 +94,7 @@ async def test_bodies_are_read_as_people_send_them(admin: HttpClient) -> None:
         b"key=a&value=b": "form",
         b'{"key":"a","value":1,5}': "byte",
         b"{key:a}": "quotes",
-        rb'{"key":"a","value":"\ud800"}': "half of a surrogate pair",
+        rb'{"key":"a","value":"\ud800"}': "surrogate",
     }
     for body, said in wrongs.items():
         wrong = await admin.request("POST", "/set", body=body)

@@ -38,9 +38,6 @@ async def admin(cluster: Cluster):
         yield client
 
 
-call = http_request
-
-
 def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 

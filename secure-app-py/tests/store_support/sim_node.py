@@ -226,7 +226,7 @@ class SimNode:
         for wanted in fx.snapshot:
             self.send_snapshot(wanted)
         if fx.reset:
-            self.harness.forget_shown(self)
+            self.harness.on_reset(self)
         if fx.visible is not None:
             self.show(fx.visible)
         if fx.admit:
@@ -234,7 +234,7 @@ class SimNode:
             self.events.insert(0, WritesPlanned(entries, self.host.now_ms()))
         for done in fx.done:
             payload, reply = self.waiting.pop(done.request)
-            self.harness.acknowledged(self, payload, done)
+            self.harness.on_acknowledged(self, payload, done)
             reply.resolve(("ok", done.degraded))
         for request, _ in fx.unknown:
             self.waiting.pop(request)[1].resolve(("unknown", None))
@@ -306,7 +306,7 @@ class SimNode:
         while self.undecided and self.undecided[0].seq <= seq:
             record = self.undecided.pop(0)
             self.to_apply.append(record)
-            self.harness.shown(self, record)
+            self.harness.on_visible(self, record)
 
     def read_log(self, after_seq: int, up_to_seq: int) -> tuple[Record, ...] | None:
         durable = self.state.durable_seq

@@ -147,7 +147,7 @@ class PairHarness(Harness[SimNode]):
         primaries = [n for n in nodes.values() if n.state.is_primary]
         assert len(primaries) == 1, f"primaries: {[s.desired for s in states.values()]}"
         (primary,) = primaries
-        assert not primary.state.conflict_reason, primary.state.refused
+        assert not primary.state.conflict_reason, primary.state.conflict_reason
         replica = next(n for n in nodes.values() if n is not primary)
         assert primary.state.session is not None, "the nodes did not reconnect"
         assert primary.state.session.phase.value == "live", primary.state.session.phase
