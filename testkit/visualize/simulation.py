@@ -19,7 +19,7 @@ class View(Protocol):
 
     LEGEND: str
 
-    def knows(self, node: Any) -> Row:
+    def node_row(self, node: Any) -> Row:
         """Return the table row that shows the state of a running node."""
 
     def message(self, source: str, target: str, payload: Any) -> Message:
@@ -31,7 +31,7 @@ class PlainView:
 
     LEGEND = ""
 
-    def knows(self, node: Any) -> Row:
+    def node_row(self, node: Any) -> Row:
         """Return an empty row."""
         return {}
 
@@ -110,7 +110,7 @@ class _Recorder:
         node = world.node(name)
         if node is None:
             return {"state": "down"}
-        row = {"state": "up", **self._view.knows(node)}
+        row = {"state": "up", **self._view.node_row(node)}
         if world.is_paused(name):
             row["state"] = "paused"
         if cut := [other for other in world.names if world.network.is_cut(name, other)]:

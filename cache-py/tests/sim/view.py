@@ -63,7 +63,7 @@ def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
     return {**lines, "directory": "; ".join(directory)}
 
 
-def knows(node: Any) -> Row:
+def node_row(node: Any) -> Row:
     """Render a simulated node."""
     machine = node.machine
     keys = sorted({*machine.cache.table, *machine.directory.entries})

@@ -33,7 +33,7 @@ def row(core: RaftCore, prefix: str) -> Row:
     }
 
 
-def knows(node: Any) -> Row:
+def node_row(node: Any) -> Row:
     """Describe the state of a simulated node."""
     return row(node.core, "n")
 

@@ -35,7 +35,7 @@ def role(core: Replicator, partition: int, now_ms: int) -> Box:
     return Box("follower" if replica.state.status.name == "VOTER" else "not a voter")
 
 
-def knows(node: Any) -> Row:
+def node_row(node: Any) -> Row:
     """Describe a node's state in every partition."""
     core = node.core
     if core is None:

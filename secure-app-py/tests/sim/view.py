@@ -12,7 +12,7 @@ LEGEND = (
 )
 
 
-def knows(node: Any) -> Row:
+def node_row(node: Any) -> Row:
     state = node.state
     durable = state.durable
     in_step = durable.in_step if state.is_primary else durable.confirmed_in_step
