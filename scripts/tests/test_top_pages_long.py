@@ -63,7 +63,7 @@ def test_exercise_fails_until_fixed(checkout):
 
 def test_seed_replay_and_mutation_examples(checkout):
     assert checkout.follow("CONTRIBUTING.md", "A failed simulation").count("\n") > 1000
-    assert "caught" in checkout.follow("CONTRIBUTING.md", "A planted bug")
+    assert "caught" in checkout.follow("CONTRIBUTING.md", "Mutations")
 
 
 def test_http_server_benchmark(checkout):
