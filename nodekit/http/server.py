@@ -233,9 +233,8 @@ class HttpServer:
     def close_expired(self, now_s: float) -> None:
         """Close connections that have timed out."""
         self.now_s = now_s
-        for connection in [
-            connection for connection in self.connections if connection.deadline_s < now_s
-        ]:
+        expired = [connection for connection in self.connections if connection.deadline_s < now_s]
+        for connection in expired:
             connection.expire()
         for transport, (previously_unsent, since_s) in list(self.transports.items()):
             unsent = -1 if transport.is_closing() else transport.get_write_buffer_size()

@@ -120,7 +120,7 @@ async def test_messages_of_one_iteration_are_batched_in_order() -> None:
     assert len(one.down) == len(two.down) == 1
 
 
-async def test_lingering_messages_flush_on_next_send_size_or_timeout(
+async def test_linger_delays_flush_until_next_send_size_limit_or_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connections, "LINGER_S", 3600.0)
