@@ -14,7 +14,7 @@ from testkit.cluster import NodeView
 pytestmark = pytest.mark.cluster
 
 
-FOLDER = Path(__file__).resolve().parents[1]
+SERVICE_DIR = Path(__file__).resolve().parents[1]
 
 
 def flags(view: NodeView) -> list[str]:
@@ -27,7 +27,7 @@ def flags(view: NodeView) -> list[str]:
 
 SERVICE = contract.Service(
     name="secure",
-    directory=FOLDER,
+    directory=SERVICE_DIR,
     flags=flags,
     post=("/set", {"key": "contract", "value": "x"}),
     required=("key", "value"),
@@ -50,7 +50,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[contract.Target
 
 
 @pytest.mark.parametrize("check", contract.CHECKS, ids=contract.name)
-async def test_the_common_contract(check: Any, target: contract.Target) -> None:
+async def test_common_contract(check: Any, target: contract.Target) -> None:
     await check(target)
 
 

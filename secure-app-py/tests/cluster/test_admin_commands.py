@@ -28,21 +28,21 @@ TOKEN = "token-admin-123"
 HAS_MODES = sys.platform != "win32"  # Windows ACLs are tested in nodekit.
 
 
-async def run(root: Path, *words: str, token: str = TOKEN) -> subprocess.CompletedProcess[str]:
+async def run(root: Path, *args: str, token: str = TOKEN) -> subprocess.CompletedProcess[str]:
     """Run an admin command in a thread, so that the test's clients keep running."""
-    return await asyncio.to_thread(run_command, root, *words, SECURE_STORE_TOKEN=token)
+    return await asyncio.to_thread(run_command, root, *args, SECURE_STORE_TOKEN=token)
 
 
-def client_of(cluster: Cluster, root: Path, token: str = TOKEN, **settings) -> SecureClient:
+def make_client(cluster: Cluster, root: Path, token: str = TOKEN, **settings) -> SecureClient:
     trust = Trust(cert=[root / "server.crt"])
     return SecureClient([cluster.url(0), cluster.url(1)], token, trust=trust, **settings)
 
 
-async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
+async def test_token_and_policy_commands(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
         # The command must find the primary.
         urls = ["--url", cluster.url(1), "--url", cluster.url(0)]
-        made = await run(
+        created = await run(
             tmp_path,
             "token",
             "create",
@@ -56,18 +56,18 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
             "ci.token",
             *urls,
         )
-        assert made.returncode == 0, made.stderr
+        assert created.returncode == 0, created.stderr
         assert not HAS_MODES or stat.S_IMODE((tmp_path / "ci.token").stat().st_mode) == 0o600
-        accessor = made.stdout.split("accessor ")[1].split(";")[0]
-        refused = await run(
+        accessor = created.stdout.split("accessor ")[1].split(";")[0]
+        rejected = await run(
             tmp_path, "token", "create", "--role", "admin", "--out", "none/x", *urls
         )
-        assert refused.returncode == 2, "no token may be created if --out is not writable"
+        assert rejected.returncode == 2, "no token may be created if --out is not writable"
         listed = await run(tmp_path, "token", "list", "--json", *urls)
         (row,) = [json.loads(line) for line in listed.stdout.splitlines()]
         assert (row["accessor"], row["name"], row["roles"]) == (accessor, "ci", ["user"])
-        held = ["--token_file", "ci.token"]
-        denied = await run(tmp_path, "policy", "list", *held, *urls)
+        token_args = ["--token_file", "ci.token"]
+        denied = await run(tmp_path, "policy", "list", *token_args, *urls)
         assert (denied.returncode, denied.stdout) == (1, "")
         assert "Insufficient permissions" in denied.stderr
         (tmp_path / "rules.json").write_text('[{"pattern":"a/*","verbs":["read"]}]')
@@ -78,18 +78,18 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
         assert (put.returncode, "'reader'" in put.stderr) == (2, True), (
             "the rules must not be erased"
         )
-        await asyncio.to_thread(_by_variables, tmp_path, ",".join(urls[1::2]))
+        await asyncio.to_thread(_check_with_environment, tmp_path, ",".join(urls[1::2]))
         for extra in (urls, ["--file", "rules.json"]):
-            yes = await run(tmp_path, "policy", "check", "reader", "read", "a/b", *extra)
-            no = await run(tmp_path, "policy", "check", "reader", "write", "a/b", *extra)
-            assert (yes.returncode, no.returncode) == (0, 1)
-            assert 'by {"pattern":"a/*"' in yes.stdout
+            allowed_result = await run(tmp_path, "policy", "check", "reader", "read", "a/b", *extra)
+            denied_result = await run(tmp_path, "policy", "check", "reader", "write", "a/b", *extra)
+            assert (allowed_result.returncode, denied_result.returncode) == (0, 1)
+            assert 'by {"pattern":"a/*"' in allowed_result.stdout
         assert (await run(tmp_path, "token", "revoke", accessor, *urls)).returncode == 0
-        late = await run(tmp_path, "policy", "get", "reader", *held, *urls)
-        assert (late.returncode, "401" in late.stderr) == (1, True)
+        after_revocation = await run(tmp_path, "policy", "get", "reader", *token_args, *urls)
+        assert (after_revocation.returncode, "401" in after_revocation.stderr) == (1, True)
 
 
-def _by_variables(root: Path, urls: str) -> None:
+def _check_with_environment(root: Path, urls: str) -> None:
     """Run `secure-store` from another directory, configured by the variables that `dev` prints."""
     variables = {
         "SECURE_STORE_URL": urls,
@@ -97,27 +97,27 @@ def _by_variables(root: Path, urls: str) -> None:
         "SECURE_STORE_TOKEN": TOKEN,
     }
 
-    def said(*words: str) -> str:
+    def invoke(*args: str) -> str:
         with mock.patch.object(process, "program"):  # The command overwrites it.
-            return CliRunner().invoke(main, words, env=variables).output
+            return CliRunner().invoke(main, args, env=variables).output
 
-    assert "reader" in said("policy", "list")
-    assert "several nodes" in said("promote")
+    assert "reader" in invoke("policy", "list")
+    assert "several nodes" in invoke("promote")
     numbers = "[1.10,12345678901234567.89,-0,1e5,0.0000001,18446744073709551616]"
-    said("set", "n", "--json", numbers)
-    assert said("get", "n") == f"{numbers}\n"
-    assert said("get", "n", "--json") == f'{{"key":"n","value":{numbers},"version":1}}\n'
-    assert "absent: 404" in said("run", "--env", "A=absent", "--", "never-run")
+    invoke("set", "n", "--json", numbers)
+    assert invoke("get", "n") == f"{numbers}\n"
+    assert invoke("get", "n", "--json") == f'{{"key":"n","value":{numbers},"version":1}}\n'
+    assert "absent: 404" in invoke("run", "--env", "A=absent", "--", "never-run")
     if sys.platform != "win32":  # Windows has neither exec nor SIGPIPE.
         with mock.patch("os.execvpe") as execute, mock.patch("signal.signal") as handle:
-            said("run", "--env", "N=n", "--", "true")
+            invoke("run", "--env", "N=n", "--", "true")
         assert execute.call_args.args[2]["N"] == numbers
         handle.assert_any_call(signal.SIGPIPE, signal.SIG_DFL)
 
 
-async def test_every_command_has_help_with_examples_and_one_line_for_a_mistake(tmp_path) -> None:
+async def test_commands_have_examples_and_one_line_usage_errors(tmp_path) -> None:
     run_command(tmp_path, "cert")
-    for words in (
+    for args in (
         ["token"],
         ["token", "create"],
         ["policy", "check", "r", "fly", "k"],
@@ -134,10 +134,10 @@ async def test_every_command_has_help_with_examples_and_one_line_for_a_mistake(t
         ["token", "list", "--cert", "none.crt"],
         ["backup", "--verify", "none", "--master_key_file", "none"],
     ):
-        wrong = await run(tmp_path, *words)
-        assert (wrong.returncode, wrong.stderr.count("\n")) == (2, 1), words
+        result = await run(tmp_path, *args)
+        assert (result.returncode, result.stderr.count("\n")) == (2, 1), args
     assert (await run(tmp_path, "token", "list", token="")).returncode == 2
-    for words in (
+    for args in (
         ["token"],
         ["token", "create"],
         ["token", "list"],
@@ -159,13 +159,13 @@ async def test_every_command_has_help_with_examples_and_one_line_for_a_mistake(t
         ["audit", "verify"],
         ["doctor"],
     ):
-        helped = await run(tmp_path, *words, "--help")
+        helped = await run(tmp_path, *args, "--help")
         assert helped.returncode == 0
-        assert "Examples:" in helped.stdout, words
-        assert "main.py" in helped.stdout, words
+        assert "Examples:" in helped.stdout, args
+        assert "main.py" in helped.stdout, args
 
 
-async def test_the_first_admin_token_is_made_offline(tmp_path: Path) -> None:
+async def test_token_bootstrap_works_offline(tmp_path: Path) -> None:
     first = await run(tmp_path, "token", "bootstrap", "t.json", "--name", "ops")
     second = await run(tmp_path, "token", "bootstrap", "t.json", "--role", "user", "--name", "b")
     assert (first.returncode, second.returncode) == (0, 0)
@@ -177,15 +177,15 @@ async def test_the_first_admin_token_is_made_offline(tmp_path: Path) -> None:
     assert again.returncode == 2
 
 
-async def test_keys_rotate_while_the_node_serves_and_old_ones_are_not_needed(tmp_path) -> None:
+async def test_key_rotation_online_and_offline(tmp_path) -> None:
     async with make_pair(tmp_path) as cluster:
-        async with client_of(cluster, tmp_path) as store:
+        async with make_client(cluster, tmp_path) as store:
             for i in range(120):
                 await store.set(f"k{i % 30}", {"n": i, "pad": "x" * 500})
-            made = await store.create_token(["user"])
-            serving = asyncio.create_task(_write_on(store))
-            done = await run(tmp_path, "key", "rotate", "--master", "--url", cluster.url(0))
-            assert (done.returncode, done.stdout) == (
+            created = await store.create_token(["user"])
+            serving = asyncio.create_task(_write_forever(store))
+            result = await run(tmp_path, "key", "rotate", "--master", "--url", cluster.url(0))
+            assert (result.returncode, result.stdout) == (
                 0,
                 "nodeA: all rows are encrypted with data key 2\n",
             )
@@ -196,11 +196,11 @@ async def test_keys_rotate_while_the_node_serves_and_old_ones_are_not_needed(tmp
         cluster.power_cut()
         with sqlite3.connect(tmp_path / "data" / "nodeA" / "store.db") as raw:
             for table in ("meta", "log", "keys", "vals", "tokens"):
-                for (sealed,) in raw.execute(f"SELECT sealed FROM {table}"):  # noqa: S608
-                    assert int.from_bytes(sealed[:4], "big") == 2, table
+                for (ciphertext,) in raw.execute(f"SELECT sealed FROM {table}"):  # noqa: S608
+                    assert int.from_bytes(ciphertext[:4], "big") == 2, table
         raw.close()
         await cluster.start_all()
-        async with client_of(cluster, tmp_path, made.token) as reader:
+        async with make_client(cluster, tmp_path, created.token) as reader:
             assert (await reader.get("k29")).value["n"] == 119, "rotation must not affect tokens"
         assert await cluster.nodes[1].terminate() == 0
         stopped = await run(tmp_path, "key", "rotate", "--id", "nodeB", "--master")
@@ -208,34 +208,36 @@ async def test_keys_rotate_while_the_node_serves_and_old_ones_are_not_needed(tmp
         running = await run(tmp_path, "key", "rotate", "--id", "nodeA")
         assert (running.returncode, "in use" in running.stderr) == (2, True)
         cluster.start(1)
-        await cluster.linked()
+        await cluster.wait_linked()
         assert await cluster.terminate_all() == [0, 0]
     for name in ("nodeA", "nodeB"):
         assert (await run(tmp_path, "doctor", "--id", name)).stdout == "ok\n"
 
 
-async def _write_on(store: SecureClient) -> None:
+async def _write_forever(store: SecureClient) -> None:
     n = 0
     while True:
         n += 1
         await store.set("busy", n)
 
 
-async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) -> None:
+async def test_doctor_production_checklist(tmp_path: Path) -> None:
     first = await run(tmp_path, "token", "bootstrap", "tokens.json", "--name", "ops")
-    for words in (["cert"], ["cert", "--cert", "b.crt", "--key", "b.pem"]):
-        assert (await run(tmp_path, *words)).returncode == 0
+    for args in (["cert"], ["cert", "--cert", "b.crt", "--key", "b.pem"]):
+        assert (await run(tmp_path, *args)).returncode == 0
 
-    def failing(done: subprocess.CompletedProcess[str]) -> set[str]:
-        found = {line.split()[1] for line in done.stdout.splitlines() if line.startswith("FAIL")}
-        assert done.returncode == bool(found), done.stdout
-        return found
+    def failed_checks(result: subprocess.CompletedProcess[str]) -> set[str]:
+        failed_items = {
+            line.split()[1] for line in result.stdout.splitlines() if line.startswith("FAIL")
+        }
+        assert result.returncode == bool(failed_items), result.stdout
+        return failed_items
 
-    async with make_pair(tmp_path) as careless:
-        async with careless.client(0) as admin:
+    async with make_pair(tmp_path) as default_cluster:
+        async with default_cluster.client(0) as admin:
             await admin.post("/tokens", {"roles": ["user"]})
-        asked = ["doctor", "--production", "--id", "nodeA", "--url", careless.url(0)]
-        assert failing(await run(tmp_path, *asked)) == {
+        doctor_args = ["doctor", "--production", "--id", "nodeA", "--url", default_cluster.url(0)]
+        assert failed_checks(await run(tmp_path, *doctor_args)) == {
             "master-key",
             "certificate",
             "tls",
@@ -244,55 +246,57 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
             "backups",
             "service",
         }
-        careless.kill(1)
-        await careless.terminate_all()
+        default_cluster.kill(1)
+        await default_cluster.terminate_all()
         replica = await run(tmp_path, "doctor", "--only", "replication", "--id", "nodeB")
-        assert failing(replica) == set(), replica.stdout
+        assert failed_checks(replica) == set(), replica.stdout
     shutil.rmtree(tmp_path / "data")
     token = first.stdout.strip()
 
-    careful = make_pair(
+    hardened_cluster = make_pair(
         tmp_path, "--tokens_file=tokens.json", headers={"Authorization": f"Bearer {token}"}
     )
-    async with careful:
-        done = await run(tmp_path, "backup", "--id", "nodeA", "--out", "backups.1")
-        assert done.returncode == 0, done.stderr
+    async with hardened_cluster:
+        result = await run(tmp_path, "backup", "--id", "nodeA", "--out", "backups.1")
+        assert result.returncode == 0, result.stderr
         (tmp_path / "kept").mkdir()
         (tmp_path / "backups.1").rename(tmp_path / "kept" / "one")
-        asked = [
+        doctor_args = [
             "doctor",
             "--production",
-            *careful.nodes[0].argv[2:],
+            *hardened_cluster.nodes[0].argv[2:],
             "--url",
-            careful.url(0),
+            hardened_cluster.url(0),
             "--tls_min=1.3",
             "--backups",
             "kept",
             "--peer_cert",
             "b.crt",
         ]
-        done = await run(tmp_path, *asked, token=token)
-        assert failing(done) == {"master-key", "audit"}, done.stdout
+        result = await run(tmp_path, *doctor_args, token=token)
+        assert failed_checks(result) == {"master-key", "audit"}, result.stdout
         shutil.move(tmp_path / "data" / "nodeA" / "master.key", tmp_path / "moved.key")
-        done = await run(tmp_path, *asked, "--master_key_file", "moved.key", token=token)
-        assert failing(done) == {"audit"}, "the test has only one disk"
+        result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key", token=token)
+        assert failed_checks(result) == {"audit"}, "the test has only one disk"
         (tmp_path / "server.key").chmod(0o644)
         (tmp_path / "data" / "nodeA" / "quarantine-epoch1-seq1.db").touch()
-        done = await run(tmp_path, *asked, "--master_key_file", "moved.key", token=token)
-        assert failing(done) == {"audit", "data"} | ({"certificate"} if HAS_MODES else set())
+        result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key", token=token)
+        assert failed_checks(result) == {"audit", "data"} | (
+            {"certificate"} if HAS_MODES else set()
+        )
         plain = ["doctor", "--id", "nodeA", "--master_key_file", "moved.key", "--key", "b.pem"]
         assert "does not match the certificate" in (await run(tmp_path, *plain)).stdout
 
 
-async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> None:
+async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
-        async with client_of(cluster, tmp_path) as store:
+        async with make_client(cluster, tmp_path) as store:
             await store.set("kept", "before")
             token = await store.create_token(["user"])
-            busy = asyncio.create_task(_write_on(store))
-            made = await run(tmp_path, "backup", "--id", "nodeA", "--out", "b1")
+            busy = asyncio.create_task(_write_forever(store))
+            created = await run(tmp_path, "backup", "--id", "nodeA", "--out", "b1")
             busy.cancel()
-            assert made.returncode == 0, made.stderr
+            assert created.returncode == 0, created.stderr
             await store.set("kept", "after")
             await store.revoke_token(token.accessor)
         await cluster.terminate_all()
@@ -302,13 +306,15 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
         assert (await run(tmp_path, "restore", *flags)).returncode == 1, (
             "restore must not overwrite data"
         )
-        whole = (tmp_path / "b1").read_bytes()
+        original = (tmp_path / "b1").read_bytes()
         shutil.rmtree(tmp_path / "data" / "nodeA")
-        (tmp_path / "b1").write_bytes(whole[:5000] + bytes([whole[5000] ^ 1]) + whole[5001:])
-        refused = await run(tmp_path, "restore", *flags)
-        assert (refused.returncode, "corrupt" in refused.stderr) == (1, True)
+        (tmp_path / "b1").write_bytes(
+            original[:5000] + bytes([original[5000] ^ 1]) + original[5001:]
+        )
+        rejected = await run(tmp_path, "restore", *flags)
+        assert (rejected.returncode, "corrupt" in rejected.stderr) == (1, True)
         assert not (tmp_path / "data" / "nodeA").exists()
-        (tmp_path / "b1").write_bytes(whole)
+        (tmp_path / "b1").write_bytes(original)
         checked = await run(tmp_path, "backup", "--verify", "b1", "--master_key_file", "a.key")
         assert checked.returncode == 0, checked.stderr
         restored = await run(tmp_path, "restore", *flags)
@@ -321,7 +327,7 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
         async with cluster.client(0) as admin:
             assert (await http_get(admin, "/get?key=kept")).json["value"] == "before"
             audit = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
-            await eventually(lambda: _reached(lambda: "restored" in audit.read_text()))
+            await eventually(lambda: _evaluate(lambda: "restored" in audit.read_text()))
         async with cluster.client(1) as old:
             assert (await http_get(old, "/get?key=kept")).json["value"] == "after"
         # An empty node can join, even though nothing has been written since the restore.
@@ -335,7 +341,7 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
                 return (await http_get(fresh, "/get?key=kept")).status == 200
 
             await eventually(joined)
-        async with client_of(cluster, tmp_path) as store:
+        async with make_client(cluster, tmp_path) as store:
 
             async def writes() -> bool:
                 return not (await store.set("kept", "again")).degraded
@@ -346,10 +352,10 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
         assert (await run(tmp_path, "doctor", "--id", name)).stdout == "ok\n"
 
 
-async def test_the_client_follows_a_killed_and_a_promoted_primary(tmp_path: Path) -> None:
+async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path) -> None:
     async with (
         make_pair(tmp_path, "--replication=strict") as cluster,
-        client_of(cluster, tmp_path, persist_s=40) as store,
+        make_client(cluster, tmp_path, persist_s=40) as store,
     ):
         seen: list[int] = []
 
@@ -371,10 +377,10 @@ async def test_the_client_follows_a_killed_and_a_promoted_primary(tmp_path: Path
                 acknowledged += 1
 
         counting = asyncio.create_task(count())
-        await eventually(lambda: _reached(lambda: acknowledged >= 15))
+        await eventually(lambda: _evaluate(lambda: acknowledged >= 15))
         handed_over = await run(tmp_path, "promote", "--url", cluster.url(1))
         assert handed_over.returncode == 0, handed_over.stderr
-        await eventually(lambda: _reached(lambda: acknowledged >= 30))
+        await eventually(lambda: _evaluate(lambda: acknowledged >= 30))
         cluster.kill(1)
         promoted = await run(tmp_path, "promote", "--url", cluster.url(0))
         cluster.start(1)
@@ -383,17 +389,17 @@ async def test_the_client_follows_a_killed_and_a_promoted_primary(tmp_path: Path
         await asyncio.wait_for(counting, 60)
         assert (await store.get("n")).value == 60
         assert len(await store.history("n")) == 20
-        await eventually(lambda: _reached(lambda: seen[-1:] == [60]))
+        await eventually(lambda: _evaluate(lambda: seen[-1:] == [60]))
         watching.cancel()
         assert seen == sorted(set(seen)), "events must be ordered and unique"
 
 
-async def _reached(what) -> bool:
-    return what()
+async def _evaluate(predicate) -> bool:
+    return predicate()
 
 
-async def test_the_clients_words_are_the_services(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster, client_of(cluster, tmp_path) as store:
+async def test_client_methods_against_real_pair(tmp_path: Path) -> None:
+    async with make_pair(tmp_path) as cluster, make_client(cluster, tmp_path) as store:
         assert (await store.set("a/b", [1], expected_version=0)).version == 1
         with pytest.raises(Conflict) as conflict:
             await store.set("a/b", 2, expected_version=0)
@@ -416,17 +422,17 @@ async def test_the_clients_words_are_the_services(tmp_path: Path) -> None:
         assert (await store.check_policy("reader", "read", "a/b"))["allowed"] is True
         assert "reader" in await store.policies()
         assert (await store.policy("reader"))[0]["pattern"] == "a/*"
-        made = await store.create_token(["reader"], ttl_ms=60_000, uses=2)
-        async with client_of(cluster, tmp_path, made.token) as reader:
+        created = await store.create_token(["reader"], ttl_ms=60_000, uses=2)
+        async with make_client(cluster, tmp_path, created.token) as reader:
             assert (await reader.get("a/b")).value == [1]
         assert [t["uses_left"] for t in await store.tokens()] == [1]
-        await store.revoke_token(made.accessor)
-        async with client_of(cluster, tmp_path, made.token) as reader:
+        await store.revoke_token(created.accessor)
+        async with make_client(cluster, tmp_path, created.token) as reader:
             with pytest.raises(Unauthenticated):
                 await reader.get("a/b")
         assert (await store.ask(cluster.url(1), "GET", "/status"))["role"] == "replica"
         trust = Trust(cert=[tmp_path / "server.crt"])
-        for read_from, at in (("primary", 0), ("any", 1)):
+        for read_from, index in (("primary", 0), ("any", 1)):
             async with SecureClient(
                 [cluster.url(1), cluster.url(0)], TOKEN, trust=trust, read_from=read_from
             ) as reader:
@@ -434,9 +440,9 @@ async def test_the_clients_words_are_the_services(tmp_path: Path) -> None:
                 with pytest.raises(NotFound):
                     await reader.get("none")
                 assert [key async for key in reader.list("a/")] == ["a/b"]
-                assert reader.primary == cluster.url(at)
+                assert reader.primary == cluster.url(index)
         cluster.kill(0)
         cluster.kill(1)
-        async with client_of(cluster, tmp_path, persist_s=0.5) as nobody:
+        async with make_client(cluster, tmp_path, persist_s=0.5) as disconnected:
             with pytest.raises(Unavailable):
-                await nobody.get("a/b")
+                await disconnected.get("a/b")

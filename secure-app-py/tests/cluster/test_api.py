@@ -37,13 +37,13 @@ async def admin(cluster: Cluster):
 
 
 async def new_token(cluster: Cluster, admin: HttpClient, **fields: Any) -> tuple[HttpClient, str]:
-    made = await call(admin, "POST", "/tokens", fields)
-    assert made.status == 200, made.body
-    client = cluster.client(0, headers={"Authorization": f"Bearer {made.json['token']}"})
-    return client, made.json["accessor"]
+    created = await call(admin, "POST", "/tokens", fields)
+    assert created.status == 200, created.body
+    client = cluster.client(0, headers={"Authorization": f"Bearer {created.json['token']}"})
+    return client, created.json["accessor"]
 
 
-async def test_any_json_value_comes_back_as_it_was(cluster: Cluster, admin: HttpClient) -> None:
+async def test_json_values_round_trip(cluster: Cluster, admin: HttpClient) -> None:
     for value in (None, True, 0, -1.5, "", "ünï", [1, [2]], {"a": {"b": []}}, "x" * 100_000):
         assert (await set_value(admin, "any", value)).json["value"] == value
         for index in (0, 1):
@@ -57,28 +57,26 @@ async def test_any_json_value_comes_back_as_it_was(cluster: Cluster, admin: Http
 
 
 @pytest.mark.parametrize("zero", [b"0", b"-0"])
-async def test_a_numbers_text_comes_back_as_it_was(
-    cluster: Cluster, admin: HttpClient, zero: bytes
-) -> None:
+async def test_number_text_is_preserved(cluster: Cluster, admin: HttpClient, zero: bytes) -> None:
     numbers = (zero, b"12345678901234567.89", b"18446744073709551615", b"7" * 40, b"1.0", b"1E+2")
     value = b'[%s,{"a":2.50}]' % b",".join(numbers)
     spaced = value.replace(b",", b" , ")
-    done = await admin.request("POST", "/set", body=b'{"key":"n","value":%s}' % spaced)
-    assert done.body == b'{"status":"ok","key":"n","value":%s}' % value
+    result = await admin.request("POST", "/set", body=b'{"key":"n","value":%s}' % spaced)
+    assert result.body == b'{"status":"ok","key":"n","value":%s}' % value
     await admin.request(
         "POST", "/txn", body=b'{"ops":[{"op":"set","key":"m","value":%s}]}' % spaced
     )
     for index in (0, 1):
         async with cluster.client(index) as client:
             for key in (b"n", b"m"):
-                found = await http_get(client, f"/get?key={key.decode()}")
-                assert found.body == b'{"key":"%s","value":%s}' % (key, value)
+                reply = await http_get(client, f"/get?key={key.decode()}")
+                assert reply.body == b'{"key":"%s","value":%s}' % (key, value)
     for infinite in (b"1e400", b"9" * 400, b"NaN"):
-        refused = await admin.request("POST", "/set", body=b'{"key":"n","value":%s}' % infinite)
-        assert refused.status == 400
+        rejected = await admin.request("POST", "/set", body=b'{"key":"n","value":%s}' % infinite)
+        assert rejected.status == 400
 
 
-async def test_bodies_are_read_as_people_send_them(admin: HttpClient) -> None:
+async def test_body_encodings_and_json_errors(admin: HttpClient) -> None:
     text = '{"key":"café","value":"é"}'
     latin = {"Content-Type": "application/json; charset=iso-8859-1"}
     for body, headers in (
@@ -86,9 +84,9 @@ async def test_bodies_are_read_as_people_send_them(admin: HttpClient) -> None:
         (text.encode("utf-16"), {}),
         (text.encode("latin-1"), latin),
     ):
-        done = await admin.request("POST", "/set", body=body, headers=headers)
-        assert (done.status, done.json["key"], done.json["value"]) == (200, "café", "é")
-    wrongs = {
+        result = await admin.request("POST", "/set", body=body, headers=headers)
+        assert (result.status, result.json["key"], result.json["value"]) == (200, "café", "é")
+    invalid_bodies = {
         text.encode("latin-1"): "UTF-8",
         b"": "empty",
         b"key=a&value=b": "form",
@@ -96,28 +94,28 @@ async def test_bodies_are_read_as_people_send_them(admin: HttpClient) -> None:
         b"{key:a}": "quotes",
         rb'{"key":"a","value":"\ud800"}': "surrogate",
     }
-    for body, said in wrongs.items():
-        wrong = await admin.request("POST", "/set", body=body)
-        assert (wrong.status, wrong.json["error"]) == (400, "Invalid JSON")
-        assert said in wrong.json["detail"], wrong.json
-        assert "near" not in wrong.json, "errors must not quote the body"
+    for body, expected_detail in invalid_bodies.items():
+        reply = await admin.request("POST", "/set", body=body)
+        assert (reply.status, reply.json["error"]) == (400, "Invalid JSON")
+        assert expected_detail in reply.json["detail"], reply.json
+        assert "near" not in reply.json, "errors must not quote the body"
 
 
-async def test_a_rule_that_stands_twice_is_refused(admin: HttpClient) -> None:
+async def test_duplicate_keys_in_policy_or_token_are_rejected(admin: HttpClient) -> None:
     deny = '{"pattern":"a","verbs":["read"],"effect":"deny","effect":"allow"}'
     for path, body, name in (
         ("/policies/twice", f'{{"rules":[{deny}]}}', "effect"),
         ("/policies/twice", '{"rules":[],"rules":[]}', "rules"),
     ):
-        refused = await admin.request("PUT", path, body=body.encode())
-        assert (refused.status, refused.json["error"]) == (400, "Duplicate field")
-        assert f"'{name}'" in refused.json["detail"]
+        rejected = await admin.request("PUT", path, body=body.encode())
+        assert (rejected.status, rejected.json["error"]) == (400, "Duplicate field")
+        assert f"'{name}'" in rejected.json["detail"]
     assert (await http_get(admin, "/policies/twice")).status == 404
     roles = b'{"roles":["user"],"roles":["admin"]}'
     assert (await admin.request("POST", "/tokens", body=roles)).status == 400
 
 
-async def test_a_field_that_stands_twice_is_refused_and_a_values_own_names_are_not(
+async def test_duplicate_fields_are_rejected_outside_values(
     admin: HttpClient,
 ) -> None:
     for path, body in (
@@ -127,13 +125,13 @@ async def test_a_field_that_stands_twice_is_refused_and_a_values_own_names_are_n
         ("/txn", b'{"ops":[{"op":"set","key":"a","value":1,"value":2},{"op":"delete","key":"b"}]}'),
         ("/delete", b'{"key":"a","key":"b"}'),
     ):
-        refused = await admin.request("POST", path, body=body)
-        assert (refused.status, refused.json["error"]) == (400, "Duplicate field"), body
+        rejected = await admin.request("POST", path, body=body)
+        assert (rejected.status, rejected.json["error"]) == (400, "Duplicate field"), body
     own = b'{"ops":[{"op":"set","key":"own","value":{"key":1,"value":{"key":2}}}]}'
     assert (await admin.request("POST", "/txn", body=own)).status == 200
 
 
-async def test_a_value_of_many_parts_is_taken_by_every_route(admin: HttpClient) -> None:
+async def test_large_value_is_accepted_by_all_write_routes(admin: HttpClient) -> None:
     many = {f"name{n}": [n] for n in range(5000)}
     check = {"op": "check", "key": "many/1", "expected_version": 1}
     for method, path, body, key in (
@@ -149,21 +147,21 @@ async def test_a_value_of_many_parts_is_taken_by_every_route(admin: HttpClient) 
     assert names.json["data"]["subkeys"] == dict.fromkeys(many)
 
 
-async def test_a_page_of_a_list_ends_in_a_long_stretch_of_deleted_keys(admin: HttpClient) -> None:
+async def test_list_page_ends_after_many_deleted_keys(admin: HttpClient) -> None:
     for batch in range(16):
         keys = [f"~gone/{batch}-{n}" for n in range(128)]
         for op in ({"op": "set", "value": 1}, {"op": "delete"}):
-            done = await http_request(
+            result = await http_request(
                 admin, "POST", "/txn", {"ops": [{**op, "key": k} for k in keys]}
             )
-            assert done.status == 200
+            assert result.status == 200
     await set_value(admin, "~gone/last", 1)
     first = (await http_get(admin, "/list?prefix=~gone/")).json
     rest = (await http_get(admin, f"/list?prefix=~gone/&after={first['next']}")).json
     assert (first["keys"], rest["keys"]) == ([], ["~gone/last"])
 
 
-async def test_depth_is_that_of_brackets_outside_of_strings(admin: HttpClient) -> None:
+async def test_depth_limit_ignores_brackets_in_strings(admin: HttpClient) -> None:
     value: object = '"[[[\\'
     for n in range(63):
         value = ["\\", "]", "", value] if n % 2 else {'"}': value}
@@ -173,8 +171,8 @@ async def test_depth_is_that_of_brackets_outside_of_strings(admin: HttpClient) -
 
 async def test_versions_deletes_and_history(admin: HttpClient) -> None:
     assert (await set_value(admin, "v", 1, expected_version=0)).headers["etag"] == '"1"'
-    clash = await set_value(admin, "v", 2, expected_version=0)
-    assert (clash.status, clash.json["current_version"]) == (409, 1)
+    conflict = await set_value(admin, "v", 2, expected_version=0)
+    assert (conflict.status, conflict.json["current_version"]) == (409, 1)
     await set_value(admin, "v", 2, expected_version=1)
     assert (await http_get(admin, "/get?key=v&version=1")).json["value"] == 1
     assert (await call(admin, "POST", "/delete", {"key": "v"})).json == {"status": "ok", "key": "v"}
@@ -194,36 +192,38 @@ async def test_versions_deletes_and_history(admin: HttpClient) -> None:
     assert (await http_get(admin, "/history?key=v")).status == 404
 
 
-async def test_a_request_for_one_version_meets_no_other(admin: HttpClient) -> None:
-    async def ask(method: str, path: str, body: Any = None, **headers: str) -> tuple[int, str]:
-        named = {name.replace("_", "-"): value for name, value in headers.items()}
-        reply = await call(admin, method, path, body, **named)
+async def test_conditional_requests(admin: HttpClient) -> None:
+    async def send(method: str, path: str, body: Any = None, **headers: str) -> tuple[int, str]:
+        request_headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        reply = await call(admin, method, path, body, **request_headers)
         return reply.status, reply.headers.get("etag", "")
 
-    new = {"key": "etag", "value": 1}
-    assert await ask("POST", "/set", new, If_None_Match="*") == (200, '"1"')
-    assert (await ask("POST", "/set", new, If_None_Match="*"))[0] == 412
-    assert await ask("POST", "/set", new, If_Match='"1"') == (200, '"2"')
+    body_fields = {"key": "etag", "value": 1}
+    assert await send("POST", "/set", body_fields, If_None_Match="*") == (200, '"1"')
+    assert (await send("POST", "/set", body_fields, If_None_Match="*"))[0] == 412
+    assert await send("POST", "/set", body_fields, If_Match='"1"') == (200, '"2"')
     for tags in ('"1"', 'W/"2"', '"x"'):
-        stale = await call(admin, "POST", "/set", new, **{"If-Match": tags})
+        stale = await call(admin, "POST", "/set", body_fields, **{"If-Match": tags})
         assert (stale.status, stale.json["current_version"]) == (412, 2), tags
     for path in ("/delete", "/destroy", "/undelete"):
-        assert (await ask("POST", path, {"key": "etag"}, If_Match='"1"'))[0] == 412
+        assert (await send("POST", path, {"key": "etag"}, If_Match='"1"'))[0] == 412
     for tags in ('"2"', 'W/"2"', '"1", "2"', "*"):
-        assert await ask("GET", "/get?key=etag", If_None_Match=tags) == (304, '"2"'), tags
-    assert await ask("GET", "/get?key=etag", If_None_Match='"1"') == (200, '"2"')
+        assert await send("GET", "/get?key=etag", If_None_Match=tags) == (304, '"2"'), tags
+    assert await send("GET", "/get?key=etag", If_None_Match='"1"') == (200, '"2"')
     in_two_lines = {"If_None_Match": '"1"', "if_none_match": '"2"'}
-    assert (await ask("POST", "/set", new, **in_two_lines))[0] == 412
-    assert (await ask("GET", "/get?key=etag", If_Match='"1"'))[0] == 412
-    assert (await ask("POST", "/set", new, If_Match="2"))[0] == 400, "an ETag must be quoted"
+    assert (await send("POST", "/set", body_fields, **in_two_lines))[0] == 412
+    assert (await send("GET", "/get?key=etag", If_Match='"1"'))[0] == 412
+    assert (await send("POST", "/set", body_fields, If_Match="2"))[0] == 400, (
+        "an ETag must be quoted"
+    )
     ops = {"ops": [{"op": "set", "key": "etag", "value": 2}]}
-    assert (await ask("POST", "/txn", ops, If_Match='"1"'))[0] == 400
-    once = {"If_Match": '"2"', "Idempotency_Key": "conditional"}
+    assert (await send("POST", "/txn", ops, If_Match='"1"'))[0] == 400
+    idempotent_headers = {"If_Match": '"2"', "Idempotency_Key": "conditional"}
     for _ in range(2):  # The retry gets the original response.
-        assert await ask("POST", "/set", new, **once) == (200, '"3"')
+        assert await send("POST", "/set", body_fields, **idempotent_headers) == (200, '"3"')
 
 
-async def test_a_value_with_a_ttl_goes_away_on_both_nodes(cluster: Cluster, admin) -> None:
+async def test_expired_value_is_unreadable_on_both_nodes(cluster: Cluster, admin) -> None:
     await set_value(admin, "brief", 1, ttl_ms=300)
     assert (await http_get(admin, "/get?key=brief")).status == 200
 
@@ -235,7 +235,7 @@ async def test_a_value_with_a_ttl_goes_away_on_both_nodes(cluster: Cluster, admi
     assert (await http_get(admin, "/get?key=brief")).status == 404
 
 
-async def test_a_value_whose_time_is_over_is_destroyed_on_both_disks(
+async def test_expired_value_is_destroyed_on_both_disks(
     cluster: Cluster, admin: HttpClient
 ) -> None:
     await set_value(admin, "kept", 1, ttl_ms=600_000)
@@ -262,16 +262,16 @@ async def test_a_value_whose_time_is_over_is_destroyed_on_both_disks(
             assert (await http_get(client, "/get?key=kept")).json["value"] == 1
     assert (await http_get(admin, "/metrics")).json["values_expired"] >= 1
     entries = (await http_get(admin, "/audit?limit=1000")).json["entries"]
-    told = [e for e in entries if e["action"] == "expire" and "over" in e["key"].split()]
-    assert [(e["who"], e["outcome"], e["record"] > 0) for e in told] == [
+    reported = [e for e in entries if e["action"] == "expire" and "over" in e["key"].split()]
+    assert [(e["who"], e["outcome"], e["record"] > 0) for e in reported] == [
         ("node:nodeA", "allowed", True)
     ]
 
 
-async def test_a_transaction_is_all_or_nothing(cluster: Cluster, admin: HttpClient) -> None:
+async def test_transaction_is_atomic(cluster: Cluster, admin: HttpClient) -> None:
     ops = [{"op": "set", "key": "t/a", "value": 1}, {"op": "set", "key": "t/b", "value": 2}]
-    done = await call(admin, "POST", "/txn", {"ops": ops})
-    assert done.json == {"status": "ok", "versions": [1, 1]}
+    result = await call(admin, "POST", "/txn", {"ops": ops})
+    assert result.json == {"status": "ok", "versions": [1, 1]}
     ops = [{"op": "delete", "key": "t/a"}, {"op": "check", "key": "t/b", "expected_version": 7}]
     failed = await call(admin, "POST", "/txn", {"ops": ops})
     assert (failed.status, failed.json["index"]) == (409, 1)
@@ -287,15 +287,15 @@ async def test_a_transaction_is_all_or_nothing(cluster: Cluster, admin: HttpClie
             ]
         },
     )
-    half, _ = await new_token(cluster, admin, roles=["half"])
-    async with half:
+    partial_client, _ = await new_token(cluster, admin, roles=["half"])
+    async with partial_client:
         ops = [{"op": "set", "key": "t/a", "value": 9}, {"op": "set", "key": "t/b", "value": 9}]
-        assert (await call(half, "POST", "/txn", {"ops": ops})).status == 403
-        assert (await http_get(half, "/get?key=t/a")).json["value"] == 1
-        assert (await call(half, "POST", "/txn", {"ops": ops[:1]})).status == 200
+        assert (await call(partial_client, "POST", "/txn", {"ops": ops})).status == 403
+        assert (await http_get(partial_client, "/get?key=t/a")).json["value"] == 1
+        assert (await call(partial_client, "POST", "/txn", {"ops": ops[:1]})).status == 200
 
 
-async def test_a_list_shows_only_what_the_caller_may_list(cluster: Cluster, admin) -> None:
+async def test_list_is_filtered_by_permissions(cluster: Cluster, admin) -> None:
     for key in ("l/a", "l/b", "l/secret/x", "l/c"):
         await set_value(admin, key, 1)
     await call(
@@ -323,13 +323,13 @@ async def test_a_list_shows_only_what_the_caller_may_list(cluster: Cluster, admi
     assert "l/secret/x" in (await http_get(admin, "/list?prefix=l/")).json["keys"]
 
 
-async def test_pages_of_tokens_skip_none_though_some_are_revoked_meanwhile(
+async def test_token_paging_is_stable_under_revocation(
     admin: HttpClient,
 ) -> None:
     for _ in range(5):
         await call(admin, "POST", "/tokens", {"roles": ["user"], "name": "paged"})
-    every = (await http_get(admin, "/tokens")).json["tokens"]
-    assert (await http_get(admin, "/tokens?limit=1")).json["total"] == len(every)
+    all_tokens = (await http_get(admin, "/tokens")).json["tokens"]
+    assert (await http_get(admin, "/tokens?limit=1")).json["total"] == len(all_tokens)
     seen, after = [], ""
     while after is not None:
         page = (await http_get(admin, f"/tokens?limit=2&after={after}")).json
@@ -339,11 +339,11 @@ async def test_pages_of_tokens_skip_none_though_some_are_revoked_meanwhile(
             if token["name"] == "paged":
                 await call(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
         after = page["next"]
-    assert seen == sorted(token["accessor"] for token in every)
+    assert seen == sorted(token["accessor"] for token in all_tokens)
     assert (await http_get(admin, "/tokens?limit=0")).json["field"] == "limit"
 
 
-async def test_tokens_expire_are_counted_and_are_revoked_with_their_children(
+async def test_token_revocation_cascades_and_uses_are_counted(
     cluster: Cluster, admin: HttpClient
 ) -> None:
     parent, accessor = await new_token(cluster, admin, roles=["admin"])
@@ -358,17 +358,19 @@ async def test_tokens_expire_are_counted_and_are_revoked_with_their_children(
         unknown = await http_get(parent, "/list")
         assert unknown.status == 401
         for index in (0, 1):
-            async with cluster.client(index, headers={"Authorization": "Bearer never"}) as never:
-                assert (await http_get(never, "/list")).body == unknown.body
+            async with cluster.client(
+                index, headers={"Authorization": "Bearer never"}
+            ) as unknown_client:
+                assert (await http_get(unknown_client, "/list")).body == unknown.body
         assert (await http_get(child, "/list")).status == 401
     assert (await call(admin, "DELETE", "/tokens", {"accessor": accessor})).status == 404
-    twice, _ = await new_token(cluster, admin, roles=["user"], uses=2)
-    async with twice:
-        statuses = [(await http_get(twice, "/list")).status for _ in range(3)]
+    limited_client, _ = await new_token(cluster, admin, roles=["user"], uses=2)
+    async with limited_client:
+        statuses = [(await http_get(limited_client, "/list")).status for _ in range(3)]
     assert statuses == [200, 200, 401]
 
 
-async def test_a_repeated_idempotency_key_does_it_once(admin: HttpClient) -> None:
+async def test_idempotency_key_deduplicates_writes(admin: HttpClient) -> None:
     body = {"key": "idem", "value": 1}
     first = await call(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
     again = await call(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
@@ -381,7 +383,7 @@ async def test_a_repeated_idempotency_key_does_it_once(admin: HttpClient) -> Non
     assert len((await http_get(admin, "/history?key=idem")).json["versions"]) == 1
 
 
-async def test_a_watch_gets_what_its_token_may_read_and_ends_when_it_is_revoked(
+async def test_watch_is_filtered_and_ends_on_revocation(
     cluster: Cluster, admin: HttpClient
 ) -> None:
     await call(
@@ -395,12 +397,12 @@ async def test_a_watch_gets_what_its_token_may_read_and_ends_when_it_is_revoked(
             ]
         },
     )
-    made = (await call(admin, "POST", "/tokens", {"roles": ["watcher"]})).json
+    created = (await call(admin, "POST", "/tokens", {"roles": ["watcher"]})).json
     host, port = cluster.views[0].bind().split(":")
     reader, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
     writer.write(
         f"GET /watch?prefix=w/ HTTP/1.1\r\nHost: x\r\n"
-        f"Authorization: Bearer {made['token']}\r\n\r\n".encode()
+        f"Authorization: Bearer {created['token']}\r\n\r\n".encode()
     )
     async with asyncio.timeout(20):
         head = await reader.readuntil(b": connected")
@@ -411,14 +413,14 @@ async def test_a_watch_gets_what_its_token_may_read_and_ends_when_it_is_revoked(
         await set_value(admin, "w/yes", [1])
         seen = await reader.readuntil(b"}\n\n")
         assert b'data: {"key":"w/yes","version":1,"value":[1]}' in seen
-        await call(admin, "DELETE", "/tokens", {"accessor": made["accessor"]})
+        await call(admin, "DELETE", "/tokens", {"accessor": created["accessor"]})
         async with asyncio.timeout(10):  # Shorter than the keep-alive interval.
             rest = await reader.read()
         assert b"event: end" in rest
     writer.close()
 
 
-async def test_policies_are_checked_and_take_effect_on_both_nodes(cluster, admin) -> None:
+async def test_policies_are_validated_and_replicated(cluster, admin) -> None:
     bad: list[list[dict[str, Any]]] = [
         [{"pattern": "a*", "verbs": ["read"]}],
         [{"pattern": "a", "verbs": ["fly"]}],
@@ -432,17 +434,17 @@ async def test_policies_are_checked_and_take_effect_on_both_nodes(cluster, admin
     await set_value(admin, "p/a", 1)
     rules = [{"pattern": "p/*", "verbs": ["read"]}]
     await call(admin, "PUT", "/policies/both", {"rules": rules})
-    made = (await call(admin, "POST", "/tokens", {"roles": ["both"]})).json
+    created = (await call(admin, "POST", "/tokens", {"roles": ["both"]})).json
     for index in (0, 1):
         async with cluster.client(
-            index, headers={"Authorization": f"Bearer {made['token']}"}
+            index, headers={"Authorization": f"Bearer {created['token']}"}
         ) as client:
             assert (await http_get(client, "/get?key=p/a")).status == 200
             assert (await http_get(client, "/get?key=q")).status == 403
             assert (await http_get(client, "/audit")).status == 403
 
 
-async def test_the_audit_log_names_who_did_what_and_never_a_value(admin: HttpClient) -> None:
+async def test_audit_entry_identifies_request_without_value(admin: HttpClient) -> None:
     await call(
         admin, "POST", "/set", {"key": "aud", "value": "v4lue"}, **{"X-Request-Id": "my-req"}
     )
@@ -453,8 +455,8 @@ async def test_the_audit_log_names_who_did_what_and_never_a_value(admin: HttpCli
         after = page[-1]["seq"]
         if any(e["request_id"] == "my-req" for e in page):
             break
-    (mine,) = [e for e in entries if e["request_id"] == "my-req"]
-    assert (mine["who"], mine["action"], mine["key"], mine["status"], mine["outcome"]) == (
+    (own,) = [e for e in entries if e["request_id"] == "my-req"]
+    assert (own["who"], own["action"], own["key"], own["status"], own["outcome"]) == (
         "demo:admin",
         "set_value",
         "aud",
@@ -464,7 +466,7 @@ async def test_the_audit_log_names_who_did_what_and_never_a_value(admin: HttpCli
     assert "v4lue" not in json.dumps(entries)
 
 
-async def test_a_rotated_data_key_keeps_old_values_readable(admin: HttpClient) -> None:
+async def test_values_stay_readable_after_key_rotation(admin: HttpClient) -> None:
     await set_value(admin, "rot", "old")
     before = (await http_get(admin, "/status")).json["data_key"]
     assert (await call(admin, "POST", "/admin/rotate", {})).json["data_key"] == before + 1

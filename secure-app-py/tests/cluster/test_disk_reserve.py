@@ -16,7 +16,7 @@ from testkit.cluster import Cluster, HttpClient, NodeView
 
 pytestmark = pytest.mark.cluster
 
-NODE = f"""
+NODE_SCRIPT = f"""
 import sqlite3, sys
 sys.path.insert(0, {str(MAIN.parent)!r})
 from secure_store import cli
@@ -34,61 +34,64 @@ sys.exit(cli.main(sys.argv[1:]))
 """
 
 
-async def test_a_full_disk_refuses_new_values_and_recovers(tmp_path: Path) -> None:
+async def test_full_disk_rejects_new_values_and_recovers(tmp_path: Path) -> None:
     def argv(view: NodeView) -> list[str]:
-        return [sys.executable, "-c", NODE, "--id=a", f"--addr={view.bind()}"]
+        return [sys.executable, "-c", NODE_SCRIPT, "--id=a", f"--addr={view.bind()}"]
 
     cluster = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
-    body, once = {"key": "a", "value": 1}, {"Idempotency-Key": "once"}
+    body, idempotency_header = {"key": "a", "value": 1}, {"Idempotency-Key": "once"}
     async with cluster, cluster.client(0) as admin:
-        assert (await http_request(admin, "POST", "/set", body, **once)).status == 200
+        assert (await http_request(admin, "POST", "/set", body, **idempotency_header)).status == 200
         (tmp_path / "data/a/full").touch()
-        refused = await set_value(admin, "a", 2)
-        assert (refused.status, refused.json) == (503, {"error": "Disk full", "definite": True})
+        rejected = await set_value(admin, "a", 2)
+        assert (rejected.status, rejected.json) == (503, {"error": "Disk full", "definite": True})
         assert (await http_get(admin, "/readyz")).json["reason"] == "Disk full"
-        assert (await http_request(admin, "POST", "/set", body, **once)).status == 200
+        assert (await http_request(admin, "POST", "/set", body, **idempotency_header)).status == 200
         assert (await http_get(admin, "/get?key=a")).json == body
         assert (await http_request(admin, "POST", "/delete", {"key": "a"})).status == 200
         (tmp_path / "data/a/full").unlink()
         assert (await set_value(admin, "a", 3)).status == 200
 
 
-async def test_either_node_of_a_pair_outlives_a_full_disk(tmp_path: Path) -> None:
+async def test_both_nodes_survive_full_disk(tmp_path: Path) -> None:
     def argv(view: NodeView) -> list[str]:
-        own = ["--id=b"] if view.index else ["--id=a", f"--replica=https://{view.real(1)}"]
-        return [sys.executable, "-c", NODE, f"--addr={view.bind()}", *own]
+        role_flags = ["--id=b"] if view.index else ["--id=a", f"--replica=https://{view.real(1)}"]
+        return [sys.executable, "-c", NODE_SCRIPT, f"--addr={view.bind()}", *role_flags]
 
     pair = Pair(argv, 2, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
     async with pair, pair.client(0) as primary, pair.client(1) as replica:
 
-        async def says(client: HttpClient, path: str, text: str) -> None:
-            async def is_said() -> bool:
+        async def wait_for_text(client: HttpClient, path: str, text: str) -> None:
+            async def contains_text() -> bool:
                 return text in str((await http_get(client, path)).json)
 
-            await eventually(is_said)
+            await eventually(contains_text)
 
         assert (await set_value(primary, "old", "kept")).status == 200
-        await says(replica, "/get?key=old", "kept")
-        for how in ("full", "brimful"):
-            (tmp_path / "data/b" / how).touch()
-            alone = await set_value(primary, how, "caught up")
-            assert (alone.status, alone.headers["x-replication"]) == (200, "degraded")
-            await says(primary, "/status", "Disk full")
-            await says(replica, "/readyz", "Disk full")
-            await says(replica, "/get?key=old", "kept")
-            (tmp_path / "data/b" / how).unlink()
-            await says(replica, f"/get?key={how}", "caught up")
-            await pair.linked()
+        await wait_for_text(replica, "/get?key=old", "kept")
+        for marker in ("full", "brimful"):
+            (tmp_path / "data/b" / marker).touch()
+            degraded_reply = await set_value(primary, marker, "caught up")
+            assert (degraded_reply.status, degraded_reply.headers["x-replication"]) == (
+                200,
+                "degraded",
+            )
+            await wait_for_text(primary, "/status", "Disk full")
+            await wait_for_text(replica, "/readyz", "Disk full")
+            await wait_for_text(replica, "/get?key=old", "kept")
+            (tmp_path / "data/b" / marker).unlink()
+            await wait_for_text(replica, f"/get?key={marker}", "caught up")
+            await pair.wait_linked()
 
         (tmp_path / "data/a/brimful").touch()
         assert (await set_value(primary, "open", 1)).json["error"] == "Disk full"
-        refused = await http_request(primary, "POST", "/delete", {"key": "old"})
-        assert refused.json == {"error": "Disk full", "definite": True}
+        rejected = await http_request(primary, "POST", "/delete", {"key": "old"})
+        assert rejected.json == {"error": "Disk full", "definite": True}
         (tmp_path / "data/a/brimful").unlink()
         await pair.ready(0)
         assert (await set_value(primary, "new", "taken")).status == 200
-        await says(replica, "/get?key=new", "taken")
-        await says(primary, "/get?key=old", "kept")
+        await wait_for_text(replica, "/get?key=new", "taken")
+        await wait_for_text(primary, "/get?key=old", "kept")
         assert await pair.terminate_all() == [0, 0]
     lines = (tmp_path / "data/b/audit/audit.log").read_text().splitlines()
     assert any('"peer/stream"' in line and '"status":101' in line for line in lines)

@@ -35,42 +35,42 @@ async def status(cluster, index: int) -> dict:
         return (await http_get(client, "/status")).json
 
 
-async def test_everything_acknowledged_is_read_back_after_both_are_killed(tmp_path: Path) -> None:
+async def test_acknowledged_writes_survive_killing_both_nodes(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
         async with cluster.client(0) as admin:
             for i in range(50):
                 assert (await set_value(admin, f"k{i}", {"n": i})).status == 200
-            made = await admin.post("/tokens", {"roles": ["user"], "name": "reader"})
-            assert isinstance(made, Reply)
+            created = await admin.post("/tokens", {"roles": ["user"], "name": "reader"})
+            assert isinstance(created, Reply)
             put = {"rules": [{"pattern": "k1", "verbs": ["read"]}]}
             body = json_body(put)
             assert (await admin.request("PUT", "/policies/narrow", body=body)).status == 200
         cluster.power_cut()
         await cluster.start_all()
         for index in (0, 1):
-            bearer = {"Authorization": f"Bearer {made.json['token']}"}
+            bearer = {"Authorization": f"Bearer {created.json['token']}"}
             async with cluster.client(index, headers=bearer) as reader:
                 for i in range(50):
                     reply = await http_get(reader, f"/get?key=k{i}")
                     assert (reply.status, reply.json["value"]) == (200, {"n": i})
                 assert (await http_get(reader, "/tokens")).status == 403
             async with cluster.client(index) as admin:
-                found = await http_get(admin, "/policies/narrow")
-                assert found.json["rules"][0]["pattern"] == "k1"
+                actual = await http_get(admin, "/policies/narrow")
+                assert actual.json["rules"][0]["pattern"] == "k1"
         for name in ("nodeA", "nodeB"):
             assert run_command(tmp_path, "audit", "verify", "--id", name).returncode == 0
-            examined = run_command(tmp_path, "doctor", "--id", name)
-            assert (examined.returncode, examined.stdout) == (0, "ok\n")
+            doctor_result = run_command(tmp_path, "doctor", "--id", name)
+            assert (doctor_result.returncode, doctor_result.stdout) == (0, "ok\n")
 
 
-async def test_a_killed_replica_degrades_the_primary_and_catches_up(tmp_path: Path) -> None:
+async def test_killed_replica_degrades_primary_then_catches_up(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         await set_value(admin, "a", 1)
         cluster.kill(1)
-        began = time.monotonic()
+        started_at = time.monotonic()
         reply = await set_value(admin, "a", 2)
         assert (reply.status, reply.headers["x-replication"]) == (200, "degraded")
-        assert time.monotonic() - began > 0.5, "the write must first wait for the replica"
+        assert time.monotonic() - started_at > 0.5, "the write must first wait for the replica"
         ready = await http_get(admin, "/readyz")
         assert (ready.status, ready.headers["x-replication"]) == (200, "degraded")
         for i in range(20):
@@ -93,11 +93,11 @@ async def test_a_killed_replica_degrades_the_primary_and_catches_up(tmp_path: Pa
         assert "pair.went_alone" in log
 
 
-async def test_a_strict_pair_refuses_writes_while_its_replica_is_away(tmp_path: Path) -> None:
+async def test_strict_mode_rejects_writes_without_replica(tmp_path: Path) -> None:
     async with make_pair(tmp_path, "--replication=strict") as cluster, cluster.client(0) as admin:
         assert (await set_value(admin, "a", 1)).status == 200
         cluster.kill(1)
-        await cluster.unlinked()
+        await cluster.wait_unlinked()
         reply = await set_value(admin, "a", 2)
         assert reply.status == 503
         assert reply.json["definite"] is True
@@ -110,7 +110,7 @@ async def test_a_strict_pair_refuses_writes_while_its_replica_is_away(tmp_path: 
         await eventually(works)
 
 
-async def test_a_paused_replica_is_given_up_after_a_second_and_taken_back(tmp_path: Path) -> None:
+async def test_paused_replica_times_out_then_rejoins(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         await set_value(admin, "a", 1)
         cluster.pause(1)
@@ -126,7 +126,7 @@ async def test_a_paused_replica_is_given_up_after_a_second_and_taken_back(tmp_pa
             assert (await http_get(replica, "/get?key=a")).json["value"] == 3
 
 
-async def test_a_primary_restarted_in_step_waits_for_its_replica(tmp_path: Path) -> None:
+async def test_primary_restarted_in_step_waits_for_replica(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
         async with cluster.client(0) as admin:
             await set_value(admin, "a", 1)
@@ -150,16 +150,16 @@ async def test_a_primary_restarted_in_step_waits_for_its_replica(tmp_path: Path)
             assert (await http_get(admin, "/get?key=a")).json["value"] == 3
 
 
-async def test_promotion_hands_over_and_the_old_primary_follows(tmp_path: Path) -> None:
+async def test_promotion_hands_over_and_old_primary_follows(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
-        async with cluster.client(0) as admin, cluster.client(1) as other:
+        async with cluster.client(0) as admin, cluster.client(1) as node_b:
             await set_value(admin, "a", 1)
-            promoted = await other.post("/admin/promote", {})
+            promoted = await node_b.post("/admin/promote", {})
             assert isinstance(promoted, Reply)
             assert promoted.json["forced"] is False
 
             async def moved() -> bool:
-                reply = await set_value(other, "a", 2)
+                reply = await set_value(node_b, "a", 2)
                 return reply.status == 200 and "x-replication" not in reply.headers
 
             await eventually(moved)
@@ -168,12 +168,12 @@ async def test_promotion_hands_over_and_the_old_primary_follows(tmp_path: Path) 
         # After a clean shutdown, the peer can be promoted without force.
         assert await cluster.nodes[1].terminate() == 0
         async with cluster.client(0) as admin:
-            back = await admin.post("/admin/promote", {})
-            assert isinstance(back, Reply)
-            assert (back.status, back.json.get("forced")) == (200, False)
+            promotion = await admin.post("/admin/promote", {})
+            assert isinstance(promotion, Reply)
+            assert (promotion.status, promotion.json.get("forced")) == (200, False)
 
 
-async def test_a_hasty_promotion_is_refused_and_a_forced_one_quarantines(tmp_path: Path) -> None:
+async def test_unsafe_promotion_needs_force_and_quarantines(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
         async with cluster.client(0) as admin:
             await set_value(admin, "a", "both")
@@ -182,15 +182,15 @@ async def test_a_hasty_promotion_is_refused_and_a_forced_one_quarantines(tmp_pat
         cluster.kill(0)
         cluster.start(1)
         await cluster.ready(1)
-        async with cluster.client(1) as other:
-            refused = await other.post("/admin/promote", {})
-            assert isinstance(refused, Reply)
-            assert refused.status == 409
-            assert {"epoch", "seq", "last_contact_ms_ago"} <= set(refused.json)
-            forced = await other.post("/admin/promote", {"force": True})
+        async with cluster.client(1) as node_b:
+            rejected = await node_b.post("/admin/promote", {})
+            assert isinstance(rejected, Reply)
+            assert rejected.status == 409
+            assert {"epoch", "seq", "last_contact_ms_ago"} <= set(rejected.json)
+            forced = await node_b.post("/admin/promote", {"force": True})
             assert isinstance(forced, Reply)
             assert forced.json["forced"] is True
-            await set_value(other, "a", "new")
+            await set_value(node_b, "a", "new")
             cluster.start(0)
 
             async def joined() -> bool:
@@ -202,13 +202,13 @@ async def test_a_hasty_promotion_is_refused_and_a_forced_one_quarantines(tmp_pat
             assert (await http_get(old, "/get?key=lone")).status == 404
             assert (await set_value(old, "a", 1)).status == 421
         assert list((tmp_path / "data" / "nodeA").glob("quarantine-epoch1-*.db"))
-        shown = run_command(tmp_path, "quarantine", "--id", "nodeA")
-        assert shown.returncode == 0, shown.stderr
-        (lone,) = [json.loads(line) for line in shown.stdout.splitlines()]
+        visible = run_command(tmp_path, "quarantine", "--id", "nodeA")
+        assert visible.returncode == 0, visible.stderr
+        (lone,) = [json.loads(line) for line in visible.stdout.splitlines()]
         assert (lone["change"], lone["key"], lone["value"]) == ("set", "lone", 1)
 
 
-async def test_a_wiped_primary_is_refused_by_both(tmp_path: Path) -> None:
+async def test_wiped_primary_is_rejected_by_replica(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
         async with cluster.client(0) as admin:
             await set_value(admin, "a", 1)
@@ -224,45 +224,45 @@ async def test_a_wiped_primary_is_refused_by_both(tmp_path: Path) -> None:
             assert (await http_get(replica, "/get?key=a")).json["value"] == 1
 
 
-async def test_an_older_database_that_was_put_back_is_refused_at_start(tmp_path: Path) -> None:
+async def test_rolled_back_database_is_rejected_at_start(tmp_path: Path) -> None:
     """Use a single node, so that only the audit log can reveal the rollback."""
 
     def argv(view: NodeView) -> list[str]:
         return [sys.executable, str(MAIN), "--id=nodeA", f"--addr={view.bind()}"]
 
-    folder = tmp_path / "data" / "nodeA"
-    alone = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
-    async with alone as cluster:
+    directory = tmp_path / "data" / "nodeA"
+    single_node = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
+    async with single_node as cluster:
         async with cluster.client(0) as admin:
             assert (await set_value(admin, "k", "old")).status == 200
         assert await cluster.terminate_all() == [0]
-        older = {path: path.read_bytes() for path in folder.glob("store.db*")}
+        older = {path: path.read_bytes() for path in directory.glob("store.db*")}
         await cluster.start_all()
         async with cluster.client(0) as admin:
             assert (await set_value(admin, "k", "new")).status == 200
         assert await cluster.terminate_all() == [0]
-        newer = {path: path.read_bytes() for path in folder.glob("store.db*")}
+        newer = {path: path.read_bytes() for path in directory.glob("store.db*")}
 
-        def put(files: dict[Path, bytes]) -> None:
-            for path in folder.glob("store.db*"):
+        def replace_database(files: dict[Path, bytes]) -> None:
+            for path in directory.glob("store.db*"):
                 path.unlink()
             for path, content in files.items():
                 path.write_bytes(content)
 
-        put(older)
-        refused = run_command(tmp_path, *argv(cluster.views[0])[2:])
-        assert refused.returncode == 2
-        assert "the database was replaced with an older copy" in refused.stderr
-        assert len(refused.stderr.splitlines()) == 1
-        examined = run_command(tmp_path, "doctor", "--id", "nodeA")
-        assert (examined.returncode, "older copy" in examined.stdout) == (1, True)
-        put(newer)
+        replace_database(older)
+        rejected = run_command(tmp_path, *argv(cluster.views[0])[2:])
+        assert rejected.returncode == 2
+        assert "the database was replaced with an older copy" in rejected.stderr
+        assert len(rejected.stderr.splitlines()) == 1
+        doctor_result = run_command(tmp_path, "doctor", "--id", "nodeA")
+        assert (doctor_result.returncode, "older copy" in doctor_result.stdout) == (1, True)
+        replace_database(newer)
         await cluster.start_all()
         async with cluster.client(0) as admin:
             assert (await http_get(admin, "/get?key=k")).json["value"] == "new"
 
 
-async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> None:
+async def test_audit_verify_classifies_tampering(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
         async with cluster.client(0) as admin:
             for i in range(10):
@@ -275,7 +275,7 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
         url = cluster.url(1)
         path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
         lines = path.read_bytes().splitlines(keepends=True)
-        asked = run_command(
+        online_result = run_command(
             tmp_path,
             "audit",
             "verify",
@@ -285,17 +285,17 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
             url,
             SECURE_STORE_TOKEN="token-admin-123",
         )
-        assert asked.returncode == 0, asked.stderr
-        assert "after the last anchor" in asked.stdout
+        assert online_result.returncode == 0, online_result.stderr
+        assert "after the last anchor" in online_result.stdout
         await cluster.terminate_all()
-    kept_checkpoints = tmp_path / "data" / "nodeB" / "audit" / "anchors-nodeA.jsonl"
-    anchors = str(kept_checkpoints)
-    at = next(i for i, line in enumerate(lines) if i > 3 and b'"status":200' in line)
+    anchors_path = tmp_path / "data" / "nodeB" / "audit" / "anchors-nodeA.jsonl"
+    anchors = str(anchors_path)
+    index = next(i for i, line in enumerate(lines) if i > 3 and b'"status":200' in line)
     tampered = {
-        10: [*lines[:at], lines[at].replace(b"200", b"403"), *lines[at + 1 :]],
-        11: lines[:at] + lines[at + 1 :],
-        12: [*lines[:at], lines[at + 1], lines[at], *lines[at + 2 :]],
-        13: lines[: at + 1],
+        10: [*lines[:index], lines[index].replace(b"200", b"403"), *lines[index + 1 :]],
+        11: lines[:index] + lines[index + 1 :],
+        12: [*lines[:index], lines[index + 1], lines[index], *lines[index + 2 :]],
+        13: lines[: index + 1],
         16: [*path.read_bytes().splitlines(keepends=True), b'{"half'],
     }
     keyring = open_keyring(
@@ -303,36 +303,36 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
         tmp_path / "data" / "nodeA" / "master.key",
         finish=False,
     )
-    tampered[14] = rewritten(lines, keyring.audit_mac_key)
-    named = {10: at + 1, 11: at + 1, 12: at + 1, 16: len(tampered[16])}
+    tampered[14] = rewrite_log(lines, keyring.audit_mac_key)
+    expected_seqs = {10: index + 1, 11: index + 1, 12: index + 1, 16: len(tampered[16])}
     for code, content in tampered.items():
         path.write_bytes(b"".join(content))
-        words = ("audit", "verify", "--id", "nodeA", "--anchors", anchors)
-        done = run_command(tmp_path, *words)
-        assert done.returncode == code, done.stdout
-        word, said = done.stdout.split(": ")[:2]
+        args = ("audit", "verify", "--id", "nodeA", "--anchors", anchors)
+        result = run_command(tmp_path, *args)
+        assert result.returncode == code, result.stdout
+        outcome, location = result.stdout.split(": ")[:2]
         names = {10: "edit", 11: "delete", 12: "reorder", 13: "cut", 14: "rewrite", 16: "torn"}
-        assert word == names[code]
-        number = int(said.removeprefix("entry "))
-        assert number == named.get(code, number)
+        assert outcome == names[code]
+        number = int(location.removeprefix("entry "))
+        assert number == expected_seqs.get(code, number)
     # A fork: the node has signed two different checkpoints for one entry.
     path.write_bytes(b"".join(lines))
-    pin, *_ = kept_checkpoints.read_bytes().splitlines(keepends=True)
-    head = Checkpoint(derive_log_id(keyring), "0" * 64, "nodeA", 3)
-    signature = keyring.signer.sign(head.signed_text()).hex()
+    pin, *_ = anchors_path.read_bytes().splitlines(keepends=True)
+    checkpoint = Checkpoint(derive_log_id(keyring), "0" * 64, "nodeA", 3)
+    signature = keyring.signer.sign(checkpoint.signed_text()).hex()
     forked = tmp_path / "forked.jsonl"
-    forked.write_bytes(pin + msgspec.json.encode(replace(head, signature=signature)) + b"\n")
-    true_head = replace(head, mac=json.loads(lines[2])["mac"])
-    signature = keyring.signer.sign(true_head.signed_text()).hex()
+    forked.write_bytes(pin + msgspec.json.encode(replace(checkpoint, signature=signature)) + b"\n")
+    true_checkpoint = replace(checkpoint, mac=json.loads(lines[2])["mac"])
+    signature = keyring.signer.sign(true_checkpoint.signed_text()).hex()
     with forked.open("ab") as f:
-        f.write(msgspec.json.encode(replace(true_head, signature=signature)) + b"\n")
-    done = run_command(tmp_path, *words[:-1], str(forked))
-    assert (done.returncode, done.stdout.split(": ")[:2]) == (15, ["fork", "entry 3"])
+        f.write(msgspec.json.encode(replace(true_checkpoint, signature=signature)) + b"\n")
+    result = run_command(tmp_path, *args[:-1], str(forked))
+    assert (result.returncode, result.stdout.split(": ")[:2]) == (15, ["fork", "entry 3"])
 
 
-def rewritten(lines: list[bytes], key: bytes) -> list[bytes]:
+def rewrite_log(lines: list[bytes], key: bytes) -> list[bytes]:
     """Change entry 5 and recompute the chain, as an attacker who has the key could."""
-    made, mac = list(lines[:4]), bytes.fromhex(json.loads(lines[3])["mac"])
+    result, mac = list(lines[:4]), bytes.fromhex(json.loads(lines[3])["mac"])
     for raw in lines[4:]:
         parsed = parse_line(raw)
         assert parsed is not None
@@ -340,12 +340,12 @@ def rewritten(lines: list[bytes], key: bytes) -> list[bytes]:
         if fields["seq"] == 5:
             fields["who"] = "somebody else"
         line, mac = LineEncoder(key).encode(mac, AuditEntry(**fields))
-        made.append(line)
-    return made
+        result.append(line)
+    return result
 
 
 @pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs RLIMIT_FSIZE of another process (Linux)")
-async def test_requests_are_refused_while_the_audit_log_cannot_be_written(tmp_path: Path) -> None:
+async def test_requests_are_rejected_while_audit_log_is_unwritable(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         audit = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
         filler = "x" * 250
@@ -354,12 +354,12 @@ async def test_requests_are_refused_while_the_audit_log_cannot_be_written(tmp_pa
         size = audit.stat().st_size
         assert size > 500_000, "the audit log must be the longest file"
         limit_file_size(cluster.nodes[0].pid, size + 2_000)
-        began = time.monotonic()
+        started_at = time.monotonic()
         while (reply := await http_get(admin, f"/get?key={filler}")).status == 404:
-            assert time.monotonic() - began < 10
+            assert time.monotonic() - started_at < 10
         assert (reply.status, reply.json["error"]) == (503, "Audit log unavailable")
-        refused = await set_value(admin, "k", 1)
-        assert (refused.status, refused.json["error"]) == (503, "Audit log unavailable")
+        rejected = await set_value(admin, "k", 1)
+        assert (rejected.status, rejected.json["error"]) == (503, "Audit log unavailable")
         ready = await http_get(admin, "/readyz")
         assert ready.status == 503
         limit_file_size(cluster.nodes[0].pid, None)
@@ -370,7 +370,7 @@ async def test_requests_are_refused_while_the_audit_log_cannot_be_written(tmp_pa
 
 
 @pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs RLIMIT_FSIZE of another process (Linux)")
-async def test_a_disk_that_fails_ends_the_node_and_nothing_acknowledged_is_lost(tmp_path) -> None:
+async def test_disk_failure_stops_node_without_losing_writes(tmp_path) -> None:
     async with make_pair(tmp_path) as cluster:
         async with cluster.client(0) as admin:
             for i in range(30):
@@ -390,8 +390,8 @@ async def test_a_disk_that_fails_ends_the_node_and_nothing_acknowledged_is_lost(
         assert run_command(tmp_path, "audit", "verify", "--id", "nodeA").returncode == 0
 
 
-def test_a_mistake_in_a_command_is_exit_code_2_and_one_line(tmp_path: Path) -> None:
-    for words in (
+def test_usage_error_prints_one_line_and_exits_with_2(tmp_path: Path) -> None:
+    for args in (
         ["nonsense"],
         ["audit"],
         ["audit", "verify"],
@@ -400,16 +400,16 @@ def test_a_mistake_in_a_command_is_exit_code_2_and_one_line(tmp_path: Path) -> N
         ["--id", "x", "--addr", "127.0.0.1:1", "--replica", "http://a:1"],
         ["--id", "x", "--addr", "0.0.0.0:8000"],
     ):
-        done = run_command(tmp_path, *words)
-        assert done.returncode == 2, words
-        assert done.stderr.count("\n") == 1, done.stderr
+        result = run_command(tmp_path, *args)
+        assert result.returncode == 2, args
+        assert result.stderr.count("\n") == 1, result.stderr
     assert not list(tmp_path.iterdir())
     assert run_command(tmp_path, "cert").returncode == 0
     assert run_command(tmp_path, "cert").returncode == 2, "existing files must not be overwritten"
     assert run_command(tmp_path, "key", "m.key").returncode == 0
 
 
-def test_beyond_loopback_nothing_is_made_up(tmp_path: Path) -> None:
+def test_non_loopback_address_requires_explicit_secrets(tmp_path: Path) -> None:
     flags = ["--id", "x", "--addr", "0.0.0.0:18999"]
     assert "--tokens_file" in run_command(tmp_path, *flags).stderr
     (tmp_path / "tokens.json").write_text(
@@ -422,6 +422,6 @@ def test_beyond_loopback_nothing_is_made_up(tmp_path: Path) -> None:
     flags += ["--master_key_file", "master.key"]
     assert "server.crt" in run_command(tmp_path, *flags).stderr
     run_command(tmp_path, "cert")
-    refused = run_command(tmp_path, *flags)
-    assert refused.returncode == 2, "a demo token must be rejected in a tokens file"
-    assert "22 characters" in refused.stderr or "demo token" in refused.stderr
+    rejected = run_command(tmp_path, *flags)
+    assert rejected.returncode == 2, "a demo token must be rejected in a tokens file"
+    assert "22 characters" in rejected.stderr or "demo token" in rejected.stderr

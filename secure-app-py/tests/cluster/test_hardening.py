@@ -39,54 +39,58 @@ async def last_seq(client: HttpClient) -> int:
     return int((await http_get(client, "/status")).json["last_seq"])
 
 
-async def test_canaries_in_values_and_tokens_stand_in_no_file_log_metric_or_error(
+async def test_secrets_do_not_leak_into_files_logs_or_responses(
     tmp_path: Path,
 ) -> None:
     value, guess = "canary-of-a-value-7f3a", "canary-of-a-token-91bc"
-    answers: list[bytes] = []
+    responses: list[bytes] = []
     async with make_pair(tmp_path, "--log_level=debug") as cluster, cluster.client(0) as admin:
         await set_value(admin, "k", value)
         await set_value(admin, "k", {"deep": [value]})
         await send(admin, "POST", "/txn", {"ops": [{"op": "set", "key": "t", "value": value}]})
-        again = {"Idempotency-Key": "once"}
+        idempotency_header = {"Idempotency-Key": "once"}
         body = json.dumps({"key": "i", "value": value}).encode()
         for _ in range(2):
-            await admin.request("POST", "/set", body=body, headers=again)
-        made = (await send(admin, "POST", "/tokens", {"roles": ["user"], "name": "n"})).json
+            await admin.request("POST", "/set", body=body, headers=idempotency_header)
+        created = (await send(admin, "POST", "/tokens", {"roles": ["user"], "name": "n"})).json
         for bad in (
             {"key": "k", "value": value, "extra": 1},
             {"key": "k", "value": value, "expected_version": 77},
             {"key": ["k"], "value": value},
         ):
-            answers.append((await send(admin, "POST", "/set", bad)).body)
-        half = await admin.request("POST", "/set", body=b'{"key":"k","value":"%s' % value.encode())
-        assert isinstance(half, Reply)
-        answers.append(half.body)
+            responses.append((await send(admin, "POST", "/set", bad)).body)
+        truncated = await admin.request(
+            "POST", "/set", body=b'{"key":"k","value":"%s' % value.encode()
+        )
+        assert isinstance(truncated, Reply)
+        responses.append(truncated.body)
         async with cluster.client(0, headers={"Authorization": f"Bearer {guess}"}) as guesser:
-            answers.append((await http_get(guesser, "/get?key=k")).body)
-            answers.append((await send(guesser, "POST", "/set", {"key": "k", "value": value})).body)
+            responses.append((await http_get(guesser, "/get?key=k")).body)
+            responses.append(
+                (await send(guesser, "POST", "/set", {"key": "k", "value": value})).body
+            )
         async with cluster.client(0, headers={"Authorization": f"Basic {guess}"}) as basic:
-            answers.append((await http_get(basic, "/get?key=k")).body)
-        answers.append((await http_get(admin, f"/get?key=k&access_token={guess}")).body)
-        answers.append((await http_get(admin, f"/get?key=k&key={guess}")).body)
+            responses.append((await http_get(basic, "/get?key=k")).body)
+        responses.append((await http_get(admin, f"/get?key=k&access_token={guess}")).body)
+        responses.append((await http_get(admin, f"/get?key=k&key={guess}")).body)
         cluster.kill(1)
         await set_value(admin, "k", value)
         cluster.start(1)
-        await cluster.linked()
-        pages = ["/metrics", "/metrics?format=prometheus", "/status", "/replication", "/tokens"]
-        for path in (*pages, "/audit?limit=1000", "/history?key=k", "/openapi.json"):
-            answers.append((await http_get(admin, path)).body)
+        await cluster.wait_linked()
+        paths = ["/metrics", "/metrics?format=prometheus", "/status", "/replication", "/tokens"]
+        for path in (*paths, "/audit?limit=1000", "/history?key=k", "/openapi.json"):
+            responses.append((await http_get(admin, path)).body)
         assert await cluster.terminate_all() == [0, 0]
-        everything = {str(path): path.read_bytes() for path in files_under(tmp_path)}
-        assert any("audit.log" in path for path in everything)
-        assert any(path.endswith("node0.log") for path in everything)
-    for secret in (value, guess, made["token"], "token-admin-123"):
-        assert not any(secret.encode() in answer for answer in answers), secret
-        for path, raw in everything.items():
+        file_contents = {str(path): path.read_bytes() for path in files_under(tmp_path)}
+        assert any("audit.log" in path for path in file_contents)
+        assert any(path.endswith("node0.log") for path in file_contents)
+    for secret in (value, guess, created["token"], "token-admin-123"):
+        assert not any(secret.encode() in response for response in responses), secret
+        for path, raw in file_contents.items():
             assert secret.encode() not in raw, (secret, path)
 
 
-async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more(
+async def test_fuzzed_requests_are_rejected_without_effect(
     tmp_path: Path,
 ) -> None:
     rng = random.Random(4)
@@ -113,7 +117,7 @@ async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more
 
 
 @pytest.mark.timeout(120 * TIMEOUT_SCALE + 90 * float(os.environ.get("SOAK", "0")))
-async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_path: Path) -> None:
+async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> None:
     """Set SOAK to a number of minutes for a longer run."""
     acknowledged: list[str] = []
     async with make_pair(tmp_path) as cluster:
@@ -135,18 +139,18 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
                         acknowledged.append(request_id)
 
         rng = random.Random(6)
-        until = time.monotonic() + 60 * float(os.environ.get("SOAK", "0"))
+        deadline = time.monotonic() + 60 * float(os.environ.get("SOAK", "0"))
         # Each runs once, then they are chosen at random.
         faults = ["power cut", "kill", "kill twice"]
         round_number = 0
-        while faults or time.monotonic() < until:
+        while faults or time.monotonic() < deadline:
             fault = faults.pop() if faults else rng.choice(("power cut", "kill", "kill twice"))
             round_number += 1
             count = len(acknowledged)
             tasks = [asyncio.create_task(writer(f"r{round_number}w{n}")) for n in range(4)]
 
-            async def enough(wanted: int = count + rng.randrange(10, 30)) -> bool:
-                return len(acknowledged) >= wanted
+            async def enough(expected: int = count + rng.randrange(10, 30)) -> bool:
+                return len(acknowledged) >= expected
 
             await eventually(enough)
             if fault == "power cut":
@@ -164,16 +168,16 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
                 cluster.kill(0)
             await cluster.start_all()
         assert await cluster.terminate_all() == [0, 0]
-    done = run_command(tmp_path, "audit", "verify", "--id", "nodeA")
-    assert done.returncode == 0, done.stdout
+    result = run_command(tmp_path, "audit", "verify", "--id", "nodeA")
+    assert result.returncode == 0, result.stdout
     entries = [json.loads(line) for line in path.read_bytes().splitlines()]
     records = Counter(entry["record"] for entry in entries if entry.get("record"))
     assert max(records.values()) == 1, "a record was audited twice"
-    told = {entry["request_id"] for entry in entries if entry.get("record")}
-    assert set(acknowledged) <= told
+    reported = {entry["request_id"] for entry in entries if entry.get("record")}
+    assert set(acknowledged) <= reported
 
 
-async def test_a_client_that_goes_away_does_not_undo_what_it_began(tmp_path: Path) -> None:
+async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
     """A disconnection does not roll back a write. It is decided, readable and audited."""
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         await set_value(admin, "k", "before")
@@ -187,10 +191,10 @@ async def test_a_client_that_goes_away_does_not_undo_what_it_began(tmp_path: Pat
             b"X-Request-Id: went-away\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
         )
 
-        async def begun() -> bool:
+        async def has_started() -> bool:
             return await last_seq(admin) > before
 
-        await eventually(begun)
+        await eventually(has_started)
         writer.transport.abort()
         cluster.resume(1)
 
@@ -200,22 +204,22 @@ async def test_a_client_that_goes_away_does_not_undo_what_it_began(tmp_path: Pat
         await eventually(decided)
         assert await cluster.terminate_all() == [0, 0]
     log = (tmp_path / "data" / "nodeA" / "audit" / "audit.log").read_bytes().splitlines()
-    mine = [entry for entry in map(json.loads, log) if entry["request_id"] == "went-away"]
-    assert [e["record"] for e in mine if e["outcome"] == "allowed"] == [before + 1]
+    own = [entry for entry in map(json.loads, log) if entry["request_id"] == "went-away"]
+    assert [e["record"] for e in own if e["outcome"] == "allowed"] == [before + 1]
 
 
-async def test_the_first_write_of_a_lone_store_happens_once_however_often_it_is_sent(
+async def test_bootstrapping_write_is_idempotent(
     tmp_path: Path,
 ) -> None:
     """The first write creates the token key, which its own idempotency hash depends on."""
-    alone = make_pair(tmp_path)
-    alone.prepare()
+    single_node = make_pair(tmp_path)
+    single_node.prepare()
     try:
-        alone.start(1)  # Node 1 has no --replica flag.
-        await alone.nodes[1].wait_url(alone.url(1, "/healthz"), tls=alone.tls)
-        async with alone.client(1, {**ADMIN, "Idempotency-Key": "first"}) as admin:
+        single_node.start(1)  # Node 1 has no --replica flag.
+        await single_node.nodes[1].wait_url(single_node.url(1, "/healthz"), tls=single_node.tls)
+        async with single_node.client(1, {**ADMIN, "Idempotency-Key": "first"}) as admin:
             assert (await set_value(admin, "k", 1)).status == 200
-            again = await set_value(admin, "k", 1)
-            assert (again.headers["etag"], again.headers["idempotent-replay"]) == ('"1"', "true")
+            retry = await set_value(admin, "k", 1)
+            assert (retry.headers["etag"], retry.headers["idempotent-replay"]) == ('"1"', "true")
     finally:
-        alone.close()
+        single_node.close()

@@ -26,20 +26,20 @@ SECONDS = 60 * float(os.environ.get("SOAK", "0")) or 7.0
 KEYS = ("x", "y", "z")
 
 
-async def client(cluster: Cluster, history: History, name: str, until: float) -> None:
+async def run_client(cluster: Cluster, history: History, name: str, deadline: float) -> None:
     """Send reads, unique writes and compare-and-set operations to the primary."""
     rng = random.Random(name)
     number = 0
     async with cluster.client(0) as http:
-        while time.monotonic() < until:
+        while time.monotonic() < deadline:
             key = rng.choice(KEYS)
             if rng.random() < 0.4:
                 operation = history.invoke(name, "read", key)
                 reply = await http.get(f"/get?key={key}", timeout_s=4)
                 if isinstance(reply, Reply) and reply.status == 200:
                     version = int(reply.headers["etag"].strip('"'))
-                    found = {"value": reply.json["value"], "version": version}
-                    history.ok(operation, found)
+                    observed = {"value": reply.json["value"], "version": version}
+                    history.ok(operation, observed)
                 elif isinstance(reply, Reply) and reply.status == 404:
                     history.ok(operation, None)
                 else:
@@ -50,10 +50,10 @@ async def client(cluster: Cluster, history: History, name: str, until: float) ->
             argument: object = body["value"]
             kind = "write"
             if rng.random() < 0.3:
-                seen = await http.get(f"/get?key={key}", timeout_s=4)
-                if not (isinstance(seen, Reply) and seen.status in (200, 404)):
+                current = await http.get(f"/get?key={key}", timeout_s=4)
+                if not (isinstance(current, Reply) and current.status in (200, 404)):
                     continue
-                version = int(seen.headers["etag"].strip('"')) if seen.status == 200 else 0
+                version = int(current.headers["etag"].strip('"')) if current.status == 200 else 0
                 body["expected_version"] = version
                 argument = {"expected_version": version, "value": body["value"]}
                 kind = "cas"
@@ -75,7 +75,7 @@ async def client(cluster: Cluster, history: History, name: str, until: float) ->
                 history.unknown(operation)
 
 
-async def faults(cluster: Cluster, until: float) -> None:
+async def inject_faults(cluster: Cluster, deadline: float) -> None:
     rng = random.Random(5)
     kinds = [
         "kill primary",
@@ -87,9 +87,9 @@ async def faults(cluster: Cluster, until: float) -> None:
         "silent link",
     ]
     rng.shuffle(kinds)
-    while time.monotonic() < until:
+    while time.monotonic() < deadline:
         for kind in kinds:
-            if time.monotonic() >= until:
+            if time.monotonic() >= deadline:
                 return
             match kind:
                 case "power cut":
@@ -118,12 +118,12 @@ async def faults(cluster: Cluster, until: float) -> None:
 
 
 @pytest.mark.timeout(120 * TIMEOUT_SCALE + 2 * SECONDS)
-async def test_the_history_of_a_tormented_pair_is_linearizable(tmp_path: Path) -> None:
+async def test_history_is_linearizable_under_faults(tmp_path: Path) -> None:
     history = History()
     async with make_pair(tmp_path, proxied=True) as cluster:
-        until = time.monotonic() + SECONDS
-        clients = [client(cluster, history, f"c{n}", until) for n in range(4)]
-        await asyncio.gather(*clients, faults(cluster, until))
+        deadline = time.monotonic() + SECONDS
+        clients = [run_client(cluster, history, f"c{n}", deadline) for n in range(4)]
+        await asyncio.gather(*clients, inject_faults(cluster, deadline))
 
         async def live() -> bool:
             async with cluster.client(0) as admin:
@@ -134,18 +134,18 @@ async def test_the_history_of_a_tormented_pair_is_linearizable(tmp_path: Path) -
             for key in KEYS:
                 operation = history.invoke("last", "read", key)
                 reply = await http_get(admin, f"/get?key={key}")
-                found = None  # On a slow machine, this key may never have been written.
+                observed = None  # On a slow machine, this key may never have been written.
                 if reply.status != 404:
                     version = int(reply.headers["etag"].strip('"'))
-                    found = {"value": reply.json["value"], "version": version}
-                history.ok(operation, found)
+                    observed = {"value": reply.json["value"], "version": version}
+                history.ok(operation, observed)
                 assert (await http_get(replica, f"/get?key={key}")).body == reply.body
         assert await cluster.terminate_all() == [0, 0]
     for name in ("nodeA", "nodeB"):
         done = run_command(tmp_path, "audit", "verify", "--id", name)
         assert done.returncode == 0, done.stdout
-    verdict = linearizable.check(history, linearizable.VersionedRegister())
-    if verdict.valid is False:
+    result = linearizable.check(history, linearizable.VersionedRegister())
+    if result.valid is False:
         history.save(tmp_path / "failed.jsonl")
-    verdict.require()
+    result.require()
     assert sum(op.status == "ok" for op in history) > 50

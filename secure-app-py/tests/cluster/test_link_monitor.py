@@ -18,24 +18,24 @@ from store_support.cluster import (
 pytestmark = pytest.mark.cluster
 
 
-async def test_writes_go_on_after_a_promotion_of_nodes_that_listen_everywhere(
+async def test_promotion_works_with_wildcard_addresses(
     tmp_path: Path,
 ) -> None:
     """A node on `0.0.0.0` does not know its own address, so its peer must observe it."""
-    made = run_command(tmp_path, "token", "bootstrap", "tokens.json")
-    for words in (["cert"], ["key", "make", "m.key"]):
-        run_command(tmp_path, *words)
-    header = {"Authorization": f"Bearer {made.stdout.strip()}"}
+    created = run_command(tmp_path, "token", "bootstrap", "tokens.json")
+    for args in (["cert"], ["key", "make", "m.key"]):
+        run_command(tmp_path, *args)
+    header = {"Authorization": f"Bearer {created.stdout.strip()}"}
     cluster = make_pair(
         tmp_path,
         "--tokens_file=tokens.json",
         "--master_key_file=m.key",
         headers=header,
-        everywhere=True,
+        wildcard=True,
     )
     async with cluster, cluster.client(1) as admin:
         assert (await http_request(admin, "POST", "/admin/promote", {})).status == 200
-        await cluster.linked(1)
+        await cluster.wait_linked(1)
         written = await set_value(admin, "k", 1)
         assert (written.status, "x-replication" in written.headers) == (200, False)
         async with cluster.client(0) as old:
@@ -46,11 +46,13 @@ async def test_writes_go_on_after_a_promotion_of_nodes_that_listen_everywhere(
         assert " WARNING " in line
         assert "Connection refused" in line
 
-        async def doctor_says() -> bool:  # The audit entry is written with a delay.
-            words = ["--id", "nodeB", "--master_key_file", "m.key"]
-            return "Connection refused" in run_command(tmp_path, "doctor", *words).stdout
+        async def doctor_reports_disconnection() -> (
+            bool
+        ):  # The audit entry is written with a delay.
+            args = ["--id", "nodeB", "--master_key_file", "m.key"]
+            return "Connection refused" in run_command(tmp_path, "doctor", *args).stdout
 
-        await eventually(doctor_says)
+        await eventually(doctor_reports_disconnection)
         cluster.start(0)
         await cluster.nodes[1].wait_log("linked: ")
         assert (await http_get(admin, "/status")).json["apart"] is None

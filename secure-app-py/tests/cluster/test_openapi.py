@@ -26,10 +26,13 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
-STREAMS = ("/events", "/watch")  # These responses never end.
-ALIKE = ("/undelete", "/history")  # Same schemas as /destroy and /get, so only fuzzing covers them.
+STREAM_PATHS = ("/events", "/watch")  # These responses never end.
+DUPLICATE_SCHEMA_PATHS = (
+    "/undelete",
+    "/history",
+)  # Same schemas as /destroy and /get, so only fuzzing covers them.
 METHODS = ["get", "put", "post", "delete", "options", "patch", "trace"]
-WITHOUT_RECORD = ("/admin/promote", "/admin/rotate")  # These change only the node's own state.
+UNREPLICATED_PATHS = ("/admin/promote", "/admin/rotate")  # These change only the node's own state.
 CHECKS = (
     "not_a_server_error",
     "status_code_conformance",
@@ -48,15 +51,15 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def ask(pair: Cluster, path: str) -> Any:
-    async def asked() -> Any:
+def get_blocking(pair: Cluster, path: str) -> Any:
+    async def send() -> Any:
         async with pair.client(0) as client:
             return await http_get(client, path)
 
-    return asyncio.run(asked())
+    return asyncio.run(send())
 
 
-def records(pair: Cluster) -> int:
+def count_client_records(pair: Cluster) -> int:
     """Count the records that clients have caused, excluding those of the expiry sweeper."""
     log = (pair.root / "data" / "nodeA" / "audit" / "audit.log").read_bytes()
     lines = [line for line in log.splitlines() if b'"record":' in line]
@@ -64,7 +67,7 @@ def records(pair: Cluster) -> int:
 
 
 @pytest.mark.timeout(300 + 5 * EXAMPLES)
-def test_every_answer_is_as_documented_and_what_is_refused_changes_nothing(pair: Cluster) -> None:
+def test_responses_match_openapi_and_rejections_change_nothing(pair: Cluster) -> None:
     config = schemathesis.Config.from_dict(
         {
             "base-url": pair.url(0),
@@ -83,52 +86,57 @@ def test_every_answer_is_as_documented_and_what_is_refused_changes_nothing(pair:
             "checks": {"enabled": False, **{name: {"enabled": True} for name in CHECKS}},
         }
     )
-    document = ask(pair, "/openapi.json").json
-    for path in STREAMS if EXAMPLES else (*STREAMS, *ALIKE):
+    document = get_blocking(pair, "/openapi.json").json
+    for path in STREAM_PATHS if EXAMPLES else (*STREAM_PATHS, *DUPLICATE_SCHEMA_PATHS):
         del document["paths"][path]
     schema = schemathesis.openapi.from_dict(document, config=config)
-    made, sent, refused, wrong = records(pair), 0, 0, []
+    record_count, sent, rejected, failures = count_client_records(pair), 0, 0, []
     for event in engine.from_schema(schema).execute():
         if isinstance(event, engine.events.NonFatalError | engine.events.FatalError):
-            wrong.append(str(event))
+            failures.append(str(event))
         if not isinstance(event, engine.events.ScenarioFinished):
             continue
         recorder = event.recorder
-        wrong += [
+        failures += [
             f"{event.label}: {check.name}: {check.failure_info.failure.message}"
             for checks in recorder.checks.values()
             for check in checks
             if check.failure_info is not None
         ]
-        done = 0
-        for each in recorder.interactions.values():
-            assert each.response is not None, each.request.uri
+        accepted = 0
+        for interaction in recorder.interactions.values():
+            assert interaction.response is not None, interaction.request.uri
             sent += 1
-            refused += each.response.status_code >= 400
-            done += each.response.status_code < 300 and each.request.method not in ("GET", "HEAD")
-        if event.label is None or event.label.split()[1] in WITHOUT_RECORD:
+            rejected += interaction.response.status_code >= 400
+            accepted += (
+                interaction.response.status_code < 300
+                and interaction.request.method not in ("GET", "HEAD")
+            )
+        if event.label is None or event.label.split()[1] in UNREPLICATED_PATHS:
             continue
-        made, before = records(pair), made
-        if made != before + done:
-            wrong.append(f"{event.label}: {done} accepted changes are {made - before} records")
-    assert not wrong, "\n".join(sorted(set(wrong))[:20])
+        record_count, before = count_client_records(pair), record_count
+        if record_count != before + accepted:
+            failures.append(
+                f"{event.label}: {accepted} accepted changes are {record_count - before} records"
+            )
+    assert not failures, "\n".join(sorted(set(failures))[:20])
     assert sent > 400
-    assert refused > 200
+    assert rejected > 200
 
 
-def test_every_operation_asks_for_a_token_unless_it_is_documented_as_public(pair: Cluster) -> None:
-    document = ask(pair, "/openapi.json").json
+def test_operations_require_token_unless_public(pair: Cluster) -> None:
+    document = get_blocking(pair, "/openapi.json").json
 
-    async def strangers() -> None:
+    async def check_without_token() -> None:
         async with HttpClient.from_url(pair.url(0)) as client:
             for path, operations in document["paths"].items():
                 for method, operation in operations.items():
-                    where = path.replace("{role}", "user").replace("{file}", "page.css")
-                    reply = await client.request(method.upper(), where)
+                    url_path = path.replace("{role}", "user").replace("{file}", "page.css")
+                    reply = await client.request(method.upper(), url_path)
                     assert isinstance(reply, Reply)
                     public = operation.get("security") == []
                     assert (reply.status == 200) is public, (method, path, reply)
                     assert public or reply.status == 401, (method, path, reply)
                     assert str(reply.status) in operation["responses"]
 
-    asyncio.run(strangers())
+    asyncio.run(check_without_token())

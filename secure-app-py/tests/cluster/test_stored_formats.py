@@ -21,16 +21,16 @@ pytestmark = pytest.mark.cluster
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 
-def unpack(name: str, folder: Path) -> None:
-    with tarfile.open(FIXTURES / name) as packed:
-        packed.extractall(folder, filter="data")
+def unpack(name: str, directory: Path) -> None:
+    with tarfile.open(FIXTURES / name) as archive:
+        archive.extractall(directory, filter="data")
 
 
-async def test_a_pair_goes_on_with_all_that_the_first_format_holds(tmp_path: Path) -> None:
+async def test_pair_runs_on_first_format(tmp_path: Path) -> None:
     unpack("first.tar.xz", tmp_path)
     for name in ("nodeA", "nodeB"):
         assert run_command(tmp_path, "audit", "verify", "--id", name).returncode == 0
-    made = (tmp_path / "token.txt").read_text()
+    token = (tmp_path / "token.txt").read_text()
     async with make_pair(tmp_path) as cluster:
         for index in (0, 1):
             async with cluster.client(index) as admin:
@@ -38,8 +38,8 @@ async def test_a_pair_goes_on_with_all_that_the_first_format_holds(tmp_path: Pat
                 async def read(path: str, admin=admin):
                     return (await http_get(admin, path)).json
 
-                kept = (await read("/history?key=history"))["versions"]
-                assert [each["version"] for each in kept] == list(range(6, 26))
+                retained = (await read("/history?key=history"))["versions"]
+                assert [item["version"] for item in retained] == list(range(6, 26))
                 for version in (6, 25):
                     old = await read(f"/get?key=history&version={version}")
                     assert old["value"] == {"n": version - 1, "text": "é"}
@@ -48,17 +48,19 @@ async def test_a_pair_goes_on_with_all_that_the_first_format_holds(tmp_path: Pat
                 assert (await read("/get?key=deleted")) == {"error": "Key not found"}
                 listed = [f"a/{n}" for n in range(10)]
                 assert (await read("/list"))["keys"] == [*listed, "history", "ttl/long"]
-                tokens = {each["name"]: each for each in (await read("/tokens"))["tokens"]}
+                tokens = {item["name"]: item for item in (await read("/tokens"))["tokens"]}
                 assert set(tokens) == {"kept", "limited"}
                 assert tokens["limited"]["uses_left"] == 7
                 rules = (await read("/policies/reader"))["rules"]
                 assert [rule["pattern"] for rule in rules] == ["a/*", "a/no"]
-            async with cluster.client(index, headers={"Authorization": f"Bearer {made}"}) as reader:
+            async with cluster.client(
+                index, headers={"Authorization": f"Bearer {token}"}
+            ) as reader:
                 assert (await http_get(reader, "/get?key=a/7")).json["value"] == 7
                 assert (await http_get(reader, "/get?key=history")).status == 403
         async with cluster.client(0) as admin:
-            back = await http_request(admin, "POST", "/undelete", {"key": "deleted"})
-            assert back.status == 200
+            undeleted = await http_request(admin, "POST", "/undelete", {"key": "deleted"})
+            assert undeleted.status == 200
             assert (await http_get(admin, "/get?key=deleted")).json["value"] == [1, 2.5, None]
             assert (await http_get(admin, "/status")).json["data_keys"] == [2]
         assert await cluster.terminate_all() == [0, 0]
@@ -69,25 +71,25 @@ async def test_a_pair_goes_on_with_all_that_the_first_format_holds(tmp_path: Pat
         assert run_command(tmp_path, "doctor", "--id", name).stdout == "ok\n"
 
 
-def test_an_archived_audit_log_and_numbers_of_any_length_are_kept(tmp_path: Path) -> None:
+def test_archived_audit_log_and_long_numbers_are_readable(tmp_path: Path) -> None:
     unpack("second.tar.xz", tmp_path)
-    stays = run_command(tmp_path, "audit", "verify", "--id=nodeA")
-    went = run_command(tmp_path, "audit", "verify", "--id=nodeA", "--audit_file=away/audit.log")
-    assert (stays.returncode, went.returncode) == (0, 0), stays.stdout + went.stdout
+    remaining = run_command(tmp_path, "audit", "verify", "--id=nodeA")
+    archived = run_command(tmp_path, "audit", "verify", "--id=nodeA", "--audit_file=away/audit.log")
+    assert (remaining.returncode, archived.returncode) == (0, 0), remaining.stdout + archived.stdout
     assert run_command(tmp_path, "doctor", "--id=nodeA").stdout == "ok\n"
-    folder = tmp_path / "data" / "nodeA"
-    keyring = open_keyring(folder / "keyring.json", folder / "master.key", finish=False)
-    with closing(Database(folder / "store.db", keyring)) as database:
-        found = StoreView(database, None).current("numbers", 0)
-        assert found == (1, b"[12345678901234567.89,18446744073709551615,-0]")
+    directory = tmp_path / "data" / "nodeA"
+    keyring = open_keyring(directory / "keyring.json", directory / "master.key", finish=False)
+    with closing(Database(directory / "store.db", keyring)) as database:
+        actual = StoreView(database, None).current("numbers", 0)
+        assert actual == (1, b"[12345678901234567.89,18446744073709551615,-0]")
 
 
-def test_settings_of_keys_are_kept(tmp_path: Path) -> None:
+def test_key_settings_are_readable(tmp_path: Path) -> None:
     unpack("third.tar.xz", tmp_path)
     assert run_command(tmp_path, "doctor", "--id=nodeA").stdout == "ok\n"
-    folder = tmp_path / "data" / "nodeA"
-    keyring = open_keyring(folder / "keyring.json", folder / "master.key", finish=False)
-    with closing(Database(folder / "store.db", keyring)) as database:
+    directory = tmp_path / "data" / "nodeA"
+    keyring = open_keyring(directory / "keyring.json", directory / "master.key", finish=False)
+    with closing(Database(directory / "store.db", keyring)) as database:
         written, empty = database.key_state("written"), database.key_state("empty")
         assert written is not None
         assert empty is not None

@@ -21,7 +21,7 @@ def address(cluster, index: int) -> tuple[str, int]:
     return host, int(port)
 
 
-def presented(host: str, port: int) -> bytes:
+def fetch_certificate(host: str, port: int) -> bytes:
     """Return the DER certificate that the server presents to a new connection."""
     return ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate((host, port)))
 
@@ -30,7 +30,7 @@ def der(path: Path) -> bytes:
     return ssl.PEM_cert_to_DER_cert(path.read_text())
 
 
-async def test_plain_http_on_the_port_is_told_what_is_wrong(tmp_path: Path) -> None:
+async def test_plain_http_gets_explanatory_error(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
         host, port = address(cluster, 0)
         async with HttpClient(host, port) as plain:
@@ -46,26 +46,26 @@ async def test_plain_http_on_the_port_is_told_what_is_wrong(tmp_path: Path) -> N
                 assert await reader.read() == b""
             writer.close()
         silent = [await asyncio.open_connection(host, port) for _ in range(50)]
-        halves = [await asyncio.open_connection(host, port) for _ in range(20)]
-        for _, writer in halves:
+        stalled = [await asyncio.open_connection(host, port) for _ in range(20)]
+        for _, writer in stalled:
             writer.write(b"\x16\x03\x01")  # Start a handshake and never finish it.
         async with cluster.client(0) as admin:
             assert (await set_value(admin, "a", 1)).status == 200
-        for _, writer in silent + halves:
+        for _, writer in silent + stalled:
             writer.close()
         assert await cluster.terminate_all() == [0, 0]
         assert "Traceback" not in cluster.nodes[0].output()
 
 
-async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_taken(
+async def test_certificates_are_renewed_without_restart(
     tmp_path: Path,
 ) -> None:
     """Install a broken file, then renew each node's certificate while old and new are pinned."""
     for name in ("a", "b", "a2", "b2"):
-        made = run_command(
+        created = run_command(
             tmp_path, "cert", "--cert", f"{name}.crt", "--key", f"{name}.key", "--host", "127.0.0.1"
         )
-        assert made.returncode == 0, made.stderr
+        assert created.returncode == 0, created.stderr
     live = {name: tmp_path / f"live-{name}" for name in ("a.crt", "a.key", "b.crt", "b.key")}
     for name, path in live.items():
         shutil.copy(tmp_path / name, path)
@@ -74,17 +74,17 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
     async with cluster, cluster.client(0) as admin:
         host, port = address(cluster, 0)
 
-        async def shows(path: Path) -> None:
-            async def there() -> bool:
-                return await asyncio.to_thread(presented, host, port) == der(path)
+        async def wait_for_certificate(path: Path) -> None:
+            async def is_presented() -> bool:
+                return await asyncio.to_thread(fetch_certificate, host, port) == der(path)
 
-            await eventually(there)
+            await eventually(is_presented)
 
-        await shows(tmp_path / "a.crt")
+        await wait_for_certificate(tmp_path / "a.crt")
         good = live["a.crt"].read_bytes()
         live["a.crt"].write_bytes(b"-----BEGIN CERTIFICATE-----\nbroken\n")
         await cluster.nodes[0].wait_log("keeping the old certificate")
-        assert await asyncio.to_thread(presented, host, port) == der(tmp_path / "a.crt")
+        assert await asyncio.to_thread(fetch_certificate, host, port) == der(tmp_path / "a.crt")
         assert (await set_value(admin, "k", 1)).status == 200
         live["a.crt"].write_bytes(good)
         for name in ("b", "a"):
@@ -93,16 +93,16 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
             index = "ab".index(name)
             await cluster.nodes[index].wait_log("reloaded the changed certificate files")
             cluster.kill(1)  # Force a new link, which uses the new certificates.
-            await cluster.unlinked()
+            await cluster.wait_unlinked()
             cluster.start(1)
-            await cluster.linked()
+            await cluster.wait_linked()
             reply = await set_value(admin, "k", name)
             assert (reply.status, "x-replication" in reply.headers) == (200, False)
-        await shows(tmp_path / "a2.crt")
+        await wait_for_certificate(tmp_path / "a2.crt")
         assert await cluster.terminate_all() == [0, 0]
 
 
-async def test_a_node_with_another_certificate_is_no_peer(tmp_path: Path) -> None:
+async def test_unpinned_node_is_rejected_as_peer(tmp_path: Path) -> None:
     for name in ("a", "b", "other"):
         run_command(tmp_path, "cert", "--cert", f"{name}.crt", "--key", f"{name}.key")
     pins = [f"--peer_cert={tmp_path / n}.crt" for n in ("a", "other")]
@@ -112,29 +112,29 @@ async def test_a_node_with_another_certificate_is_no_peer(tmp_path: Path) -> Non
         for index in (0, 1):
             cluster.start(index)
         await cluster.nodes[0].wait_log("cannot trust")
-        assert await cluster.link() == "down"
+        assert await cluster.link_state() == "down"
     finally:
         cluster.close()
 
 
 @pytest.mark.skipif(shutil.which("sslscan") is None, reason="needs sslscan (apt install sslscan)")
-@pytest.mark.parametrize("least", ["1.2", "1.3"])
-async def test_sslscan_finds_nothing_to_say(tmp_path: Path, least: str) -> None:
-    async with make_pair(tmp_path, f"--tls_min={least}") as cluster:
+@pytest.mark.parametrize("min_version", ["1.2", "1.3"])
+async def test_sslscan_reports_no_weakness(tmp_path: Path, min_version: str) -> None:
+    async with make_pair(tmp_path, f"--tls_min={min_version}") as cluster:
         host, port = address(cluster, 0)
-        words = ["sslscan", "--no-colour", f"{host}:{port}"]
+        args = ["sslscan", "--no-colour", f"{host}:{port}"]
         scan = await asyncio.to_thread(
-            subprocess.run, words, capture_output=True, text=True, timeout=90, check=True
+            subprocess.run, args, capture_output=True, text=True, timeout=90, check=True
         )
-        found = scan.stdout
+        report = scan.stdout
         for old in ("SSLv2", "SSLv3", "TLSv1.0", "TLSv1.1"):
-            assert f"{old}     disabled" in found or f"{old}   disabled" in found, found
-        assert ("TLSv1.2   enabled" in found) is (least == "1.2")
-        assert "TLSv1.3   enabled" in found
-        assert "vulnerable to heartbleed" not in found.replace("not vulnerable to heartbleed", "")
-        assert "Compression enabled" not in found
+            assert f"{old}     disabled" in report or f"{old}   disabled" in report, report
+        assert ("TLSv1.2   enabled" in report) is (min_version == "1.2")
+        assert "TLSv1.3   enabled" in report
+        assert "vulnerable to heartbleed" not in report.replace("not vulnerable to heartbleed", "")
+        assert "Compression enabled" not in report
         accepted = [
-            line for line in found.splitlines() if line.startswith(("Accepted", "Preferred"))
+            line for line in report.splitlines() if line.startswith(("Accepted", "Preferred"))
         ]
         assert accepted
         for weak in ("RC4", "3DES", "DES-CBC", "NULL", "EXP", "MD5", "anon", "CBC", "AES128-SHA"):

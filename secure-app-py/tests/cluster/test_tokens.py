@@ -46,14 +46,14 @@ async def put_policy(admin: HttpClient, role: str, *rules: dict[str, Any]) -> No
     assert (await call(admin, "PUT", f"/policies/{role}", {"rules": rules})).status == 200
 
 
-async def made(client: HttpClient, **fields: Any) -> dict[str, Any]:
+async def create_token(client: HttpClient, **fields: Any) -> dict[str, Any]:
     reply = await call(client, "POST", "/tokens", fields)
     assert reply.status == 200, reply.body
     return reply.json
 
 
 @asynccontextmanager
-async def stream(
+async def open_stream(
     cluster: Cluster, index: int, path: str, token: str, *headers: str
 ) -> AsyncIterator[asyncio.StreamReader]:
     """Open a stream and read past its first comment. HTTP/1.0 avoids chunked encoding."""
@@ -70,20 +70,20 @@ async def stream(
         writer.close()
 
 
-async def test_a_child_neither_outlives_nor_outranks_what_made_it(cluster, admin) -> None:
+async def test_child_token_never_exceeds_parent(cluster, admin) -> None:
     rules = [{"pattern": "tokens", "verbs": ["admin"]}, {"pattern": "team/*", "verbs": ["read"]}]
     await put_policy(admin, "lead", *rules)
     await put_policy(admin, "member", {"pattern": "team/docs/*", "verbs": ["read"]})
-    lead = await made(admin, roles=["lead"], ttl_ms=60_000)
+    lead = await create_token(admin, roles=["lead"], ttl_ms=60_000)
     async with cluster.client(0, headers=bearer(lead["token"])) as client:
         for roles in (["admin"], ["user"], ["member", "admin"]):
-            refused = await call(client, "POST", "/tokens", {"roles": roles})
-            assert refused.status == 403, roles
-            assert refused.body == b'{"error":"Insufficient permissions"}'
-            assert 'error="insufficient_scope"' in refused.headers["www-authenticate"]
-        child = await made(client, roles=["member"], ttl_ms=86_400_000)
-        forever = await made(client, roles=["member"])
-    assert child["expires_ms"] == forever["expires_ms"] == lead["expires_ms"]
+            rejected = await call(client, "POST", "/tokens", {"roles": roles})
+            assert rejected.status == 403, roles
+            assert rejected.body == b'{"error":"Insufficient permissions"}'
+            assert 'error="insufficient_scope"' in rejected.headers["www-authenticate"]
+        child = await create_token(client, roles=["member"], ttl_ms=86_400_000)
+        without_ttl = await create_token(client, roles=["member"])
+    assert child["expires_ms"] == without_ttl["expires_ms"] == lead["expires_ms"]
     rows = {t["accessor"]: t for t in (await http_get(admin, "/tokens")).json["tokens"]}
     assert rows[child["accessor"]]["parent"] == lead["accessor"]
     assert rows[lead["accessor"]]["parent"] == "demo:admin"
@@ -99,110 +99,110 @@ async def test_a_child_neither_outlives_nor_outranks_what_made_it(cluster, admin
         revoked = await call(any_admin, "DELETE", "/tokens", {"accessor": lead["accessor"]})
         assert "x-replication" not in revoked.headers
     for index in (0, 1):
-        for each in (lead, child, forever):
-            async with cluster.client(index, headers=bearer(each["token"])) as client:
+        for item in (lead, child, without_ttl):
+            async with cluster.client(index, headers=bearer(item["token"])) as client:
                 assert (await http_get(client, "/get?key=team/docs/a")).status == 401
 
 
-async def test_an_expired_parent_takes_its_children_on_both_nodes(cluster, admin) -> None:
-    parent = await made(admin, roles=["admin"], ttl_ms=700)
+async def test_children_expire_with_parent_on_both_nodes(cluster, admin) -> None:
+    parent = await create_token(admin, roles=["admin"], ttl_ms=700)
     async with cluster.client(0, headers=bearer(parent["token"])) as client:
-        child = await made(client, roles=["user"])
+        child = await create_token(client, roles=["user"])
     for index in (0, 1):
         async with cluster.client(index, headers=bearer(child["token"])) as client:
 
-            async def gone(client: HttpClient = client) -> bool:
+            async def is_rejected(client: HttpClient = client) -> bool:
                 return (await http_get(client, "/list")).status == 401
 
-            await eventually(gone)
+            await eventually(is_rejected)
 
 
-async def test_a_use_limit_is_exact_under_requests_at_once_and_counts_at_the_primary(
-    cluster: Cluster, admin: HttpClient
-) -> None:
-    three = await made(admin, roles=["admin"], uses=3)
-    async with cluster.client(1, headers=bearer(three["token"])) as replica:
-        moved = await http_get(replica, "/list")
-        assert (moved.status, moved.json["primary"]) == (421, cluster.url(0))
+async def test_use_limit_is_exact_under_concurrency(cluster: Cluster, admin: HttpClient) -> None:
+    three_uses = await create_token(admin, roles=["admin"], uses=3)
+    async with cluster.client(1, headers=bearer(three_uses["token"])) as replica:
+        redirect = await http_get(replica, "/list")
+        assert (redirect.status, redirect.json["primary"]) == (421, cluster.url(0))
 
-    async def once() -> int:
-        async with cluster.client(0, headers=bearer(three["token"])) as client:
+    async def use_token() -> int:
+        async with cluster.client(0, headers=bearer(three_uses["token"])) as client:
             return (await http_get(client, "/list")).status
 
-    statuses = sorted(await asyncio.gather(*(once() for _ in range(9))))
+    statuses = sorted(await asyncio.gather(*(use_token() for _ in range(9))))
     assert statuses == [200] * 3 + [401] * 6
 
-    async def each_use_is_a_line() -> bool:
+    async def all_uses_are_audited() -> bool:
         entries = (await http_get(admin, "/audit?limit=1000")).json["entries"]
-        mine = [e["action"] for e in entries if e["who"] == f"token:{three['accessor']}"]
-        assert len(mine) <= 3
-        return mine == ["list_keys"] * 3
+        own = [e["action"] for e in entries if e["who"] == f"token:{three_uses['accessor']}"]
+        assert len(own) <= 3
+        return own == ["list_keys"] * 3
 
-    await eventually(each_use_is_a_line)
-    limited = await made(admin, roles=["admin"], uses=5)
+    await eventually(all_uses_are_audited)
+    limited = await create_token(admin, roles=["admin"], uses=5)
     async with cluster.client(0, headers=bearer(limited["token"])) as client:
-        refused = await call(client, "POST", "/tokens", {"roles": ["user"]})
-        assert refused.status == 403, "a child token would bypass the limit"
+        rejected = await call(client, "POST", "/tokens", {"roles": ["user"]})
+        assert rejected.status == 403, "a child token would bypass the limit"
 
 
-async def test_what_a_static_token_made_is_revoked_by_its_name(cluster, admin) -> None:
-    one = await made(admin, roles=["user"])
+async def test_children_of_static_token_are_revoked_by_its_name(cluster, admin) -> None:
+    child = await create_token(admin, roles=["user"])
     assert (await call(admin, "DELETE", "/tokens", {"accessor": "demo:admin"})).status == 200
-    async with cluster.client(0, headers=bearer(one["token"])) as client:
+    async with cluster.client(0, headers=bearer(child["token"])) as client:
         assert (await http_get(client, "/list")).status == 401
     unknown = await call(admin, "DELETE", "/tokens", {"accessor": "demo:admin"})
     assert (unknown.status, unknown.json) == (404, {"error": "Token not found"})
 
 
-async def test_a_stream_ends_when_its_token_is_revoked_and_when_it_expires(
+async def test_stream_ends_when_token_is_revoked_or_expires(
     cluster: Cluster, admin: HttpClient
 ) -> None:
-    token = await made(admin, roles=["user"])
-    brief = await made(admin, roles=["user"], ttl_ms=3_000)
+    token = await create_token(admin, roles=["user"])
+    short_lived = await create_token(admin, roles=["user"], ttl_ms=3_000)
 
-    async def ends(index: int, path: str, held: str, opened: list[str]) -> None:
-        async with stream(cluster, index, path, held) as reader:
+    async def expect_end(index: int, path: str, stream_token: str, opened: list[str]) -> None:
+        async with open_stream(cluster, index, path, stream_token) as reader:
             opened.append(path)
             async with asyncio.timeout(10):  # Shorter than the keep-alive interval.
                 assert (await reader.read()).endswith(b"event: end\ndata: {}\n\n")
 
     opened: list[str] = []
-    places = [(i, path) for i in (0, 1) for path in ("/watch?prefix=s/", "/events")]
+    streams = [(i, path) for i in (0, 1) for path in ("/watch?prefix=s/", "/events")]
     async with asyncio.TaskGroup() as tasks:
-        for place in places:
-            tasks.create_task(ends(*place, token["token"], opened))
-            tasks.create_task(ends(*place, brief["token"], []))
+        for target in streams:
+            tasks.create_task(expect_end(*target, token["token"], opened))
+            tasks.create_task(expect_end(*target, short_lived["token"], []))
 
         async def all_open() -> bool:
-            return len(opened) == len(places)
+            return len(opened) == len(streams)
 
         await eventually(all_open)
         await call(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
 
 
-async def test_a_watch_goes_on_where_it_broke_at_either_node(cluster, admin) -> None:
-    async with stream(cluster, 0, "/watch?prefix=r/", "token-user-ABC") as reader:
+async def test_watch_resumes_at_either_node(cluster, admin) -> None:
+    async with open_stream(cluster, 0, "/watch?prefix=r/", "token-user-ABC") as reader:
         await set_value(admin, "r/1", 1)
         ops = [{"op": "set", "key": f"r/{n}", "value": n} for n in (2, 3)]
         seen = await reader.readuntil(b"}\n\n")
         _, last_id = [x[4:] for x in seen.decode().splitlines() if x.startswith("id: ")]
         await call(admin, "POST", "/txn", {"ops": [*ops, {"op": "delete", "key": "r/1"}]})
-        both = await reader.readuntil(b'"version":1}\n\n')
-        assert both.count(b"id: ") == 1, "only a record's last event has an ID"
-        assert both.index(b"id: ") > both.index(b'"r/3"')
+        txn_events = await reader.readuntil(b'"version":1}\n\n')
+        assert txn_events.count(b"id: ") == 1, "only a record's last event has an ID"
+        assert txn_events.index(b"id: ") > txn_events.index(b'"r/3"')
     for index in (0, 1):
         header = f"Last-Event-ID: {last_id}"
-        async with stream(cluster, index, "/watch?prefix=r/", "token-user-ABC", header) as reader:
-            again = await reader.readuntil(b'"version":1}\n\n')
-            assert again == both
-        for strange in (last_id.replace("-", "0-"), last_id[:-4] + "beef", "x", "9" * 30):
-            header = f"Last-Event-ID: {strange}"
+        async with open_stream(
+            cluster, index, "/watch?prefix=r/", "token-user-ABC", header
+        ) as reader:
+            replayed = await reader.readuntil(b'"version":1}\n\n')
+            assert replayed == txn_events
+        for unknown_id in (last_id.replace("-", "0-"), last_id[:-4] + "beef", "x", "9" * 30):
+            header = f"Last-Event-ID: {unknown_id}"
             path = "/watch?prefix=r/"
-            async with stream(cluster, index, path, "token-user-ABC", header) as reader:
+            async with open_stream(cluster, index, path, "token-user-ABC", header) as reader:
                 assert await reader.readuntil(b"\n\n") == b"event: lost\ndata: {}\n\n"
 
 
-async def test_a_token_is_taken_from_one_authorization_header_only(cluster: Cluster) -> None:
+async def test_token_is_accepted_only_in_authorization_header(cluster: Cluster) -> None:
     async with HttpClient.from_url(cluster.url(0)) as client:
         realm = 'Bearer realm="secure-store"'
         for value, challenge in {
@@ -231,27 +231,30 @@ async def test_a_token_is_taken_from_one_authorization_header_only(cluster: Clus
         assert ok.status == 200, "the scheme is case-insensitive"
 
 
-async def test_a_list_never_names_a_key_that_the_caller_may_not_list(cluster, admin) -> None:
+async def test_list_cursor_does_not_reveal_hidden_keys(cluster, admin) -> None:
     for n in range(25):
         ops = [{"op": "set", "key": f"hid/{n:02}/{i:03}", "value": 0} for i in range(100)]
         assert (await call(admin, "POST", "/txn", {"ops": ops})).status == 200
     await set_value(admin, "hid/zz", 0)
     await put_policy(admin, "narrow", {"pattern": "hid/zz", "verbs": ["list"]})
-    narrow = await made(admin, roles=["narrow"])
+    narrow = await create_token(admin, roles=["narrow"])
     for index in (0, 1):
         async with cluster.client(index, headers=bearer(narrow["token"])) as client:
             first = (await http_get(client, "/list?prefix=hid/")).json
             assert first["keys"] == []
             assert "hid" not in first["next"]
             other = 1 - index
-            async with cluster.client(other, headers=bearer(narrow["token"])) as elsewhere:
+            async with cluster.client(other, headers=bearer(narrow["token"])) as other_client:
                 path = f"/list?prefix=hid/&after={first['next']}"
-                assert (await http_get(elsewhere, path)).json == {"keys": ["hid/zz"], "next": None}
+                assert (await http_get(other_client, path)).json == {
+                    "keys": ["hid/zz"],
+                    "next": None,
+                }
     page = (await http_get(admin, "/list?prefix=hid/00/&limit=100")).json
     assert (len(page["keys"]), page["next"]) == (100, None)
 
 
-async def test_policies_are_listed_and_tried_without_doing_anything(cluster, admin) -> None:
+async def test_policy_listing_and_dry_run(cluster, admin) -> None:
     rules = [
         {"pattern": "p/*", "verbs": ["read"]},
         {"pattern": "p/+/x", "verbs": ["read"], "effect": "deny"},
@@ -265,9 +268,9 @@ async def test_policies_are_listed_and_tried_without_doing_anything(cluster, adm
         ("write", "p/a", False, None),
         ("read", "pp", False, None),
     ):
-        found = (await http_get(admin, f"/policies/trial/check?verb={verb}&key={key}")).json
-        assert found["allowed"] is allowed
-        assert (found["rule"] or {}).get("pattern") == pattern
+        actual = (await http_get(admin, f"/policies/trial/check?verb={verb}&key={key}")).json
+        assert actual["allowed"] is allowed
+        assert (actual["rule"] or {}).get("pattern") == pattern
     for path in (
         "trial/check?verb=fly&key=a",
         "trial/check?verb=read&key=a/../b",
@@ -286,16 +289,16 @@ async def test_policies_are_listed_and_tried_without_doing_anything(cluster, adm
             assert (await http_get(user, path)).status == 403
 
     # Policy changes are audited with the role's name.
-    async def told() -> bool:
+    async def is_audited() -> bool:
         lines = (await http_get(admin, "/audit?limit=1000")).json["entries"]
         return any(x["action"] == "put_policy" and x["key"] == "policy trial" for x in lines)
 
-    await eventually(told)
+    await eventually(is_audited)
 
 
-async def test_a_revocation_that_the_replica_cannot_learn_says_so(tmp_path: Path) -> None:
+async def test_revocation_without_replica_is_marked_degraded(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
-        token = await made(admin, roles=["user"])
+        token = await create_token(admin, roles=["user"])
         cluster.pause(1)
         revoked = await admin.request(
             "DELETE", "/tokens", body=json_body({"accessor": token["accessor"]}), timeout_s=20
@@ -305,7 +308,7 @@ async def test_a_revocation_that_the_replica_cannot_learn_says_so(tmp_path: Path
         cluster.resume(1)
         async with cluster.client(1, headers=bearer(token["token"])) as replica:
 
-            async def gone() -> bool:
+            async def is_rejected() -> bool:
                 return (await http_get(replica, "/list")).status == 401
 
-            await eventually(gone)
+            await eventually(is_rejected)

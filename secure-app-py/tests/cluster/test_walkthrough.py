@@ -24,14 +24,14 @@ from testkit.cluster import Cluster, HttpClient, Reply
 pytestmark = pytest.mark.cluster
 
 
-async def walk(cluster: Cluster) -> None:
+async def run_walkthrough(cluster: Cluster) -> None:
     async with (
-        HttpClient.from_url(cluster.url(0)) as stranger,
+        HttpClient.from_url(cluster.url(0)) as anonymous,
         cluster.client(0, headers=USER) as user,
         cluster.client(0) as admin,
         cluster.client(1, headers=USER) as reader,
     ):
-        reply = await http_get(stranger, "/get?key=kunci1")
+        reply = await http_get(anonymous, "/get?key=kunci1")
         assert (reply.status, reply.body) == (
             401,
             b'{"error":"Authorization token required or invalid"}',
@@ -48,46 +48,46 @@ async def walk(cluster: Cluster) -> None:
         assert (reply.status, reply.body) == (200, b'{"key":"kunci1","value":"berhasil"}')
 
 
-async def test_the_walkthrough_with_the_certificate_that_the_nodes_make(tmp_path: Path) -> None:
+async def test_walkthrough_with_generated_certificate(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
-        await walk(cluster)
+        await run_walkthrough(cluster)
         for secret in ("server.key", "data/nodeA/master.key"):
             assert sys.platform == "win32" or (tmp_path / secret).stat().st_mode & 0o077 == 0
         assert await cluster.terminate_all() == [0, 0]
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
-async def test_the_walkthrough_with_the_seeds_openssl_certificate(tmp_path: Path) -> None:
+async def test_walkthrough_with_openssl_certificate(tmp_path: Path) -> None:
     make_openssl_certificate(tmp_path)
     async with make_pair(tmp_path) as cluster:
-        await walk(cluster)
+        await run_walkthrough(cluster)
 
 
-async def test_refusals_are_those_of_rfc_6750_and_every_answer_has_the_safe_headers(
+async def test_rejections_follow_rfc_6750_and_have_security_headers(
     tmp_path: Path,
 ) -> None:
     async with make_pair(tmp_path) as cluster, HttpClient.from_url(cluster.url(0)) as client:
-        none = await http_get(client, "/get?key=a")
-        assert none.headers["www-authenticate"] == 'Bearer realm="secure-store"'
-        wrong = await http_get(client, "/get?key=a", Authorization="Bearer nonsense")
-        assert wrong.headers["www-authenticate"].endswith('error="invalid_token"')
-        assert wrong.body == none.body
+        no_token = await http_get(client, "/get?key=a")
+        assert no_token.headers["www-authenticate"] == 'Bearer realm="secure-store"'
+        bad_token = await http_get(client, "/get?key=a", Authorization="Bearer nonsense")
+        assert bad_token.headers["www-authenticate"].endswith('error="invalid_token"')
+        assert bad_token.body == no_token.body
         denied = await client.request("POST", "/set", body=b'{"key":"a","value":1}', headers=USER)
         assert isinstance(denied, Reply)
         assert denied.headers["www-authenticate"].endswith('error="insufficient_scope"')
-        for reply in (none, denied, await http_get(client, "/healthz")):
+        for reply in (no_token, denied, await http_get(client, "/healthz")):
             assert reply.headers["strict-transport-security"] == "max-age=31536000"
             assert reply.headers["cache-control"] == "no-store"
             assert reply.headers["x-content-type-options"] == "nosniff"
             assert reply.headers["server"] == "secure-store"
-        url = await http_get(client, "/get?key=a&access_token=x", **ADMIN)
-        assert url.status == 400
-        twice = await client.raw(
+        token_in_url = await http_get(client, "/get?key=a&access_token=x", **ADMIN)
+        assert token_in_url.status == 400
+        two_headers = await client.raw(
             b"GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer token-admin-123\r\n"
             b"Authorization: Bearer token-user-ABC\r\nConnection: close\r\n\r\n"
         )
-        assert isinstance(twice, Reply)
-        assert twice.status == 400
+        assert isinstance(two_headers, Reply)
+        assert two_headers.status == 400
         # The checks run in the order 401, 400, 403, 421.
         bad = b'{"key":5}'
         assert (await client.request("POST", "/set", body=bad)).status == 401
@@ -95,22 +95,22 @@ async def test_refusals_are_those_of_rfc_6750_and_every_answer_has_the_safe_head
         async with cluster.client(1, headers=USER) as replica:
             assert (await set_value(replica, "a", 1)).status == 403
         async with cluster.client(1) as replica:
-            moved = await set_value(replica, "a", 1)
-            assert moved.status == 421
-            assert moved.json == {"error": "Not the primary", "primary": cluster.url(0)}
+            redirect = await set_value(replica, "a", 1)
+            assert redirect.status == 421
+            assert redirect.json == {"error": "Not the primary", "primary": cluster.url(0)}
 
 
-async def test_tls_13_alone_by_flag_and_the_peers_route_needs_a_pinned_certificate(
+async def test_tls_min_flag_and_peer_route_authentication(
     tmp_path: Path,
 ) -> None:
     async with make_pair(tmp_path, "--tls_min=1.3") as cluster:
         host, port = cluster.views[0].bind().split(":")
-        old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        old.check_hostname = False
-        old.verify_mode = ssl.CERT_NONE
-        old.maximum_version = ssl.TLSVersion.TLSv1_2
+        tls12_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls12_context.check_hostname = False
+        tls12_context.verify_mode = ssl.CERT_NONE
+        tls12_context.maximum_version = ssl.TLSVersion.TLSv1_2
         with pytest.raises((ssl.SSLError, ConnectionError)):
-            await asyncio.open_connection(host, int(port), ssl=old)
+            await asyncio.open_connection(host, int(port), ssl=tls12_context)
         upgrade = {
             "Connection": "Upgrade",
             "Upgrade": "websocket",
@@ -124,7 +124,7 @@ async def test_tls_13_alone_by_flag_and_the_peers_route_needs_a_pinned_certifica
         assert "Traceback" not in cluster.nodes[0].output() + cluster.nodes[1].output()
 
 
-async def test_brute_force_is_slowed_and_a_valid_token_still_works(tmp_path: Path) -> None:
+async def test_brute_force_is_throttled_but_valid_token_works(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster, HttpClient.from_url(cluster.url(0)) as client:
         statuses = [
             (await http_get(client, "/get?key=a", Authorization=f"Bearer guess-{i}")).status
@@ -134,12 +134,12 @@ async def test_brute_force_is_slowed_and_a_valid_token_still_works(tmp_path: Pat
         assert (await http_get(client, "/status", **ADMIN)).status == 200
 
 
-async def test_no_secret_stands_in_any_file_or_log(tmp_path: Path) -> None:
+async def test_files_and_logs_contain_no_secrets(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         await set_value(admin, "k", "the-value-nobody-may-see")
-        made = await admin.post("/tokens", {"roles": ["user"]})
-        assert isinstance(made, Reply)
-        token = made.json["token"]
+        created = await admin.post("/tokens", {"roles": ["user"]})
+        assert isinstance(created, Reply)
+        token = created.json["token"]
         async with cluster.client(0, headers={"Authorization": f"Bearer {token}x"}) as guesser:
             assert (await http_get(guesser, "/get?key=k")).status == 401
         assert await cluster.terminate_all() == [0, 0]

@@ -53,9 +53,9 @@ class WipedReplicaHarness(PairHarness):
 
     def begin(self) -> None:
         super().begin()
-        self.world.spawn(self.wiper())
+        self.world.spawn(self.wipe_replica())
 
-    async def wiper(self) -> None:
+    async def wipe_replica(self) -> None:
         world = self.world
         for _ in range(2):
             await world.sleep_ms(world.rng.uniform(500, 2_000))
@@ -90,9 +90,9 @@ class WipedPrimaryHarness(PairHarness):
                 break
             reply = world.promise(timeout_ms=5_000)
             world.submit("B", lambda node, r=reply: node.promote(True, r))
-            answer = await reply
+            response = await reply
             world.coverage.hit("operator_asked")
-            if answer is not TIMED_OUT and not answer.ok and "never had" in answer.reason:
+            if response is not TIMED_OUT and not response.ok and "never had" in response.reason:
                 return  # The nodes had never connected, so B simply joins A's new cluster.
             await world.sleep_ms(100)
         self.flagged.clear()
@@ -101,7 +101,7 @@ class WipedPrimaryHarness(PairHarness):
         world.start("A")
         world.coverage.hit("replaced_primary")
 
-    def judge_lost(self, payload: bytes, degraded: bool, aside: set[bytes]) -> None:
+    def check_lost_write(self, payload: bytes, degraded: bool, quarantined: set[bytes]) -> None:
         assert degraded, f"{payload!r} was on both disks and was lost with one"
         self.world.coverage.hit("lost_lone_ack")
 

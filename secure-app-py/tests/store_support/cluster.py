@@ -35,9 +35,9 @@ class Pair(Cluster):
     async def start_all(self, timeout_s: float = DEADLINE_S) -> None:
         """Start both nodes and wait until the replica is in step."""
         await super().start_all(timeout_s)
-        await self.linked()
+        await self.wait_linked()
 
-    async def link(self, index: int = 0) -> str:
+    async def link_state(self, index: int = 0) -> str:
         """Return the `link` field of a node's status, or "unknown" if the request fails."""
         async with self.client(index) as client:
             reply = await client.get("/status")
@@ -45,19 +45,19 @@ class Pair(Cluster):
             return "unknown"
         return "unknown" if reply.status != 200 else str(reply.json["link"])
 
-    async def linked(self, index: int = 0) -> None:
+    async def wait_linked(self, index: int = 0) -> None:
         """Wait until the node at `index` reports a working link."""
-        await eventually(lambda: self._says(index, "live", "following"))
+        await eventually(lambda: self._link_is(index, "live", "following"))
 
-    async def unlinked(self, index: int = 0) -> None:
+    async def wait_unlinked(self, index: int = 0) -> None:
         """Wait until a node has noticed that its peer is gone.
 
         A write that arrives earlier is started, so its outcome is unknown instead of rejected.
         """
-        await eventually(lambda: self._says(index, "down"))
+        await eventually(lambda: self._link_is(index, "down"))
 
-    async def _says(self, index: int, *links: str) -> bool:
-        return await self.link(index) in links
+    async def _link_is(self, index: int, *links: str) -> bool:
+        return await self.link_state(index) in links
 
 
 def make_pair(
@@ -66,7 +66,7 @@ def make_pair(
     proxied: bool = False,
     certificates: tuple[str, str] | None = None,
     headers: dict[str, str] = ADMIN,
-    everywhere: bool = False,
+    wildcard: bool = False,
 ) -> Pair:
     """Configure nodeA as the primary and nodeB as its replica.
 
@@ -81,15 +81,15 @@ def make_pair(
 
     def argv(view: NodeView) -> list[str]:
         name = f"node{'AB'[view.index]}"
-        addr = view.bind().replace("127.0.0.1", "0.0.0.0") if everywhere else view.bind()
-        line = [sys.executable, str(MAIN), f"--id={name}", f"--addr={addr}"]
+        addr = view.bind().replace("127.0.0.1", "0.0.0.0") if wildcard else view.bind()
+        command = [sys.executable, str(MAIN), f"--id={name}", f"--addr={addr}"]
         if view.index == 0:
             replica = view.dial(1, "http") if proxied else view.real(1)
-            line.append(f"--replica=https://{replica}")
+            command.append(f"--replica=https://{replica}")
         if certificates is not None:
-            own = certificates[view.index]
-            line += [f"--cert={own}.crt", f"--key={own}.key"]
-        return [*line, *flags]
+            cert_name = certificates[view.index]
+            command += [f"--cert={cert_name}.crt", f"--key={cert_name}.key"]
+        return [*command, *flags]
 
     return Pair(
         argv,
@@ -140,23 +140,23 @@ async def http_get(client: HttpClient, path: str, **headers: str) -> Reply:
     return reply
 
 
-async def eventually(what: Callable[[], Awaitable[bool]]) -> None:
+async def eventually(predicate: Callable[[], Awaitable[bool]]) -> None:
     """Poll until `predicate` returns true, or fail after `DEADLINE_S`."""
     deadline = time.monotonic() + DEADLINE_S
-    while not await what():
+    while not await predicate():
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.02)
 
 
-def run_command(root: Path, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def run_command(root: Path, *args: str, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run `main.py` with these arguments in `root`.
 
     Admin commands run in this process, which saves a second each. If the first argument is a flag,
     a node runs in a subprocess, and is expected to fail at startup.
     """
-    if words[0].startswith("-"):
+    if args[0].startswith("-"):
         return subprocess.run(
-            [sys.executable, str(MAIN), *words],
+            [sys.executable, str(MAIN), *args],
             cwd=root,
             capture_output=True,
             text=True,
@@ -167,10 +167,10 @@ def run_command(root: Path, *words: str, **environment: str) -> subprocess.Compl
     with mock.patch.dict(os.environ, environment), chdir(root):
         try:
             with redirect_stdout(out), redirect_stderr(err):
-                code = script.main(words)
+                code = script.main(args)
         except SystemExit as e:
             code = int(e.code or 0)
-    return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
+    return subprocess.CompletedProcess(args, code, out.getvalue(), err.getvalue())
 
 
 def json_body(value: Any) -> bytes:
@@ -190,9 +190,9 @@ def files_under(path: Path) -> list[Path]:
 
 def make_openssl_certificate(path: Path) -> None:
     """Create `server.crt` and `server.key` with OpenSSL, accepting every default."""
-    words = "req -x509 -newkey rsa:4096 -nodes -keyout server.key -out server.crt -days 365"
+    args = "req -x509 -newkey rsa:4096 -nodes -keyout server.key -out server.crt -days 365"
     subprocess.run(
-        ["openssl", *words.split()],
+        ["openssl", *args.split()],
         cwd=path,
         input="\n" * 7,
         text=True,

@@ -27,18 +27,18 @@ VALUE = b'"a secret value"'
 
 def make_records(*changes, start=ORIGIN) -> tuple[Record, ...]:
     """Return a chain of records, one for each change."""
-    made = []
+    records = []
     for change in changes:
-        made.append(next_record("c", start, 1, encode_changes((change,))))
-        start = made[-1].position
-    return tuple(made)
+        records.append(next_record("c", start, 1, encode_changes((change,))))
+        start = records[-1].position
+    return tuple(records)
 
 
 def make_database(path: Path) -> tuple[Database, Keyring]:
     """Create a database that contains values, a token and a policy."""
     keyring = Keyring.open_or_create(path / "keyring.json", MASTER)
     database = Database(path / "store.db", keyring, writable=True)
-    some = make_records(
+    records = make_records(
         Genesis(b"t" * 32),
         PutValue("a", 1, VALUE, 5, 0),
         PutValue("a", 2, b"2", 6, 0),
@@ -50,8 +50,8 @@ def make_database(path: Path) -> tuple[Database, Keyring]:
         Destroy("gone", 0),
     )
     database.begin()
-    database.append(some)
-    database.apply_records(some, TokenSet(), 0)
+    database.append(records)
+    database.apply_records(records, TokenSet(), 0)
     database.save_state(DurableState(role=Role.PRIMARY, cluster_id="c", epoch=1))
     database.commit()
     return database, keyring

@@ -34,13 +34,13 @@ from secure_store.core.invariants import check_chain
 from secure_store.core.messages import Message, Role, SnapshotBegin, SnapshotEnd, SnapshotRows
 from secure_store.core.pair import PairState
 from secure_store.core.records import ORIGIN, Position, Record
-from store_support.sim_streams import Part, Reset, Stream, Syn
+from store_support.sim_streams import Reset, Segment, Stream, Syn
 from testkit.sim import Disk, Host
 
 TICK_MS = 50
 DIAL_MS = 100
-GAP_MS = 300  # A gap in a stream that lasts this long breaks the connection.
-LOG_KEPT = 12
+STREAM_GAP_TIMEOUT_MS = 300  # A gap in a stream that lasts this long breaks the connection.
+LOG_RETENTION = 12
 
 
 class SimNode:
@@ -52,7 +52,7 @@ class SimNode:
         self.state: PairState
         self.streams: dict[int, Stream] = {}
         self.links = 0
-        self.life = host.rng.getrandbits(40)
+        self.incarnation = host.rng.getrandbits(40)
         self.events: list[Event] = []
         self.undecided: list[Record] = []
         self.to_apply: list[Record] = []
@@ -73,7 +73,7 @@ class SimNode:
         check_chain(durable.cluster_id, disk.log())
         settings = self.harness.settings
         self.undecided = list(log)
-        self.state, fx = machine.start(
+        self.state, effects = machine.start(
             node_id=self.host.name,
             url=self.host.name,
             durable=durable,
@@ -82,12 +82,12 @@ class SimNode:
             has_replica_flag=self.host.name in self.harness.flagged,
             may_bootstrap=False,
             requested_mode=settings.mode if self.host.name in self.harness.flagged else None,
-            fresh_cluster_id=f"cluster-{self.life:x}",
+            fresh_cluster_id=f"cluster-{self.incarnation:x}",
             genesis=b"genesis",
             now_ms=self.host.now_ms(),
         )
         self.stepping = True
-        self.run(fx)
+        self.run(effects)
         self.stepping = False
         self.drain()
         self.harness.note_durable(self)  # Startup syncs the disk, as Database.force_sync does.
@@ -103,7 +103,7 @@ class SimNode:
             self.host.set_timer("tick", TICK_MS)
             if self.to_apply:
                 self.commit()
-            self.break_gaps()
+            self.reset_stalled_streams()
         else:
             self.host.set_timer("dial", DIAL_MS)
             self.dial()
@@ -123,16 +123,16 @@ class SimNode:
 
     def dial(self) -> None:
         """Connect to the peer if this node is the primary and has no connection."""
-        mine = self.state.desired
-        if mine.role is not Role.PRIMARY or not self.state.wants_replica:
+        desired = self.state.desired
+        if desired.role is not Role.PRIMARY or not self.state.wants_replica:
             return
         for stream in list(self.streams.values()):
-            if stream.dialed and not stream.answered:
+            if stream.dialed and not stream.established:
                 del self.streams[stream.link]
         if any(s.dialed for s in self.streams.values()):
             return
         self.links += 1
-        connection = (self.host.name, self.life, self.links)
+        connection = (self.host.name, self.incarnation, self.links)
         self.streams[self.links] = Stream(self.links, connection, dialed=True)
         self.host.send(self.host.peers[0], Syn(connection))
 
@@ -146,48 +146,48 @@ class SimNode:
                     self.feed(LinkUp(self.links, False, self.host.now_ms()))
             case Syn(connection):
                 for stream in list(self.streams.values()):
-                    if stream.connection == connection and not stream.answered:
-                        stream.answered = True
+                    if stream.connection == connection and not stream.established:
+                        stream.established = True
                         self.feed(LinkUp(stream.link, True, self.host.now_ms()))
-            case Part(connection, number, message):
-                self.take(source, connection, number, message)
+            case Segment(connection, number, message):
+                self.receive_segment(source, connection, number, message)
             case Reset(connection):
                 for stream in list(self.streams.values()):
                     if stream.connection == connection:
-                        self.lose(stream)
+                        self.drop_stream(stream)
 
-    def take(self, source: str, connection: Any, number: int, message: Message) -> None:
+    def receive_segment(self, source: str, connection: Any, number: int, message: Message) -> None:
         stream = next((s for s in self.streams.values() if s.connection == connection), None)
         if stream is None:
             self.host.send(source, Reset(connection))
             return
-        if not stream.answered:  # The data overtook the reply to the Syn.
-            stream.answered = True
+        if not stream.established:  # The data overtook the reply to the Syn.
+            stream.established = True
             self.feed(LinkUp(stream.link, True, self.host.now_ms()))
-        stream.early[number] = message
-        while stream.taken + 1 in stream.early and stream.link in self.streams:
-            stream.taken += 1
-            taken = stream.early.pop(stream.taken)
-            self.feed(Received(stream.link, taken, self.host.now_ms()))
-        stream.gap_since_ms = self.host.now_ms() if stream.early else None
+        stream.out_of_order[number] = message
+        while stream.delivered + 1 in stream.out_of_order and stream.link in self.streams:
+            stream.delivered += 1
+            next_message = stream.out_of_order.pop(stream.delivered)
+            self.feed(Received(stream.link, next_message, self.host.now_ms()))
+        stream.gap_since_ms = self.host.now_ms() if stream.out_of_order else None
 
-    def break_gaps(self) -> None:
+    def reset_stalled_streams(self) -> None:
         for stream in list(self.streams.values()):
             since = stream.gap_since_ms
-            if since is not None and self.host.now_ms() - since > GAP_MS:
+            if since is not None and self.host.now_ms() - since > STREAM_GAP_TIMEOUT_MS:
                 self.reset(stream)
 
     def reset(self, stream: Stream) -> None:
         self.host.send(self.host.peers[0], Reset(stream.connection))
-        self.lose(stream)
+        self.drop_stream(stream)
 
-    def lose(self, stream: Stream) -> None:
+    def drop_stream(self, stream: Stream) -> None:
         if self.streams.pop(stream.link, None) is not None:
             self.feed(LinkDown(stream.link, self.host.now_ms()))
 
     def on_peer_disconnected(self, peer: str) -> None:
         for stream in list(self.streams.values()):
-            self.lose(stream)
+            self.drop_stream(stream)
 
     # The state machine
 
@@ -203,56 +203,56 @@ class SimNode:
             self.run(machine.step(self.state, self.events.pop(0)))
         self.stepping = False
 
-    def run(self, fx: Effects) -> None:
-        self.persist(fx)
-        for link, message in fx.send:
+    def run(self, effects: Effects) -> None:
+        self.persist(effects)
+        for link, message in effects.send:
             stream = self.streams.get(link)
             if stream is not None:
                 stream.sent += 1
-                part = Part(stream.connection, stream.sent, message)
+                part = Segment(stream.connection, stream.sent, message)
                 self.host.send(self.host.peers[0], part)
-        for link, _ in fx.close:
+        for link, _ in effects.close:
             stream = self.streams.get(link)
             if stream is not None:
                 self.reset(stream)
-        for fetch in fx.fetch:
+        for fetch in effects.fetch:
             records = self.read_log(fetch.after_seq, fetch.up_to_seq)
             now_ms = self.host.now_ms()
             self.events.append(Fetched(fetch.link, fetch.after_seq, records, now_ms))
-        for look_up in fx.look_up:
+        for look_up in effects.look_up:
             position = self.position(look_up.seq)
             now_ms = self.host.now_ms()
             self.events.append(LookedUp(look_up.link, look_up.seq, position, now_ms))
-        for wanted in fx.snapshot:
+        for wanted in effects.snapshot:
             self.send_snapshot(wanted)
-        if fx.reset:
+        if effects.reset:
             self.harness.on_reset(self)
-        if fx.visible is not None:
-            self.show(fx.visible)
-        if fx.admit:
-            entries = tuple((r, self.waiting[r][0]) for r in fx.admit)
+        if effects.visible is not None:
+            self.make_visible(effects.visible)
+        if effects.admit:
+            entries = tuple((r, self.waiting[r][0]) for r in effects.admit)
             self.events.insert(0, WritesPlanned(entries, self.host.now_ms()))
-        for done in fx.done:
-            payload, reply = self.waiting.pop(done.request)
-            self.harness.on_acknowledged(self, payload, done)
-            reply.resolve(("ok", done.degraded))
-        for request, _ in fx.unknown:
+        for decided in effects.done:
+            payload, reply = self.waiting.pop(decided.request)
+            self.harness.on_acknowledged(self, payload, decided)
+            reply.resolve(("ok", decided.degraded))
+        for request, _ in effects.unknown:
             self.waiting.pop(request)[1].resolve(("unknown", None))
-        for rejected in fx.reject:
+        for rejected in effects.reject:
             kind = "not_primary" if rejected.not_primary else "rejected"
             self.waiting.pop(rejected.request)[1].resolve((kind, None))
-        for promotion in fx.promotions:
+        for promotion in effects.promotions:
             self.promotions.pop(promotion.request).resolve(promotion)
-        for note, _ in fx.notes:
+        for note, _ in effects.notes:
             self.host.cover(note)
 
-    def persist(self, fx: Effects) -> None:
-        for op in fx.persist:
+    def persist(self, effects: Effects) -> None:
+        for op in effects.persist:
             if isinstance(op, AppendLog):
                 self.undecided.extend(op.records)
             elif isinstance(op, InstallSnapshot):
                 self.undecided.clear()
-        self.to_commit += fx.persist
+        self.to_commit += effects.persist
         if self.to_commit:
             self.commit()
 
@@ -262,7 +262,7 @@ class SimNode:
             return
         self.committing = True
         ops, self.to_commit = self.to_commit, []
-        self.write_fold()
+        self.apply_decided()
         for op in ops:
             match op:
                 case AppendLog(_, records):
@@ -279,8 +279,8 @@ class SimNode:
 
     def install(self, begin: SnapshotBegin, saved: DurableState) -> None:
         if begin.set_aside:
-            aside = (*self.disk.get("fold", ()), *(r.payload for r in self.disk.log()))
-            self.disk.put("quarantine", self.disk.get("quarantine", ()) + aside)
+            payloads = (*self.disk.get("fold", ()), *(r.payload for r in self.disk.log()))
+            self.disk.put("quarantine", self.disk.get("quarantine", ()) + payloads)
             self.host.cover("quarantined")
         self.disk.remove_log("log")
         self.disk.put("fold", self.disk.get("staged", ()))
@@ -288,21 +288,21 @@ class SimNode:
         self.disk.put("durable", saved)
         self.host.cover("installed_snapshot")
 
-    def write_fold(self) -> None:
+    def apply_decided(self) -> None:
         """Apply decided records, and trim the log aggressively so that snapshots are needed."""
         if not self.to_apply:
             return
-        fold: tuple[bytes, ...] = self.disk.get("fold", ())
-        self.disk.put("fold", fold + tuple(r.payload for r in self.to_apply))
+        tables: tuple[bytes, ...] = self.disk.get("fold", ())
+        self.disk.put("fold", tables + tuple(r.payload for r in self.to_apply))
         self.disk.put("applied", self.to_apply[-1].position)
         applied = self.to_apply[-1].seq
         self.to_apply.clear()
         log = self.disk.log()
-        extra = sum(1 for r in log[: max(0, len(log) - LOG_KEPT)] if r.seq <= applied)
-        if extra > LOG_KEPT:
+        extra = sum(1 for r in log[: max(0, len(log) - LOG_RETENTION)] if r.seq <= applied)
+        if extra > LOG_RETENTION:
             self.disk.drop_prefix(extra)
 
-    def show(self, seq: int) -> None:
+    def make_visible(self, seq: int) -> None:
         while self.undecided and self.undecided[0].seq <= seq:
             record = self.undecided.pop(0)
             self.to_apply.append(record)
@@ -323,23 +323,23 @@ class SimNode:
             return applied
         return next((r.position for r in self.disk.log() if r.seq == seq), None)
 
-    def send_snapshot(self, wanted: Any) -> None:
-        stream = self.streams.get(wanted.link)
+    def send_snapshot(self, request: Any) -> None:
+        stream = self.streams.get(request.link)
         if stream is None:
             return
         position: Position = self.disk.get("applied", ORIGIN)
         rows: tuple[bytes, ...] = self.disk.get("fold", ())
         messages: list[Message] = [
-            SnapshotBegin(position, wanted.set_aside),
+            SnapshotBegin(position, request.set_aside),
             *(SnapshotRows(rows[i : i + 10]) for i in range(0, len(rows), 10)),
             SnapshotEnd(len(rows)),
         ]
         for message in messages:
             stream.sent += 1
-            part = Part(stream.connection, stream.sent, message)
+            part = Segment(stream.connection, stream.sent, message)
             self.host.send(self.host.peers[0], part)
         self.host.cover("sent_snapshot")
-        self.events.append(SnapshotSent(wanted.link, position, self.host.now_ms()))
+        self.events.append(SnapshotSent(request.link, position, self.host.now_ms()))
 
     # Interface for the harness
 
@@ -355,5 +355,5 @@ class SimNode:
 
     def contents(self) -> list[bytes]:
         """Return the payloads of all visible records, in order."""
-        fold: tuple[bytes, ...] = self.disk.get("fold", ())
-        return [*fold, *(r.payload for r in self.to_apply)]
+        tables: tuple[bytes, ...] = self.disk.get("fold", ())
+        return [*tables, *(r.payload for r in self.to_apply)]

@@ -12,7 +12,7 @@ from secure_store.core.records import Record
 from store_support.sim_node import SimNode
 from testkit.sim import TIMED_OUT, Harness, Host, World
 
-QUIET_MS = 8_000
+WORKLOAD_END_MS = 8_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +34,8 @@ class PairHarness(Harness[SimNode]):
         super().__init__(world)
         self.acked: list[tuple[bytes, int, int, bool]] = []  # (payload, epoch, seq, degraded)
         self.durable: dict[str, set[bytes]] = {name: set() for name in world.names}
-        self.shown_hash: dict[int, bytes] = {}
-        self.last_shown: dict[str, int] = {}
+        self.visible_hash: dict[int, bytes] = {}
+        self.last_visible: dict[str, int] = {}
         self.flagged = {"A"}  # The nodes that are started with --replica.
         self.forced = False
         self.newest_epoch = 0
@@ -53,34 +53,34 @@ class PairHarness(Harness[SimNode]):
             if record.seq <= node.state.durable_seq:
                 self.durable[name].add(record.hash)
 
-    def shown(self, node: SimNode, record: Record) -> None:
+    def on_visible(self, node: SimNode, record: Record) -> None:
         """Check that no other record with this sequence number has ever been visible."""
-        known = self.shown_hash.setdefault(record.seq, record.hash)
+        known = self.visible_hash.setdefault(record.seq, record.hash)
         if not self.forced:
             assert known == record.hash, f"two different records were visible at {record.seq}"
 
-    def forget_shown(self, node: SimNode) -> None:
+    def on_reset(self, node: SimNode) -> None:
         node.host.cover("reset")
 
-    def acknowledged(self, node: SimNode, payload: bytes, done: Any) -> None:
+    def on_acknowledged(self, node: SimNode, payload: bytes, decided: Any) -> None:
         state = node.state
-        self.acked.append((payload, state.desired.epoch, done.seq, done.degraded))
-        node.host.cover("degraded_ack" if done.degraded else "ack")
+        self.acked.append((payload, state.desired.epoch, decided.seq, decided.degraded))
+        node.host.cover("degraded_ack" if decided.degraded else "ack")
         latest = max(epoch for _, epoch, _, _ in self.acked)
         if not self.forced:
             assert state.desired.epoch == latest, "an old primary acknowledged a write"
-        record = next((r for r in node.disk.log() if r.seq == done.seq), None)
+        record = next((r for r in node.disk.log() if r.seq == decided.seq), None)
         if record is None or not state.wants_replica:
             return
-        mine, peer = node.host.name, node.host.peers[0]
-        assert record.hash in self.durable[mine] or done.seq <= state.durable_seq
-        if done.degraded:
-            marked = not state.durable.in_step or done.seq <= state.barrier_seq
-            assert marked, "acknowledged alone while the in-step flag was durably set"
+        own_name, peer = node.host.name, node.host.peers[0]
+        assert record.hash in self.durable[own_name] or decided.seq <= state.durable_seq
+        if decided.degraded:
+            is_allowed = not state.durable.in_step or decided.seq <= state.barrier_seq
+            assert is_allowed, "acknowledged alone while the in-step flag was durably set"
         else:
             assert record.hash in self.durable[peer], "acknowledged before both disks had it"
         if state.durable.mode is Mode.STRICT:
-            assert not done.degraded, "strict mode acknowledged alone"
+            assert not decided.degraded, "strict mode acknowledged alone"
 
     # Workload and checks
 
@@ -108,17 +108,17 @@ class PairHarness(Harness[SimNode]):
             assert state.visible_seq >= self.read_seq, "a read went back in time"
             self.read_seq = state.visible_seq
 
-    async def writer(self, me: str) -> None:
+    async def writer(self, writer_name: str) -> None:
         world = self.world
         target = "A"
         for i in range(200):
-            if world.clock.now_ms > QUIET_MS:
+            if world.clock.now_ms > WORKLOAD_END_MS:
                 return
-            payload = f"{me}-{i}".encode()
+            payload = f"{writer_name}-{i}".encode()
             reply = world.promise(timeout_ms=4_000)
             world.submit(target, lambda node, p=payload, r=reply: node.submit(p, r))
-            answer = await reply
-            kind = "lost" if answer is TIMED_OUT else answer[0]
+            response = await reply
+            kind = "lost" if response is TIMED_OUT else response[0]
             world.coverage.hit(f"write_{kind}")
             if kind == "not_primary" or (kind == "lost" and world.rng.random() < 0.3):
                 target = "B" if target == "A" else "A"
@@ -128,7 +128,7 @@ class PairHarness(Harness[SimNode]):
         world = self.world
         for _ in range(4):
             await world.sleep_ms(world.rng.uniform(300, 2_000))
-            if world.clock.now_ms > QUIET_MS:
+            if world.clock.now_ms > WORKLOAD_END_MS:
                 return
             target = world.rng.choice(world.names)
             force = self.settings.force and world.rng.random() < 0.8
@@ -137,9 +137,9 @@ class PairHarness(Harness[SimNode]):
                 self.forced = True
             reply = world.promise(timeout_ms=5_000)
             world.submit(target, lambda node, f=force, r=reply: node.promote(f, r))
-            answer = await reply
-            if answer is not TIMED_OUT:
-                world.coverage.hit("promoted" if answer.ok else "promotion_refused")
+            response = await reply
+            if response is not TIMED_OUT:
+                world.coverage.hit("promoted" if response.ok else "promotion_refused")
 
     def finish(self) -> None:
         nodes = self.world.nodes
@@ -152,17 +152,17 @@ class PairHarness(Harness[SimNode]):
         assert primary.state.session is not None, "the nodes did not reconnect"
         assert primary.state.session.phase.value == "live", primary.state.session.phase
         assert primary.contents() == replica.contents(), "the nodes hold different data"
-        kept = set(primary.contents())
-        aside = {p for n in nodes.values() for p in n.disk.get("quarantine", ())}
+        retained = set(primary.contents())
+        quarantined = {p for n in nodes.values() for p in n.disk.get("quarantine", ())}
         for payload, epoch, seq, degraded in self.acked:
-            if payload in kept:
+            if payload in retained:
                 continue
             assert self.forced, f"acknowledged write {payload!r} ({epoch}, {seq}) was lost"
-            self.judge_lost(payload, degraded, aside)
-        assert len(kept) == len(primary.contents()), "a write was applied twice"
+            self.check_lost_write(payload, degraded, quarantined)
+        assert len(retained) == len(primary.contents()), "a write was applied twice"
 
-    def judge_lost(self, payload: bytes, degraded: bool, aside: set[bytes]) -> None:
+    def check_lost_write(self, payload: bytes, degraded: bool, quarantined: set[bytes]) -> None:
         """Check an acknowledged write that is missing after a forced promotion."""
         assert degraded, f"{payload!r} was on both disks and was lost"
-        assert payload in aside, f"{payload!r} was neither kept nor quarantined"
+        assert payload in quarantined, f"{payload!r} was neither kept nor quarantined"
         self.world.coverage.hit("quarantined_ack")

@@ -21,7 +21,7 @@ class Syn:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class Segment:
     """One numbered message of a stream."""
 
     connection: tuple[str, int, int]
@@ -38,9 +38,9 @@ class Reset:
 
 def wire(packet: Any) -> Any:
     """Encode and decode a packet's message, so that the simulation exercises the real codec."""
-    if isinstance(packet, Part):
+    if isinstance(packet, Segment):
         message = _decoder.decode(_encoder.encode(packet.message))
-        return Part(packet.connection, packet.number, message)
+        return Segment(packet.connection, packet.number, message)
     return packet
 
 
@@ -51,8 +51,8 @@ class Stream:
         self.link = link
         self.connection = connection
         self.dialed = dialed
-        self.answered = not dialed
+        self.established = not dialed
         self.sent = 0
-        self.taken = 0
-        self.early: dict[int, Message] = {}
+        self.delivered = 0
+        self.out_of_order: dict[int, Message] = {}
         self.gap_since_ms: int | None = None

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from secure_store import config as configuration
+from secure_store import config as node_config
 from secure_store.api.app import SecureApi
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.limiter import MAX_INVALID, AuthFailureLimiter
@@ -24,14 +24,16 @@ from secure_store.vendor.nodekit.http.server import HttpServer
 
 ADMIN, LIMITED = Principal("demo:admin", ("admin",)), Principal("token:l", ("admin",), "l", 3)
 GET = "GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer good\r\n"
-UNUSUAL = "Cookie: a=b\r\n"  # The fast path leaves requests with this header to aiohttp.
+AIOHTTP_ONLY_HEADER = (
+    "Cookie: a=b\r\n"  # The fast path leaves requests with this header to aiohttp.
+)
 
 
 class StubAudit:
     def __init__(self) -> None:
         self.lines: list[tuple[Any, ...]] = []
         self.failure: str | None = None
-        self.told = asyncio.Event()
+        self.appended = asyncio.Event()
 
     def unavailable_reason(self) -> str | None:
         return self.failure
@@ -55,7 +57,7 @@ class StubAudit:
         urgent: bool = False,
     ) -> None:
         self.lines.append((action, addr, outcome, request_id, status, who, key))
-        self.told.set()
+        self.appended.set()
 
 
 class StubService:
@@ -69,7 +71,7 @@ class StubService:
         self.tokens = {"good": ADMIN, "limited": LIMITED}
         self.is_primary = True
         self.degraded = self.unsettled = False
-        self.spent = 0
+        self.uses = 0
         self.settle = asyncio.Event()
 
     def audit_key(self, key: str) -> str:
@@ -109,30 +111,30 @@ class StubService:
 
     async def write(self, write: object) -> None:
         """Count one use of the limited token."""
-        self.spent += 1
+        self.uses += 1
 
 
-class Served:
+class RunningServer:
     """A handle on the server. `aiohttp_requests` counts the requests that left the fast path."""
 
     def __init__(self, service: StubService, port: int) -> None:
-        self.service, self.port, self.unusual = service, port, 0
+        self.service, self.port, self.aiohttp_requests = service, port, 0
 
     async def open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         return await asyncio.open_connection("127.0.0.1", self.port)
 
-    async def ask(self, *requests: str) -> list[tuple[str, bytes]]:
+    async def send(self, *requests: str) -> list[tuple[str, bytes]]:
         """Send each request on its own connection, and return the responses."""
-        found = []
+        responses = []
         for request in requests:
             reader, writer = await self.open()
             writer.write((request + "\r\n").encode())
-            found.append(await answer(reader))
+            responses.append(await read_response(reader))
             writer.close()
-        return found
+        return responses
 
 
-async def answer(reader: asyncio.StreamReader) -> tuple[str, bytes]:
+async def read_response(reader: asyncio.StreamReader) -> tuple[str, bytes]:
     """Read a response, and return its head, without the variable headers, and its body."""
     async with asyncio.timeout(20):
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
@@ -142,46 +144,48 @@ async def answer(reader: asyncio.StreamReader) -> tuple[str, bytes]:
 
 
 @asynccontextmanager
-async def served() -> AsyncIterator[Served]:
+async def run_server() -> AsyncIterator[RunningServer]:
     service = StubService()
-    config = configuration.parse(["--id=nodeA", "--addr=127.0.0.1:1"])
+    config = node_config.parse(["--id=nodeA", "--addr=127.0.0.1:1"])
     listening = socket.create_server(("127.0.0.1", 0))
-    it = Served(service, listening.getsockname()[1])
+    server = RunningServer(service, listening.getsockname()[1])
 
-    class Counting(SecureApi):
+    class CountingApi(SecureApi):
         async def handle_aiohttp_request(self, request: Any) -> Any:
-            it.unusual += 1
+            server.aiohttp_requests += 1
             return await super().handle_aiohttp_request(request)
 
-    front = HttpServer("secure-store")
-    front.serve(Counting(service, config, []))  # type: ignore[arg-type]  # a stub of Service
-    await front.listen(listening, None)
+    http_server = HttpServer("secure-store")
+    http_server.serve(CountingApi(service, config, []))  # type: ignore[arg-type]  # a stub of Service
+    await http_server.listen(listening, None)
     try:
-        yield it
+        yield server
     finally:
-        await front.stop(1.0)
+        await http_server.stop(1.0)
 
 
-async def test_a_plain_read_and_an_unusual_one_get_the_same_answer_and_the_same_line() -> None:
-    async with served() as it:
+async def test_both_paths_give_same_response_and_audit_entry() -> None:
+    async with run_server() as server:
         for path in ("a", "a/b-c.d~e:f@g_h"):
             plain = GET.replace("key=a", f"key={path}")
             for degraded in (False, True):
-                it.service.degraded = degraded
-                it.unusual = 0
-                quick, usual = await it.ask(plain, plain + UNUSUAL + "X-Request-Id: my-own\r\n")
-                assert it.unusual == 1
-                assert quick == usual
-                assert quick[1] == b'{"key":"%s","value":{"x":[1,"\\u00e9"]}}' % path.encode()
-                assert ("X-Replication: degraded" in quick[0]) is degraded
-        quick_line, usual_line = it.service.audit.lines[:2]
-        assert usual_line[3] == "my-own"
-        assert quick_line[:3] + quick_line[4:] == usual_line[:3] + usual_line[4:]
-        assert it.service.metrics.requests == 8
-        assert it.service.metrics.request_ms.count == 8
+                server.service.degraded = degraded
+                server.aiohttp_requests = 0
+                fast, slow = await server.send(
+                    plain, plain + AIOHTTP_ONLY_HEADER + "X-Request-Id: my-own\r\n"
+                )
+                assert server.aiohttp_requests == 1
+                assert fast == slow
+                assert fast[1] == b'{"key":"%s","value":{"x":[1,"\\u00e9"]}}' % path.encode()
+                assert ("X-Replication: degraded" in fast[0]) is degraded
+        fast_line, slow_line = server.service.audit.lines[:2]
+        assert slow_line[3] == "my-own"
+        assert fast_line[:3] + fast_line[4:] == slow_line[:3] + slow_line[4:]
+        assert server.service.metrics.requests == 8
+        assert server.service.metrics.request_ms.count == 8
 
 
-ASKED = [
+CASES = [
     ("GET /get?key=a HTTP/1.1\r\nHost: x\r\n", 401),
     (GET.replace("good", "bad"), 401),
     (GET.replace("Bearer", "Basic"), 401),
@@ -210,92 +214,97 @@ ASKED = [
 ]
 
 
-@pytest.mark.parametrize("also", ["", UNUSUAL])
-async def test_every_request_has_one_line_with_what_became_of_it(also: str) -> None:
-    async with served() as it:
-        for request, status in ASKED:
-            it.service.audit.lines.clear()
-            reader, writer = await it.open()
-            writer.write((request + also + "\r\n").encode())
+@pytest.mark.parametrize("extra_header", ["", AIOHTTP_ONLY_HEADER])
+async def test_every_request_has_one_audit_entry_with_its_status(extra_header: str) -> None:
+    async with run_server() as server:
+        for request, status in CASES:
+            server.service.audit.lines.clear()
+            reader, writer = await server.open()
+            writer.write((request + extra_header + "\r\n").encode())
             head = (await reader.readuntil(b"\r\n\r\n")).decode()
             assert head.split()[1] == str(status), request
             writer.close()
-            (name,) = re.findall(r"X-Request-Id: (\S+)", head)
-            lines = [line[3:5] for line in it.service.audit.lines]
-            assert lines == ([] if "healthz" in request else [(name, status)]), request
-        assert it.service.spent == 1
-        assert it.service.metrics.damaged_reads == 1
-        assert it.service.metrics.gets == [status for _, status in ASKED[:-1]].count(200) + 2
+            (request_id,) = re.findall(r"X-Request-Id: (\S+)", head)
+            lines = [line[3:5] for line in server.service.audit.lines]
+            assert lines == ([] if "healthz" in request else [(request_id, status)]), request
+        assert server.service.uses == 1
+        assert server.service.metrics.damaged_reads == 1
+        assert server.service.metrics.gets == [status for _, status in CASES[:-1]].count(200) + 2
 
 
-async def test_nobody_is_served_without_an_audit_log_and_a_replica_says_what_it_is() -> None:
-    async with served() as it:
-        for also in ("", UNUSUAL):
-            it.service.audit.failure = "disk full"
-            head, body = (await it.ask(GET + also))[0]
+async def test_audit_failure_gives_503_and_replica_redirects() -> None:
+    async with run_server() as server:
+        for extra_header in ("", AIOHTTP_ONLY_HEADER):
+            server.service.audit.failure = "disk full"
+            head, body = (await server.send(GET + extra_header))[0]
             assert " 503 " in head
             assert body == b'{"error":"Audit log unavailable","definite":true}'
-            it.service.audit.failure = None
-            it.service.is_primary = False
-            assert " 200 " in (await it.ask(GET + also))[0][0], "a replica answers reads"
-            assert " 421 " in (await it.ask(GET + "X-Read-From: primary\r\n" + also))[0][0]
-            it.service.unsettled = True
-            it.service.settle.set()
-            assert " 200 " in (await it.ask(GET + also))[0][0]
-            it.service.unsettled, it.service.is_primary = False, True
+            server.service.audit.failure = None
+            server.service.is_primary = False
+            assert " 200 " in (await server.send(GET + extra_header))[0][0], (
+                "a replica answers reads"
+            )
+            assert (
+                " 421 "
+                in (await server.send(GET + "X-Read-From: primary\r\n" + extra_header))[0][0]
+            )
+            server.service.unsettled = True
+            server.service.settle.set()
+            assert " 200 " in (await server.send(GET + extra_header))[0][0]
+            server.service.unsettled, server.service.is_primary = False, True
 
 
-async def test_who_guesses_tokens_must_wait_and_is_not_listened_to() -> None:
-    async with served() as it:
+async def test_invalid_tokens_are_rejected_before_body_and_throttled() -> None:
+    async with run_server() as server:
         guess = "POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n"
         for _ in range(MAX_INVALID):
-            head, _ = (await it.ask(guess + "Content-Length: 1000000\r\n"))[0]
+            head, _ = (await server.send(guess + "Content-Length: 1000000\r\n"))[0]
             assert " 401 " in head, "before the body has come"
-        assert " 429 " in (await it.ask(guess))[0][0]
+        assert " 429 " in (await server.send(guess))[0][0]
 
 
-async def test_a_revocation_counts_at_once_on_a_connection_that_is_open() -> None:
-    async with served() as it:
-        reader, writer = await it.open()
-        for also in ("", UNUSUAL):
-            it.service.tokens["good"] = ADMIN
-            writer.write((GET + also + "\r\n").encode())
-            assert " 200 " in (await answer(reader))[0]
-            del it.service.tokens["good"]
-            writer.write((GET + also + "\r\n").encode())
-            assert " 401 " in (await answer(reader))[0]
-            it.service.tokens["other"] = ADMIN
-            writer.write((GET.replace("good", "other") + also + "\r\n").encode())
-            assert " 200 " in (await answer(reader))[0]
+async def test_revocation_applies_to_open_connection() -> None:
+    async with run_server() as server:
+        reader, writer = await server.open()
+        for extra_header in ("", AIOHTTP_ONLY_HEADER):
+            server.service.tokens["good"] = ADMIN
+            writer.write((GET + extra_header + "\r\n").encode())
+            assert " 200 " in (await read_response(reader))[0]
+            del server.service.tokens["good"]
+            writer.write((GET + extra_header + "\r\n").encode())
+            assert " 401 " in (await read_response(reader))[0]
+            server.service.tokens["other"] = ADMIN
+            writer.write((GET.replace("good", "other") + extra_header + "\r\n").encode())
+            assert " 200 " in (await read_response(reader))[0]
         writer.close()
 
 
-async def test_answers_come_in_the_order_of_requests_however_they_are_cut() -> None:
-    async with served() as it:
-        reader, writer = await it.open()
-        it.service.unsettled = True  # The first request blocks in its handler.
+async def test_pipelined_responses_keep_request_order() -> None:
+    async with run_server() as server:
+        reader, writer = await server.open()
+        server.service.unsettled = True  # The first request blocks in its handler.
         writer.write((GET + "\r\n").encode())
         await asyncio.sleep(0.05)
-        it.service.unsettled = False
+        server.service.unsettled = False
         missing = GET.replace("key=a", "key=gone") + "\r\n"
         writer.write((missing + GET + "\r\n" + missing).encode())
         await asyncio.sleep(0.05)
-        it.service.settle.set()
-        heads = [(await answer(reader))[0] for _ in range(4)]
+        server.service.settle.set()
+        heads = [(await read_response(reader))[0] for _ in range(4)]
         assert [head.split(" ")[1] for head in heads] == ["200", "404", "200", "404"]
         writer.close()
 
 
-async def test_who_hangs_up_has_a_line_too() -> None:
-    async with served() as it:
-        it.service.unsettled = True
-        for also in ("", UNUSUAL):
-            it.service.audit.lines.clear()
-            it.service.audit.told.clear()
-            _, writer = await it.open()
-            writer.write((GET + also + "\r\n").encode())
+async def test_client_disconnect_is_audited() -> None:
+    async with run_server() as server:
+        server.service.unsettled = True
+        for extra_header in ("", AIOHTTP_ONLY_HEADER):
+            server.service.audit.lines.clear()
+            server.service.audit.appended.clear()
+            _, writer = await server.open()
+            writer.write((GET + extra_header + "\r\n").encode())
             await asyncio.sleep(0.05)
             writer.close()
             async with asyncio.timeout(20):
-                await it.service.audit.told.wait()
-            assert [line[2:5:2] for line in it.service.audit.lines] == [("unknown", 499)]
+                await server.service.audit.appended.wait()
+            assert [line[2:5:2] for line in server.service.audit.lines] == [("unknown", 499)]

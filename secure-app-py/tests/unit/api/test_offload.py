@@ -9,36 +9,36 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system import offload
 from secure_store.vendor.nodekit.system.offload import MIN_OFFLOAD_TOKENS, Worker, run_offloaded
 
-MANY = b"[%s-0]" % (rb'{"\u00e9": 1.50}, ' * MIN_OFFLOAD_TOKENS)
+LARGE_JSON = b"[%s-0]" % (rb'{"\u00e9": 1.50}, ' * MIN_OFFLOAD_TOKENS)
 
 
 @pytest.fixture
 def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
-    made = Worker()
-    monkeypatch.setattr(offload, "_worker", made)
-    yield made
-    made.stop()
+    created = Worker()
+    monkeypatch.setattr(offload, "_worker", created)
+    yield created
+    created.stop()
 
 
-async def test_a_long_text_needs_no_process(worker: Worker) -> None:
+async def test_long_string_is_not_offloaded(worker: Worker) -> None:
     text = b'"%s"' % (b"x" * 1_000_000)
     assert await run_offloaded(compact, text) == text
     assert worker.process is None
 
 
-async def test_values_and_refusals_come_back_and_the_process_ends_with_the_node(worker) -> None:
-    assert await run_offloaded(compact, MANY) == compact(MANY)
-    with pytest.raises(ApiError) as refused:
-        await run_offloaded(compact, MANY.replace(b"-0", b"1e999"), "data")
-    assert (refused.value.status, refused.value.details["field"]) == (400, "data")
+async def test_worker_returns_results_and_errors_and_exits_with_parent(worker) -> None:
+    assert await run_offloaded(compact, LARGE_JSON) == compact(LARGE_JSON)
+    with pytest.raises(ApiError) as rejected:
+        await run_offloaded(compact, LARGE_JSON.replace(b"-0", b"1e999"), "data")
+    assert (rejected.value.status, rejected.value.details["field"]) == (400, "data")
     worker.process.stdin.close()
     assert worker.process.wait() == 0
 
 
-async def test_a_process_that_is_gone_fails_no_request_and_is_replaced(worker) -> None:
-    await run_offloaded(compact, MANY)
+async def test_dead_worker_is_replaced_without_failing_requests(worker) -> None:
+    await run_offloaded(compact, LARGE_JSON)
     worker.process.kill()
     worker.process.wait()
     for _ in range(2):
-        assert await run_offloaded(compact, MANY) == compact(MANY)
+        assert await run_offloaded(compact, LARGE_JSON) == compact(LARGE_JSON)
     assert worker.process.poll() is None

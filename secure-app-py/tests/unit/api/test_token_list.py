@@ -10,12 +10,12 @@ from secure_store.api.administration import TOKEN_BATCH_SIZE, list_tokens
 from secure_store.core.changes import PutToken
 
 
-async def test_others_are_served_while_many_tokens_are_listed() -> None:
+async def test_listing_many_tokens_yields_to_event_loop() -> None:
     names = [str(n) for n in range(2 * TOKEN_BATCH_SIZE + 1)]
     tokens = tuple(PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names)
     service = SimpleNamespace(tokens=lambda: tokens, allows=lambda *_: True)
-    asked = SimpleNamespace(service=service, principal=None, query=dict)
-    listing = asyncio.create_task(list_tokens(asked))
+    context = SimpleNamespace(service=service, principal=None, query=dict)
+    listing = asyncio.create_task(list_tokens(context))
     for _ in range(2):
         await asyncio.sleep(0)
         assert not listing.done()

@@ -10,11 +10,11 @@ from secure_store.core.plan import OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 
-async def test_a_request_that_finds_the_last_use_taken_is_refused(monkeypatch):
+async def test_request_that_loses_race_for_last_use_gets_401(monkeypatch):
     monkeypatch.setattr(access, "require_primary", lambda service: None)
-    asked = Mock()
-    asked.service.write = AsyncMock(side_effect=OperationFailedError(0, MissingError()))
-    asked.service.limiter.record_failure.return_value = 0
-    with pytest.raises(ApiError) as refused:
-        await access.consume_token_use(asked)
-    assert (refused.value.status, asked.principal) == (401, access.ANONYMOUS)
+    context = Mock()
+    context.service.write = AsyncMock(side_effect=OperationFailedError(0, MissingError()))
+    context.service.limiter.record_failure.return_value = 0
+    with pytest.raises(ApiError) as rejected:
+        await access.consume_token_use(context)
+    assert (rejected.value.status, context.principal) == (401, access.ANONYMOUS)
