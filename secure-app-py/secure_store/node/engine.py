@@ -49,7 +49,6 @@ from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
 from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.audit_outbox import AuditOutbox
-from secure_store.node.link_monitor import LinkMonitor
 from secure_store.node.pending import PendingRequests
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
@@ -57,6 +56,7 @@ from secure_store.storage.state_tables import DecidedRecord
 from secure_store.storage.view import StoreView
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import AuditCheckpoint, ReplicationLinks
+from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
 

@@ -6,7 +6,7 @@ connections:
 * Only peers with a pinned certificate are accepted.
 * A link never drops a message. If it cannot queue one, it closes, and the state machine starts over
   on the next link.
-* Both nodes learn why a connection fails (see `node/link_monitor.py`). The reasons are written to
+* Both nodes learn why a connection fails (see `transport/link_monitor.py`). The reasons are written to
   the audit log, so their wording is stable.
 """
 
@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from secure_store.core.audit import Checkpoint
 from secure_store.core.messages import DISK_FULL, Hello, Message, Welcome
-from secure_store.node.link_monitor import LinkMonitor
+from secure_store.transport.link_monitor import LinkMonitor
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, parse_address
 from secure_store.vendor.nodekit.http.errors import ApiError

@@ -18,9 +18,9 @@ from secure_store.client.trust import Trust
 from secure_store.config import ConfigError
 from secure_store.core.messages import Ping, SnapshotRows
 from secure_store.metrics import Metrics
-from secure_store.node.link_monitor import GRACE_PERIOD_S, LinkMonitor
 from secure_store.transport import tls
 from secure_store.transport.link import PEER_PATH, ReplicationLinks, resolve_peer_url
+from secure_store.transport.link_monitor import GRACE_PERIOD_S, LinkMonitor
 from secure_store.transport.listener import Listener
 from secure_store.transport.tls import Tls, certificate_problems, make_certificate
 from secure_store.vendor.nodekit.http.application import Api
