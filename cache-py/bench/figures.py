@@ -1,4 +1,7 @@
-"""Closed-loop measurement, statistics and output formatting."""
+"""Measurement of closed-loop load, statistics and output formatting.
+
+In a closed loop, each client sends its next request when the previous one has completed.
+"""
 
 from __future__ import annotations
 

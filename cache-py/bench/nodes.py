@@ -1,4 +1,4 @@
-"""Context managers that run cache nodes and the aiohttp floor, and helpers for requests."""
+"""Context managers that run cache nodes and a baseline server, and helpers for requests."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class ProcessGroup:
 
 
 class Floor(ProcessGroup):
-    """An aiohttp server with a constant response, which shows the cost of aiohttp alone."""
+    """The baseline: an aiohttp server with a constant response, which shows aiohttp's own cost."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ class Floor(ProcessGroup):
         self.start([sys.executable, "-c", FLOOR_SERVER_SCRIPT, str(port)])
 
     def __enter__(self) -> Floor:
-        wait_until(lambda: _get(self.address, "/read") is not None, "the floor")
+        wait_until(lambda: _get(self.address, "/read") is not None, "the floor server")
         return self
 
 

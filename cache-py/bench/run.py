@@ -75,9 +75,12 @@ async def compare_operation(
     verb: str,
     label: str,
 ) -> None:
-    """Measure one operation with 64 clients and with one client, on every system."""
+    """Measure one operation with 64 clients and with one client, on every system.
+
+    `command` is the equivalent operation in Redis and memcached: GET or SET.
+    """
     nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 3, settings.flags))
-    keys = nodes.keys_at(1, 64, "away")  # The clients use node 0, but the keys' home is node 1.
+    keys = nodes.keys_at(1, 64, "remote")  # The clients use node 0, but the keys' home is node 1.
     clients = await connect(nodes.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
@@ -156,7 +159,10 @@ async def fill(client: LeanClient, keys: list[str]) -> None:
 
 
 class FloorComparison:
-    """A printer that measures the floor again before each result, to reflect the current load."""
+    """A helper that prints each result next to a new measurement of the floor.
+
+    The floor is measured again each time, so that both see the same background load.
+    """
 
     def __init__(
         self,
@@ -228,7 +234,8 @@ def _bind(
 async def invalidation(settings: Settings, stack: ExitStack) -> None:
     """Measure how long a write takes to invalidate the copies in other caches.
 
-    This cache invalidates them before the write returns. redis-py's client-side cache does not.
+    This project's cache invalidates the copies before the write returns. redis-py's client-side
+    cache is invalidated asynchronously.
     """
     repetitions = int(400 * settings.seconds) + 50
     nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 5, settings.flags))
@@ -385,8 +392,8 @@ async def _measure_cluster(settings: Settings, nodes: CacheCluster, home: int) -
     numbers = count()
     comparison = settings.new_comparison()
     comparison.add("read hit, 64 clients", lambda n: read(clients[n], keys[n]), 64)
-    comparison.add("write M, 64 clients", lambda n: write(clients[n], keys[n]), 64)
-    comparison.add("write M, 1 client", lambda n: write(clients[n], keys[n]), 1)
+    comparison.add("write to an owned line, 64 clients", lambda n: write(clients[n], keys[n]), 64)
+    comparison.add("write to an owned line, 1 client", lambda n: write(clients[n], keys[n]), 1)
     comparison.add("first write, 64 clients", lambda n: write(clients[n], f"n{next(numbers)}"), 64)
     return await comparison.measure()
 

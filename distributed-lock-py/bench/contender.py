@@ -1,4 +1,7 @@
-"""The interface that the benchmark uses to run and measure a lock service."""
+"""The interface that the benchmark uses to run and measure a lock service (a "contender").
+
+A "pair" is one acquire followed by one release.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +106,7 @@ class HttpContender(Contender):
 def expect_ok(response: tuple[int, bytes], label: str) -> bytes:
     """Return the body of a 200 response.
 
-    Raise for any other status, so that errors are never timed.
+    Any other status raises `RuntimeError`, so that failed requests are never measured.
     """
     status, body = response
     if status != 200:

@@ -105,11 +105,11 @@ class Etcd(HttpContender):
     # --- Measurements ---
 
     def measure_pairs(self, clients: int, seconds: float) -> Sample:
-        """Measure pairs on separate locks."""
+        """Measure acquire and release pairs on separate locks."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, f"own{i}"))
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
-        """Measure pairs on one contended lock."""
+        """Measure acquire and release pairs on one contended lock."""
         return self._on_leader(clients, seconds, lambda c, _: _pair(c, "hot"))
 
     def measure_reads(self, clients: int, seconds: float) -> Sample:

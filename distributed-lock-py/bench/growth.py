@@ -29,11 +29,12 @@ class HeldLocksResult:
 
     locks: int
     bytes_per_lock: float  # Growth of the leader's resident memory.
-    pair_p50_ms: float  # One client on a separate lock.
+    pair_p50_ms: float  # Latency of an acquire and release pair, with one client.
     pairs_per_second: float  # With 32 clients.
     snapshots_ms: float  # Time until every node has taken a snapshot under one client's load.
     longest_ms: float  # That client's slowest request during this time.
-    baseline_longest_ms: float  # Its slowest request afterwards, over at most the same duration.
+    # That client's slowest request afterwards, in a period that is at most as long.
+    baseline_longest_ms: float
 
 
 def by_nodes(
@@ -123,7 +124,7 @@ async def _longest(address: str, until: Callable[[], bool]) -> float:
             last_check = time.perf_counter()
         for path in (b"/acquire", b"/release"):
             start = time.perf_counter()
-            expect_ok(await client.post(path, body), "a probe")
+            expect_ok(await client.post(path, body), "the probe lock")
             longest = max(longest, time.perf_counter() - start)
     client.close()
     return longest

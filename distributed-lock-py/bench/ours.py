@@ -106,11 +106,11 @@ class LockManager(HttpContender):
     # --- Measurements ---
 
     def measure_pairs(self, clients: int, seconds: float, prefix: str = "own") -> Sample:
-        """Measure pairs on separate locks."""
+        """Measure acquire and release pairs on separate locks."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, f"{prefix}-{i}", i))
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
-        """Measure pairs on one contended lock."""
+        """Measure acquire and release pairs on one contended lock."""
         return self._on_leader(clients, seconds, lambda c, i: _pair(c, "hot", i))
 
     def measure_reads(self, clients: int, seconds: float) -> Sample:
@@ -145,7 +145,7 @@ class LockManager(HttpContender):
     ) -> tuple[float, list[float]]:
         """Inject a fault while eight clients acquire and release locks.
 
-        The clients start at the first node in `start_at` and search for the new leader after the
+        The clients first connect to `initial_nodes[0]` and search for the new leader after the
         fault. The result is the same as for `run_with_leader_kill`.
         """
         completed_at: list[float] = []
@@ -217,6 +217,7 @@ async def _run_client_with_retries(
 
 
 def _switch_node(client: LeanClient | None, node: int) -> tuple[int, None]:
+    """Close the connection, and return the new values of the caller's `node` and `client`."""
     if client is not None:
         client.close()
     return node, None

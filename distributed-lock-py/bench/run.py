@@ -118,7 +118,7 @@ def show_outages(
 ) -> None:
     """Print the outage table.
 
-    The lock manager is measured only along with the first peer system.
+    The lock manager is measured only once, when `is_first` marks the first peer system.
     """
     ours = contenders[0]
     measured = contenders if is_first else contenders[1:]

@@ -101,7 +101,7 @@ def _floor_row(title: str, values: list[float], columns: int) -> list[str]:
 def outages(
     contenders: Sequence[Contender], repeat: Callable[[Contender], int]
 ) -> list[tuple[str, list[float]]]:
-    """Kill each contender's leader `repeat(contender)` times, and return the outages in seconds."""
+    """Kill each leader `kill_count(contender)` times, and return the outages in seconds."""
     return [
         (
             contender.name,

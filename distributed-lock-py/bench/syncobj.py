@@ -100,14 +100,15 @@ class SyncObj(Contender):
     # --- Measurements ---
 
     def measure_pairs(self, clients: int, seconds: float) -> Sample:
-        """Measure pairs on separate locks."""
+        """Measure acquire and release pairs on separate locks."""
         return self._load(clients, seconds, "")
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
-        """Measure pairs on one contended lock."""
+        """Measure acquire and release pairs on one contended lock."""
         return self._load(clients, seconds, "hot")
 
     def _load(self, clients: int, seconds: float, lock: str) -> Sample:
+        """Measure clients that all use `lock`, or that each use their own lock if it is empty."""
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
         before = self.cpu_s()
         latencies_s, elapsed = self._node(self.leader() or 0).request(

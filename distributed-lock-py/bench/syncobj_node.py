@@ -38,10 +38,10 @@ def main() -> None:
     node = library.SyncObj(address, others, consumers=[manager], conf=settings)
     for line in sys.stdin:
         command = json.loads(line)
-        match command["do"]:
+        match command["action"]:
             case "status":
                 is_leader = str(node._getLeader()) == address
-                result: Any = {"ready": bool(node.isReady()), "leads": is_leader}
+                result: Any = {"ready": bool(node.isReady()), "is_leader": is_leader}
             case "load":
                 operations = _make_operations(manager, address, command["clients"], command["lock"])
                 result = threaded.closed_loop(operations, command["seconds"])

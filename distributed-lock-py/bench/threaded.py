@@ -10,7 +10,10 @@ from collections.abc import Callable, Sequence
 def closed_loop(
     operations: Sequence[Callable[[], object]], seconds: float
 ) -> tuple[list[float], float]:
-    """Run like `load.closed_loop`, but with threads. The first error ends the run and is raised."""
+    """Repeat each operation in its own thread, and return the latencies and the elapsed time.
+
+    The first error ends the run and is raised.
+    """
     latencies_s: list[list[float]] = [[] for _ in operations]
     errors: list[Exception] = []
     run_start = time.perf_counter()

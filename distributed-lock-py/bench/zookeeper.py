@@ -93,11 +93,11 @@ class ZooKeeper(Contender):
     # --- Measurements ---
 
     def measure_pairs(self, clients: int, seconds: float) -> Sample:
-        """Measure pairs on separate locks."""
+        """Measure acquire and release pairs on separate locks."""
         return self._locks([f"/own{i}" for i in range(clients)], seconds)
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
-        """Measure pairs on one contended lock."""
+        """Measure acquire and release pairs on one contended lock."""
         return self._locks(["/hot"] * clients, seconds)
 
     def _locks(self, paths: list[str], seconds: float) -> Sample:

@@ -134,7 +134,7 @@ async def fill(address: str, count: int, body_bytes: int) -> float:
 
 
 async def first_message(address: str) -> None:
-    """Wait until a message can be consumed, and return that message to the queue."""
+    """Wait until a message can be consumed, and then put it back with a nack."""
     while True:
         with contextlib.suppress(OSError):
             client = await LeanClient.connect(address)

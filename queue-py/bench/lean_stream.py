@@ -40,8 +40,9 @@ class LeanStream(asyncio.Protocol):
     """One `/stream` connection.
 
     Attributes:
-        deliveries: The received batches. Each has the receipt for the whole batch, if there is one.
-        arrived: A future that is resolved by the next delivery, while a consumer is waiting.
+        deliveries: The received batches, as pairs of the batch's receipt (or None) and its
+            messages.
+        arrived: While a consumer is waiting, a future that the next delivery resolves.
         rejected: The number of error responses.
     """
 
@@ -90,7 +91,7 @@ class LeanStream(asyncio.Protocol):
         return future
 
     def send_frame(self, text: bytes, opcode: int = 1) -> None:
-        """Send one WebSocket frame."""
+        """Send one WebSocket frame (RFC 6455, section 5.2)."""
         size = len(text)
         if size < 126:
             head = bytes((0x80 | opcode, 0x80 | size))

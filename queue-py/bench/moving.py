@@ -29,7 +29,7 @@ CLIENTS = 6
 def argv(view: NodeView) -> list[str]:
     """Return a node's command line.
 
-    The first three nodes bootstrap the cluster, and others join.
+    The first three nodes bootstrap the cluster, and any further node joins it.
     """
     initial_members = [view.bind() if view.index == i else view.real(i) for i in range(3)]
     membership_flag = (

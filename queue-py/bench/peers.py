@@ -240,6 +240,7 @@ class JetStream(System):
         await asyncio.sleep(0.3)
 
     async def _retry_api(self, subject: str, body: object, first: str = "") -> None:
+        """Repeat an API request until it succeeds. Send the request `first` before each attempt."""
         for _ in range(100):
             with suppress(TimeoutError):
                 if first:

@@ -43,7 +43,7 @@ BATCH = 100
 FILL_TIMEOUT_S = 20.0
 """A system that cannot be filled in this time is skipped in the depth and recovery parts."""
 FILL_TIME_FACTOR = 8
-"""How many times longer to fill than to consume, so that no system runs out of messages."""
+"""The time allowed for filling, as a multiple of `--seconds`, so that consumers never run dry."""
 PREFETCH = 4
 """The number of unacknowledged deliveries allowed for a consumer of single messages."""
 

@@ -70,7 +70,10 @@ class _Client(LeanClient):
 
 
 class SqsSession(Session):
-    """A minimal SQS client. Set `reconnects` if the server closes after every response."""
+    """A minimal SQS client.
+
+    Set `reconnects` if the server closes the connection after a response.
+    """
 
     numbers = count()
 

@@ -54,8 +54,9 @@ class Session(ABC):
 
         This fetches up to `limit` messages, or more if the system delivers larger batches. If the
         system confirms acknowledgments, only confirmed messages are returned (see `PendingAcks`).
-        The result is empty after `wait_s` without messages, or while all acknowledgments are still
-        in flight.
+
+        The result is empty if no message arrives within `wait_s`, or if all acknowledgments are
+        still in flight.
         """
 
     @abstractmethod
@@ -106,10 +107,10 @@ class System(ABC):
 
     @abstractmethod
     async def start(self) -> None:
-        """Start the system and wait until it has settled and accepts messages."""
+        """Start the system, and wait until it accepts messages and its leaders no longer change."""
 
     async def restart(self) -> None:
-        """Start the system on its existing data, without waiting for it to settle."""
+        """Start the system on its existing data, without waiting for stable leaders."""
         await self.start()
 
     @abstractmethod

@@ -224,7 +224,10 @@ class Amqp(ProtocolClient):
         await self.call(85, 10, b"\0")
 
     def call(self, class_id: int, method_id: int, arguments: bytes, channel: int = 1) -> Any:
-        """Send a method frame and return a future for the arguments of the reply."""
+        """Send a method frame and return a future for the arguments of the reply.
+
+        The class and method IDs are those of the AMQP 0-9-1 specification.
+        """
         return self.send(_method(class_id, method_id, arguments, channel))
 
     async def declare(self, queue: bytes) -> int:
@@ -289,7 +292,7 @@ class Amqp(ProtocolClient):
         elif name == (60, 60):
             self._tag = struct.unpack_from(">Q", payload, 5 + payload[4])[0]
         elif name in ((10, 50), (20, 40)):
-            raise ConnectionError(f"RabbitMQ closed: {payload[4:]!r}")
+            raise ConnectionError(f"RabbitMQ closed the connection or channel: {payload[4:]!r}")
         elif self.pending:
             self.resolve_next(payload[4:])
 

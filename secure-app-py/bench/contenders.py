@@ -134,7 +134,8 @@ class SecureStore(Contender):
             self.launch(sys.executable, *main, *command)
             wait_for(replica)
         wait_for(self.port, "/readyz")
-        time.sleep(1.2)  # Let the replication link open, or the wait for it expire.
+        # Let the replication link open. Without a replica, let the primary stop waiting for it.
+        time.sleep(1.2)
 
     def get_request(self, number: int) -> bytes:
         """Return a request for `/get`."""

@@ -41,7 +41,7 @@ class Client(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport."""
-        self.transport = transport  # type: ignore[assignment]  # uvloop's does not inherit from it.
+        self.transport = transport  # type: ignore[assignment]  # uvloop uses its own class.
 
     def data_received(self, data: bytes) -> None:
         """Resolve the pending request once its response is complete."""
@@ -68,7 +68,8 @@ class Client(asyncio.Protocol):
     async def send(self, request: bytes) -> bytes:
         """Send a request and return the raw response.
 
-        Raise `RequestFailedError` unless it is 200.
+        Raises:
+            RequestFailedError: The status of the response is not 200.
         """
         if self.transport is None:
             raise ConnectionError("not connected")

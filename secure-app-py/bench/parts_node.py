@@ -2,9 +2,11 @@
 
     python parts_node.py PART FLAGS...
 
-Disabling audit, encryption, authorisation, tally (the integrity summary), cache or replication
-shows the cost of that feature. Disabling front (the HTTP fast path), batching or loop (commits on
-the event loop) shows the benefit of that optimization. The product has no such switches.
+The parts `audit`, `encryption`, `authorization`, `integrity` (the summary that detects tampering),
+`cache` and `replication` show the cost of a feature. The parts `fast_path` (of the HTTP server),
+`batching` and `inline_commit` (on the event loop) show the benefit of an optimization.
+
+The product has no such switches, so this script patches the code.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ def disable(part: str) -> None:
                 encrypt=lambda _self, _aad, plaintext: bytes(OVERHEAD_BYTES) + plaintext,
                 decrypt=lambda _self, _aad, ciphertext: ciphertext[OVERHEAD_BYTES:],
             )
-        case "authorisation":
+        case "authorization":
             real_authenticate = StoreNode.authenticate
             principals: list[Any] = []
 
@@ -60,7 +62,7 @@ def disable(part: str) -> None:
             _replace(StoreNode, authenticate=authenticate_once, allows=lambda *_: True)
         case "cache":
             _replace(StoreView, _add_to_cache=_do_nothing)
-        case "tally":
+        case "integrity":
             _replace(
                 Connection,
                 track_insert=_do_nothing,
@@ -68,11 +70,11 @@ def disable(part: str) -> None:
                 track_log_change=_do_nothing,
                 commit=lambda self: self.db.execute("COMMIT"),
             )
-        case "front":
+        case "fast_path":
             _replace(http_server, parse_head=_do_nothing)  # aiohttp then parses every request.
         case "batching":
             _replace(BatchScheduler, begin=lambda self: self._loop.call_soon(self._release))
-        case "loop":
+        case "inline_commit":
             _replace(Writer, _can_commit_inline=lambda *_: False)
         case "replication":
             pass  # The benchmark starts this node without a replica.

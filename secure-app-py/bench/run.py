@@ -59,16 +59,16 @@ WORKLOADS: dict[str, Workload] = {
     "new TLS connection, 8 clients": handshake_workload(8),
 }
 PARTS = (
-    "",
+    "",  # Nothing is disabled.
     "audit",
     "encryption",
-    "authorisation",
-    "tally",
+    "authorization",
+    "integrity",
     "cache",
     "replication",
-    "front",
+    "fast_path",
     "batching",
-    "loop",
+    "inline_commit",
 )
 
 
@@ -119,6 +119,8 @@ def show(name: str, row: dict[str, Sample], baseline: str) -> None:
         )
 
 
+# Each target has a workload, a statistic, a baseline, the required ratio to the baseline, a label
+# and the direction of the comparison.
 TARGETS = (
     ("get, 32 clients", "per_s", "etcd", 2.0, "gets/s, 32 clients, against etcd", ">="),
     ("get, 1 client", "p50_ms", "etcd", 0.6, "get p50, 1 client, against etcd", "<="),
@@ -173,12 +175,12 @@ def compare_parts(args: argparse.Namespace, directory: Path) -> None:
                 for name in names:
                     sample = measure(WORKLOADS[name], contender, args.seconds)
                     if sample is not None:
-                        label = f"without {part}" if part else "whole"
+                        label = f"without {part}" if part else "complete"
                         samples_by_workload[name].setdefault(label, []).append(sample)
             finally:
                 contender.stop()
     for name, row in samples_by_workload.items():
-        show(name, {label: median(samples) for label, samples in row.items()}, "whole")
+        show(name, {label: median(samples) for label, samples in row.items()}, "complete")
 
 
 def main() -> None:

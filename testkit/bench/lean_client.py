@@ -20,6 +20,7 @@ class LeanClient(asyncio.Protocol):
 
     def __init__(self, host: str, port: int) -> None:
         self._headers = f" HTTP/1.1\r\nHost: {host}:{port}\r\nContent-Length: ".encode()
+        """The part of every request head between the path and the content length."""
         self._pending: deque[asyncio.Future[Response]] = deque()
         self._buffer = b""
         self._transport: asyncio.Transport | None = None
