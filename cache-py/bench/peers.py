@@ -123,8 +123,10 @@ class RawRedis(_RawClient):
 
     def _response_end(self, buffer: bytes) -> int:
         line = buffer.find(b"\r\n") + 2
-        if line < 2 or buffer[:1] != b"$" or buffer[1:2] == b"-":
-            return max(0, line) if line >= 2 else 0
+        if line < 2:
+            return 0
+        if buffer[:1] != b"$" or buffer[1:2] == b"-":  # A status, an error or a null value.
+            return line
         end = line + int(buffer[1 : line - 2]) + 2
         return end if len(buffer) >= end else 0
 
@@ -145,8 +147,10 @@ class RawMemcached(_RawClient):
 
     def _response_end(self, buffer: bytes) -> int:
         line = buffer.find(b"\r\n") + 2
-        if line < 2 or not buffer.startswith(b"VALUE"):
-            return max(0, line) if line >= 2 else 0
+        if line < 2:
+            return 0
+        if not buffer.startswith(b"VALUE"):
+            return line
         end = line + int(buffer[: line - 2].rsplit(b" ", 1)[1]) + len(b"\r\nEND\r\n")
         return end if len(buffer) >= end else 0
 

@@ -97,7 +97,7 @@ async def _hold(address: str, first: int, last: int) -> None:
     connections = [await LeanClient.connect(address) for _ in range(CONNECTIONS)]
     starts = iter(range(first, last, LOCKS_PER_REQUEST))
 
-    async def work(connection: LeanClient, number: int) -> None:
+    async def acquire_batches(connection: LeanClient) -> None:
         for start in starts:
             locks = ",".join(
                 f'{{"lock_name":"held-{i}"}}'
@@ -107,7 +107,7 @@ async def _hold(address: str, first: int, last: int) -> None:
             body = f'{{"client_id":"holder-{start % 9973}","locks":[{locks}]}}'
             expect_ok(await connection.post(b"/acquire", body.encode()), "/acquire")
 
-    await asyncio.gather(*(work(c, i) for i, c in enumerate(connections)))
+    await asyncio.gather(*map(acquire_batches, connections))
     for connection in connections:
         connection.close()
 

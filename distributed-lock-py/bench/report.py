@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Sequence
 
 
 def format_number(value: float) -> str:
     """Format a measurement with about three significant digits."""
-    if value != value or value == float("inf"):
+    if not math.isfinite(value):
         return "none"
     if abs(value) >= 100:
         return f"{value:,.0f}"

@@ -105,9 +105,7 @@ def compare(options: argparse.Namespace, parts: set[str], work_dir: Path) -> Non
             for contender in contenders[1:] or contenders:
                 print(f"{contender.name}: {contender.note}")
             if "speed" in parts:
-                results = side_by_side.measure(
-                    contenders, work_dir, options.seconds, options.is_running
-                )
+                results = side_by_side.measure(contenders, work_dir, options.seconds, options.runs)
                 print("\n" + side_by_side.as_table(contenders, results) + "\n", flush=True)
             if "outage" in parts:
                 show_outages(options, contenders, is_first=number == 0)
@@ -133,7 +131,7 @@ def show_outages(
         [name, str(len(gaps)), median_of(gaps), format_number(max(gaps))] for name, gaps in labeled
     ]
     print(
-        table(["seconds without service", "times", "median (spread)", "worst"], table_rows) + "\n"
+        table(["seconds without service", "faults", "median (range)", "worst"], table_rows) + "\n"
     )
 
 

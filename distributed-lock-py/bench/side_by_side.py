@@ -27,10 +27,10 @@ class Row:
 
 
 WORKLOADS: dict[str, Workload] = {
-    "pairs-32": lambda c, s: c.measure_pairs(32, s),
-    "pairs-1": lambda c, s: c.measure_pairs(1, s),
-    "hot-8": lambda c, s: c.measure_handovers(8, s),
-    "reads-32": lambda c, s: c.measure_reads(32, s),
+    "pairs-32": lambda contender, seconds: contender.measure_pairs(32, seconds),
+    "pairs-1": lambda contender, seconds: contender.measure_pairs(1, seconds),
+    "hot-8": lambda contender, seconds: contender.measure_handovers(8, seconds),
+    "reads-32": lambda contender, seconds: contender.measure_reads(32, seconds),
 }
 ROWS = (
     Row("acquire+release pairs/s, 32 clients, own locks", "pairs-32", lambda s: s.per_second),

@@ -67,18 +67,18 @@ class SyncObj(Contender):
         """Restart a killed node and wait until it is ready."""
         self._launch(node)
         wait_until(
-            "the restarted PySyncObj", lambda: self._node(node).request(do="status")["ready"]
+            "the restarted PySyncObj", lambda: self._node(node).request(action="status")["ready"]
         )
         time.sleep(1)
 
     def leader(self) -> int | None:
         """Return the leader's index if there is exactly one leader and all nodes are ready."""
         rows = [
-            (i, node.request(do="status"))
+            (i, node.request(action="status"))
             for i, node in enumerate(self._processes)
             if node is not None
         ]
-        leaders = [i for i, row in rows if row["leads"]]
+        leaders = [i for i, row in rows if row["is_leader"]]
         return leaders[0] if len(leaders) == 1 and all(row["ready"] for _, row in rows) else None
 
     def _node(self, node: int) -> PipedServer:
@@ -112,7 +112,7 @@ class SyncObj(Contender):
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
         before = self.cpu_s()
         latencies_s, elapsed = self._node(self.leader() or 0).request(
-            do="load", clients=clients, seconds=seconds, lock=lock
+            action="load", clients=clients, seconds=seconds, lock=lock
         )
         return summarize(latencies_s, elapsed, self.cpu_s() - before)
 
@@ -122,7 +122,7 @@ class SyncObj(Contender):
         leader = self.leader() or 0
         survivors = [n for i, n in enumerate(self._processes) if n is not None and i != leader]
         for node in survivors:
-            node.send(do="stream", seconds=before_s + after_s)
+            node.send(action="load_with_retries", seconds=before_s + after_s)
         time.sleep(before_s)
         killed_at = time.perf_counter()  # This clock is shared by all processes on the machine.
         self._node(leader).kill()

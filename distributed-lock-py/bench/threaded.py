@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 
 def closed_loop(
@@ -37,6 +38,5 @@ def closed_loop(
         thread.join()
     if errors:
         raise errors[0]
-    return [
-        latency for thread_latencies in latencies_s for latency in thread_latencies
-    ], time.perf_counter() - run_start
+    elapsed_s = time.perf_counter() - run_start
+    return list(chain.from_iterable(latencies_s)), elapsed_s

@@ -33,6 +33,7 @@ class Delivery(msgspec.Struct, frozen=True):
     body: str
 
 
+_OPCODE_TEXT, _OPCODE_PING, _OPCODE_PONG = 1, 9, 10
 _items_decoder = msgspec.json.Decoder(list[Item])
 
 
@@ -90,7 +91,7 @@ class LeanStream(asyncio.Protocol):
         self.send_frame(b"[%b,%b]" % (text, extra_item) if extra_item else text)
         return future
 
-    def send_frame(self, text: bytes, opcode: int = 1) -> None:
+    def send_frame(self, text: bytes, opcode: int = _OPCODE_TEXT) -> None:
         """Send one WebSocket frame (RFC 6455, section 5.2)."""
         size = len(text)
         if size < 126:
@@ -123,10 +124,10 @@ class LeanStream(asyncio.Protocol):
                 break
             opcode, text = buffer[offset] & 0x0F, buffer[start : start + size]
             offset = start + size
-            if opcode == 1:
+            if opcode == _OPCODE_TEXT:
                 self._handle_items(_items_decoder.decode(text))
-            elif opcode == 9:
-                self.send_frame(text, 10)
+            elif opcode == _OPCODE_PING:
+                self.send_frame(text, _OPCODE_PONG)
         self._buffer = buffer[offset:]
 
     def _handle_items(self, items: list[Item]) -> None:

@@ -339,7 +339,7 @@ async def run(args: argparse.Namespace, root: Path) -> None:
                 _create_directory(root / "other"), port=18460, main=args.tree.resolve() / "main.py"
             )
         )
-        systems[-1].name = "other tree"
+        systems[-1].name = "other checkout"
     requested = args.peers.split(",") if args.peers is not None else None
     for peer in PEERS:
         if requested is not None and peer.name.split()[0].lower() not in requested:
@@ -352,14 +352,15 @@ async def run(args: argparse.Namespace, root: Path) -> None:
     try:
         await asyncio.gather(*(system.start() for system in systems))
         bench = Bench(systems, args, table)
+        measurements = {
+            "produce": bench.produce,
+            "consume": bench.consume,
+            "depth": bench.depth,
+            "end_to_end": bench.end_to_end,
+            "recovery": bench.recovery,
+        }
         for part in parts:
-            await {
-                "produce": bench.produce,
-                "consume": bench.consume,
-                "depth": bench.depth,
-                "end_to_end": bench.end_to_end,
-                "recovery": bench.recovery,
-            }[part]()
+            await measurements[part]()
     finally:
         table.print()
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Do not let a signal interrupt the cleanup.

@@ -214,14 +214,15 @@ class Amqp(ProtocolClient):
         self.unconfirmed: dict[int, asyncio.Future[None]] = {}
         self.delivered: deque[tuple[int, bytes]] = deque()
         self.arrived: asyncio.Future[None] | None = None
-        self._tag = self._size = 0
+        self._tag = 0  # The delivery tag of the message whose body comes next.
         await self.send(b"AMQP\x00\x00\x09\x01")
         start_ok = struct.pack(">I", 0) + b"\x05PLAIN" + _long(b"\0guest\0guest") + b"\x05en_US"
-        await self.call(10, 11, start_ok, 0)
-        self.transport.write(_method(10, 31, struct.pack(">HIH", 2047, 131072, 0), 0))
-        await self.call(10, 40, b"\x01/\0\0", 0)
-        await self.call(20, 10, b"\0")
-        await self.call(85, 10, b"\0")
+        await self.call(10, 11, start_ok, 0)  # connection.start-ok
+        limits = struct.pack(">HIH", 2047, 131072, 0)  # Channels, frame size and heartbeat.
+        self.transport.write(_method(10, 31, limits, 0))  # connection.tune-ok
+        await self.call(10, 40, b"\x01/\0\0", 0)  # connection.open
+        await self.call(20, 10, b"\0")  # channel.open
+        await self.call(85, 10, b"\0")  # confirm.select
 
     def call(self, class_id: int, method_id: int, arguments: bytes, channel: int = 1) -> Any:
         """Send a method frame and return a future for the arguments of the reply.
@@ -271,9 +272,9 @@ class Amqp(ProtocolClient):
                 break
             payload = buffer[offset + 7 : offset + 7 + size]
             offset += size + 8
-            if kind == 1:
+            if kind == 1:  # A method frame.
                 self._handle_method(payload)
-            elif kind == 3:
+            elif kind == 3:  # A body frame.
                 self.delivered.append((self._tag, payload))
                 if self.arrived is not None and not self.arrived.done():
                     self.arrived.set_result(None)
@@ -281,7 +282,7 @@ class Amqp(ProtocolClient):
 
     def _handle_method(self, payload: bytes) -> None:
         name = struct.unpack_from(">HH", payload)
-        if name == (60, 80):
+        if name == (60, 80):  # basic.ack
             tag, multiple = struct.unpack_from(">QB", payload, 4)
             for sequence in range(self.confirmed, tag + 1) if multiple else (tag,):
                 confirm = self.unconfirmed.pop(sequence, None)
@@ -289,9 +290,9 @@ class Amqp(ProtocolClient):
                     confirm.set_result(None)
             if multiple:
                 self.confirmed = tag + 1
-        elif name == (60, 60):
+        elif name == (60, 60):  # basic.deliver
             self._tag = struct.unpack_from(">Q", payload, 5 + payload[4])[0]
-        elif name in ((10, 50), (20, 40)):
+        elif name in ((10, 50), (20, 40)):  # connection.close and channel.close
             raise ConnectionError(f"RabbitMQ closed the connection or channel: {payload[4:]!r}")
         elif self.pending:
             self.resolve_next(payload[4:])

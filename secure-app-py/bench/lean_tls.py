@@ -52,7 +52,7 @@ class Client(asyncio.Protocol):
         head = self._buffer[:end].lower()
         offset = head.find(b"content-length:")
         stop = head.find(b"\r\n", offset)
-        length = int(head[offset + 15 : stop if stop > 0 else None])
+        length = int(head[offset + len(b"content-length:") : stop if stop > 0 else None])
         size = end + 4 + length
         if len(self._buffer) >= size and self._pending is not None:
             response, self._buffer = self._buffer[:size], self._buffer[size:]

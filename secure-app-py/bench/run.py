@@ -196,11 +196,15 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=None, help="Duration of each measurement.")
     args = parser.parse_args()
     args.rounds = args.rounds or (1 if args.quick or args.parts else 3)
-    args.seconds = args.seconds or (1.0 if args.quick else 2.5 if not args.parts else 2.0)
+    if not args.seconds:
+        args.seconds = 1.0 if args.quick else 2.0 if args.parts else 2.5
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         create_certificate(directory)
-        (compare_parts if args.parts else compare)(args, directory)
+        if args.parts:
+            compare_parts(args, directory)
+        else:
+            compare(args, directory)
 
 
 if __name__ == "__main__":

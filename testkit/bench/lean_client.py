@@ -93,7 +93,9 @@ def _parse_response(buffer: bytes) -> tuple[Response, int] | None:
     offset = head.find(b"content-length:")
     if offset < 0 and b"transfer-encoding: chunked" in head:
         return _parse_chunks(buffer, status, body_start)
-    length = int(head[offset + 15 :].split(b"\r\n", 1)[0]) if offset >= 0 else 0
+    length = (
+        int(head[offset + len(b"content-length:") :].split(b"\r\n", 1)[0]) if offset >= 0 else 0
+    )
     end = body_start + length
     return ((status, buffer[body_start:end]), end) if len(buffer) >= end else None
 
