@@ -72,16 +72,16 @@ def median(samples: list[Sample]) -> Sample:
     """Return the median of each statistic."""
     median_of = statistics.median
     return Sample(
-        median_of(f.rate for f in samples),
-        median_of(f.p50_ms for f in samples),
-        median_of(f.p99_ms for f in samples),
+        median_of(sample.rate for sample in samples),
+        median_of(sample.p50_ms for sample in samples),
+        median_of(sample.p99_ms for sample in samples),
     )
 
 
 def show(name: str, sample: Sample, baselines: dict[str, Sample] | None = None) -> None:
     """Print a sample, with the ratio of its throughput to that of each baseline."""
     others = (baselines or {}).items()
-    ratios = "  ".join(f"{sample.rate / f.rate:5.2f}x {other}" for other, f in others)
+    ratios = "  ".join(f"{sample.rate / baseline.rate:5.2f}x {label}" for label, baseline in others)
     print(
         f"{name:<52} {sample.rate:>9,.0f}/s   p50 {sample.p50_ms:7.3f} ms   "
         f"p99 {sample.p99_ms:7.3f} ms   {ratios}".rstrip(),

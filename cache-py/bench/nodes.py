@@ -38,9 +38,9 @@ web.run_app(app, host="127.0.0.1", port=int(sys.argv[1]), access_log=None, print
 def free_ports(count: int) -> list[int]:
     """Return ports that are currently unused."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
+    ports = [listener.getsockname()[1] for listener in sockets]
+    for listener in sockets:
+        listener.close()
     return ports
 
 
@@ -107,7 +107,7 @@ class CacheCluster(ProcessGroup):
         status = _get(address, "/status")
         return status is not None and len(status["peers_connected"]) == len(self.addresses) - 1
 
-    def keys_at(self, node: int, count: int, prefix: str) -> list[str]:
+    def keys_with_home(self, node: int, count: int, prefix: str) -> list[str]:
         """Return `count` keys whose home is the node with index `node`."""
         placement, keys = Placement(self.members), list[str]()
         number = 0

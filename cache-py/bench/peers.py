@@ -122,12 +122,12 @@ class RawRedis(_RawClient):
     """A RESP2 client that supports only GET and SET."""
 
     def _response_end(self, buffer: bytes) -> int:
-        line = buffer.find(b"\r\n") + 2
-        if line < 2:
+        line_end = buffer.find(b"\r\n") + 2
+        if line_end < 2:
             return 0
         if buffer[:1] != b"$" or buffer[1:2] == b"-":  # A status, an error or a null value.
-            return line
-        end = line + int(buffer[1 : line - 2]) + 2
+            return line_end
+        end = line_end + int(buffer[1 : line_end - 2]) + 2
         return end if len(buffer) >= end else 0
 
     async def get(self, key: str) -> bytes:
@@ -146,12 +146,12 @@ class RawMemcached(_RawClient):
     """A client for memcached's text protocol that supports only get and set."""
 
     def _response_end(self, buffer: bytes) -> int:
-        line = buffer.find(b"\r\n") + 2
-        if line < 2:
+        line_end = buffer.find(b"\r\n") + 2
+        if line_end < 2:
             return 0
         if not buffer.startswith(b"VALUE"):
-            return line
-        end = line + int(buffer[: line - 2].rsplit(b" ", 1)[1]) + len(b"\r\nEND\r\n")
+            return line_end
+        end = line_end + int(buffer[: line_end - 2].rsplit(b" ", 1)[1]) + len(b"\r\nEND\r\n")
         return end if len(buffer) >= end else 0
 
     async def get(self, key: str) -> bytes:

@@ -56,7 +56,7 @@ def temporary_directory(stack: ExitStack) -> Path:
     return Path(stack.enter_context(tempfile.TemporaryDirectory()))
 
 
-def redis_py() -> Any:
+def import_redis_py() -> Any:
     """Return the `redis` package if both it and hiredis are installed, or else None."""
     try:
         import_module("hiredis")
@@ -72,28 +72,30 @@ async def compare_operation(
     settings: Settings,
     stack: ExitStack,
     operation: Callable[[LeanClient, str], Awaitable[None]],
-    verb: str,
+    command: str,
     label: str,
 ) -> None:
     """Measure one operation with 64 clients and with one client, on every system.
 
     `command` is the equivalent operation in Redis and memcached: GET or SET.
     """
-    nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 3, settings.flags))
-    keys = nodes.keys_at(1, 64, "remote")  # The clients use node 0, but the keys' home is node 1.
-    clients = await connect(nodes.addresses[0], 64)
+    cluster = stack.enter_context(CacheCluster(temporary_directory(stack), 3, settings.flags))
+    keys = cluster.keys_with_home(
+        1, 64, "remote"
+    )  # The clients use node 0, but the keys' home is node 1.
+    clients = await connect(cluster.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
     floor = stack.enter_context(Floor())
-    floors = await connect(floor.address, 64)
+    floor_clients = await connect(floor.address, 64)
     peers: dict[str, list[Any]] = {}
     if Redis.available():
         server = stack.enter_context(Redis(temporary_directory(stack)))
         peers["Redis, raw RESP"] = list(await RawRedis.connect(server.port, 64))
-        package = redis_py()
-        if package is not None:
+        redis_py = import_redis_py()
+        if redis_py is not None:
             peers["Redis, redis-py + hiredis"] = [
-                package.asyncio.Redis(port=server.port, single_connection_client=True)
+                redis_py.asyncio.Redis(port=server.port, single_connection_client=True)
                 for _ in range(64)
             ]
     if Memcached.available():
@@ -104,10 +106,12 @@ async def compare_operation(
             await client.set(f"k{number}", VALUE)
     for client_count in (64, 1):
         comparison = settings.new_comparison()
-        comparison.add("aiohttp floor", lambda n: operation(floors[n], "k"), client_count)
+        comparison.add("aiohttp floor", lambda n: operation(floor_clients[n], "k"), client_count)
         comparison.add(label, lambda n: operation(clients[n], keys[n]), client_count)
         for name, peer_clients in peers.items():
-            comparison.add(f"{name} {verb}", _peer_operation(peer_clients, verb), client_count)
+            comparison.add(
+                f"{name} {command}", _peer_operation(peer_clients, command), client_count
+            )
         samples = await comparison.measure()
         floor_sample, ours = samples["aiohttp floor"], samples[label]
         print(f"-- {client_count} client{'s' if client_count > 1 else ''}")
@@ -117,18 +121,18 @@ async def compare_operation(
         await client.aclose()
 
 
-def _peer_operation(clients: list[Any], verb: str) -> Callable[[int], Awaitable[object]]:
-    if verb == "GET":
+def _peer_operation(clients: list[Any], command: str) -> Callable[[int], Awaitable[object]]:
+    if command == "GET":
         return lambda n: clients[n].get(f"k{n}")
     return lambda n: clients[n].set(f"k{n}", VALUE)
 
 
-async def hits(settings: Settings, stack: ExitStack) -> None:
+async def measure_hits(settings: Settings, stack: ExitStack) -> None:
     """Measure reads that hit."""
     await compare_operation(settings, stack, read, "GET", "read hit")
 
 
-async def writes(settings: Settings, stack: ExitStack) -> None:
+async def measure_writes(settings: Settings, stack: ExitStack) -> None:
     """Measure writes to lines that the node already owns."""
     await compare_operation(
         settings, stack, write, "SET", "write to an owned line (M), remote home"
@@ -175,48 +179,55 @@ class FloorComparison:
         self._operation = operation
         self._client: LeanClient | None = None
 
-    async def floor(self) -> Sample:
+    async def measure_floor(self) -> Sample:
         """Measure the floor with one client."""
         client = self._client = self._client or (await connect(self._address, 1))[0]
         return await closed_loop(lambda _: self._operation(client, "k"), 1, self._seconds)
 
     async def show(self, name: str, measurement: Awaitable[Sample]) -> None:
         """Measure the floor, await the measurement, and print both latencies."""
-        floor, ours = await self.floor(), await measurement
+        floor, ours = await self.measure_floor(), await measurement
         ratio = ours.p50_ms / floor.p50_ms
         show_latency(name, ours, f"{ratio:4.1f}x floor ({floor.p50_ms:.3f} ms)")
 
 
-async def misses(settings: Settings, stack: ExitStack) -> None:
+async def measure_misses(settings: Settings, stack: ExitStack) -> None:
     """Measure read misses for each state that the line can be in."""
     count = int(600 * settings.seconds) + 100
     root = temporary_directory(stack)
-    nodes = stack.enter_context(CacheCluster(root, 3, ["--capacity=100", *settings.flags]))
-    a, b, c = [(await connect(address, 1))[0] for address in nodes.addresses]
-    clean = nodes.keys_at(1, count, "clean")
-    await fill(b, clean)
-    await fill(b, nodes.keys_at(1, 200, "other"))  # Evict the clean keys, which writes them back.
+    cluster = stack.enter_context(CacheCluster(root, 3, ["--capacity=100", *settings.flags]))
+    reader, home_client, third_client = [
+        (await connect(address, 1))[0] for address in cluster.addresses
+    ]
+    clean = cluster.keys_with_home(1, count, "clean")
+    await fill(home_client, clean)
+    await fill(
+        home_client, cluster.keys_with_home(1, 200, "other")
+    )  # Evict the clean keys, which writes them back.
     await asyncio.sleep(1.5)  # Wait until they are stored.
     comparison = FloorComparison(settings, stack, read)
-    await comparison.show("miss, remote home, clean", measure_once_per_key(_bind(read, a), clean))
     await comparison.show(
-        "miss, remote home, another sharer", measure_once_per_key(_bind(read, c), clean[-60:])
+        "miss, remote home, clean", measure_once_per_key(_bind(read, reader), clean)
     )
-    owned = nodes.keys_at(1, count, "owned")
+    await comparison.show(
+        "miss, remote home, another sharer",
+        measure_once_per_key(_bind(read, third_client), clean[-60:]),
+    )
+    owned = cluster.keys_with_home(1, count, "owned")
 
     async def read_owned_lines() -> Sample:
-        parts: list[Sample] = []
+        samples: list[Sample] = []
         for start in range(0, count, 50):
-            part = owned[start : start + 50]
-            await fill(c, part)
-            parts.append(await measure_once_per_key(_bind(read, a), part))
-        return median(parts)
+            batch = owned[start : start + 50]
+            await fill(third_client, batch)
+            samples.append(await measure_once_per_key(_bind(read, reader), batch))
+        return median(samples)
 
     await comparison.show("miss, remote home, owned by a third node (M)", read_owned_lines())
-    absent = nodes.keys_at(1, count, "absent")
+    absent = cluster.keys_with_home(1, count, "absent")
     await comparison.show(
         "miss, absent key (reads the store's file)",
-        measure_once_per_key(_bind(_read_absent, a), absent),
+        measure_once_per_key(_bind(_read_absent, reader), absent),
     )
 
 
@@ -231,7 +242,7 @@ def _bind(
     return lambda key: operation(client, key)
 
 
-async def invalidation(settings: Settings, stack: ExitStack) -> None:
+async def measure_invalidation(settings: Settings, stack: ExitStack) -> None:
     """Measure how long a write takes to invalidate the copies in other caches.
 
     This project's cache invalidates the copies before the write returns. redis-py's client-side
@@ -240,7 +251,7 @@ async def invalidation(settings: Settings, stack: ExitStack) -> None:
     repetitions = int(400 * settings.seconds) + 50
     nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 5, settings.flags))
     clients = [(await connect(address, 1))[0] for address in nodes.addresses]
-    (key,) = nodes.keys_at(4, 1, "shared")
+    (key,) = nodes.keys_with_home(4, 1, "shared")
     writer = clients[0]
     await write(writer, key)
     comparison = FloorComparison(settings, stack, write)
@@ -259,25 +270,25 @@ async def invalidation(settings: Settings, stack: ExitStack) -> None:
         await comparison.show(
             f"write that invalidates {sharers} sharers", write_with_sharers(sharers)
         )
-    package = redis_py()
-    if Redis.available() and package is not None:
+    redis_py = import_redis_py()
+    if Redis.available() and redis_py is not None:
         server = stack.enter_context(Redis(temporary_directory(stack)))
         show(
             "Redis SET → seen by redis-py's client-side cache",
-            _client_side_invalidation(package, server.port, repetitions),
+            _measure_redis_invalidation(redis_py, server.port, repetitions),
         )
 
 
-def _client_side(package: Any, port: int, max_size: int) -> Any:
+def _create_caching_redis_client(redis_py: Any, port: int, max_size: int) -> Any:
     # redis-py requires Redis 7.4 for caching, but 7.0 already has RESP3's CLIENT TRACKING.
     connection = import_module("redis.connection")
     connection.CacheProxyConnection.MIN_ALLOWED_VERSION = "6.0.0"
     config = import_module("redis.cache").CacheConfig(max_size=max_size)
-    return package.Redis(port=port, protocol=3, cache_config=config)
+    return redis_py.Redis(port=port, protocol=3, cache_config=config)
 
 
-def _client_side_invalidation(package: Any, port: int, repetitions: int) -> Sample:
-    caching, plain = _client_side(package, port, 10_000), package.Redis(port=port)
+def _measure_redis_invalidation(redis_py: Any, port: int, repetitions: int) -> Sample:
+    caching, plain = _create_caching_redis_client(redis_py, port, 10_000), redis_py.Redis(port=port)
     plain.set("h", b"0")
     latencies = []
     for number in range(repetitions):
@@ -294,7 +305,7 @@ def _client_side_invalidation(package: Any, port: int, repetitions: int) -> Samp
 # --- Embedded nodes ---
 
 
-async def inside(settings: Settings, stack: ExitStack) -> None:
+async def measure_embedded_hits(settings: Settings, stack: ExitStack) -> None:
     """Compare hits on an embedded node with redis-py, with and without client-side caching."""
     repetitions = int(20_000 * settings.seconds)
     (port,) = free_ports(1)
@@ -308,10 +319,10 @@ async def inside(settings: Settings, stack: ExitStack) -> None:
             await get("h")
             latencies.append((time.perf_counter() - start_s) * 1000)
         samples["await cache.get(k), a hit"] = summarize(latencies)
-    package = redis_py()
-    if Redis.available() and package is not None:
+    redis_py = import_redis_py()
+    if Redis.available() and redis_py is not None:
         server = stack.enter_context(Redis(temporary_directory(stack)))
-        caching = _client_side(package, server.port, 10_000)
+        caching = _create_caching_redis_client(redis_py, server.port, 10_000)
         caching.set("h", VALUE)
         latencies = []
         for _ in range(repetitions):
@@ -319,7 +330,7 @@ async def inside(settings: Settings, stack: ExitStack) -> None:
             caching.get("h")
             latencies.append((time.perf_counter() - start_s) * 1000)
         samples["redis-py client-side cache, a hit"] = summarize(latencies)
-        plain = package.asyncio.Redis(port=server.port, single_connection_client=True)
+        plain = redis_py.asyncio.Redis(port=server.port, single_connection_client=True)
         latencies = []
         for _ in range(repetitions // 10):
             start_s = time.perf_counter()
@@ -332,47 +343,47 @@ async def inside(settings: Settings, stack: ExitStack) -> None:
         show_latency(name, sample, f"{sample.p50_ms / ours.p50_ms:.1f}x ours", unit="µs")
 
 
-async def zipf(settings: Settings, stack: ExitStack) -> None:
+async def measure_zipf_hit_ratio(settings: Settings, stack: ExitStack) -> None:
     """Measure hit ratios on a Zipf trace (s = 0.9) with 10,000 keys and 1,000 lines."""
-    keys, slots = 10_000, 1_000
+    key_count, capacity = 10_000, 1_000
     rng = random.Random(5)
-    weights = list(accumulate(1 / rank**0.9 for rank in range(1, keys + 1)))
-    trace = rng.choices(range(keys), cum_weights=weights, k=int(30_000 * settings.seconds))
-    exact: OrderedDict[int, None] = OrderedDict()
+    weights = list(accumulate(1 / rank**0.9 for rank in range(1, key_count + 1)))
+    trace = rng.choices(range(key_count), cum_weights=weights, k=int(30_000 * settings.seconds))
+    exact_lru: OrderedDict[int, None] = OrderedDict()
     hit_count = 0
     for key in trace:
-        if key in exact:
+        if key in exact_lru:
             hit_count += 1
-            exact.move_to_end(key)
+            exact_lru.move_to_end(key)
         else:
-            exact[key] = None
-            if len(exact) > slots:
-                exact.popitem(last=False)
+            exact_lru[key] = None
+            if len(exact_lru) > capacity:
+                exact_lru.popitem(last=False)
     print(f"{'exact LRU (simulated)':<52} {100 * hit_count / len(trace):6.1f} % hits")
     for policy in ("lru", "s3fifo"):
         (port,) = free_ports(1)
         async with CacheNode(
             f"127.0.0.1:{port}",
             data_dir=temporary_directory(stack) / policy,
-            capacity=slots,
+            capacity=capacity,
             policy=policy,
         ) as cache:
-            for start in range(0, keys, 500):
+            for start in range(0, key_count, 500):
                 await cache.set_many({f"z{key}": key for key in range(start, start + 500)})
-            before = _hits_of(cache)
+            before = _count_hits(cache)
             for key in trace:
                 await cache.get(f"z{key}")
-            policy_hits = _hits_of(cache) - before
+            policy_hits = _count_hits(cache) - before
             print(f"{f'ours, --policy={policy}':<52} {100 * policy_hits / len(trace):6.1f} % hits")
 
 
-def _hits_of(cache: CacheNode) -> int:
+def _count_hits(cache: CacheNode) -> int:
     hits = cache.metrics()["hits"]
     assert isinstance(hits, int)
     return hits
 
 
-async def growth(settings: Settings, stack: ExitStack) -> None:
+async def measure_scaling(settings: Settings, stack: ExitStack) -> None:
     """Run the same workloads on 1, 3 and 5 nodes, which all share this machine's cores."""
     for size in (1, 3, 5):
         with ExitStack() as inner:
@@ -385,7 +396,7 @@ async def growth(settings: Settings, stack: ExitStack) -> None:
 
 
 async def _measure_cluster(settings: Settings, nodes: CacheCluster, home: int) -> dict[str, Sample]:
-    keys = nodes.keys_at(home, 64, "grow")
+    keys = nodes.keys_with_home(home, 64, "grow")
     clients = await connect(nodes.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
@@ -399,13 +410,13 @@ async def _measure_cluster(settings: Settings, nodes: CacheCluster, home: int) -
 
 
 PARTS: dict[str, Callable[[Settings, ExitStack], Awaitable[None]]] = {
-    "hits": hits,
-    "writes": writes,
-    "misses": misses,
-    "invalidation": invalidation,
-    "inside": inside,
-    "zipf": zipf,
-    "growth": growth,
+    "hits": measure_hits,
+    "writes": measure_writes,
+    "misses": measure_misses,
+    "invalidation": measure_invalidation,
+    "inside": measure_embedded_hits,
+    "zipf": measure_zipf_hit_ratio,
+    "growth": measure_scaling,
 }
 
 

@@ -76,7 +76,7 @@ class Contender(ABC):
 class HttpContender(Contender):
     """A lock service that is driven through its HTTP API."""
 
-    def run_on(
+    def measure_load(
         self,
         addresses: Sequence[str],
         clients: int,
@@ -88,11 +88,15 @@ class HttpContender(Contender):
         `make_operation(connection, index)` returns the operation that one client repeats.
         """
 
-        async def drive() -> Sample:
+        async def run_load() -> Sample:
             connections = [
-                await LeanClient.connect(addresses[i % len(addresses)]) for i in range(clients)
+                await LeanClient.connect(addresses[index % len(addresses)])
+                for index in range(clients)
             ]
-            operations = [await make_operation(c, i) for i, c in enumerate(connections)]
+            operations = [
+                await make_operation(connection, index)
+                for index, connection in enumerate(connections)
+            ]
             cpu_before = self.cpu_s()
             latencies_s, elapsed = await closed_loop(operations, seconds)
             cpu = self.cpu_s() - cpu_before
@@ -100,7 +104,7 @@ class HttpContender(Contender):
                 connection.close()
             return summarize(latencies_s, elapsed, cpu)
 
-        return run_with_uvloop(drive())
+        return run_with_uvloop(run_load())
 
 
 def expect_ok(response: tuple[int, bytes], label: str) -> bytes:

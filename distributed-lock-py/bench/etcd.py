@@ -24,7 +24,7 @@ from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
 
 
-def installed() -> bool:
+def is_installed() -> bool:
     """Return whether etcd is on the path. Debian provides it as `etcd-server`."""
     return shutil.which("etcd") is not None
 
@@ -38,8 +38,8 @@ class Etcd(HttpContender):
     def __init__(self, work_dir: Path) -> None:
         super().__init__(work_dir)
         ports = free_ports(2 * self.size)
-        self._clients = [f"127.0.0.1:{port}" for port in ports[: self.size]]
-        self._peers = [f"http://127.0.0.1:{port}" for port in ports[self.size :]]
+        self._client_addresses = [f"127.0.0.1:{port}" for port in ports[: self.size]]
+        self._peer_urls = [f"http://127.0.0.1:{port}" for port in ports[self.size :]]
 
     def start(self) -> None:
         """Start all nodes and wait for a leader."""
@@ -65,8 +65,8 @@ class Etcd(HttpContender):
         return members.get(leader)
 
     def _launch(self, node: int) -> None:
-        cluster = ",".join(f"n{i}={peer}" for i, peer in enumerate(self._peers))
-        client, peer = f"http://{self._clients[node]}", self._peers[node]
+        cluster = ",".join(f"n{i}={peer}" for i, peer in enumerate(self._peer_urls))
+        client, peer = f"http://{self._client_addresses[node]}", self._peer_urls[node]
         self.nodes[node] = Server(
             [
                 "etcd",
@@ -96,7 +96,7 @@ class Etcd(HttpContender):
 
     def _status(self, node: int) -> dict[str, Any]:
         request = urllib.request.Request(
-            f"http://{self._clients[node]}/v3/maintenance/status", b"{}"
+            f"http://{self._client_addresses[node]}/v3/maintenance/status", b"{}"
         )
         with urllib.request.urlopen(request, timeout=2) as response:  # noqa: S310 - always http
             status: dict[str, Any] = json.load(response)
@@ -106,11 +106,15 @@ class Etcd(HttpContender):
 
     def measure_pairs(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs on separate locks."""
-        return self._on_leader(clients, seconds, lambda c, i: _pair(c, f"own{i}"))
+        return self._measure_on_leader(
+            clients, seconds, lambda client, i: _make_pair_operation(client, f"own{i}")
+        )
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs on one contended lock."""
-        return self._on_leader(clients, seconds, lambda c, _: _pair(c, "hot"))
+        return self._measure_on_leader(
+            clients, seconds, lambda client, _: _make_pair_operation(client, "hot")
+        )
 
     def measure_reads(self, clients: int, seconds: float) -> Sample:
         """Measure linearizable range requests."""
@@ -123,9 +127,9 @@ class Etcd(HttpContender):
 
             return read
 
-        return self._on_leader(clients, seconds, make_read)
+        return self._measure_on_leader(clients, seconds, make_read)
 
-    def _on_leader(
+    def _measure_on_leader(
         self,
         clients: int,
         seconds: float,
@@ -133,17 +137,17 @@ class Etcd(HttpContender):
     ) -> Sample:
         wait_until("etcd's leader", lambda: self.leader() is not None)
         leader = self.leader()
-        addresses = self._clients if leader is None else [self._clients[leader]]
-        return self.run_on(addresses, clients, seconds, make_operation)
+        addresses = self._client_addresses if leader is None else [self._client_addresses[leader]]
+        return self.measure_load(addresses, clients, seconds, make_operation)
 
     def run_with_leader_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
         """Kill the leader while eight clients use the other nodes."""
         wait_until("etcd's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
-        survivors = [a for i, a in enumerate(self._clients) if i != leader]
+        survivors = [address for i, address in enumerate(self._client_addresses) if i != leader]
         completed_at: list[float] = []
 
-        async def drive() -> float:
+        async def run_load() -> float:
             deadline = time.perf_counter() + before_s + after_s
             tasks = [
                 asyncio.create_task(_run_client_with_retries(survivors, i, deadline, completed_at))
@@ -158,7 +162,7 @@ class Etcd(HttpContender):
             await asyncio.gather(*tasks)
             return killed_at
 
-        killed_at = run_with_uvloop(drive())
+        killed_at = run_with_uvloop(run_load())
         return killed_at, sorted(completed_at)
 
 
@@ -166,7 +170,7 @@ def _b64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-async def _bodies(client: LeanClient, lock: str) -> tuple[bytes, bytes]:
+async def _make_request_bodies(client: LeanClient, lock: str) -> tuple[bytes, bytes]:
     """Obtain a lease, and return the request bodies that lock and unlock `lock` with it."""
     response = expect_ok(await client.post(b"/v3/lease/grant", b'{"TTL":60}'), "lease")
     lease = int(json.loads(response)["ID"])
@@ -176,8 +180,8 @@ async def _bodies(client: LeanClient, lock: str) -> tuple[bytes, bytes]:
     )
 
 
-async def _pair(client: LeanClient, lock: str) -> Callable[[], Awaitable[None]]:
-    acquire, release = await _bodies(client, lock)
+async def _make_pair_operation(client: LeanClient, lock: str) -> Callable[[], Awaitable[None]]:
+    acquire, release = await _make_request_bodies(client, lock)
 
     async def pair() -> None:
         expect_ok(await client.post(b"/v3/lock/lock", acquire), "lock")
@@ -190,17 +194,17 @@ async def _run_client_with_retries(
     addresses: list[str], number: int, deadline: float, completed_at: list[float]
 ) -> None:
     client = await LeanClient.connect(addresses[number % len(addresses)])
-    acquire, release = await _bodies(client, f"f{number}")
+    acquire, release = await _make_request_bodies(client, f"f{number}")
     while time.perf_counter() < deadline:
         try:
             async with asyncio.timeout(0.3):
-                locked, _ = await client.post(b"/v3/lock/lock", acquire)
-                unlocked, _ = await client.post(b"/v3/lock/unlock", release)
+                lock_status, _ = await client.post(b"/v3/lock/lock", acquire)
+                unlock_status, _ = await client.post(b"/v3/lock/unlock", release)
         except (OSError, TimeoutError):
             client.close()
             client = await LeanClient.connect(addresses[number % len(addresses)])
             continue
-        if locked == unlocked == 200:
+        if lock_status == unlock_status == 200:
             completed_at.append(time.perf_counter())
         else:
             await asyncio.sleep(0.02)

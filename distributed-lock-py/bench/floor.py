@@ -13,18 +13,18 @@ import import_paths  # noqa: F401
 from testkit.bench.event_loop import run_with_uvloop
 
 RECORD = b"x" * 300
-REPEAT = 300
+REPETITIONS = 300
 
 
-def sync_us(work_dir: Path) -> float:
+def measure_sync_us(work_dir: Path) -> float:
     """Return the median time to write and sync 300 preallocated bytes, in microseconds."""
     sync = getattr(os, "fdatasync", os.fsync)
     latencies_s: list[float] = []
     with (work_dir / "floor.dat").open("w+b", buffering=0) as file:
-        file.write(bytes(len(RECORD) * REPEAT))
+        file.write(bytes(len(RECORD) * REPETITIONS))
         os.fsync(file.fileno())
         file.seek(0)
-        for _ in range(REPEAT):
+        for _ in range(REPETITIONS):
             start = time.perf_counter()
             file.write(RECORD)
             sync(file.fileno())
@@ -40,12 +40,12 @@ class _Echo(asyncio.Protocol):
         self._transport.write(data)  # type: ignore[attr-defined]  # It is a writable transport.
 
 
-async def _round_trips() -> list[float]:
+async def _measure_round_trips() -> list[float]:
     loop = asyncio.get_running_loop()
     server = await loop.create_server(_Echo, "127.0.0.1", 0)
     reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
     latencies_s: list[float] = []
-    for _ in range(REPEAT * 3):
+    for _ in range(REPETITIONS * 3):
         start = time.perf_counter()
         writer.write(RECORD)
         await reader.readexactly(len(RECORD))
@@ -55,6 +55,6 @@ async def _round_trips() -> list[float]:
     return latencies_s
 
 
-def loopback_us() -> float:
+def measure_loopback_us() -> float:
     """Return the median TCP round trip for 300 bytes within this process, in microseconds."""
-    return statistics.median(run_with_uvloop(_round_trips())) * 1e6
+    return statistics.median(run_with_uvloop(_measure_round_trips())) * 1e6

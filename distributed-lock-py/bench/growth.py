@@ -32,12 +32,12 @@ class HeldLocksResult:
     pair_p50_ms: float  # Latency of an acquire and release pair, with one client.
     pairs_per_second: float  # With 32 clients.
     snapshots_ms: float  # Time until every node has taken a snapshot under one client's load.
-    longest_ms: float  # That client's slowest request during this time.
+    slowest_ms: float  # That client's slowest request during this time.
     # That client's slowest request afterwards, in a period that is at most as long.
-    baseline_longest_ms: float
+    baseline_slowest_ms: float
 
 
-def by_nodes(
+def measure_cluster_sizes(
     work_dir: Path, sizes: tuple[int, ...], seconds: float
 ) -> list[tuple[int, Sample, Sample]]:
     """Return the cluster size and the samples for 1 and 32 clients, for each size."""
@@ -56,7 +56,9 @@ def by_nodes(
     return rows
 
 
-def by_locks(work_dir: Path, steps: tuple[int, ...], seconds: float) -> list[HeldLocksResult]:
+def measure_held_locks(
+    work_dir: Path, steps: tuple[int, ...], seconds: float
+) -> list[HeldLocksResult]:
     """Acquire increasing numbers of locks in one cluster, and measure after each step."""
     directory = work_dir / "many-locks"
     directory.mkdir()
@@ -68,23 +70,23 @@ def by_locks(work_dir: Path, steps: tuple[int, ...], seconds: float) -> list[Hel
         cluster.measure_pairs(32, min(seconds, 1.0))
         empty_rss, held = cluster.server(leader).rss_bytes(), 0
         for step in steps:
-            run_with_uvloop(_hold(cluster.http[leader], held, step))
+            run_with_uvloop(_acquire_locks(cluster.http_addresses[leader], held, step))
             held = step
             rss = cluster.server(leader).rss_bytes()
             single_client, many_clients = (
                 cluster.measure_pairs(1, seconds),
                 cluster.measure_pairs(32, seconds),
             )
-            during, baseline, duration = _pauses(cluster, leader)
+            slowest_s, baseline_slowest_s, duration_s = _measure_snapshot_pauses(cluster, leader)
             rows.append(
                 HeldLocksResult(
                     locks=step,
                     bytes_per_lock=(rss - empty_rss) / step,
                     pair_p50_ms=single_client.p50_ms,
                     pairs_per_second=many_clients.per_second,
-                    snapshots_ms=duration * 1000,
-                    longest_ms=during * 1000,
-                    baseline_longest_ms=baseline * 1000,
+                    snapshots_ms=duration_s * 1000,
+                    slowest_ms=slowest_s * 1000,
+                    baseline_slowest_ms=baseline_slowest_s * 1000,
                 )
             )
     finally:
@@ -92,7 +94,7 @@ def by_locks(work_dir: Path, steps: tuple[int, ...], seconds: float) -> list[Hel
     return rows
 
 
-async def _hold(address: str, first: int, last: int) -> None:
+async def _acquire_locks(address: str, first: int, last: int) -> None:
     """Acquire the locks numbered from `first` to `last` in batches, and keep them."""
     connections = [await LeanClient.connect(address) for _ in range(CONNECTIONS)]
     starts = iter(range(first, last, LOCKS_PER_REQUEST))
@@ -112,10 +114,10 @@ async def _hold(address: str, first: int, last: int) -> None:
         connection.close()
 
 
-async def _longest(address: str, until: Callable[[], bool]) -> float:
+async def _measure_slowest_request(address: str, until: Callable[[], bool]) -> float:
     """Return one client's slowest acquire or release, in seconds, until `until()` is true."""
     client = await LeanClient.connect(address)
-    body, longest = b'{"lock_name":"probe","client_id":"probe"}', 0.0
+    body, slowest_s = b'{"lock_name":"probe","client_id":"probe"}', 0.0
     deadline, last_check = time.perf_counter() + SNAPSHOT_TIMEOUT_S, 0.0
     while (now := time.perf_counter()) < deadline:
         if now - last_check > 0.5:
@@ -125,12 +127,12 @@ async def _longest(address: str, until: Callable[[], bool]) -> float:
         for path in (b"/acquire", b"/release"):
             start = time.perf_counter()
             expect_ok(await client.post(path, body), "the probe lock")
-            longest = max(longest, time.perf_counter() - start)
+            slowest_s = max(slowest_s, time.perf_counter() - start)
     client.close()
-    return longest
+    return slowest_s
 
 
-def _snapshots(cluster: LockManager) -> list[int]:
+def _count_snapshots(cluster: LockManager) -> list[int]:
     """Return the number of snapshots that each node has logged."""
     return [
         sum("snapshot at index" in line for line in (cluster.work_dir / f"node{i}.log").open())
@@ -138,23 +140,27 @@ def _snapshots(cluster: LockManager) -> list[int]:
     ]
 
 
-def _pauses(cluster: LockManager, leader: int) -> tuple[float, float, float]:
+def _measure_snapshot_pauses(cluster: LockManager, leader: int) -> tuple[float, float, float]:
     """Measure the pauses that snapshots cause.
 
     Returns:
         The slowest request while the nodes take snapshots, the slowest request afterwards, and the
         time until every node has taken a snapshot. All are in seconds.
     """
-    before = _snapshots(cluster)
+    before = _count_snapshots(cluster)
     start = time.perf_counter()
 
-    def all_took_one() -> bool:
-        return all(now > then for now, then in zip(_snapshots(cluster), before, strict=True))
+    def all_nodes_took_snapshot() -> bool:
+        return all(now > then for now, then in zip(_count_snapshots(cluster), before, strict=True))
 
-    during = run_with_uvloop(_longest(cluster.http[leader], all_took_one))
-    duration = time.perf_counter() - start
-    baseline_end = time.perf_counter() + min(duration, MAX_BASELINE_S)
-    baseline = run_with_uvloop(
-        _longest(cluster.http[leader], lambda: time.perf_counter() > baseline_end)
+    slowest_s = run_with_uvloop(
+        _measure_slowest_request(cluster.http_addresses[leader], all_nodes_took_snapshot)
     )
-    return during, baseline, duration
+    duration_s = time.perf_counter() - start
+    baseline_end = time.perf_counter() + min(duration_s, MAX_BASELINE_S)
+    baseline_slowest_s = run_with_uvloop(
+        _measure_slowest_request(
+            cluster.http_addresses[leader], lambda: time.perf_counter() > baseline_end
+        )
+    )
+    return slowest_s, baseline_slowest_s, duration_s

@@ -33,8 +33,8 @@ class LockManager(HttpContender):
     def __init__(self, work_dir: Path, size: int = 3, flags: tuple[str, ...] = ()) -> None:
         super().__init__(work_dir, size)
         ports = free_ports(2 * size)
-        self.raft = [f"127.0.0.1:{port}" for port in ports[:size]]
-        self.http = [f"127.0.0.1:{port}" for port in ports[size:]]
+        self.raft_addresses = [f"127.0.0.1:{port}" for port in ports[:size]]
+        self.http_addresses = [f"127.0.0.1:{port}" for port in ports[size:]]
         self._flags = flags
 
     def start(self) -> None:
@@ -46,7 +46,7 @@ class LockManager(HttpContender):
     def restart(self, node: int) -> None:
         """Restart a killed node and wait until it has caught up."""
         self._launch(node)
-        wait_until("the restarted node", lambda: self._caught_up(node))
+        wait_until("the restarted node", lambda: self._has_caught_up(node))
 
     def leader(self) -> int | None:
         """Return the index of a leader that has applied entries, or None."""
@@ -68,7 +68,9 @@ class LockManager(HttpContender):
 
     def status(self, node: int) -> dict[str, Any]:
         """Return a node's response to `GET /status`."""
-        with urllib.request.urlopen(f"http://{self.http[node]}/status", timeout=1) as response:
+        with urllib.request.urlopen(
+            f"http://{self.http_addresses[node]}/status", timeout=1
+        ) as response:
             status: dict[str, Any] = json.load(response)
         return status
 
@@ -85,39 +87,43 @@ class LockManager(HttpContender):
                 sys.executable,
                 str(MAIN),
                 f"--id=node{node}",
-                f"--raft_addr={self.raft[node]}",
-                f"--http_addr={self.http[node]}",
-                f"--peers={','.join(self.raft)}",
-                f"--peer_http_addrs={','.join(self.http)}",
+                f"--raft_addr={self.raft_addresses[node]}",
+                f"--http_addr={self.http_addresses[node]}",
+                f"--peers={','.join(self.raft_addresses)}",
+                f"--peer_http_addrs={','.join(self.http_addresses)}",
                 f"--data_dir={self.work_dir}/node{node}",
                 *self._flags,
             ],
             self.work_dir / f"node{node}.log",
         )
 
-    def _caught_up(self, node: int) -> bool:
+    def _has_caught_up(self, node: int) -> bool:
         status = self.status(node)
         leader = self.leader()
         if leader is None or status["leader_id"] is None:
             return False
-        behind: int = self.status(leader)["commit_index"] - status["applied_index"]
-        return behind < 100
+        lag: int = self.status(leader)["commit_index"] - status["applied_index"]
+        return lag < 100
 
     # --- Measurements ---
 
     def measure_pairs(self, clients: int, seconds: float, prefix: str = "own") -> Sample:
         """Measure acquire and release pairs on separate locks."""
-        return self._on_leader(clients, seconds, lambda c, i: _pair(c, f"{prefix}-{i}", i))
+        return self._measure_on_leader(
+            clients, seconds, lambda client, i: _make_pair_operation(client, f"{prefix}-{i}", i)
+        )
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs on one contended lock."""
-        return self._on_leader(clients, seconds, lambda c, i: _pair(c, "hot", i))
+        return self._measure_on_leader(
+            clients, seconds, lambda client, i: _make_pair_operation(client, "hot", i)
+        )
 
     def measure_reads(self, clients: int, seconds: float) -> Sample:
         """Measure linearizable reads of a lock's state."""
-        return self._on_leader(clients, seconds, _read)
+        return self._measure_on_leader(clients, seconds, _make_read_operation)
 
-    def _on_leader(
+    def _measure_on_leader(
         self,
         clients: int,
         seconds: float,
@@ -126,7 +132,9 @@ class LockManager(HttpContender):
         async def prepare(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
             return make_operation(client, number)
 
-        return self.run_on([self.http[self.wait_for_leader()]], clients, seconds, prepare)
+        return self.measure_load(
+            [self.http_addresses[self.wait_for_leader()]], clients, seconds, prepare
+        )
 
     # --- Faults ---
 
@@ -141,7 +149,7 @@ class LockManager(HttpContender):
         return self.run_with_fault(kill, before_s, after_s, [leader])
 
     def run_with_fault(
-        self, fault: Callable[[], None], before_s: float, after_s: float, start_at: list[int]
+        self, fault: Callable[[], None], before_s: float, after_s: float, initial_nodes: list[int]
     ) -> tuple[float, list[float]]:
         """Inject a fault while eight clients acquire and release locks.
 
@@ -150,11 +158,13 @@ class LockManager(HttpContender):
         """
         completed_at: list[float] = []
 
-        async def drive() -> float:
+        async def run_load() -> float:
             deadline = time.perf_counter() + before_s + after_s
             clients = [
                 asyncio.create_task(
-                    _run_client_with_retries(self.http, start_at[0], i, deadline, completed_at)
+                    _run_client_with_retries(
+                        self.http_addresses, initial_nodes[0], i, deadline, completed_at
+                    )
                 )
                 for i in range(8)
             ]
@@ -164,11 +174,13 @@ class LockManager(HttpContender):
             await asyncio.gather(*clients)
             return fault_at
 
-        fault_at = run_with_uvloop(drive())
+        fault_at = run_with_uvloop(run_load())
         return fault_at, sorted(completed_at)
 
 
-def _pair(client: LeanClient, lock: str, number: int) -> Callable[[], Awaitable[None]]:
+def _make_pair_operation(
+    client: LeanClient, lock: str, number: int
+) -> Callable[[], Awaitable[None]]:
     body = b'{"lock_name":"%s","client_id":"c%d"}' % (lock.encode(), number)
 
     async def pair() -> None:
@@ -178,7 +190,7 @@ def _pair(client: LeanClient, lock: str, number: int) -> Callable[[], Awaitable[
     return pair
 
 
-def _read(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
+def _make_read_operation(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:
     path = b"/locks/own-%d" % number
 
     async def read() -> None:

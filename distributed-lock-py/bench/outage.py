@@ -7,11 +7,11 @@ from itertools import pairwise
 from contender import Contender
 from ours import LockManager
 
-BEFORE_S = 0.7
-AFTER_S = 2.0
+LOAD_BEFORE_FAULT_S = 0.7
+LOAD_AFTER_FAULT_S = 2.0
 
 
-def gap_s(fault_at: float, completed_at: list[float]) -> float:
+def longest_gap_s(fault_at: float, completed_at: list[float]) -> float:
     """Return the longest gap between completed operations, from just before the fault onward."""
     relevant = [timestamp for timestamp in completed_at if timestamp > fault_at - 0.1]
     if len(relevant) < 2 or relevant[-1] < fault_at:
@@ -19,20 +19,22 @@ def gap_s(fault_at: float, completed_at: list[float]) -> float:
     return max(later - earlier for earlier, later in pairwise(relevant))
 
 
-def after_kill(contender: Contender, after_s: float = AFTER_S) -> float:
+def measure_kill_outage(contender: Contender, after_s: float = LOAD_AFTER_FAULT_S) -> float:
     """Kill the leader under load, restart it afterwards, and return the outage in seconds."""
     alive = {i for i, node in enumerate(contender.nodes) if node is not None}
-    gap = gap_s(*contender.run_with_leader_kill(BEFORE_S, after_s))
+    gap = longest_gap_s(*contender.run_with_leader_kill(LOAD_BEFORE_FAULT_S, after_s))
     for killed in alive - {i for i, node in enumerate(contender.nodes) if node is not None}:
         contender.restart(killed)
     return gap
 
 
-def after_hang(cluster: LockManager) -> float:
+def measure_hang_outage(cluster: LockManager) -> float:
     """Suspend the leader under load, resume it afterwards, and return the outage in seconds."""
     leader = cluster.wait_for_leader()
     server = cluster.server(leader)
     try:
-        return gap_s(*cluster.run_with_fault(server.pause, BEFORE_S, AFTER_S, [leader]))
+        return longest_gap_s(
+            *cluster.run_with_fault(server.pause, LOAD_BEFORE_FAULT_S, LOAD_AFTER_FAULT_S, [leader])
+        )
     finally:
         server.resume()

@@ -16,21 +16,21 @@ def format_number(value: float) -> str:
     return f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"
 
 
-def median_of(values: Sequence[float]) -> str:
+def format_median(values: Sequence[float]) -> str:
     """Format the median, followed by the range."""
     low, high = format_number(min(values)), format_number(max(values))
     median = format_number(statistics.median(values))
     return median if low == high else f"{median} ({low}–{high})"
 
 
-def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
+def format_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
     """Format the ratio of the medians, followed by the range of the per-round ratios."""
     rounds = [own / other for own, other in zip(ours, theirs, strict=True)]
     median = statistics.median(ours) / statistics.median(theirs)
     return f"{median:.2f}× ({min(rounds):.2f}–{max(rounds):.2f})"
 
 
-def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def format_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format a Markdown table with aligned columns."""
     widths = [max(len(row[i]) for row in (headers, *rows)) for i in range(len(headers))]
     lines = [headers, ["-" * width for width in widths], *rows]

@@ -24,13 +24,13 @@ import syncobj
 import zookeeper
 from contender import Contender
 from ours import LockManager
-from outage import after_hang
-from report import format_number, median_of, table
+from outage import measure_hang_outage
+from report import format_median, format_number, format_table
 
 PEERS: dict[str, tuple[Callable[[], bool], type[Contender]]] = {
-    "etcd": (etcd.installed, etcd.Etcd),
-    "zookeeper": (zookeeper.installed, zookeeper.ZooKeeper),
-    "pysyncobj": (syncobj.installed, syncobj.SyncObj),
+    "etcd": (etcd.is_installed, etcd.Etcd),
+    "zookeeper": (zookeeper.is_installed, zookeeper.ZooKeeper),
+    "pysyncobj": (syncobj.is_installed, syncobj.SyncObj),
 }
 PARTS = ("speed", "outage", "nodes", "locks")
 
@@ -77,14 +77,14 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def chosen_peers(names: str) -> list[type[Contender]]:
+def select_peers(names: str) -> list[type[Contender]]:
     """Return the classes of the requested peer systems that are installed."""
     peers: list[type[Contender]] = []
     for name in () if names == "none" else names.split(","):
         if name not in PEERS:
             raise SystemExit(f"--peers: expected some of {','.join(PEERS)}, or none; got {name!r}")
-        installed, contender = PEERS[name]
-        if installed():
+        is_installed, contender = PEERS[name]
+        if is_installed():
             peers.append(contender)
         else:
             print(f"skipping {name}: not installed", file=sys.stderr)
@@ -93,7 +93,7 @@ def chosen_peers(names: str) -> list[type[Contender]]:
 
 def compare(options: argparse.Namespace, parts: set[str], work_dir: Path) -> None:
     """Compare with one peer system at a time, because even an idle cluster uses CPU time."""
-    peers: list[type[Contender] | None] = [*chosen_peers(options.peers)]
+    peers: list[type[Contender] | None] = [*select_peers(options.peers)]
     for number, peer_class in enumerate(peers or [None]):
         directory = work_dir / (peer_class.name if peer_class else "alone")
         directory.mkdir()
@@ -106,7 +106,7 @@ def compare(options: argparse.Namespace, parts: set[str], work_dir: Path) -> Non
                 print(f"{contender.name}: {contender.note}")
             if "speed" in parts:
                 results = side_by_side.measure(contenders, work_dir, options.seconds, options.runs)
-                print("\n" + side_by_side.as_table(contenders, results) + "\n", flush=True)
+                print("\n" + side_by_side.format_results(contenders, results) + "\n", flush=True)
             if "outage" in parts:
                 show_outages(options, contenders, is_first=number == 0)
 
@@ -120,18 +120,20 @@ def show_outages(
     """
     ours = contenders[0]
     measured = contenders if is_first else contenders[1:]
-    rows = side_by_side.outages(
+    rows = side_by_side.measure_outages(
         measured, lambda contender: options.kills if contender is ours else options.peer_kills
     )
     labeled = [(f"{name}, kill -9 of the leader", gaps) for name, gaps in rows]
     if is_first and isinstance(ours, LockManager) and sys.platform != "win32":
-        hangs = [after_hang(ours) for _ in range(min(5, options.kills))]
+        hangs = [measure_hang_outage(ours) for _ in range(min(5, options.kills))]
         labeled.append(("ours, leader hung (SIGSTOP)", hangs))
     table_rows = [
-        [name, str(len(gaps)), median_of(gaps), format_number(max(gaps))] for name, gaps in labeled
+        [name, str(len(gaps)), format_median(gaps), format_number(max(gaps))]
+        for name, gaps in labeled
     ]
     print(
-        table(["seconds without service", "faults", "median (range)", "worst"], table_rows) + "\n"
+        format_table(["seconds without service", "faults", "median (range)", "worst"], table_rows)
+        + "\n"
     )
 
 
@@ -145,10 +147,12 @@ def show_nodes(options: argparse.Namespace, work_dir: Path) -> None:
             format_number(many_clients.per_second),
             format_number(many_clients.server_cpu_us),
         ]
-        for size, single_client, many_clients in growth.by_nodes(work_dir, sizes, options.seconds)
+        for size, single_client, many_clients in growth.measure_cluster_sizes(
+            work_dir, sizes, options.seconds
+        )
     ]
     headers = ["nodes", "pair p50, 1 client, ms", "pairs/s, 32 clients", "total CPU per pair, us"]
-    print(table(headers, rows) + "\n", flush=True)
+    print(format_table(headers, rows) + "\n", flush=True)
 
 
 def show_locks(options: argparse.Namespace, work_dir: Path) -> None:
@@ -161,10 +165,10 @@ def show_locks(options: argparse.Namespace, work_dir: Path) -> None:
             format_number(row.pair_p50_ms),
             format_number(row.pairs_per_second),
             format_number(row.snapshots_ms),
-            format_number(row.longest_ms),
-            format_number(row.baseline_longest_ms),
+            format_number(row.slowest_ms),
+            format_number(row.baseline_slowest_ms),
         ]
-        for row in growth.by_locks(work_dir, steps, options.seconds)
+        for row in growth.measure_held_locks(work_dir, steps, options.seconds)
     ]
     headers = [
         "locks held",
@@ -175,7 +179,7 @@ def show_locks(options: argparse.Namespace, work_dir: Path) -> None:
         "slowest request during snapshots, ms",
         "slowest request afterwards, ms",
     ]
-    print(table(headers, rows) + "\n", flush=True)
+    print(format_table(headers, rows) + "\n", flush=True)
 
 
 def main() -> None:

@@ -11,7 +11,7 @@ import floor
 import outage
 from contender import Contender
 from load import Sample
-from report import median_of, ratio, table
+from report import format_median, format_ratio, format_table
 
 Workload = Callable[[Contender, float], Sample | None]
 Statistic = Callable[[Sample], float]
@@ -33,17 +33,21 @@ WORKLOADS: dict[str, Workload] = {
     "reads-32": lambda contender, seconds: contender.measure_reads(32, seconds),
 }
 ROWS = (
-    Row("acquire+release pairs/s, 32 clients, own locks", "pairs-32", lambda s: s.per_second),
-    Row("- p50, ms", "pairs-32", lambda s: s.p50_ms),
-    Row("- p99, ms", "pairs-32", lambda s: s.p99_ms),
-    Row("- total CPU per pair, us", "pairs-32", lambda s: s.server_cpu_us),
-    Row("pairs/s, 1 client", "pairs-1", lambda s: s.per_second),
-    Row("- p50, ms", "pairs-1", lambda s: s.p50_ms),
-    Row("- p99, ms", "pairs-1", lambda s: s.p99_ms),
-    Row("handovers/s, 8 clients, one lock", "hot-8", lambda s: s.per_second),
-    Row("- p99 of a pair, ms", "hot-8", lambda s: s.p99_ms),
-    Row("linearizable reads/s, 32 clients", "reads-32", lambda s: s.per_second),
-    Row("- p50, ms", "reads-32", lambda s: s.p50_ms),
+    Row(
+        "acquire+release pairs/s, 32 clients, own locks",
+        "pairs-32",
+        lambda sample: sample.per_second,
+    ),
+    Row("- p50, ms", "pairs-32", lambda sample: sample.p50_ms),
+    Row("- p99, ms", "pairs-32", lambda sample: sample.p99_ms),
+    Row("- total CPU per pair, us", "pairs-32", lambda sample: sample.server_cpu_us),
+    Row("pairs/s, 1 client", "pairs-1", lambda sample: sample.per_second),
+    Row("- p50, ms", "pairs-1", lambda sample: sample.p50_ms),
+    Row("- p99, ms", "pairs-1", lambda sample: sample.p99_ms),
+    Row("handovers/s, 8 clients, one lock", "hot-8", lambda sample: sample.per_second),
+    Row("- p99 of a pair, ms", "hot-8", lambda sample: sample.p99_ms),
+    Row("linearizable reads/s, 32 clients", "reads-32", lambda sample: sample.per_second),
+    Row("- p50, ms", "reads-32", lambda sample: sample.p50_ms),
 )
 
 
@@ -62,8 +66,8 @@ def measure(
     """Run each workload on all contenders back to back, under similar background load."""
     results = Results()
     for number in range(rounds):
-        results.sync_us.append(floor.sync_us(work_dir))
-        results.loopback_us.append(floor.loopback_us())
+        results.sync_us.append(floor.measure_sync_us(work_dir))
+        results.loopback_us.append(floor.measure_loopback_us())
         for name, workload in WORKLOADS.items():
             for contender in contenders:
                 sample = workload(contender, seconds)
@@ -73,41 +77,43 @@ def measure(
     return results
 
 
-def as_table(contenders: Sequence[Contender], results: Results) -> str:
+def format_results(contenders: Sequence[Contender], results: Results) -> str:
     """Format the results, including the ratio of the first contender to each of the others."""
     names = [contender.name for contender in contenders]
     others = names[1:]
     rows: list[list[str]] = []
     for row in ROWS:
         values: dict[str, list[float]] = {
-            name: [row.value(s) for s in results.samples.get((name, row.workload), [])]
+            name: [row.value(sample) for sample in results.samples.get((name, row.workload), [])]
             for name in names
         }
-        cells = [median_of(values[name]) if values[name] else "–" for name in names]
+        cells = [format_median(values[name]) if values[name] else "–" for name in names]
         ratios = [
-            ratio(values[names[0]], values[name]) if values[name] and all(values[name]) else "–"
+            format_ratio(values[names[0]], values[name])
+            if values[name] and all(values[name])
+            else "–"
             for name in others
         ]
         rows.append([row.title, *cells, *ratios])
     rows.append(_floor_row("floor: a synced write of 300 B, us", results.sync_us, len(names)))
     rows.append(_floor_row("floor: loopback round trip, us", results.loopback_us, len(names)))
-    return table(["", *names, *(f"ours / {name}" for name in others)], rows)
+    return format_table(["", *names, *(f"ours / {name}" for name in others)], rows)
 
 
 def _floor_row(title: str, values: list[float], columns: int) -> list[str]:
-    return [title, median_of(values), *([""] * (2 * columns - 2))]
+    return [title, format_median(values), *([""] * (2 * columns - 2))]
 
 
-def outages(
-    contenders: Sequence[Contender], repeat: Callable[[Contender], int]
+def measure_outages(
+    contenders: Sequence[Contender], kill_count: Callable[[Contender], int]
 ) -> list[tuple[str, list[float]]]:
     """Kill each leader `kill_count(contender)` times, and return the outages in seconds."""
     return [
         (
             contender.name,
             [
-                outage.after_kill(contender, 2.0 if contender.name == "ours" else 5.0)
-                for _ in range(repeat(contender))
+                outage.measure_kill_outage(contender, 2.0 if contender.name == "ours" else 5.0)
+                for _ in range(kill_count(contender))
             ],
         )
         for contender in contenders

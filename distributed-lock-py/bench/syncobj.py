@@ -17,10 +17,10 @@ from load import Sample, summarize
 
 from processes import Server, free_ports, wait_until
 
-NODE = Path(__file__).resolve().parent / "syncobj_node.py"
+NODE_SCRIPT = Path(__file__).resolve().parent / "syncobj_node.py"
 
 
-def installed() -> bool:
+def is_installed() -> bool:
     """Return whether the `pysyncobj` package is installed."""
     return find_spec("pysyncobj") is not None
 
@@ -73,13 +73,17 @@ class SyncObj(Contender):
 
     def leader(self) -> int | None:
         """Return the leader's index if there is exactly one leader and all nodes are ready."""
-        rows = [
+        statuses = [
             (i, node.request(action="status"))
             for i, node in enumerate(self._processes)
             if node is not None
         ]
-        leaders = [i for i, row in rows if row["is_leader"]]
-        return leaders[0] if len(leaders) == 1 and all(row["ready"] for _, row in rows) else None
+        leaders = [i for i, status in statuses if status["is_leader"]]
+        return (
+            leaders[0]
+            if len(leaders) == 1 and all(status["ready"] for _, status in statuses)
+            else None
+        )
 
     def _node(self, node: int) -> PipedServer:
         process = self._processes[node]
@@ -90,9 +94,9 @@ class SyncObj(Contender):
     def _launch(self, node: int) -> None:
         directory = self.work_dir / f"n{node}"
         directory.mkdir(exist_ok=True)
-        others = ",".join(a for i, a in enumerate(self._addresses) if i != node)
+        others = ",".join(address for i, address in enumerate(self._addresses) if i != node)
         self.nodes[node] = self._processes[node] = PipedServer(
-            [sys.executable, str(NODE), self._addresses[node], others, str(directory)],
+            [sys.executable, str(NODE_SCRIPT), self._addresses[node], others, str(directory)],
             self.work_dir / f"n{node}.log",
             use_pipes=True,
         )
@@ -101,13 +105,13 @@ class SyncObj(Contender):
 
     def measure_pairs(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs on separate locks."""
-        return self._load(clients, seconds, "")
+        return self._measure_load(clients, seconds, "")
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs on one contended lock."""
-        return self._load(clients, seconds, "hot")
+        return self._measure_load(clients, seconds, "hot")
 
-    def _load(self, clients: int, seconds: float, lock: str) -> Sample:
+    def _measure_load(self, clients: int, seconds: float, lock: str) -> Sample:
         """Measure clients that all use `lock`, or that each use their own lock if it is empty."""
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
         before = self.cpu_s()
@@ -120,7 +124,11 @@ class SyncObj(Contender):
         """Kill the leader while clients in the other nodes acquire and release locks."""
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
-        survivors = [n for i, n in enumerate(self._processes) if n is not None and i != leader]
+        survivors = [
+            process
+            for i, process in enumerate(self._processes)
+            if process is not None and i != leader
+        ]
         for node in survivors:
             node.send(action="load_with_retries", seconds=before_s + after_s)
         time.sleep(before_s)

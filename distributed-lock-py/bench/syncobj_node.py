@@ -23,10 +23,10 @@ TIMEOUT_S = 5.0
 def main() -> None:
     """Start the node and execute commands until stdin is closed."""
     address, others, directory = sys.argv[1], sys.argv[2].split(","), sys.argv[3]
-    library: Any = import_module("pysyncobj")
+    pysyncobj: Any = import_module("pysyncobj")
     batteries: Any = import_module("pysyncobj.batteries")
     manager = batteries.ReplLockManager(autoUnlockTime=60, selfID=address)
-    settings = library.SyncObjConf(
+    settings = pysyncobj.SyncObjConf(
         journalFile=f"{directory}/journal",
         fullDumpFile=f"{directory}/dump",
         logCompactionMinEntries=10**9,
@@ -35,7 +35,7 @@ def main() -> None:
         autoTickPeriod=0.001,
         appendEntriesPeriod=0.002,
     )
-    node = library.SyncObj(address, others, consumers=[manager], conf=settings)
+    node = pysyncobj.SyncObj(address, others, consumers=[manager], conf=settings)
     for line in sys.stdin:
         command = json.loads(line)
         match command["action"]:
@@ -46,7 +46,7 @@ def main() -> None:
                 operations = _make_operations(manager, address, command["clients"], command["lock"])
                 result = threaded.closed_loop(operations, command["seconds"])
             case _:
-                result = _stream(manager, address, command["seconds"])
+                result = _run_clients_with_retries(manager, address, command["seconds"])
         print(json.dumps(result), flush=True)
 
 
@@ -71,7 +71,7 @@ def _make_operations(
     return [make_operation(number) for number in range(clients)]
 
 
-def _stream(manager: Any, address: str, seconds: float) -> list[float]:
+def _run_clients_with_retries(manager: Any, address: str, seconds: float) -> list[float]:
     """Run four clients that retry on errors, and return the completion time of each pair."""
     completed_at: list[float] = []
     deadline = time.perf_counter() + seconds

@@ -21,7 +21,7 @@ from processes import Server, free_ports, is_listening, wait_until
 JAR = Path("/usr/share/java/zookeeper.jar")
 
 
-def installed() -> bool:
+def is_installed() -> bool:
     """Return whether Java, Debian's ZooKeeper package and kazoo are installed."""
     return JAR.exists() and shutil.which("java") is not None and find_spec("kazoo") is not None
 
@@ -35,8 +35,8 @@ class ZooKeeper(Contender):
     def __init__(self, work_dir: Path) -> None:
         super().__init__(work_dir)
         ports = free_ports(3 * self.size)
-        self._clients = ports[: self.size]
-        self._cluster = "".join(
+        self._client_ports = ports[: self.size]
+        self._server_config = "".join(
             f"server.{i + 1}=127.0.0.1:{ports[3 + i]}:{ports[6 + i]}\n" for i in range(self.size)
         )
 
@@ -49,11 +49,11 @@ class ZooKeeper(Contender):
             (data / "myid").write_text(str(node + 1))
             (self.work_dir / f"n{node}" / "zoo.cfg").write_text(
                 "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\n"
-                f"dataDir={data}\nclientPort={self._clients[node]}\n"
-                f"clientPortAddress=127.0.0.1\n{self._cluster}"
+                f"dataDir={data}\nclientPort={self._client_ports[node]}\n"
+                f"clientPortAddress=127.0.0.1\n{self._server_config}"
             )
             self._launch(node)
-        for port in self._clients:
+        for port in self._client_ports:
             # mypy cannot infer lambdas with defaults.
             wait_until("ZooKeeper", lambda port=port: is_listening(port))  # type: ignore[misc]
         wait_until("ZooKeeper's leader", lambda: self.leader() is not None)
@@ -62,7 +62,7 @@ class ZooKeeper(Contender):
     def restart(self, node: int) -> None:
         """Restart a killed node."""
         self._launch(node)
-        wait_until("the restarted ZooKeeper", lambda: is_listening(self._clients[node]))
+        wait_until("the restarted ZooKeeper", lambda: is_listening(self._client_ports[node]))
         time.sleep(3)  # Let the node rejoin before the next measurement.
 
     def leader(self) -> int | None:
@@ -70,7 +70,7 @@ class ZooKeeper(Contender):
         for node, server in enumerate(self.nodes):
             if server is not None and server.alive:
                 try:
-                    if b"Mode: leader" in _send_command(self._clients[node], b"srvr"):
+                    if b"Mode: leader" in _send_command(self._client_ports[node], b"srvr"):
                         return node
                 except OSError:
                     continue
@@ -94,18 +94,19 @@ class ZooKeeper(Contender):
 
     def measure_pairs(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs on separate locks."""
-        return self._locks([f"/own{i}" for i in range(clients)], seconds)
+        return self._measure_locks([f"/own{i}" for i in range(clients)], seconds)
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs on one contended lock."""
-        return self._locks(["/hot"] * clients, seconds)
+        return self._measure_locks(["/hot"] * clients, seconds)
 
-    def _locks(self, paths: list[str], seconds: float) -> Sample:
+    def _measure_locks(self, paths: list[str], seconds: float) -> Sample:
         wait_until("ZooKeeper's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
-        sessions = _sessions(len(paths), [self._clients[leader]])
+        sessions = _open_sessions(len(paths), [self._client_ports[leader]])
         locks = [
-            s.Lock(path, str(i)) for i, (s, path) in enumerate(zip(sessions, paths, strict=True))
+            session.Lock(path, str(i))
+            for i, (session, path) in enumerate(zip(sessions, paths, strict=True))
         ]
 
         def make_pair(lock: Any) -> Any:
@@ -131,7 +132,9 @@ class ZooKeeper(Contender):
         """Kill the leader while eight clients use the other nodes."""
         wait_until("ZooKeeper's leader", lambda: self.leader() is not None)
         leader = self.leader() or 0
-        sessions = _sessions(8, [p for i, p in enumerate(self._clients) if i != leader])
+        sessions = _open_sessions(
+            8, [port for i, port in enumerate(self._client_ports) if i != leader]
+        )
         completed_at: list[float] = []
         deadline = time.perf_counter() + before_s + after_s
         kazoo_error = import_module("kazoo.exceptions").KazooException
@@ -164,13 +167,13 @@ class ZooKeeper(Contender):
         return killed_at, sorted(completed_at)
 
 
-def _sessions(count: int, ports: list[int]) -> list[Any]:
+def _open_sessions(count: int, ports: list[int]) -> list[Any]:
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # kazoo logs every lost connection.
     retry_policy = {"max_tries": -1, "delay": 0.05, "max_delay": 0.2}
     hosts = [f"127.0.0.1:{port}" for port in ports]
-    client = import_module("kazoo.client").KazooClient
+    client_class = import_module("kazoo.client").KazooClient
     sessions = [
-        client(
+        client_class(
             hosts=",".join(hosts),
             timeout=10,
             connection_retry=retry_policy,

@@ -53,16 +53,16 @@ class QueueReplication:
             self.now_ms += 50
             for n, node in enumerate(self.nodes):
                 self.apply_effects(n, node.tick(self.now_ms))
-            self.run()
+            self.deliver_all()
         self.epoch = self.nodes[0].epoch(0)
 
     def apply_effects(self, n: int, effects: replication.Effects) -> None:
         """Queue node `n`'s messages, record its commits and confirm its writes immediately."""
         frames: dict[int, list[m.PeerMessage]] = {}
-        for to, message in effects.send:
-            frames.setdefault(to, []).append(message)
-        for to, batch in frames.items():
-            self.inbox.append((to, encode(m.Frame(n, 1, tuple(batch)))))
+        for recipient, message in effects.send:
+            frames.setdefault(recipient, []).append(message)
+        for recipient, batch in frames.items():
+            self.inbox.append((recipient, encode(m.Frame(n, 1, tuple(batch)))))
         for commit in effects.committed:
             self.committed = commit.upto
         if effects.batch:
@@ -70,14 +70,14 @@ class QueueReplication:
                 encode(record)
             self.apply_effects(n, self.nodes[n].durable(effects.batch, self.now_ms))
 
-    def run(self) -> None:
+    def deliver_all(self) -> None:
         """Deliver messages until none are left."""
         while self.inbox:
-            to, raw = self.inbox.popleft()
+            recipient, raw = self.inbox.popleft()
             frame = m.frame_decoder.decode(raw)
-            node = self.nodes[to]
+            node = self.nodes[recipient]
             self.apply_effects(
-                to,
+                recipient,
                 node.receive_all(frame.sender, frame.incarnation, frame.messages, self.now_ms),
             )
 
@@ -86,7 +86,7 @@ class QueueReplication:
         accepted = self.nodes[0].propose(0, drafts, self.now_ms)
         assert isinstance(accepted, replication.Accepted)
         self.apply_effects(0, accepted.effects)
-        self.run()
+        self.deliver_all()
         assert self.committed >= accepted.first
         return accepted.first
 
@@ -118,11 +118,11 @@ class Raft:
         }
         self.machines = {n: RecordSet() for n in self.nodes}
         self.decoder = msgspec.msgpack.Decoder(tuple[raft.Message, ...])
-        self.records = msgspec.msgpack.Decoder(tuple[m.LogEntry, ...])
+        self._records_decoder = msgspec.msgpack.Decoder(tuple[m.LogEntry, ...])
         self.seq = 0
         self.nodes[1].campaign(self.now_ms)
         self.flush(1)
-        self.run()
+        self.deliver_all()
         assert self.nodes[1].role is raft.Role.LEADER
         self.epoch = self.nodes[1].term
 
@@ -134,11 +134,11 @@ class Raft:
             frames: dict[int, list[raft.Message]] = {}
             for message in effects.messages:
                 frames.setdefault(message.to, []).append(message)
-            for to, batch in frames.items():
-                self.inbox.append((to, encode(batch)))
+            for recipient, batch in frames.items():
+                self.inbox.append((recipient, encode(batch)))
             for entry in effects.committed:
                 if entry.kind is raft.EntryKind.COMMAND:
-                    for record in self.records.decode(entry.payload):
+                    for record in self._records_decoder.decode(entry.payload):
                         machine.apply(entry.term, record)
             if effects.persist is not None:
                 encode(effects.persist)
@@ -146,20 +146,20 @@ class Raft:
         if node.delivered_index - node.snapshot_index >= 1_000:
             node.snapshot_taken(node.delivered_index, b"", 100)
 
-    def run(self) -> None:
+    def deliver_all(self) -> None:
         """Deliver messages until none are left."""
         while self.inbox:
-            to, raw = self.inbox.popleft()
+            recipient, raw = self.inbox.popleft()
             for message in self.decoder.decode(raw):
-                self.nodes[to].step(message, self.now_ms)
-            self.flush(to)
+                self.nodes[recipient].step(message, self.now_ms)
+            self.flush(recipient)
 
     def propose(self, payload: bytes) -> None:
         """Replicate one log entry until the leader has applied it."""
         accepted = self.nodes[1].propose([payload])
         assert isinstance(accepted, raft.Accepted)
         self.flush(1)
-        self.run()
+        self.deliver_all()
         assert self.nodes[1].delivered_index >= accepted.last_index
 
     def produce(self, count: int) -> int:
@@ -175,14 +175,16 @@ class Raft:
         self.propose(encode((m.Ack(self.seq, tuple((self.epoch, s, s) for s in seqs)),)))
 
 
-def cost(cluster: QueueReplication | Raft, batch_size: int, messages: int) -> tuple[float, float]:
+def measure_cpu_us(
+    cluster: QueueReplication | Raft, batch_size: int, messages: int
+) -> tuple[float, float]:
     """Return the CPU time per produced message and per acknowledgment, in microseconds."""
     rounds = max(1, messages // batch_size)
     cluster.produce(batch_size)
     start_s = time.process_time()
-    firsts = [cluster.produce(batch_size) for _ in range(rounds)]
+    first_seqs = [cluster.produce(batch_size) for _ in range(rounds)]
     produced_s = time.process_time()
-    for first in firsts:
+    for first in first_seqs:
         if batch_size == 1:
             cluster.ack(range(first, first + 1))
         else:
@@ -208,21 +210,23 @@ def main() -> None:
         help="Number of rounds. The output shows medians. Default: 5.",
     )
     args = parser.parse_args()
-    kinds: dict[str, Callable[[], QueueReplication | Raft]] = {
+    variants: dict[str, Callable[[], QueueReplication | Raft]] = {
         "queue": QueueReplication,
         "raft": Raft,
     }
     print("CPU time of three nodes per message, in µs: produce / ack")
     for batch_size in (1, 32, 100):
-        samples: dict[str, list[tuple[float, float]]] = {kind: [] for kind in kinds}
+        samples: dict[str, list[tuple[float, float]]] = {name: [] for name in variants}
         for _ in range(args.rounds):
-            for kind, factory in kinds.items():
-                samples[kind].append(
-                    cost(factory(), batch_size, args.messages // (10 if batch_size == 1 else 1))
+            for name, factory in variants.items():
+                samples[name].append(
+                    measure_cpu_us(
+                        factory(), batch_size, args.messages // (10 if batch_size == 1 else 1)
+                    )
                 )
-        for kind, pairs in samples.items():
+        for name, pairs in samples.items():
             produce, ack = (statistics.median(p[i] for p in pairs) for i in (0, 1))
-            print(f"batches of {batch_size:3}  {kind:6} {produce:7.1f} / {ack:7.1f}")
+            print(f"batches of {batch_size:3}  {name:6} {produce:7.1f} / {ack:7.1f}")
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(__file__).resolve().parents[1] / "main.py"
-BATCH = 100
+BATCH_SIZE = 100
 
 
 class LocalCluster:
@@ -72,15 +72,15 @@ class LocalCluster:
         for number in list(self.processes):
             self.kill(number)
 
-    def memory(self) -> str:
+    def describe_memory(self) -> str:
         """Describe the resident memory and index size of each node."""
         parts = []
         for number, process in sorted(self.processes.items()):
             text = Path(f"/proc/{process.pid}/status").read_text()
-            rss = int(text.split("VmRSS:")[1].split()[0]) // 1024
-            peak = int(text.split("VmHWM:")[1].split()[0]) // 1024
-            index = self.status(number)["storage"]["index_bytes"] >> 20
-            parts.append(f"node{number} {rss} MB (peak {peak}, index {index})")
+            rss_mb = int(text.split("VmRSS:")[1].split()[0]) // 1024
+            peak_mb = int(text.split("VmHWM:")[1].split()[0]) // 1024
+            index_mb = self.status(number)["storage"]["index_bytes"] >> 20
+            parts.append(f"node{number} {rss_mb} MB (peak {peak_mb}, index {index_mb})")
         return ", ".join(parts)
 
     def status(self, number: int) -> dict[str, dict[str, int]]:
@@ -89,7 +89,7 @@ class LocalCluster:
             status: dict[str, dict[str, int]] = json.load(response)
         return status
 
-    def owner(self, queue: str) -> int:
+    def wait_for_owner(self, queue: str) -> int:
         """Wait until a running node owns the queue, and return that node's index."""
         while True:
             for number in self.processes:
@@ -113,19 +113,19 @@ async def fill(address: str, count: int, body_bytes: int) -> float:
     """Produce `count` messages in batches, and return the rate per second."""
     clients = [await LeanClient.connect(address) for _ in range(8)]
     message_json = b'{"body":"%b"}' % (b"x" * body_bytes)
-    body = b'{"queue":"depth","messages":[%b]}' % b",".join([message_json] * BATCH)
-    remaining = count // BATCH
+    body = b'{"queue":"depth","messages":[%b]}' % b",".join([message_json] * BATCH_SIZE)
+    remaining = count // BATCH_SIZE
     start_s = time.perf_counter()
 
     async def producer(client: LeanClient) -> None:
         nonlocal remaining
         while remaining > 0:
             remaining -= 1
-            status, text = await client.post(b"/produce", body)
+            status, response_body = await client.post(b"/produce", body)
             while status == 429:
                 await asyncio.sleep(0.1)
-                status, text = await client.post(b"/produce", body)
-            assert status == 201, (status, text)
+                status, response_body = await client.post(b"/produce", body)
+            assert status == 201, (status, response_body)
 
     await asyncio.gather(*map(producer, clients))
     for client in clients:
@@ -133,14 +133,14 @@ async def fill(address: str, count: int, body_bytes: int) -> float:
     return count / (time.perf_counter() - start_s)
 
 
-async def first_message(address: str) -> None:
+async def wait_for_first_message(address: str) -> None:
     """Wait until a message can be consumed, and then put it back with a nack."""
     while True:
         with contextlib.suppress(OSError):
             client = await LeanClient.connect(address)
-            status, text = await client.get(b"/consume?queue=depth&wait_ms=0")
+            status, response_body = await client.get(b"/consume?queue=depth&wait_ms=0")
             if status == 200:
-                message = json.loads(text)
+                message = json.loads(response_body)
                 await client.post(
                     b"/nack",
                     b'{"message_id":"%b","receipt":"%b"}'
@@ -152,7 +152,9 @@ async def first_message(address: str) -> None:
         await asyncio.sleep(0.01)
 
 
-async def drain(address: str, client_count: int, batch: int, seconds: float, limit: int) -> float:
+async def drain(
+    address: str, client_count: int, batch_size: int, seconds: float, limit: int
+) -> float:
     """Consume and acknowledge messages, and return the rate per second.
 
     This stops after about `limit` messages, to leave some for the later measurements.
@@ -164,12 +166,14 @@ async def drain(address: str, client_count: int, batch: int, seconds: float, lim
     async def consumer(client: LeanClient) -> None:
         nonlocal consumed
         while time.perf_counter() - start_s < seconds and consumed < limit:
-            status, text = await client.get(b"/consume?queue=depth&max=%d" % batch)
+            status, response_body = await client.get(b"/consume?queue=depth&max=%d" % batch_size)
             if status == 204:
                 return
-            ids = [message["id"] for message in json.loads(text)["messages"]]
-            status, text = await client.post(b"/ack", json.dumps({"message_ids": ids}).encode())
-            assert status == 200, (status, text)
+            ids = [message["id"] for message in json.loads(response_body)["messages"]]
+            status, response_body = await client.post(
+                b"/ack", json.dumps({"message_ids": ids}).encode()
+            )
+            assert status == 200, (status, response_body)
             consumed += len(ids)
 
     await asyncio.gather(*map(consumer, clients))
@@ -178,41 +182,43 @@ async def drain(address: str, client_count: int, batch: int, seconds: float, lim
     return consumed / (time.perf_counter() - start_s)
 
 
-async def run(nodes: LocalCluster, count: int, body_bytes: int) -> None:
+async def run(cluster: LocalCluster, count: int, body_bytes: int) -> None:
     """Run all measurements and print the results."""
     for number in range(3):
-        nodes.start(number)
-    nodes.owner("depth")
+        cluster.start(number)
+    cluster.wait_for_owner("depth")
     await asyncio.sleep(5)  # Let partitions move to their preferred owners.
-    owner = nodes.owner("depth")
-    print(f"empty:      {nodes.memory()}")
-    rate = await fill(nodes.addresses[owner], count, body_bytes)
-    print(f"filled:     {rate:,.0f}/s in batches of {BATCH}")
-    print(f"{count:,} deep: {nodes.memory()}")
+    owner = cluster.wait_for_owner("depth")
+    print(f"empty:      {cluster.describe_memory()}")
+    rate = await fill(cluster.addresses[owner], count, body_bytes)
+    print(f"filled:     {rate:,.0f}/s in batches of {BATCH_SIZE}")
+    print(f"{count:,} deep: {cluster.describe_memory()}")
     await asyncio.sleep(2.5)
     for number in range(3):
-        nodes.kill(number)
+        cluster.kill(number)
     start_s = time.perf_counter()
     print(f"            (started at {datetime.now(UTC):%H:%M:%S.%f})")
     for number in range(3):
-        nodes.start(number)
-    await asyncio.wait_for(first_message(nodes.addresses[0]), 60)
+        cluster.start(number)
+    await asyncio.wait_for(wait_for_first_message(cluster.addresses[0]), 60)
     print(
         "restart after kill -9 of all nodes: first message after "
         f"{time.perf_counter() - start_s:.2f} s"
     )
-    owner = nodes.owner("depth")
-    address = nodes.addresses[owner]
-    print(f"consume:    {await drain(address, 8, BATCH, 3, count // 2):,.0f}/s, 8 x {BATCH}")
+    owner = cluster.wait_for_owner("depth")
+    address = cluster.addresses[owner]
+    print(
+        f"consume:    {await drain(address, 8, BATCH_SIZE, 3, count // 2):,.0f}/s, 8 x {BATCH_SIZE}"
+    )
     print(f"consume:    {await drain(address, 8, 1, 3, count // 4):,.0f}/s, 8 x 1")
-    print(f"restarted:  {nodes.memory()}")
+    print(f"restarted:  {cluster.describe_memory()}")
     await asyncio.sleep(3)
-    owner = nodes.owner("depth")
+    owner = cluster.wait_for_owner("depth")
     start_s = time.perf_counter()
-    nodes.kill(owner)
-    await asyncio.wait_for(first_message(nodes.addresses[(owner + 1) % 3]), 60)
+    cluster.kill(owner)
+    await asyncio.wait_for(wait_for_first_message(cluster.addresses[(owner + 1) % 3]), 60)
     print(f"owner killed: first message after {time.perf_counter() - start_s:.2f} s")
-    print(f"storage:    {nodes.status((owner + 1) % 3)['storage']}")
+    print(f"storage:    {cluster.status((owner + 1) % 3)['storage']}")
 
 
 def main() -> None:
@@ -222,9 +228,9 @@ def main() -> None:
     parser.add_argument("--body_bytes", type=int, default=1024)
     args, flags = parser.parse_known_args()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root:
-        nodes = LocalCluster(Path(root), flags)
+        cluster = LocalCluster(Path(root), flags)
         try:
-            run_with_uvloop(run(nodes, args.messages, args.body_bytes))
+            run_with_uvloop(run(cluster, args.messages, args.body_bytes))
             for log in sorted(Path(root).glob("node*.log")):
                 lines = [
                     line
@@ -236,7 +242,7 @@ def main() -> None:
                 ]
                 print(log.stem, *lines[-6:], sep="\n  ")
         finally:
-            nodes.stop()
+            cluster.stop()
 
 
 if __name__ == "__main__":

@@ -17,11 +17,11 @@ from lean_stream import LeanStream
 from systems import QueueCluster, cpu_s
 
 CLIENTS = 32
-BATCH = 100
+BATCH_SIZE = 100
 DEPTHS = (0, 10_000, 100_000, 1_000_000)
 
 
-async def growth(root: Path, seconds: float) -> None:
+async def measure_scaling(root: Path, seconds: float) -> None:
     """Produce 256-byte messages from 32 clients in each configuration, and print a table."""
     heading = f"growth: produce, 256 B, {CLIENTS} clients"
     print(f"{heading:<46}{'msgs/s':>10}{'CPU us, all nodes':>20}{'per node':>10}")
@@ -80,8 +80,8 @@ async def _produce(cluster: QueueCluster, queues: int, seconds: float) -> float:
 
 async def _fill(cluster: QueueCluster, count: int) -> None:
     streams = [await LeanStream.connect(address) for address in cluster.addresses]
-    batch = b",".join([b'{"body":"%b"}' % (b"x" * 256)] * BATCH)
-    remaining = count // BATCH
+    batch = b",".join([b'{"body":"%b"}' % (b"x" * 256)] * BATCH_SIZE)
+    remaining = count // BATCH_SIZE
 
     async def producer(stream: LeanStream) -> None:
         nonlocal remaining

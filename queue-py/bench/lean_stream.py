@@ -51,7 +51,7 @@ class LeanStream(asyncio.Protocol):
         self._address = address
         self._transport: asyncio.Transport
         self._buffer = b""
-        self._open: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._handshake_done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pending: dict[int, asyncio.Future[int]] = {}
         self.last_cid = 0
         """The correlation ID of the most recent request."""
@@ -65,7 +65,7 @@ class LeanStream(asyncio.Protocol):
         host, _, port = address.rpartition(":")
         loop = asyncio.get_running_loop()
         _, stream = await loop.create_connection(lambda: cls(address), host, int(port))
-        await stream._open
+        await stream._handshake_done
         return stream
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -105,13 +105,13 @@ class LeanStream(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Parse the handshake response, and then text and ping frames."""
         buffer = self._buffer + data if self._buffer else data
-        if not self._open.done():
+        if not self._handshake_done.done():
             end = buffer.find(b"\r\n\r\n")
             if end < 0:
                 self._buffer = buffer
                 return
             assert buffer.startswith(b"HTTP/1.1 101"), buffer[:200]
-            self._open.set_result(None)
+            self._handshake_done.set_result(None)
             buffer = buffer[end + 4 :]
         offset = 0
         while len(buffer) - offset >= 2:

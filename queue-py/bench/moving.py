@@ -26,7 +26,7 @@ QUEUES = 200
 CLIENTS = 6
 
 
-def argv(view: NodeView) -> list[str]:
+def node_command(view: NodeView) -> list[str]:
     """Return a node's command line.
 
     The first three nodes bootstrap the cluster, and any further node joins it.
@@ -54,7 +54,7 @@ class Load:
         self.failures = 0
         self.stop = asyncio.Event()
 
-    async def client(self, number: int) -> None:
+    async def run_client(self, number: int) -> None:
         """Produce messages until `stop` is set."""
         async with self.cluster.client(number % 3) as client:
             for count in itertools.count():
@@ -88,8 +88,8 @@ async def wait_for_ring_version(cluster: Cluster, version: int, *, finished: boo
     async with cluster.client(1) as client:
         while True:
             reply = await client.get("/ring")
-            known = isinstance(reply, Reply) and reply.json["version"] >= version
-            if known and (not finished or reply.json["change"] is None):
+            has_version = isinstance(reply, Reply) and reply.json["version"] >= version
+            if has_version and (not finished or reply.json["change"] is None):
                 return
             await asyncio.sleep(0.02)
 
@@ -114,7 +114,7 @@ async def measure_handover_ms(cluster: Cluster, stopped_index: int) -> float:
 
 async def measure(messages: int, root: Path) -> None:
     """Run the scenario and print the results."""
-    cluster = Cluster(argv, 4, root=root, cwd=root, env={"CLUSTER_SECRET": ""})
+    cluster = Cluster(node_command, 4, root=root, cwd=root, env={"CLUSTER_SECRET": ""})
     cluster.prepare()
     try:
         for index in range(3):
@@ -122,11 +122,11 @@ async def measure(messages: int, root: Path) -> None:
         for index in range(3):
             await cluster.ready(index)
         async with cluster.client(0) as client:
-            for q in range(QUEUES):
+            for queue_number in range(QUEUES):
                 batch = [{"body": "x" * 200}] * (messages // QUEUES)
-                await client.post("/produce", {"queue": f"q{q}", "messages": batch})
+                await client.post("/produce", {"queue": f"q{queue_number}", "messages": batch})
         load = Load(cluster)
-        work = [asyncio.create_task(load.client(n)) for n in range(CLIENTS)]
+        client_tasks = [asyncio.create_task(load.run_client(n)) for n in range(CLIENTS)]
         start_s = time.monotonic()
         await asyncio.sleep(3)
         load.report("before", start_s, time.monotonic())
@@ -141,7 +141,7 @@ async def measure(messages: int, root: Path) -> None:
         await wait_for_ring_version(cluster, 5, finished=True)
         load.report("leave", start_s, time.monotonic())
         load.stop.set()
-        await asyncio.gather(*work)
+        await asyncio.gather(*client_tasks)
         print(f"failed   {load.failures}")
         for stopped_index in range(3):
             print(

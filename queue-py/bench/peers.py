@@ -24,7 +24,7 @@ from typing import Any
 from systems import QUEUE, PendingAcks, Session, System, wait_for_port
 from wires import Amqp, Beanstalk, Nats, Resp
 
-RABBIT = "/usr/lib/rabbitmq/bin"
+RABBITMQ_BIN_DIR = "/usr/lib/rabbitmq/bin"
 
 
 class RabbitMQ(System):
@@ -70,11 +70,11 @@ class RabbitMQ(System):
         for n in range(3):
             (self.root / str(n)).mkdir(exist_ok=True)
             (self.root / str(n) / "plugins").write_text("[].\n")
-            self.launch([f"{RABBIT}/rabbitmq-server"], f"rabbit{n}.log", self._env(n))
+            self.launch([f"{RABBITMQ_BIN_DIR}/rabbitmq-server"], f"rabbit{n}.log", self._env(n))
         for port, process in zip(self.ports, self.processes[1:], strict=True):
             await wait_for_port(port, process)
         if not self._clustered:
-            await self._control(0, "await_startup")
+            await self._rabbitmqctl(0, "await_startup")
             await asyncio.gather(*(self._join(n) for n in (1, 2)))
             self._clustered = True
         while True:
@@ -92,11 +92,11 @@ class RabbitMQ(System):
             ["join_cluster", "rb0@localhost"],
             ["start_app"],
         ):
-            await self._control(n, *command)
+            await self._rabbitmqctl(n, *command)
 
-    async def _control(self, n: int, *command: str) -> None:
+    async def _rabbitmqctl(self, n: int, *command: str) -> None:
         process = await asyncio.create_subprocess_exec(
-            f"{RABBIT}/rabbitmqctl",
+            f"{RABBITMQ_BIN_DIR}/rabbitmqctl",
             "-n",
             f"rb{n}@localhost",
             *command,
@@ -141,19 +141,19 @@ class RabbitMQ(System):
 
 class _AmqpSession(Session):
     def __init__(self, connection: Amqp) -> None:
-        self.wire = connection
+        self.connection = connection
 
     async def produce(self, body: bytes) -> None:
-        await self.wire.publish(QUEUE, [body])[0]
+        await self.connection.publish(QUEUE, [body])[0]
 
     async def produce_many(self, bodies: list[bytes]) -> None:
-        await asyncio.gather(*self.wire.publish(QUEUE, bodies))
+        await asyncio.gather(*self.connection.publish(QUEUE, bodies))
 
     async def subscribe(self, prefetch: int, batch: int = 1) -> None:
-        await self.wire.subscribe(QUEUE, prefetch)
+        await self.connection.subscribe(QUEUE, prefetch)
 
     async def consume(self, limit: int, wait_s: float) -> list[bytes]:
-        connection = self.wire
+        connection = self.connection
         if not connection.delivered:
             connection.arrived = connection.loop.create_future()
             try:
@@ -169,7 +169,7 @@ class _AmqpSession(Session):
         return [body for _, body in deliveries]
 
     def close(self) -> None:
-        self.wire.close()
+        self.connection.close()
 
 
 class JetStream(System):
@@ -182,7 +182,7 @@ class JetStream(System):
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
-        self._leader = self.ports[0]
+        self._leader_port = self.ports[0]
 
     async def start(self) -> None:
         """Start three servers and wait for a leader."""
@@ -208,15 +208,15 @@ class JetStream(System):
 
     async def _find_leader(self) -> bool:
         with suppress(TimeoutError, OSError, ValueError):
-            info = await self._api("STREAM.INFO.Q", timeout_s=0.5)
+            info = await self._call_api("STREAM.INFO.Q", timeout_s=0.5)
             if "state" in info and info.get("cluster", {}).get("leader"):
-                self._leader = self.ports[int(info["cluster"]["leader"][1:])]
+                self._leader_port = self.ports[int(info["cluster"]["leader"][1:])]
                 return True
             return bool(info.get("error", {}).get("code") == 404)
         return False
 
-    async def _api(self, subject: str, body: object = None, timeout_s: float = 5) -> Any:
-        connection = await Nats.connect(self._leader)
+    async def _call_api(self, subject: str, body: object = None, timeout_s: float = 5) -> Any:
+        connection = await Nats.connect(self._leader_port)
         try:
             text = json.dumps(body or {}).encode()
             response = connection.request(b"$JS.API." + subject.encode(), text)
@@ -244,67 +244,67 @@ class JetStream(System):
         for _ in range(100):
             with suppress(TimeoutError):
                 if first:
-                    await self._api(first)
-                if "error" not in await self._api(subject, body):
+                    await self._call_api(first)
+                if "error" not in await self._call_api(subject, body):
                     return
             await asyncio.sleep(0.2)
         raise RuntimeError(f"the NATS request {subject} keeps failing")
 
     async def count_ready(self) -> int:
         """Return the number of messages in the stream."""
-        return int((await self._api("STREAM.INFO.Q"))["state"]["messages"])
+        return int((await self._call_api("STREAM.INFO.Q"))["state"]["messages"])
 
     async def connect(self) -> Session:
         """Open a session with the stream's leader."""
-        return _NatsSession(await Nats.connect(self._leader))
+        return _NatsSession(await Nats.connect(self._leader_port))
 
 
 class _NatsSession(Session):
     def __init__(self, connection: Nats) -> None:
-        self.wire = connection
+        self.connection = connection
         self._received: list[tuple[bytes, bytes]] = []
         connection.on_message = self._on_message
         self._acks = PendingAcks()
         self._requested = 0
-        self._full: asyncio.Future[None] | None = None
+        self._batch_complete: asyncio.Future[None] | None = None
 
     def _on_message(self, reply_to: bytes, body: bytes) -> None:
         self._received.append((reply_to, body))
         if (
             len(self._received) >= self._requested
-            and self._full is not None
-            and not self._full.done()
+            and self._batch_complete is not None
+            and not self._batch_complete.done()
         ):
-            self._full.set_result(None)
+            self._batch_complete.set_result(None)
 
     async def produce(self, body: bytes) -> None:
-        response = await self.wire.request(b"q", body)
+        response = await self.connection.request(b"q", body)
         assert b'"seq"' in response, response
 
     async def produce_many(self, bodies: list[bytes]) -> None:
-        await asyncio.gather(*[self.wire.request(b"q", body) for body in bodies])
+        await asyncio.gather(*[self.connection.request(b"q", body) for body in bodies])
 
     async def consume(self, limit: int, wait_s: float) -> list[bytes]:
         self._received, self._requested = [], limit
-        self._full = self.wire.loop.create_future()
+        self._batch_complete = self.connection.loop.create_future()
         no_wait = b',"no_wait":true' if limit > 1 else b""
         pull = b'{"batch":%d,"expires":%d%b}' % (limit, int(wait_s * 1e9), no_wait)
         # Messages arrive through the subscription. A reply to the pull request itself is a status
         # that means that no more messages are available.
-        status = self.wire.request(b"$JS.API.CONSUMER.MSG.NEXT.Q.c", pull)
-        await asyncio.wait({status, self._full}, return_when=asyncio.FIRST_COMPLETED)
+        status = self.connection.request(b"$JS.API.CONSUMER.MSG.NEXT.Q.c", pull)
+        await asyncio.wait({status, self._batch_complete}, return_when=asyncio.FIRST_COMPLETED)
         messages = self._received
         if not messages:
             await asyncio.sleep(0.002)
-            return await self._acks.oldest()
+            return await self._acks.wait_for_oldest()
         self.arrived_s = time.perf_counter()
         for reply_to, _ in messages[:-1]:
-            self.wire.transport.write(b"PUB %b 4\r\n+ACK\r\n" % reply_to)
-        acked = self.wire.request(messages[-1][0], b"+ACK")
+            self.connection.transport.write(b"PUB %b 4\r\n+ACK\r\n" % reply_to)
+        acked = self.connection.request(messages[-1][0], b"+ACK")
         return await self._acks.add(acked, [body for _, body in messages])
 
     def close(self) -> None:
-        self.wire.close()
+        self.connection.close()
 
 
 class RedisStream(System):
@@ -363,20 +363,20 @@ class RedisStream(System):
 
 class _RedisSession(Session):
     def __init__(self, connection: Resp) -> None:
-        self.wire = connection
+        self.connection = connection
         self.name = b"c%d" % id(self)
         self._acks = PendingAcks()
 
     async def produce(self, body: bytes) -> None:
-        await self.wire.command(b"XADD", b"q", b"*", b"b", body)
+        await self.connection.command(b"XADD", b"q", b"*", b"b", body)
 
     async def produce_many(self, bodies: list[bytes]) -> None:
         await asyncio.gather(
-            *self.wire.commands([(b"XADD", b"q", b"*", b"b", body) for body in bodies])
+            *self.connection.commands([(b"XADD", b"q", b"*", b"b", body) for body in bodies])
         )
 
     async def consume(self, limit: int, wait_s: float) -> list[bytes]:
-        response = await self.wire.command(
+        response = await self.connection.command(
             b"XREADGROUP",
             b"GROUP",
             b"g",
@@ -390,14 +390,14 @@ class _RedisSession(Session):
             b">",
         )
         if not response:
-            return await self._acks.oldest()
+            return await self._acks.wait_for_oldest()
         self.arrived_s = time.perf_counter()
         entries = response[0][1]
-        acked = self.wire.command(b"XACK", b"q", b"g", *[entry[0] for entry in entries])
+        acked = self.connection.command(b"XACK", b"q", b"g", *[entry[0] for entry in entries])
         return await self._acks.add(acked, [entry[1][1] for entry in entries])
 
     def close(self) -> None:
-        self.wire.close()
+        self.connection.close()
 
 
 class Beanstalkd(System):
@@ -448,10 +448,10 @@ class Beanstalkd(System):
 
 class _BeanstalkSession(Session):
     def __init__(self, connection: Beanstalk) -> None:
-        self.wire = connection
+        self.connection = connection
 
     async def produce(self, body: bytes) -> None:
-        response = await self.wire.send(b"put 0 0 120 %d\r\n%b\r\n" % (len(body), body))
+        response = await self.connection.send(b"put 0 0 120 %d\r\n%b\r\n" % (len(body), body))
         assert response[0] == b"INSERTED", response
 
     async def produce_many(self, bodies: list[bytes]) -> None:
@@ -459,22 +459,24 @@ class _BeanstalkSession(Session):
 
     async def consume(self, limit: int, wait_s: float) -> list[bytes]:
         if limit == 1:
-            wait = b"reserve-with-timeout %d\r\n" % max(1, int(wait_s))
-            responses = [await self.wire.send(wait)]
+            blocking_reserve = b"reserve-with-timeout %d\r\n" % max(1, int(wait_s))
+            responses = [await self.connection.send(blocking_reserve)]
         else:
-            now = b"reserve-with-timeout 0\r\n"
-            responses = await asyncio.gather(*[self.wire.send(now) for _ in range(limit)])
+            immediate_reserve = b"reserve-with-timeout 0\r\n"
+            responses = await asyncio.gather(
+                *[self.connection.send(immediate_reserve) for _ in range(limit)]
+            )
         self.arrived_s = time.perf_counter()
         deliveries = [response for response in responses if response[0] == b"RESERVED"]
         if not deliveries:
             await asyncio.sleep(0.002)
         await asyncio.gather(
-            *[self.wire.send(b"delete %b\r\n" % fields[1]) for fields in deliveries]
+            *[self.connection.send(b"delete %b\r\n" % fields[1]) for fields in deliveries]
         )
         return [fields[-1] for fields in deliveries]
 
     def close(self) -> None:
-        self.wire.close()
+        self.connection.close()
 
 
 PEERS: tuple[type[RabbitMQ | JetStream | RedisStream | Beanstalkd], ...] = (

@@ -23,7 +23,7 @@ from systems import QueueCluster, Session, cpu_s
 from testkit.bench.event_loop import run_with_uvloop
 
 CLIENTS = 32
-DEPTH = 12_000
+PREFILL_MESSAGES = 12_000
 
 
 async def _produce(session: Session) -> int:
@@ -49,13 +49,13 @@ async def measure(
     """
     await cluster.reset_queue()
     if operation is _consume:
-        await fill(cluster, DEPTH)
+        await fill(cluster, PREFILL_MESSAGES)
     sessions = [await cluster.connect() for _ in range(clients)]
     if operation is _consume:
         for session in sessions:
             await session.subscribe(4)
-    owner, all_nodes = [cluster.owner_pid()], cluster.pids()
-    before = cpu_s(owner), cpu_s(all_nodes)
+    owner_pids, all_pids = [cluster.owner_pid()], cluster.pids()
+    before = cpu_s(owner_pids), cpu_s(all_pids)
     rate, latencies = await closed_loop(operation, sessions, seconds)
     million_requests = max(1, len(latencies)) / 1e6
     for session in sessions:
@@ -63,8 +63,8 @@ async def measure(
     rate_or_latency = rate if clients > 1 else median(latencies)
     return (
         rate_or_latency,
-        (cpu_s(owner) - before[0]) / million_requests,
-        (cpu_s(all_nodes) - before[1]) / million_requests,
+        (cpu_s(owner_pids) - before[0]) / million_requests,
+        (cpu_s(all_pids) - before[1]) / million_requests,
     )
 
 

@@ -33,13 +33,13 @@ from functools import partial
 from pathlib import Path
 
 import import_paths  # noqa: F401
-from growth import growth
+from growth import measure_scaling
 from peers import PEERS
-from systems import QueueCluster, Session, System, cpu_s, installed
+from systems import QueueCluster, Session, System, are_installed, cpu_s
 
 from testkit.bench.event_loop import run_with_uvloop
 
-BATCH = 100
+BATCH_SIZE = 100
 FILL_TIMEOUT_S = 20.0
 """A system that cannot be filled in this time is skipped in the depth and recovery parts."""
 FILL_TIME_FACTOR = 8
@@ -83,19 +83,19 @@ async def closed_loop(
     """Repeat `work` on all sessions, and return the messages per second and the latencies in ms."""
     latencies: list[float] = []
     completed = 0
-    start_s = last = time.perf_counter()
+    start_s = last_completed_s = time.perf_counter()
 
     async def client(session: Session) -> None:
-        nonlocal completed, last
+        nonlocal completed, last_completed_s
         while (request_start_s := time.perf_counter()) - start_s < seconds:
             count = await work(session)
             if count:
-                last = time.perf_counter()
+                last_completed_s = time.perf_counter()
                 completed += count
-                latencies.append((last - request_start_s) * 1000)
+                latencies.append((last_completed_s - request_start_s) * 1000)
 
     await asyncio.gather(*(client(session) for session in sessions))
-    return completed / max(last - start_s, 1e-9), latencies
+    return completed / max(last_completed_s - start_s, 1e-9), latencies
 
 
 def median(values: list[float]) -> float:
@@ -111,7 +111,7 @@ class Bench:
         self.args = args
         self.table = table
 
-    async def sessions(self, system: System, count: int) -> list[Session]:
+    async def open_sessions(self, system: System, count: int) -> list[Session]:
         """Open `count` sessions."""
         return [await system.connect() for _ in range(count)]
 
@@ -125,7 +125,7 @@ class Bench:
     async def produce(self) -> None:
         """Measure producing with several message sizes, client counts and batch sizes."""
         for size in (256, 4096):
-            for clients, batch in ((1, 1), (32, 1), (8, BATCH)):
+            for clients, batch in ((1, 1), (32, 1), (8, BATCH_SIZE)):
                 if size == 4096 and clients == 1:
                     continue
                 await self.run_rounds(
@@ -143,7 +143,7 @@ class Bench:
                 await session.produce_many(bodies)
             return batch
 
-        sessions = await self.sessions(system, clients)
+        sessions = await self.open_sessions(system, clients)
         before = cpu_s(system.pids())
         rate, latencies = await closed_loop(work, sessions, self.args.seconds)
         cpu_us = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
@@ -161,13 +161,13 @@ class Bench:
     async def consume(self) -> None:
         """Measure consuming and acknowledging, singly and in batches."""
         await self.run_rounds(lambda system: self._consume(system, 32, 1, 40_000))
-        await self.run_rounds(lambda system: self._consume(system, 4, BATCH, 300_000))
+        await self.run_rounds(lambda system: self._consume(system, 4, BATCH_SIZE, 300_000))
 
     async def _consume(self, system: System, clients: int, batch: int, depth: int) -> None:
         await fill(system, depth, FILL_TIME_FACTOR * self.args.seconds)
-        sessions = await self.sessions(system, clients)
+        sessions = await self.open_sessions(system, clients)
         for session in sessions:
-            await session.subscribe(PREFETCH if batch == 1 else 3 * BATCH, batch)
+            await session.subscribe(PREFETCH if batch == 1 else 3 * BATCH_SIZE, batch)
 
         async def work(session: Session) -> int:
             return len(await session.consume(batch, 0.3))
@@ -186,19 +186,19 @@ class Bench:
         await self.run_rounds(self._end_to_end)
 
     async def _end_to_end(self, system: System) -> None:
-        producer, consumer = await self.sessions(system, 2)
+        producer, consumer = await self.open_sessions(system, 2)
         await consumer.subscribe(8)
         body = b"x" * 256
         latencies = []
         deadline = time.perf_counter() + self.args.seconds
         while time.perf_counter() < deadline:
-            receiving = asyncio.ensure_future(receive_one(consumer))
+            receive_task = asyncio.ensure_future(receive_one(consumer))
             await asyncio.sleep(0)
             start_s = time.perf_counter()
-            stored = asyncio.ensure_future(producer.produce(body))
-            await receiving
+            produce_task = asyncio.ensure_future(producer.produce(body))
+            await receive_task
             latencies.append((consumer.arrived_s - start_s) * 1000)
-            await stored
+            await produce_task
         self.table.add("end to end p50 ms, 1 in flight", system.name, median(latencies))
         producer.close()
         consumer.close()
@@ -213,11 +213,11 @@ class Bench:
                 await system.reset_queue()
                 if await fill(system, depth, FILL_TIMEOUT_S * max(1, depth // 250_000)) < depth:
                     continue
-                sessions = await self.sessions(system, 1)
-                await sessions[0].subscribe(3 * BATCH, BATCH)
+                sessions = await self.open_sessions(system, 1)
+                await sessions[0].subscribe(3 * BATCH_SIZE, BATCH_SIZE)
 
                 async def work(session: Session) -> int:
-                    return len(await session.consume(BATCH, 1.0))
+                    return len(await session.consume(BATCH_SIZE, 1.0))
 
                 rate, _ = await closed_loop(work, sessions, min(10.0, 4 * self.args.seconds))
                 row = f"consume+ack/s at depth {depth:,}, batches"
@@ -242,7 +242,7 @@ class Bench:
                         break
                 except (TimeoutError, OSError, AssertionError):
                     if isinstance(system, QueueCluster):
-                        await system.find_owner(settled=False)
+                        await system.wait_for_owner(settled=False)
                 await asyncio.sleep(0.005)
             row = f"recovery after kill -9 of all, {count:,} stored, s"
             self.table.add(row, system.name, time.perf_counter() - start_s)
@@ -258,18 +258,18 @@ async def fill(system: System, count: int, timeout_s: float = FILL_TIMEOUT_S) ->
     """Store `count` messages of 256 bytes, and return how many were stored before the timeout."""
     deadline = time.perf_counter() + timeout_s
     sessions = [await system.connect() for _ in range(4)]
-    remaining = count // BATCH
+    remaining = count // BATCH_SIZE
 
     async def work(session: Session) -> None:
         nonlocal remaining
         while remaining > 0 and time.perf_counter() < deadline:
             remaining -= 1
-            await session.produce_many([b"x" * 256] * BATCH)
+            await session.produce_many([b"x" * 256] * BATCH_SIZE)
 
     await asyncio.gather(*(work(session) for session in sessions))
     for session in sessions:
         session.close()
-    return count - remaining * BATCH
+    return count - remaining * BATCH_SIZE
 
 
 _ECHO_SERVER_SCRIPT = """
@@ -283,7 +283,7 @@ with socket.create_server(("127.0.0.1", 0)) as server:
 """
 
 
-def round_trip_us() -> float:
+def measure_round_trip_us() -> float:
     """Return the median round trip of 300 bytes to another process, using blocking sockets."""
     echo = subprocess.Popen([sys.executable, "-c", _ECHO_SERVER_SCRIPT], stdout=subprocess.PIPE)
     assert echo.stdout is not None
@@ -312,7 +312,7 @@ def print_floor(root: Path) -> None:
             (os.fdatasync if hasattr(os, "fdatasync") else os.fsync)(file.fileno())
             latencies_us.append((time.perf_counter() - start_s) * 1e6)
     latencies_us.sort()
-    trip_us = round_trip_us()
+    trip_us = measure_round_trip_us()
     print(
         f"floor: append and fdatasync p50 {latencies_us[100]:.0f} us, "
         f"p90 {latencies_us[180]:.0f} us; round trip {trip_us:.0f} us; "
@@ -326,7 +326,7 @@ async def run(args: argparse.Namespace, root: Path) -> None:
     parts = args.parts.split(",")
     print_floor(root)
     if "growth" in parts:
-        await growth(root, args.seconds)
+        await measure_scaling(root, args.seconds)
         parts.remove("growth")
         if not parts:
             return
@@ -344,7 +344,7 @@ async def run(args: argparse.Namespace, root: Path) -> None:
     for peer in PEERS:
         if requested is not None and peer.name.split()[0].lower() not in requested:
             continue
-        if installed(*peer.needs):
+        if are_installed(*peer.needs):
             systems.append(peer(_create_directory(root / peer.__name__)))
         else:
             print(f"{peer.name} is not installed")

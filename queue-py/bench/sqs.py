@@ -60,7 +60,7 @@ Content-Length: %d\r
 
 
 @cache
-def _request(address: str, action: str) -> bytes:
+def _request_template(address: str, action: str) -> bytes:
     return (REQUEST_HEAD.format(address=address, action=action) + "%b").encode()
 
 
@@ -75,7 +75,7 @@ class SqsSession(Session):
     Set `reconnects` if the server closes the connection after a response.
     """
 
-    numbers = count()
+    _request_counter = count()
 
     def __init__(self, address: str, *, reconnects: bool = False) -> None:
         self._client: _Client | None = None
@@ -93,11 +93,16 @@ class SqsSession(Session):
         if self._client is None or self._reconnects:
             self.close()
             self._client = cast("_Client", await _Client.connect(self._address))
-        n = next(self.numbers)
-        request = _request(self._address, action) % (n, n, len(body), body)
-        status, text = await self._client.send_raw(request)
-        assert status == 200, (status, text)
-        return text
+        request_number = next(self._request_counter)
+        request = _request_template(self._address, action) % (
+            request_number,
+            request_number,
+            len(body),
+            body,
+        )
+        status, response_body = await self._client.send_raw(request)
+        assert status == 200, (status, response_body)
+        return response_body
 
     async def produce(self, body: bytes) -> None:
         """Send one message with SendMessage."""
@@ -290,15 +295,16 @@ async def run(root: Path, args: argparse.Namespace) -> None:
 
 def show(label: str, targets: list[Target], rounds: list[list[Sample]]) -> None:
     """Print the medians of one workload for each target."""
-    for n, target in enumerate(targets):
-        rate, p50, p99, us = map(
-            median, zip(*(round_samples[n] for round_samples in rounds), strict=True)
+    for index, target in enumerate(targets):
+        rate, p50, p99, cpu_us = map(
+            median, zip(*(round_samples[index] for round_samples in rounds), strict=True)
         )
         ratio = median(
-            round_samples[n].cpu_us / (round_samples[0].cpu_us or nan) for round_samples in rounds
+            round_samples[index].cpu_us / (round_samples[0].cpu_us or nan)
+            for round_samples in rounds
         )
         print(
-            f"{label:<30}{target.name:<8}{rate:>12,.0f}{p50:>9.2f}{p99:>9.2f}{us:>9.0f}{ratio:>8.2f}"
+            f"{label:<30}{target.name:<8}{rate:>12,.0f}{p50:>9.2f}{p99:>9.2f}{cpu_us:>9.0f}{ratio:>8.2f}"
         )
 
 

@@ -83,10 +83,10 @@ class PendingAcks:
         """Add an acknowledgment. If the consumer must wait, return the oldest confirmed batch."""
         self._in_flight.append((confirmation, messages))
         if len(messages) == 1 or len(self._in_flight) > MAX_ACKS_IN_FLIGHT:
-            return await self.oldest()
+            return await self.wait_for_oldest()
         return []
 
-    async def oldest(self) -> list[bytes]:
+    async def wait_for_oldest(self) -> list[bytes]:
         """Wait for the oldest confirmation, if there is one, and return its messages."""
         if not self._in_flight:
             return []
@@ -151,11 +151,11 @@ class System(ABC):
         """Stop all processes with SIGTERM."""
         self._signal(signal.SIGTERM)
 
-    def _signal(self, number: int) -> None:
+    def _signal(self, signum: int) -> None:
         # Each process leads its own process group, so the signal also reaches its children.
         for process in self.processes:
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, number)
+                os.killpg(process.pid, signum)
         for process in self.processes:
             try:
                 process.wait(15)
@@ -187,7 +187,7 @@ def bytecode_cache_env(root: Path) -> dict[str, str]:
     return {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(root / "pycache")}
 
 
-def installed(*commands: str) -> bool:
+def are_installed(*commands: str) -> bool:
     """Return whether all the commands are installed."""
     search_path = os.environ.get("PATH", "") + ":/usr/sbin:/usr/lib/rabbitmq/bin"
     return all(shutil.which(command, path=search_path) for command in commands)
@@ -256,9 +256,9 @@ class QueueCluster(System):
             )
         for address, process in zip(self.addresses, self.processes, strict=True):
             await wait_for_port(int(address.rpartition(":")[2]), process)
-        await self.find_owner(settled)
+        await self.wait_for_owner(settled)
 
-    async def find_owner(self, settled: bool = True) -> None:
+    async def wait_for_owner(self, settled: bool = True) -> None:
         """Wait until the queue has an owner.
 
         If `settled`, wait for the preferred owner to take over.
@@ -287,7 +287,7 @@ class QueueCluster(System):
 
     async def connect(self) -> Session:
         """Open a session with the configured protocol and node."""
-        others = [a for a in self.addresses if a != self.owner]
+        others = [address for address in self.addresses if address != self.owner]
         address = others[0] if self.forwarded and others else self.owner
         if self.http:
             return _HttpSession(await LeanClient.connect(address), self.queue)
@@ -325,22 +325,22 @@ class _StreamSession(Session):
     async def subscribe(self, prefetch: int, batch: int = 1) -> None:
         # For single messages, grant the whole window at once, as `QueueClient` does. For batches,
         # grant one batch at a time, so that the deliveries have the batch size.
-        first = prefetch if batch == 1 else batch
+        initial_credit = prefetch if batch == 1 else batch
         status = await self.stream.request(
-            b'{"op":"subscribe","queue":"%b","credit":%d' % (self.queue, first)
+            b'{"op":"subscribe","queue":"%b","credit":%d' % (self.queue, initial_credit)
         )
         assert status == 200, status
         self._subscription = self.stream.last_cid
-        for _ in range((prefetch - first) // batch):
-            self.stream.send_frame(self._credit(batch))
+        for _ in range((prefetch - initial_credit) // batch):
+            self.stream.send_frame(self._encode_credit(batch))
 
-    def _credit(self, count: int) -> bytes:
+    def _encode_credit(self, count: int) -> bytes:
         return b'{"op":"credit","subscription":%d,"credit":%d}' % (self._subscription, count)
 
     async def consume(self, limit: int, wait_s: float) -> list[bytes]:
         stream = self.stream
         if self._acks and not stream.deliveries:
-            return await self._acks.oldest()
+            return await self._acks.wait_for_oldest()
         if not await stream.wait_for_delivery(wait_s):
             return []
         self.arrived_s = time.perf_counter()
@@ -357,11 +357,14 @@ class _StreamSession(Session):
         elif receipt is not None:
             item = b'{"op":"ack","delivery":"%b"' % receipt.encode()
         else:
-            ids, receipts = [m.id for m in messages], [m.receipt for m in messages]
+            ids, receipts = (
+                [message.id for message in messages],
+                [message.receipt for message in messages],
+            )
             fields = json.dumps({"op": "ack", "message_ids": ids, "receipts": receipts})
             item = fields[:-1].encode()
-        acked = stream.request(item, self._credit(len(messages)))
-        return await self._acks.add(acked, [m.body.encode() for m in messages])
+        acked = stream.request(item, self._encode_credit(len(messages)))
+        return await self._acks.add(acked, [message.body.encode() for message in messages])
 
     def close(self) -> None:
         self.stream.close()
@@ -396,11 +399,11 @@ class _HttpSession(Session):
             return []
         messages = self._prefetched
         # One request acknowledges these messages and fetches the next ones.
-        settle = {
-            "message_ids": [m["id"] for m in messages],
+        ack_request = {
+            "message_ids": [message["id"] for message in messages],
             "next": {"queue": self.queue.decode(), "max": limit},
         }
-        self._store_response(*await self.client.post(b"/ack", json.dumps(settle).encode()))
+        self._store_response(*await self.client.post(b"/ack", json.dumps(ack_request).encode()))
         return [message["body"].encode() for message in messages]
 
     def _store_response(self, status: int, text: bytes) -> None:

@@ -158,7 +158,7 @@ class Nats(ProtocolClient):
         """Send CONNECT and subscribe to this client's inbox."""
         Nats.instance_count += 1
         self.inbox = b"_INBOX.%d." % Nats.instance_count
-        self.number = 0
+        self.request_count = 0
         self.pending_replies: dict[bytes, asyncio.Future[bytes]] = {}
         self.on_message: Callable[[bytes, bytes], None] = lambda _reply_to, _body: None
         hello = b'CONNECT {"verbose":false,"headers":true,"no_responders":true,"protocol":1}\r\n'
@@ -166,9 +166,9 @@ class Nats(ProtocolClient):
 
     def request(self, subject: bytes, body: bytes) -> asyncio.Future[bytes]:
         """Publish a message and return a future for the reply."""
-        self.number += 1
-        future = self.pending_replies[b"%d" % self.number] = self.loop.create_future()
-        inbox = b"%b%d" % (self.inbox, self.number)
+        self.request_count += 1
+        future = self.pending_replies[b"%d" % self.request_count] = self.loop.create_future()
+        inbox = b"%b%d" % (self.inbox, self.request_count)
         self.transport.write(b"PUB %b %b %d\r\n%b\r\n" % (subject, inbox, len(body), body))
         return future
 
@@ -181,11 +181,11 @@ class Nats(ProtocolClient):
                 size = int(fields[-1])
                 if len(buffer) < end + size + 4:
                     break
-                head = int(fields[-2]) if fields[0] == b"HMSG" else 0
-                body = buffer[end + 2 + head : end + 2 + size]
-                sizes = 2 if fields[0] == b"HMSG" else 1
-                reply_to = fields[3] if len(fields) - sizes == 4 else b""
-                self._message(fields[1], reply_to, body)
+                header_size = int(fields[-2]) if fields[0] == b"HMSG" else 0
+                body = buffer[end + 2 + header_size : end + 2 + size]
+                size_fields = 2 if fields[0] == b"HMSG" else 1
+                reply_to = fields[3] if len(fields) - size_fields == 4 else b""
+                self._handle_message(fields[1], reply_to, body)
                 offset = end + size + 4
                 continue
             offset = end + 2
@@ -195,7 +195,7 @@ class Nats(ProtocolClient):
                 self.resolve_next(None)
         self.buffer = buffer[offset:]
 
-    def _message(self, subject: bytes, reply_to: bytes, body: bytes) -> None:
+    def _handle_message(self, subject: bytes, reply_to: bytes, body: bytes) -> None:
         if subject.startswith(b"_INBOX."):
             future = self.pending_replies.pop(subject.rsplit(b".", 1)[1], None)
             if future is not None and not future.done():
@@ -210,16 +210,18 @@ class Amqp(ProtocolClient):
     async def handshake(self) -> None:
         """Open the connection and a channel, and enable publisher confirms."""
         self.sequence = 0
-        self.confirmed = 1
+        self.next_to_confirm = 1
         self.unconfirmed: dict[int, asyncio.Future[None]] = {}
         self.delivered: deque[tuple[int, bytes]] = deque()
         self.arrived: asyncio.Future[None] | None = None
         self._tag = 0  # The delivery tag of the message whose body comes next.
         await self.send(b"AMQP\x00\x00\x09\x01")
-        start_ok = struct.pack(">I", 0) + b"\x05PLAIN" + _long(b"\0guest\0guest") + b"\x05en_US"
+        start_ok = (
+            struct.pack(">I", 0) + b"\x05PLAIN" + _long_string(b"\0guest\0guest") + b"\x05en_US"
+        )
         await self.call(10, 11, start_ok, 0)  # connection.start-ok
         limits = struct.pack(">HIH", 2047, 131072, 0)  # Channels, frame size and heartbeat.
-        self.transport.write(_method(10, 31, limits, 0))  # connection.tune-ok
+        self.transport.write(_encode_method(10, 31, limits, 0))  # connection.tune-ok
         await self.call(10, 40, b"\x01/\0\0", 0)  # connection.open
         await self.call(20, 10, b"\0")  # channel.open
         await self.call(85, 10, b"\0")  # confirm.select
@@ -229,39 +231,43 @@ class Amqp(ProtocolClient):
 
         The class and method IDs are those of the AMQP 0-9-1 specification.
         """
-        return self.send(_method(class_id, method_id, arguments, channel))
+        return self.send(_encode_method(class_id, method_id, arguments, channel))
 
     async def declare(self, queue: bytes) -> int:
         """Declare a durable quorum queue and return its number of ready messages."""
-        kind = b"\x0cx-queue-typeS" + _long(b"quorum")
-        body = await self.call(50, 10, b"\0\0" + _short(queue) + b"\x02" + _long(kind))
+        kind = b"\x0cx-queue-typeS" + _long_string(b"quorum")
+        body = await self.call(
+            50, 10, b"\0\0" + _short_string(queue) + b"\x02" + _long_string(kind)
+        )
         return int(struct.unpack_from(">I", body, 1 + body[0])[0])
 
     async def delete(self, queue: bytes) -> None:
         """Delete a queue."""
-        await self.call(50, 40, b"\0\0" + _short(queue) + b"\0")
+        await self.call(50, 40, b"\0\0" + _short_string(queue) + b"\0")
 
     async def subscribe(self, queue: bytes, prefetch: int) -> None:
         """Set the prefetch limit and start consuming."""
         await self.call(60, 10, struct.pack(">IHB", 0, prefetch, 0))
-        await self.call(60, 20, b"\0\0" + _short(queue) + b"\x01c" + b"\0" + _long(b""))
+        await self.call(
+            60, 20, b"\0\0" + _short_string(queue) + b"\x01c" + b"\0" + _long_string(b"")
+        )
 
     def publish(self, queue: bytes, bodies: Sequence[bytes]) -> list[asyncio.Future[None]]:
         """Publish persistent messages in one write, and return a future for each confirmation."""
         parts, confirms = [], []
-        method = _method(60, 40, b"\0\0\0" + _short(queue) + b"\0", 1)
+        method = _encode_method(60, 40, b"\0\0\0" + _short_string(queue) + b"\0", 1)
         for body in bodies:
             self.sequence += 1
             confirm = self.unconfirmed[self.sequence] = self.loop.create_future()
             confirms.append(confirm)
             head = struct.pack(">HHQHB", 60, 0, len(body), 0x1000, 2)
-            parts += [method, _frame(2, head, 1), _frame(3, body, 1)]
+            parts += [method, _encode_frame(2, head, 1), _encode_frame(3, body, 1)]
         self.transport.write(b"".join(parts))
         return confirms
 
     def ack(self, tag: int, multiple: bool) -> None:
         """Acknowledge a delivery and, if `multiple`, all earlier ones."""
-        self.transport.write(_method(60, 80, struct.pack(">QB", tag, multiple), 1))
+        self.transport.write(_encode_method(60, 80, struct.pack(">QB", tag, multiple), 1))
 
     def data_received(self, data: bytes) -> None:
         """Handle each complete method or body frame."""
@@ -281,34 +287,34 @@ class Amqp(ProtocolClient):
         self.buffer = buffer[offset:]
 
     def _handle_method(self, payload: bytes) -> None:
-        name = struct.unpack_from(">HH", payload)
-        if name == (60, 80):  # basic.ack
+        method = struct.unpack_from(">HH", payload)
+        if method == (60, 80):  # basic.ack
             tag, multiple = struct.unpack_from(">QB", payload, 4)
-            for sequence in range(self.confirmed, tag + 1) if multiple else (tag,):
+            for sequence in range(self.next_to_confirm, tag + 1) if multiple else (tag,):
                 confirm = self.unconfirmed.pop(sequence, None)
                 if confirm is not None:
                     confirm.set_result(None)
             if multiple:
-                self.confirmed = tag + 1
-        elif name == (60, 60):  # basic.deliver
+                self.next_to_confirm = tag + 1
+        elif method == (60, 60):  # basic.deliver
             self._tag = struct.unpack_from(">Q", payload, 5 + payload[4])[0]
-        elif name in ((10, 50), (20, 40)):  # connection.close and channel.close
+        elif method in ((10, 50), (20, 40)):  # connection.close and channel.close
             raise ConnectionError(f"RabbitMQ closed the connection or channel: {payload[4:]!r}")
         elif self.pending:
             self.resolve_next(payload[4:])
 
 
-def _short(text: bytes) -> bytes:
+def _short_string(text: bytes) -> bytes:
     return bytes((len(text),)) + text
 
 
-def _long(text: bytes) -> bytes:
+def _long_string(text: bytes) -> bytes:
     return struct.pack(">I", len(text)) + text
 
 
-def _frame(kind: int, payload: bytes, channel: int) -> bytes:
+def _encode_frame(kind: int, payload: bytes, channel: int) -> bytes:
     return struct.pack(">BHI", kind, channel, len(payload)) + payload + b"\xce"
 
 
-def _method(class_id: int, method_id: int, arguments: bytes, channel: int) -> bytes:
-    return _frame(1, struct.pack(">HH", class_id, method_id) + arguments, channel)
+def _encode_method(class_id: int, method_id: int, arguments: bytes, channel: int) -> bytes:
+    return _encode_frame(1, struct.pack(">HH", class_id, method_id) + arguments, channel)

@@ -91,7 +91,7 @@ class Contender:
         self.processes.clear()
 
 
-def wait_for(port: int, path: str = "/healthz", seconds: float = 30.0) -> None:
+def wait_for_success(port: int, path: str = "/healthz", seconds: float = 30.0) -> None:
     """Wait until a GET request for `path` succeeds."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname = False
@@ -123,17 +123,17 @@ class SecureStore(Contender):
     def start(self) -> None:
         """Start the nodes and wait until the primary is ready."""
         main = [str(MAIN)] if not self.without else [str(HERE / "parts_node.py"), self.without]
-        primary = [f"--id=A{self.port}", f"--addr=127.0.0.1:{self.port}"]
+        primary_flags = [f"--id=A{self.port}", f"--addr=127.0.0.1:{self.port}"]
         if self.without != "replication":
-            replica = free_port()
-            primary.append(f"--replica=https://127.0.0.1:{replica}")
-        self.launch(sys.executable, *main, *primary)
-        wait_for(self.port)
+            replica_port = free_port()
+            primary_flags.append(f"--replica=https://127.0.0.1:{replica_port}")
+        self.launch(sys.executable, *main, *primary_flags)
+        wait_for_success(self.port)
         if self.without != "replication":
-            command = [f"--id=B{self.port}", f"--addr=127.0.0.1:{replica}"]
-            self.launch(sys.executable, *main, *command)
-            wait_for(replica)
-        wait_for(self.port, "/readyz")
+            replica_flags = [f"--id=B{self.port}", f"--addr=127.0.0.1:{replica_port}"]
+            self.launch(sys.executable, *main, *replica_flags)
+            wait_for_success(replica_port)
+        wait_for_success(self.port, "/readyz")
         # Let the replication link open. Without a replica, let the primary stop waiting for it.
         time.sleep(1.2)
 
@@ -161,7 +161,7 @@ class Floor(Contender):
     def start(self) -> None:
         """Start the server."""
         self.launch(sys.executable, str(HERE / "floor_tls.py"), str(self.port), VALUE)
-        wait_for(self.port)
+        wait_for_success(self.port)
 
     def get_request(self, number: int) -> bytes:
         """Return the same request as for the secure store."""
@@ -180,18 +180,21 @@ class Etcd(Contender):
     name = "etcd"
 
     @staticmethod
-    def installed() -> bool:
+    def is_installed() -> bool:
         """Return whether etcd is on the path."""
         return shutil.which("etcd") is not None
 
     def start(self) -> None:
         """Start both members and enable authentication."""
-        self._clients = [self.port, free_port()]
+        self._client_ports = [self.port, free_port()]
         peers = [free_port(), free_port()]
         cluster = ",".join(f"n{i}=https://127.0.0.1:{port}" for i, port in enumerate(peers))
         files = [str(self.directory / "server.crt"), str(self.directory / "server.key")]
         for i in (0, 1):
-            client, peer = f"https://127.0.0.1:{self._clients[i]}", f"https://127.0.0.1:{peers[i]}"
+            client, peer = (
+                f"https://127.0.0.1:{self._client_ports[i]}",
+                f"https://127.0.0.1:{peers[i]}",
+            )
             self.launch(
                 "etcd",
                 "--name",
@@ -223,12 +226,12 @@ class Etcd(Contender):
                 "--log-outputs",
                 "stderr",
             )
-        for port in self._clients:
-            wait_for(port, "/health")
+        for port in self._client_ports:
+            wait_for_success(port, "/health")
         self._enable_auth()
 
     def _enable_auth(self) -> None:
-        leader = self._leader()
+        leader_port = self._find_leader_port()
         for path, body in (
             ("user/add", {"name": "root", "password": "pw"}),
             ("user/grant", {"user": "root", "role": "root"}),
@@ -244,15 +247,15 @@ class Etcd(Contender):
             ("user/grant", {"user": "u", "role": "r"}),
             ("enable", {}),
         ):
-            self._call(leader, f"auth/{path}", body)
-        response = self._call(leader, "auth/authenticate", {"name": "u", "password": "pw"})
+            self._call(leader_port, f"auth/{path}", body)
+        response = self._call(leader_port, "auth/authenticate", {"name": "u", "password": "pw"})
         self._token = response["token"]
-        self.port = leader
+        self.port = leader_port
 
-    def _leader(self) -> int:
+    def _find_leader_port(self) -> int:
         deadline = time.monotonic() + 20
         while time.monotonic() < deadline:
-            for port in self._clients:
+            for port in self._client_ports:
                 status = self._call(port, "maintenance/status", {})
                 if status.get("leader") == status["header"]["member_id"]:
                     return port
@@ -269,7 +272,7 @@ class Etcd(Contender):
         with urllib.request.urlopen(request, timeout=10, context=tls) as response:  # noqa: S310 - always https
             return json.load(response)
 
-    def _post(self, path: str, body: dict[str, str]) -> bytes:
+    def _encode_post(self, path: str, body: dict[str, str]) -> bytes:
         raw = json.dumps(body).encode()
         return (
             f"POST /v3/kv/{path} HTTP/1.1\r\nHost: x\r\nAuthorization: {self._token}\r\n"
@@ -278,11 +281,11 @@ class Etcd(Contender):
 
     def get_request(self, number: int) -> bytes:
         """Return a range request."""
-        return self._post("range", {"key": _b64(f"k{number}")})
+        return self._encode_post("range", {"key": _b64(f"k{number}")})
 
     def set_request(self, number: int) -> bytes:
         """Return a put request."""
-        return self._post("put", {"key": _b64(f"k{number}"), "value": _b64(VALUE)})
+        return self._encode_post("put", {"key": _b64(f"k{number}"), "value": _b64(VALUE)})
 
     def health_request(self) -> bytes:
         """Return a request for etcd's health endpoint."""

@@ -97,7 +97,7 @@ async def connect(port: int, tls: ssl.SSLContext) -> Client:
     return client
 
 
-async def drive(
+async def closed_loop(
     clients: int,
     seconds: float,
     pids: Sequence[int],
@@ -138,19 +138,19 @@ async def measure_requests(
 ) -> Sample:
     """Measure sequential requests on each of `clients` persistent connections."""
     tls = client_context()
-    opened: list[Client] = []
+    connections: list[Client] = []
 
     async def prepare(number: int) -> Callable[[], Awaitable[object]]:
         client = await connect(port, tls)
-        opened.append(client)
+        connections.append(client)
         request = make_request(number)
         await client.send(request)  # Warm up, to exclude one-time costs.
         return lambda: client.send(request)
 
     try:
-        return await drive(clients, seconds, pids, prepare)
+        return await closed_loop(clients, seconds, pids, prepare)
     finally:
-        for client in opened:
+        for client in connections:
             if client.transport is not None:
                 client.transport.abort()
 
@@ -163,15 +163,15 @@ async def measure_connections(
     async def prepare(_: int) -> Callable[[], Awaitable[object]]:
         tls = client_context()
 
-        async def once() -> None:
+        async def connect_and_send() -> None:
             client = await connect(port, tls)
             await client.send(request)
             if client.transport is not None:
                 client.transport.abort()
 
-        return once
+        return connect_and_send
 
-    return await drive(clients, seconds, pids, prepare)
+    return await closed_loop(clients, seconds, pids, prepare)
 
 
 def cpu_s(pid: int) -> float:

@@ -28,34 +28,42 @@ from testkit.bench.event_loop import run_with_uvloop
 Workload = Callable[[Contender, float], Coroutine[Any, Any, Sample] | None]
 
 
-def get_workload(clients: int) -> Workload:
+def read_workload(clients: int) -> Workload:
     """Return a workload of reads."""
-    return lambda c, seconds: measure_requests(c.port, c.pids, clients, seconds, c.get_request)
+    return lambda contender, seconds: measure_requests(
+        contender.port, contender.pids, clients, seconds, contender.get_request
+    )
 
 
-def set_workload(clients: int) -> Workload:
+def write_workload(clients: int) -> Workload:
     """Return a workload of writes, which skips contenders that store nothing."""
 
-    def workload(c: Contender, seconds: float) -> Coroutine[Any, Any, Sample] | None:
-        if c.set_request(0) is None:
+    def workload(contender: Contender, seconds: float) -> Coroutine[Any, Any, Sample] | None:
+        if contender.set_request(0) is None:
             return None
-        return measure_requests(c.port, c.pids, clients, seconds, lambda n: c.set_request(n) or b"")
+        return measure_requests(
+            contender.port,
+            contender.pids,
+            clients,
+            seconds,
+            lambda n: contender.set_request(n) or b"",
+        )
 
     return workload
 
 
 def handshake_workload(clients: int) -> Workload:
     """Return a workload of new TLS connections."""
-    return lambda c, seconds: measure_connections(
-        c.port, c.pids, clients, seconds, c.health_request()
+    return lambda contender, seconds: measure_connections(
+        contender.port, contender.pids, clients, seconds, contender.health_request()
     )
 
 
 WORKLOADS: dict[str, Workload] = {
-    "set, 32 clients": set_workload(32),
-    "set, 1 client": set_workload(1),
-    "get, 32 clients": get_workload(32),
-    "get, 1 client": get_workload(1),
+    "set, 32 clients": write_workload(32),
+    "set, 1 client": write_workload(1),
+    "get, 32 clients": read_workload(32),
+    "get, 1 client": read_workload(1),
     "new TLS connection, 8 clients": handshake_workload(8),
 }
 PARTS = (
@@ -110,12 +118,16 @@ def run_rounds(
 def show(name: str, row: dict[str, Sample], baseline: str) -> None:
     """Print one workload's results, with each throughput relative to the baseline."""
     print(f"\n{name}")
-    base = row.get(baseline)
-    for label, s in row.items():
-        ratio = f"{s.per_s / base.per_s:6.2f}x {baseline}" if base and label != baseline else ""
+    baseline_sample = row.get(baseline)
+    for label, sample in row.items():
+        ratio = (
+            f"{sample.per_s / baseline_sample.per_s:6.2f}x {baseline}"
+            if baseline_sample and label != baseline
+            else ""
+        )
         print(
-            f"  {label:24} {s.per_s:9,.0f}/s  p50 {s.p50_ms:7.3f} ms  p99 {s.p99_ms:7.2f} ms  "
-            f"cpu {s.cpu_us:6.0f} us  {ratio}"
+            f"  {label:24} {sample.per_s:9,.0f}/s  p50 {sample.p50_ms:7.3f} ms  p99 {sample.p99_ms:7.2f} ms  "
+            f"cpu {sample.cpu_us:6.0f} us  {ratio}"
         )
 
 
@@ -134,20 +146,20 @@ TARGETS = (
 def check_targets(table: dict[str, dict[str, Sample]]) -> None:
     """Print whether each performance target is met. Differences under 25% may be noise."""
     print("\ntargets")
-    for name, field, other, target, text, operator in TARGETS:
+    for name, field, baseline, target, label, operator in TARGETS:
         row = table.get(name, {})
-        if other not in row or "ours" not in row:
+        if baseline not in row or "ours" not in row:
             continue
-        ratio = getattr(row["ours"], field) / getattr(row[other], field)
+        ratio = getattr(row["ours"], field) / getattr(row[baseline], field)
         is_met = ratio >= target if operator == ">=" else ratio <= target
         verdict = "met" if is_met else "missed"
-        print(f"  {text:36} {ratio:5.2f}x  (target {operator} {target}x)  {verdict}")
+        print(f"  {label:36} {ratio:5.2f}x  (target {operator} {target}x)  {verdict}")
 
 
 def compare(args: argparse.Namespace, directory: Path) -> None:
     """Compare the secure store with the floor and, if it is installed, with etcd."""
     contenders: list[Contender] = [SecureStore(directory), Floor(directory)]
-    if Etcd.installed():
+    if Etcd.is_installed():
         contenders.append(Etcd(directory))
     else:
         print("skipping etcd: not installed", file=sys.stderr)

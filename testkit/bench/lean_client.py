@@ -19,7 +19,7 @@ class LeanClient(asyncio.Protocol):
     """One HTTP connection whose request methods each return a future for the response."""
 
     def __init__(self, host: str, port: int) -> None:
-        self._headers = f" HTTP/1.1\r\nHost: {host}:{port}\r\nContent-Length: ".encode()
+        self._head_middle = f" HTTP/1.1\r\nHost: {host}:{port}\r\nContent-Length: ".encode()
         """The part of every request head between the path and the content length."""
         self._pending: deque[asyncio.Future[Response]] = deque()
         self._buffer = b""
@@ -36,15 +36,15 @@ class LeanClient(asyncio.Protocol):
 
     def post(self, path: bytes, body: bytes) -> asyncio.Future[Response]:
         """Send a POST request."""
-        return self._send(b"POST " + path + self._headers + b"%d\r\n\r\n" % len(body) + body)
+        return self._send(b"POST " + path + self._head_middle + b"%d\r\n\r\n" % len(body) + body)
 
     def get(self, path: bytes) -> asyncio.Future[Response]:
         """Send a GET request."""
-        return self._send(b"GET " + path + self._headers + b"0\r\n\r\n")
+        return self._send(b"GET " + path + self._head_middle + b"0\r\n\r\n")
 
     def request(self, method: bytes, path: bytes) -> asyncio.Future[Response]:
         """Send a request without a body."""
-        return self._send(method + b" " + path + self._headers + b"0\r\n\r\n")
+        return self._send(method + b" " + path + self._head_middle + b"0\r\n\r\n")
 
     def close(self) -> None:
         """Close the connection."""
