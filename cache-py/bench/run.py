@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import import_paths  # noqa: F401
-from figures import Comparison, Sample, closed_loop, median, show, show_latency, summarize
+from measurement import Comparison, Sample, closed_loop, median, show, show_latency, summarize
 from nodes import CacheCluster, Floor, connect, free_ports, read, write
 from peers import Memcached, RawMemcached, RawRedis, Redis
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import import_paths  # noqa: F401
 from contender import expect_ok
 from load import Sample
-from ours import LockManager
+from lock_cluster import LockManager
 
 from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient

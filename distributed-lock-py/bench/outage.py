@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from contender import Contender
-from ours import LockManager
+from lock_cluster import LockManager
 
 LOAD_BEFORE_FAULT_S = 0.7
 LOAD_AFTER_FAULT_S = 2.0

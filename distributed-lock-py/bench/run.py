@@ -23,7 +23,7 @@ import side_by_side
 import syncobj
 import zookeeper
 from contender import Contender
-from ours import LockManager
+from lock_cluster import LockManager
 from outage import measure_hang_outage
 from report import format_median, format_number, format_table
 

@@ -21,8 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from protocol_clients import Amqp, Beanstalk, Nats, Resp
 from systems import QUEUE, PendingAcks, Session, System, wait_for_port
-from wires import Amqp, Beanstalk, Nats, Resp
 
 RABBITMQ_BIN_DIR = "/usr/lib/rabbitmq/bin"
 
