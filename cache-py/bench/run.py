@@ -80,9 +80,8 @@ async def compare_operation(
     `command` is the equivalent operation in Redis and memcached: GET or SET.
     """
     cluster = stack.enter_context(CacheCluster(temporary_directory(stack), 3, settings.flags))
-    keys = cluster.keys_with_home(
-        1, 64, "remote"
-    )  # The clients use node 0, but the keys' home is node 1.
+    # The clients use node 0, but the keys' home is node 1.
+    keys = cluster.keys_with_home(1, 64, "remote")
     clients = await connect(cluster.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
@@ -201,9 +200,8 @@ async def measure_misses(settings: Settings, stack: ExitStack) -> None:
     ]
     clean = cluster.keys_with_home(1, count, "clean")
     await fill(home_client, clean)
-    await fill(
-        home_client, cluster.keys_with_home(1, 200, "other")
-    )  # Evict the clean keys, which writes them back.
+    # Evict the first keys, which writes them back and makes them clean.
+    await fill(home_client, cluster.keys_with_home(1, 200, "other"))
     await asyncio.sleep(1.5)  # Wait until they are stored.
     comparison = FloorComparison(settings, stack, read)
     await comparison.show(
@@ -249,9 +247,9 @@ async def measure_invalidation(settings: Settings, stack: ExitStack) -> None:
     cache is invalidated asynchronously.
     """
     repetitions = int(400 * settings.seconds) + 50
-    nodes = stack.enter_context(CacheCluster(temporary_directory(stack), 5, settings.flags))
-    clients = [(await connect(address, 1))[0] for address in nodes.addresses]
-    (key,) = nodes.keys_with_home(4, 1, "shared")
+    cluster = stack.enter_context(CacheCluster(temporary_directory(stack), 5, settings.flags))
+    clients = [(await connect(address, 1))[0] for address in cluster.addresses]
+    (key,) = cluster.keys_with_home(4, 1, "shared")
     writer = clients[0]
     await write(writer, key)
     comparison = FloorComparison(settings, stack, write)
@@ -387,17 +385,19 @@ async def measure_scaling(settings: Settings, stack: ExitStack) -> None:
     """Run the same workloads on 1, 3 and 5 nodes, which all share this machine's cores."""
     for size in (1, 3, 5):
         with ExitStack() as inner:
-            nodes = inner.enter_context(
+            cluster = inner.enter_context(
                 CacheCluster(temporary_directory(inner), size, settings.flags)
             )
-            samples = await _measure_cluster(settings, nodes, 1 % size)
+            samples = await _measure_cluster(settings, cluster, 1 % size)
         for name, sample in samples.items():
             show(f"{size} node{'s' if size > 1 else ''}: {name}", sample)
 
 
-async def _measure_cluster(settings: Settings, nodes: CacheCluster, home: int) -> dict[str, Sample]:
-    keys = nodes.keys_with_home(home, 64, "grow")
-    clients = await connect(nodes.addresses[0], 64)
+async def _measure_cluster(
+    settings: Settings, cluster: CacheCluster, home: int
+) -> dict[str, Sample]:
+    keys = cluster.keys_with_home(home, 64, "grow")
+    clients = await connect(cluster.addresses[0], 64)
     for client, key in zip(clients, keys, strict=True):
         await write(client, key)
     numbers = count()

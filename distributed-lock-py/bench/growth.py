@@ -33,8 +33,7 @@ class HeldLocksResult:
     pairs_per_second: float  # With 32 clients.
     snapshots_ms: float  # Time until every node has taken a snapshot under one client's load.
     slowest_ms: float  # That client's slowest request during this time.
-    # That client's slowest request afterwards, in a period that is at most as long.
-    baseline_slowest_ms: float
+    baseline_slowest_ms: float  # Its slowest request in a comparable period afterwards.
 
 
 def measure_cluster_sizes(

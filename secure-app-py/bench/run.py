@@ -126,8 +126,8 @@ def show(name: str, row: dict[str, Sample], baseline: str) -> None:
             else ""
         )
         print(
-            f"  {label:24} {sample.per_s:9,.0f}/s  p50 {sample.p50_ms:7.3f} ms  p99 {sample.p99_ms:7.2f} ms  "
-            f"cpu {sample.cpu_us:6.0f} us  {ratio}"
+            f"  {label:24} {sample.per_s:9,.0f}/s  p50 {sample.p50_ms:7.3f} ms  "
+            f"p99 {sample.p99_ms:7.2f} ms  cpu {sample.cpu_us:6.0f} us  {ratio}"
         )
 
 
