@@ -127,7 +127,7 @@ def test_a_fresh_pair_finds_together(pair: Pair) -> None:
     assert pair.states["A"].session.phase is Phase.LIVE
     assert pair.states["B"].durable.role is Role.REPLICA
     assert pair.states["A"].durable.in_step
-    assert pair.states["B"].shown_seq == 1
+    assert pair.states["B"].visible_seq == 1
 
 
 def test_neither_node_keeps_decided_records_in_memory(pair: Pair) -> None:
@@ -150,11 +150,11 @@ def test_a_write_is_done_when_both_disks_have_it_in_either_order(pair: Pair) -> 
     pair.sync("B")
     pair.deliver()
     assert len(pair.out["A"]) == 1
-    assert pair.states["B"].shown_seq == 2, "the primary's disk has it not yet"
+    assert pair.states["B"].visible_seq == 2, "the primary's disk has it not yet"
     pair.sync("A")
     pair.deliver()
     assert len(pair.out["A"]) == 2
-    assert pair.states["B"].shown_seq == 3, "shown there before it is acknowledged here"
+    assert pair.states["B"].visible_seq == 3, "shown there before it is acknowledged here"
 
 
 def test_a_silent_replica_is_given_up_after_a_second_and_the_mark_comes_first(pair: Pair) -> None:
@@ -204,7 +204,7 @@ def test_a_stale_replica_is_sent_only_what_the_primarys_disk_holds() -> None:
     assert session.next_seq <= 402, "record 402 is on nobody's disk yet"
     pair.settle()
     assert pair.states["A"].session.phase is Phase.LIVE
-    assert pair.states["B"].shown_seq == 402
+    assert pair.states["B"].visible_seq == 402
 
 
 def test_a_write_waits_for_a_link_in_the_making_and_no_longer() -> None:
