@@ -1,4 +1,4 @@
-"""docs/asvs.md names a test for each item; each of them exists."""
+"""A check that the tests named in `docs/asvs.md` exist."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the log says of a denial: who, what, and the rule that decided."""
+"""Tests of the log messages that explain denials and decided records."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ USER = Principal("demo:user", ("user",))
             Principal("token:1", ("admin",), "1", ceilings=(("user",),)),
             "write",
             "a",
-            "DENIED admin: write a (the token that made this one may not)",
+            "DENIED admin: write a (a parent token lacks this permission)",
         ),
     ],
 )
@@ -35,6 +35,6 @@ def test_a_denial_names_the_rule(principal: Principal, verb: Verb, key: str, tol
 def test_a_key_is_named_as_the_audit_log_names_it_and_no_value_is_told() -> None:
     change = PutValue("kunci1", 3, b'"rahasia"', 0, 0)
     told = explain.decided(7, (change,), "hmac:{}".format, alone=False)
-    assert told == "record 7 is on both disks and counts: hmac:kunci1 has version 3"
+    assert told == "record 7 is on both disks and is now committed: hmac:kunci1 has version 3"
     denied = explain.denied(PolicySet(), USER, "write", "kunci1", "hmac:1f")
     assert denied == "DENIED user: write hmac:1f (no rule allows it)"

@@ -1,4 +1,4 @@
-"""Files as people save them and as systems mount them: tokens, policies, keys."""
+"""Tests of reading token, policy and key files in the encodings and modes that users have."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from secure_store.storage.static_access import load_policies, load_tokens
 
 SAVED = {
     "with a byte-order mark": lambda text: b"\xef\xbb\xbf" + text.encode(),
-    "in UTF-16, by PowerShell's >": lambda text: (text + "\r\n").encode("utf-16"),
+    "UTF-16, as PowerShell's > writes it": lambda text: (text + "\r\n").encode("utf-16"),
     "with CRLF": lambda text: text.replace("\n", "\r\n").encode() + b"\r\n",
-    "with blanks around": lambda text: b" \n" + text.encode() + b"\n\t ",
+    "with surrounding whitespace": lambda text: b" \n" + text.encode() + b"\n\t ",
 }
 SECRET = "sst_0123456789abcdefghij"
 HASH = hashlib.sha256(SECRET.encode()).hexdigest()
@@ -74,10 +74,10 @@ TWICE = {
 def test_a_name_that_stands_twice_is_refused_and_named(tmp_path: Path, name: str, capsys) -> None:
     path = tmp_path / "policies.json"
     path.write_text(TWICE[name])
-    with pytest.raises(ConfigError, match=f"'{name}' stands twice"):
+    with pytest.raises(ConfigError, match=f"duplicate key '{name}'"):
         load_policies(node(tmp_path, policies_file=path))
     assert script.main(["policy", "check", "reader", "read", "a/b", "--file", str(path)]) == 2
-    assert f"'{name}' stands twice" in capsys.readouterr().err
+    assert f"duplicate key '{name}'" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_a_mistake_in_a_policies_file_is_told_with_its_remedy(
 def test_a_token_with_two_lists_of_roles_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "tokens.json"
     path.write_text(TOKENS.replace('"roles"', '"roles": ["user"], "roles"'))
-    with pytest.raises(ConfigError, match="'roles' stands twice"):
+    with pytest.raises(ConfigError, match="duplicate key 'roles'"):
         load_tokens(node(tmp_path, tokens_file=path))
     assert script.main(["token", "bootstrap", str(path), "--name", "b"]) == 2
 
@@ -113,9 +113,11 @@ def test_two_tokens_of_one_name_are_refused(tmp_path: Path) -> None:
         load_tokens(node(tmp_path, tokens_file=path))
 
 
-@pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="only root gives it away")
+@pytest.mark.skipif(
+    sys.platform == "win32" or os.geteuid() != 0, reason="changing a file's owner requires root"
+)
 def test_a_secret_may_be_its_groups_if_root_owns_it(tmp_path: Path) -> None:
-    """As Kubernetes mounts it: the node's user can neither own nor change it."""
+    """Kubernetes mounts secrets this way, and the node's user cannot change the mode."""
     master, tokens = tmp_path / "m", tmp_path / "t"
     make_master_key(master)
     tokens.write_text(f'[{{"name": "ops", "roles": ["admin"], "token": "{SECRET}"}}]')

@@ -1,4 +1,4 @@
-"""How operators' commands speak: by the name that people typed, and to whoever still listens."""
+"""Tests of the program name and output handling of `main.py` and `secure-store`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def called(words: list[str]) -> None:
 def test_an_operators_command_names_itself_as_it_was_typed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], words: str
 ) -> None:
-    monkeypatch.setattr(process, "program", "main.py")  # (which is put back afterwards)
+    monkeypatch.setattr(process, "program", "main.py")  # Both entry points overwrite it.
     with pytest.raises(SystemExit):
         called(words.split())
     of_the_file = "".join(capsys.readouterr())

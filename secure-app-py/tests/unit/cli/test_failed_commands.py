@@ -1,4 +1,4 @@
-"""Whatever is refused or fails has changed nothing, at whatever step that comes."""
+"""Tests that a command that fails at any step leaves all files unchanged."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def everything(folder: Path) -> dict[str, bytes]:
 
 @contextmanager
 def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterator[list[int]]:
-    """The step-th change of a file fails, and every later one that needs room on the disk."""
+    """Make file operation number `step` fail. With ENOSPC, later ones that need space fail too."""
     steps = [0]
 
     def one_of(real, *, needs_room: bool):
@@ -58,7 +58,7 @@ def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterato
 def test_a_refused_change_of_master_keys_leaves_every_file_as_it_was(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, prepared: bool
 ) -> None:
-    """EBUSY is what a single mounted file says to whoever would replace it."""
+    """EBUSY is the error for replacing a file that is a mount point."""
     for step in range(1, 40):
         folder = tmp_path / str(step)
         folder.mkdir()
@@ -78,12 +78,12 @@ def test_a_refused_change_of_master_keys_leaves_every_file_as_it_was(
         assert (
             open_keyring(folder / "keyring.json", master, finish=True).decrypt(b"n", sealed) == b"x"
         )
-        assert keyring.rotate() in (2, 3), "the running node goes on"
+        assert keyring.rotate() in (2, 3), "the keyring must remain usable"
         assert (
             open_keyring(folder / "keyring.json", master, finish=True).decrypt(b"n", sealed) == b"x"
         )
     else:
-        pytest.fail("it never came to its end")
+        pytest.fail("the rotation never completed")
     assert step > 6
 
 
@@ -114,7 +114,7 @@ def test_nodes_that_share_a_master_key_end_with_one_when_each_has_changed_it(
     rings = [Keyring.open_or_create(tmp_path / n, read_master_key(master)) for n in ("a", "b")]
     for keyring in rings:
         assert replace_master(keyring, master) == 2
-    (tmp_path / "master.key.old").unlink()  # as the manual says
+    (tmp_path / "master.key.old").unlink()  # The manual allows this.
     for name in ("a", "b"):
         assert open_keyring(tmp_path / name, master, finish=True).key_ids == [1, 2]
 
@@ -143,7 +143,7 @@ def _keys_of(folder: Path) -> None:
     server.load_keyring(config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={folder}"]))
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="files have no owner and mode there")
+@pytest.mark.skipif(sys.platform == "win32", reason="requires POSIX owners and modes")
 def test_a_rewritten_file_keeps_its_owner_its_mode_and_the_link_to_it(tmp_path: Path) -> None:
     path, link = tmp_path / "t.json", tmp_path / "link.json"
     assert script.main(["token", "bootstrap", str(path)]) == 0
@@ -217,6 +217,6 @@ def test_a_restore_fills_a_prepared_folder_or_leaves_it_empty(
     if sys.platform != "win32":
         assert stat.S_IMODE(target.stat().st_mode) == 0o750
     open_data_dir(target, Identity("secure_store", "a")).close()
-    shutil.copytree(target, target / ".restoring")  # as a power cut leaves it
+    shutil.copytree(target, target / ".restoring")  # Simulate an interrupted restore.
     with pytest.raises(ConfigError, match="restore"):
         open_data_dir(target, Identity("secure_store", "a"))

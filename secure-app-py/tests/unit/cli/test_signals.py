@@ -1,4 +1,4 @@
-"""SIGHUP: log rotation asks for files to be taken anew, a terminal that is gone ends the node."""
+"""Tests of SIGHUP, which reloads files, or stops the node if its terminal has closed."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import pytest
 
 from secure_store import server
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no such signal")
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
 
 
 @pytest.mark.parametrize(
     ("had_terminal", "is_gone", "by_nohup", "stops"),
     [
-        (False, False, False, False),  # a service
-        (True, False, False, False),  # `kill -HUP` beside an open terminal
+        (False, False, False, False),  # A background service.
+        (True, False, False, False),  # `kill -HUP` while the terminal is open.
         (True, True, False, True),
         (True, True, True, False),
     ],

@@ -1,4 +1,4 @@
-"""How the client trusts, tries again and keeps its token to itself; the node is played."""
+"""Tests of the client's certificate checks, retries and token secrecy, against a scripted server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NOBODY = Trust(pin=["00" * 32])
 
 
 class Played:
-    """A node that answers what the test says; keeps the requests it saw."""
+    """An HTTPS server that sends scripted responses and records the requests."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self.cert = folder / f"{name}.crt"
@@ -204,7 +204,7 @@ async def test_trust_by_certificate_by_hash_and_by_authority(tmp_path: Path) -> 
         der = ssl.PEM_cert_to_DER_cert(node.cert.read_text())
         pin = hashlib.sha256(der).hexdigest()
         colons = ":".join(pin[i : i + 2] for i in range(0, 64, 2)).upper()
-        both = tmp_path / "both.crt"  # as during a renewal
+        both = tmp_path / "both.crt"  # Two certificates, as during a renewal.
         both.write_text(other.cert.read_text() + node.cert.read_text())
         for trust in (
             Trust(cert=[other.cert, node.cert]),
@@ -240,9 +240,9 @@ async def test_trust_by_certificate_by_hash_and_by_authority(tmp_path: Path) -> 
                 Trust(**bad)
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="no program openssl")
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="requires openssl")
 async def test_plain_certificates_of_openssl_are_taken_on_every_python(tmp_path: Path) -> None:
-    """A private authority without keyUsage, and a leaf that is its own authority."""
+    """Cover a private CA without keyUsage, and a leaf certificate used as its own CA."""
     san = "subjectAltName=IP:127.0.0.1"
     files = "-keyout {0}.key -out {0}.crt"
     plain = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=x {files}"
@@ -301,7 +301,8 @@ async def test_what_json_would_change_is_refused_by_its_name(tmp_path: Path) -> 
             with pytest.raises((TypeError, ValueError), match=r"^ops\[0\]\.value"):
                 await store.txn([{"op": "set", "key": "k", "value": value}])
         for name, call in (
-            ("ttl_ms", store.set("k", 1, ttl_ms=math.inf)),  # null would be for ever
+            # Encoded as null, it would never expire.
+            ("ttl_ms", store.set("k", 1, ttl_ms=math.inf)),
             ("uses", store.create_token(["user"], uses=math.nan)),
             ("key", store.destroy(b"k")),
             ("key", store.get("k\udce9")),

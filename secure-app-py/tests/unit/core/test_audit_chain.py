@@ -1,4 +1,4 @@
-"""The audit chain: every tampering is told apart, and no byte of the log can be changed unseen."""
+"""Tests that verification of the audit chain detects and classifies every kind of tampering."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_a_missing_tail_is_a_cut_if_a_head_beyond_it_is_known() -> None:
     verdict = judge(lines[:6], head(lines, 8))
     assert (verdict.code, verdict.seq) == (VerifyCode.CUT, 7)
     assert judge([], head(lines, 8)).code is VerifyCode.CUT
-    assert judge(lines[:6]).code is VerifyCode.OK, "without a head a cut cannot be seen"
+    assert judge(lines[:6]).code is VerifyCode.OK, "truncation is undetectable without an anchor"
 
 
 def test_a_log_made_anew_with_the_key_is_a_rewrite() -> None:
@@ -131,7 +131,7 @@ def test_half_a_line_at_the_end_is_torn_and_anchors_come_first() -> None:
 
 
 def test_the_chain_rests_on_recomputed_macs_and_not_on_stored_ones() -> None:
-    """Re-keying one line with a wrong key, and everything after it from the stored MAC, is seen."""
+    """Forge one MAC with a wrong key, and chain the next line correctly to the forged MAC."""
     lines = chain(6)
     parsed = [parse_line(line) for line in lines]
     body = parsed[2][1].replace(b"key-3", b"key-X")

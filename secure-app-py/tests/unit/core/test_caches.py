@@ -1,4 +1,4 @@
-"""What is remembered for speed never outlives what it was made from."""
+"""Tests of the cache of authorization decisions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is destroyed does not come back: a wall clock that is wrong for a while destroys nothing."""
+"""Tests that a temporarily wrong wall clock does not advance the agreed time."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_start_with_a_wrong_clock_goes_on_from_the_last_record() -> None:
 
 
 def test_a_clock_that_stays_ahead_is_believed_in_the_end_and_one_that_goes_back_at_once() -> None:
-    time = ConservativeClock(0, 0)  # nothing is stored that says when
+    time = ConservativeClock(0, 0)  # No time has been stored.
     for steady_ms in range(0, WINDOW_MS + 1, 10_000):
         assert time.update(NOON_MS + steady_ms, steady_ms) == steady_ms
     later = WINDOW_MS + 10_000

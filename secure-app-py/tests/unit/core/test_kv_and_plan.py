@@ -1,4 +1,4 @@
-"""Versions of keys, and plans: exact checks, all or nothing, replays."""
+"""Tests of key versions and write planning: preconditions, atomicity and idempotent replay."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from secure_store.core.tokens import TokenSet
 
 
 class HeadView:
-    """A store in a dict, as the planner sees it."""
+    """A dictionary-backed implementation of the planner's `HeadView`."""
 
     def __init__(self) -> None:
         self.states: dict[str, KeyState | None] = {}
@@ -90,7 +90,7 @@ def test_expected_version_is_what_a_read_gives_and_zero_is_nothing() -> None:
     view.do(SetOp("k", b"2", expected=1))
     view.do(DeleteOp("k"))
     view.do(SetOp("k", b"3", expected=0))
-    assert view.current("k") == 3, "a number is never used twice"
+    assert view.current("k") == 3, "version numbers are never reused"
 
 
 def test_a_deleted_version_comes_back_and_a_destroyed_one_does_not() -> None:
@@ -138,7 +138,9 @@ def test_a_repeated_request_gets_its_first_answer_and_another_one_is_refused() -
     assert second.changes == ()
     with pytest.raises(IdempotencyKeyReusedError):
         view.do(SetOp("k", b"2"), again=Idempotency(b"scope", b"other", 5000))
-    assert not view.do(SetOp("k", b"1"), now_ms=5000, again=again).replayed, "it has expired"
+    assert not view.do(SetOp("k", b"1"), now_ms=5000, again=again).replayed, (
+        "the cached response has expired"
+    )
 
 
 def token(accessor: str, parent: str = "", uses: int = -1, expires_ms: int = 0) -> PutToken:
@@ -235,7 +237,7 @@ def test_numbers_only_grow_and_a_plan_is_checked_against_what_a_read_gives(some)
             highest[op.key] = planned.version
         state = view.states.get(op.key)
         if state is None:
-            highest.pop(op.key, None)  # destroyed whole: numbering starts anew
+            highest.pop(op.key, None)  # Destroying the whole key resets its numbering.
         else:
             numbers = [v.number for v in state.versions]
             assert numbers == sorted(set(numbers))
@@ -275,7 +277,7 @@ def test_the_newest_version_counts_also_when_it_cannot_be_read() -> None:
 
 
 def test_a_node_of_the_release_before_reads_settings_as_nothing() -> None:
-    """(It knows three fields of a deletion, and one of a key's state.)"""
+    """The previous release knows three fields of `MarkDeleted` and one of `KeyState`."""
 
     class MarkDeleted(msgspec.Struct, array_like=True, tag="delete"):
         key: str
@@ -288,5 +290,5 @@ def test_a_node_of_the_release_before_reads_settings_as_nothing() -> None:
     change = HeadView().do(SettingsOp("k", lambda _: KeySettings(notes={"a": "b"}))).changes[0]
     read = msgspec.msgpack.decode(encode_changes((change,)), type=tuple[MarkDeleted])
     assert read[0] == MarkDeleted("k", 0, 1000)
-    raw = msgspec.msgpack.encode(kv.apply(None, change))  # type: ignore[arg-type]  # of a key
+    raw = msgspec.msgpack.encode(kv.apply(None, change))  # type: ignore[arg-type]  # a key change
     assert msgspec.msgpack.decode(raw, type=State).versions[0].destroyed

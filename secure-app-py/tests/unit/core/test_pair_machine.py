@@ -1,5 +1,4 @@
-"""The pair machine by hand: two states, a disk that is told when to be done, messages passed
-over."""
+"""Step-by-step tests of the replication state machine, with manual disks and message delivery."""
 
 from __future__ import annotations
 
@@ -30,7 +29,11 @@ from secure_store.core.records import ORIGIN, Position, follows, next_record
 
 
 class Pair:
-    """A (primary) and B. `sync(name)` lets a disk finish; messages flow unless `held` says no."""
+    """A primary A and a replica B whose progress the test controls.
+
+    `sync(name)` completes a node's disk writes. `deliver()` delivers queued messages, and drops
+    those addressed to the nodes in `unreachable`.
+    """
 
     def __init__(self, mode: Mode = Mode.AVAILABLE) -> None:
         self.now_ms = 0
@@ -107,7 +110,7 @@ class Pair:
         self.feed("A", WritesArrived((request,), self.now_ms))
 
     def later(self, by_ms: int) -> None:
-        """Time passes, tick by tick, with pings heard."""
+        """Advance time in ticks, delivering messages after each one."""
         until = self.now_ms + by_ms
         while self.now_ms < until:
             self.now_ms += 50
@@ -150,11 +153,13 @@ def test_a_write_is_done_when_both_disks_have_it_in_either_order(pair: Pair) -> 
     pair.sync("B")
     pair.deliver()
     assert len(pair.out["A"]) == 1
-    assert pair.states["B"].visible_seq == 2, "the primary's disk has it not yet"
+    assert pair.states["B"].visible_seq == 2, "the record is not on the primary's disk yet"
     pair.sync("A")
     pair.deliver()
     assert len(pair.out["A"]) == 2
-    assert pair.states["B"].visible_seq == 3, "shown there before it is acknowledged here"
+    assert pair.states["B"].visible_seq == 3, (
+        "the replica serves the record before the acknowledgment"
+    )
 
 
 def test_a_silent_replica_is_given_up_after_a_second_and_the_mark_comes_first(pair: Pair) -> None:
@@ -165,7 +170,7 @@ def test_a_silent_replica_is_given_up_after_a_second_and_the_mark_comes_first(pa
     assert pair.out["A"] == []
     pair.later(200)
     assert pair.states["A"].durable.in_step
-    assert pair.out["A"] == [], "the mark is not durable yet"
+    assert pair.out["A"] == [], "the cleared flag is not durable yet"
     pair.sync("A")
     assert pair.out["A"][0].degraded is True
 
@@ -178,7 +183,7 @@ def test_nothing_is_acknowledged_alone_between_the_wish_and_the_mark(pair: Pair)
     assert not pair.states["A"].desired.in_step
     pair.feed("A", Persisted(record, pair.now_ms))
     assert pair.states["A"].durable_seq == 2
-    assert pair.out["A"] == [], "a crash now would leave a mark that says: in step"
+    assert pair.out["A"] == [], "after a crash, the flag would still be set"
     pair.sync("A")
     assert pair.out["A"][0].degraded is True
 
@@ -197,11 +202,11 @@ def test_a_stale_replica_is_sent_only_what_the_primarys_disk_holds() -> None:
         pair.deliver()
     session = pair.states["A"].session
     assert session.phase is Phase.CATCHUP
-    pair.now_ms += 1_100  # the link is no longer in the making: writes go on alone
+    pair.now_ms += 1_100  # Past the connection deadline, writes proceed alone.
     pair.write(1_000)
     pair.deliver()
     assert pair.states["A"].last.seq == 402
-    assert session.next_seq <= 402, "record 402 is on nobody's disk yet"
+    assert session.next_seq <= 402, "record 402 is not durable yet"
     pair.settle()
     assert pair.states["A"].session.phase is Phase.LIVE
     assert pair.states["B"].visible_seq == 402
@@ -257,7 +262,7 @@ def test_ready_is_what_a_clients_write_would_meet() -> None:
 
     pair = Pair()
     pair.sync()
-    assert says(pair) == "", "it founds a store, and goes on alone"
+    assert says(pair) == "", "a new primary may proceed alone"
     pair.connect()
     assert says(pair) == ""
     pair.feed("B", Promote(9, False, 0))
@@ -277,7 +282,7 @@ def test_ready_is_what_a_clients_write_would_meet() -> None:
 
 
 def test_a_primary_that_has_stopped_for_a_refused_promotion_goes_on(pair: Pair) -> None:
-    pair.write(1)  # and its disk is slow: the seal does not come in time
+    pair.write(1)  # The write is never synced, so the handover times out.
     pair.feed("B", Promote(9, False, 0))
     pair.later(2_100)
     assert [o.ok for o in pair.out["B"]] == [False]
@@ -322,8 +327,8 @@ def test_a_history_is_named_by_its_position() -> None:
     assert follows("c", ORIGIN, (one, two))
     assert not follows("d", ORIGIN, (one, two)), "another cluster"
     assert not follows("c", ORIGIN, (two,)), "a gap"
-    assert not follows("c", Position(1, 1, b"z" * 32), (two,)), "another past"
+    assert not follows("c", Position(1, 1, b"z" * 32), (two,)), "wrong previous hash"
     late = next_record("c", one.position, 3, b"y")
     assert not follows("c", late.position, (next_record("c", late.position, 2, b"z"),)), (
-        "back in time"
+        "decreasing epoch"
     )

@@ -1,4 +1,4 @@
-"""Rules over key patterns: tables of cases, and the compiled tree against the naive evaluator."""
+"""Tests of policy rules, including property tests of the trie against the linear evaluator."""
 
 from __future__ import annotations
 
@@ -82,7 +82,9 @@ def test_rules_of_several_roles_are_pooled_and_unknown_roles_grant_nothing() -> 
     assert policies.allows(("user", "auditor"), "audit", "audit")
     assert not policies.allows(("nobody",), "read", "x")
     policies.put("auditor", ())
-    assert policies.allows(("user", "auditor"), "read", "secret/x"), "a put takes effect at once"
+    assert policies.allows(("user", "auditor"), "read", "secret/x"), (
+        "a change takes effect immediately"
+    )
 
 
 @pytest.mark.parametrize(

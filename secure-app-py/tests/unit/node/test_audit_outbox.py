@@ -1,4 +1,4 @@
-"""A committed write without an audit line cannot be: what a crash lost is written at the start."""
+"""Tests that every decided write gets exactly one audit entry, even after a crash."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ KEY = b"m" * 32
 
 
 def history(count: int, *, node: str = "nodeA") -> list[tuple[tuple, Record]]:
-    """Records as a primary makes them: a value, and whose request it was."""
+    """Return (changes, record) pairs for `count` audited writes."""
     made = []
     last = ORIGIN
     for n in range(1, count + 1):
@@ -34,7 +34,7 @@ def history(count: int, *, node: str = "nodeA") -> list[tuple[tuple, Record]]:
 
 
 class World:
-    """One node's audit directory, opened and crashed at will."""
+    """One node's audit directory, which a test can reopen and damage."""
 
     def __init__(self, path: Path) -> None:
         self.path = path / "audit.log"
@@ -50,7 +50,7 @@ class World:
         self.path.write_bytes(b"".join(lines[: len(lines) - count]))
 
     def records(self) -> list[int]:
-        """The record numbers that the log tells of; the chain must be whole."""
+        """Verify the chain, and return the record numbers that its entries refer to."""
         assert verify(raw_lines(self.path), self.keyring.audit_mac_key).code is VerifyCode.OK
         found = [msgspec.json.decode(raw).get("record", 0) for raw in raw_lines(self.path)]
         return [number for number in found if number]
@@ -62,7 +62,7 @@ def world(tmp_path: Path) -> World:
 
 
 async def run(world: World, made: list[tuple[tuple, Record]]) -> AuditWatermark:
-    """Decide everything, and stop in order; what could have been saved."""
+    """Decide all records, stop cleanly, and return the watermark that could be saved."""
     audit, outbox = world.open()
     for changes, record in made:
         line = outbox.on_decided(changes, record.seq)
@@ -88,7 +88,7 @@ async def test_lines_that_a_power_cut_lost_are_written_at_the_start_once(world: 
     made = history(6)
     await run(world, made)
     world.lose_lines(2)
-    for expected in (2, 0):  # the second start finds nothing to do
+    for expected in (2, 0):  # The second start has nothing to recover.
         audit, outbox = world.open()
         kept = [record for _, record in made]
         assert outbox.recover(AuditWatermark(1, 1), kept, 6) == expected
@@ -99,11 +99,11 @@ async def test_lines_that_a_power_cut_lost_are_written_at_the_start_once(world: 
 async def test_what_is_decided_after_the_start_gets_its_line_then_and_only_once(world) -> None:
     made = history(5)
     await run(world, made[:4])
-    world.lose_lines(2)  # 3 and 4 are lost, 5 was never decided
+    world.lose_lines(2)  # Entries 3 and 4 are lost. Record 5 was never decided.
     audit, outbox = world.open()
     assert outbox.recover(AuditWatermark(), [record for _, record in made], 3) == 1
     for changes, record in made:
-        outbox.on_decided(changes, record.seq)  # the engine shows what is not in the tables yet
+        outbox.on_decided(changes, record.seq)  # The engine replays unapplied records.
     audit.stop()
     assert world.records() == [1, 2, 3, 4, 5]
 
@@ -137,7 +137,7 @@ async def test_another_history_with_the_same_numbers_has_lines_of_its_own(world:
     audit, outbox = world.open()
     old = [record for _, record in history(4)]
     outbox.recover(AuditWatermark(1, 1), old, 1)
-    outbox.on_snapshot(2)  # a snapshot up to record 2: records 3 and 4 were quarantined
+    outbox.on_snapshot(2)  # Records 3 and 4 have been quarantined.
     assert (outbox.durable_watermark(), outbox.installs) == (AuditWatermark(2, 1), 1)
     changes = (AuditInfo("nodeA", "set_value", "", "other", "other-3", 9_000, "me"),)
     assert outbox.on_decided(changes, 3) > 0
@@ -169,7 +169,7 @@ async def test_a_start_looks_at_few_lines_however_much_was_read(world: World) ->
         "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
     )
     assert durable is not None
-    assert outbox.durable_watermark().line == 0, "not before they are durable"
+    assert outbox.durable_watermark().line == 0, "the entries are not durable yet"
     await durable
     outbox.durable_watermark()
     marked = outbox.durable_watermark()
@@ -184,15 +184,14 @@ def _of(made: tuple[tuple, Record]) -> tuple[tuple, int]:
 async def test_lines_that_wait_for_their_records_decision_are_found_by_the_next_start_too(
     world: World,
 ) -> None:
-    """Killed twice, the second time before all of the first run's records were decided anew."""
+    """Crash twice, the second time before all records of the first run are decided again."""
     made = history(6)
     told = await run(world, made[:2])
-    await run(world, made[2:])  # (the first run: nothing after record 2 was saved)
+    await run(world, made[2:])  # No watermark is saved after record 2.
     audit, outbox = world.open()
     assert outbox.recover(told, [record for _, record in made], 4) == 0
-    saved = (
-        outbox.durable_watermark()
-    )  # records 5 and 6 have their lines, and are not decided again yet
+    # Records 5 and 6 have entries, but are not decided again yet.
+    saved = outbox.durable_watermark()
     audit.stop()
     assert saved.record == 4
     audit, outbox = world.open()

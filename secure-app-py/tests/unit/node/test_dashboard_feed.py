@@ -1,4 +1,4 @@
-"""What a page is told depends on its token, and is nothing at all while none is open."""
+"""Tests that dashboard events respect permissions and cost nothing without subscribers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WRITTEN = VersionInfo(1, 1, None, None, destroyed=False, readable=True)
 
 
 class Node:
-    """The auditor reads the log and lists nothing, the clerk lists `open/` only."""
+    """A node on which the auditor may only read the log, and the clerk only list `open/`."""
 
     node_id = "nodeA"
     audit_seq = 0
@@ -42,7 +42,7 @@ class Node:
 
 
 class Pages:
-    """Open pages, and what each has been told."""
+    """A feed with open dashboards, and the events that they have received."""
 
     def __init__(self) -> None:
         self.node, self.hub = Node(), EventHub()
@@ -56,7 +56,7 @@ class Pages:
         return page
 
     async def told(self, page: Subscriber, kind: str) -> dict[str, object]:
-        """The next event of this kind."""
+        """Wait for the subscriber's next event of this kind."""
         async with asyncio.timeout(10):
             while True:
                 while page.lines:

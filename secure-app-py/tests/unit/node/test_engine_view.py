@@ -1,4 +1,4 @@
-"""What plans see is never older than what reads see."""
+"""Tests of how the engine maintains the head view that planning uses."""
 
 from __future__ import annotations
 
@@ -37,12 +37,14 @@ async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> Non
 async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same(
     tmp_path: Path,
 ) -> None:
-    """A primary that was restarted takes over its replica's tail, and both have it: decided in the
-    step that appends it, while older records of the same keys are not in the tables yet."""
-    database, keyring = make_database(tmp_path)  # key "a" is there, applied
+    """A restarted primary decides its replica's tail in the same step that appends it.
+
+    Planning must see these records, even if older records of the same keys are not applied yet.
+    """
+    database, keyring = make_database(tmp_path)
     before = database.last()
     view = StoreView(Database(tmp_path / "store.db", keyring), None)
-    engine = engine_of(None, view, database)  # (keeping and showing look at the view alone)
+    engine = engine_of(None, view, database)  # These methods do not use the state.
     engine._head_seq = before.seq
     own = make_records(PutValue("tail", 1, b"1", 1, 0), start=before)
     engine._track_undecided(own)

@@ -1,7 +1,7 @@
-"""Values whose time is over are destroyed, these and no others: tables, index and log of a primary
-and a replica against a naive model, on a virtual clock, with crashes, from a seed.
+"""Model-based tests that exactly the expired values are destroyed, on both nodes.
 
-SIM_SEEDS=2000 runs more.
+The tests use real databases, a virtual clock and seeded crashes. Set SIM_SEEDS=2000 for a longer
+run.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ KEYS = ("a", "a/b", "c", "d")
 
 @dataclass
 class Node:
-    """One node's database; what was decided and not folded is lost in a crash, and comes again."""
+    """One node's database. After a crash, unapplied records are replayed from the log."""
 
     path: Path
     keyring: Keyring
@@ -65,7 +65,7 @@ class Node:
 
 @dataclass
 class Model:
-    """Per key: versions as [value, expires_ms or 0, destroyed], numbered from 1."""
+    """The expected versions of each key, as [value, expires_ms or 0, destroyed] lists."""
 
     keys: dict[str, list[list]] = field(default_factory=dict)
 
@@ -103,7 +103,7 @@ class Run:
             case 0 | 1 | 2:
                 ttl_ms = rng.choice((None, None, 5, 20, 60))
                 value = f"{self.last.seq}".encode()
-                if len(versions) < 19:  # (older ones fall off after that: another test's matter)
+                if len(versions) < 19:  # Stay below the retention limit, which the model lacks.
                     assert self.write(plan.SetOp(key, value, None, ttl_ms))
                     end = self.now_ms + ttl_ms if ttl_ms else 0
                     self.model.keys.setdefault(key, versions).append([value, end, False])
@@ -124,7 +124,7 @@ class Run:
                 self.now_ms += rng.choice((1, 4, 15))
 
     def sweep(self) -> None:
-        """As node/expiry.py, until nothing is left."""
+        """Destroy all expired values, as `node/expiry.py` does."""
         for node in self.nodes:
             node.fold()
         while found := self.nodes[0].view.due(self.now_ms, self.rng.choice((1, 3, 50))):
@@ -166,7 +166,7 @@ def test_what_is_over_is_destroyed_on_both_nodes_and_nothing_else(tmp_path: Path
             destroyed += run.judge()
         for node in run.nodes:
             node.database.close()
-    assert destroyed > 5, "nothing expired: the test has seen nothing"
+    assert destroyed > 5, "too few values expired for a meaningful test"
 
 
 def test_what_a_replica_gets_by_snapshot_it_can_destroy_as_a_primary(tmp_path: Path) -> None:

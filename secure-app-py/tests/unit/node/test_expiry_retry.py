@@ -1,4 +1,4 @@
-"""What goes away by itself goes on doing so, whatever became of one attempt."""
+"""A test that the expiry sweeper keeps running after a failed write."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from secure_store.node.expiry import ExpirySweeper
 
 
 class Due:
-    """A view where one value is over until it is destroyed."""
+    """A view with one expired value."""
 
     def __init__(self) -> None:
         self.left = [("k", 1)]
@@ -29,7 +29,7 @@ class Due:
 
 
 class Refuses:
-    """An engine whose first write cannot be done."""
+    """An engine whose first write fails."""
 
     def __init__(self, view: Due) -> None:
         self.state = None

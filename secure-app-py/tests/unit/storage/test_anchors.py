@@ -1,4 +1,4 @@
-"""The file of the other node's signed heads stays readable."""
+"""Tests of the file that stores the peer's signed checkpoints."""
 
 from pathlib import Path
 

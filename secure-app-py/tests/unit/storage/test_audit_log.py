@@ -1,5 +1,4 @@
-"""The audit log at work: durable before the answer, continued after a crash, copied to every
-sink."""
+"""Tests of the audit log: durability, recovery, multiple sinks, disk failures and archiving."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ def keyring(tmp_path: Path) -> Keyring:
 
 
 files_can_vanish = pytest.mark.skipif(
-    sys.platform == "win32", reason="an open file cannot be taken away there"
+    sys.platform == "win32", reason="Windows cannot remove an open file"
 )
 
 
@@ -179,7 +178,7 @@ async def test_signed_heads_kept_elsewhere_expose_a_cut(keyring, tmp_path) -> No
 
 
 class Hanging(Sink):
-    """A disk whose fsync does not come back until told."""
+    """A sink whose fsync blocks until `release` is set."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -215,12 +214,12 @@ async def test_if_every_sink_hangs_requests_are_refused_within_a_second(keyring,
     began = time.monotonic()
     with pytest.raises(AuditUnavailableError):
         await note(log, "denied")
-    assert time.monotonic() - began < 5  # 0.7 s and what a busy machine adds
+    assert time.monotonic() - began < 5  # 0.7 s, plus a margin for a busy machine.
     assert log.unavailable_reason() == "the audit disk hangs"
     before = log.last_seq
     for _ in range(1_000):
         log.count_rejection()
-    assert log.last_seq == before, "nothing grows while the disk is away"
+    assert log.last_seq == before, "rejections must not be buffered as entries"
     stuck.free.set()
     async with asyncio.timeout(20):
         while log.seq != log.last_seq or log.unavailable_reason():  # noqa: ASYNC110 - nothing to await
@@ -240,7 +239,7 @@ async def test_what_a_failed_fsync_left_in_doubt_is_written_anew(keyring, tmp_pa
     def fsync(fd: int) -> None:
         if fails and threading.current_thread().name == "audit":
             fails.clear()
-            os.ftruncate(fd, os.fstat(fd).st_size - 5)  # the disk lost what it did not report
+            os.ftruncate(fd, os.fstat(fd).st_size - 5)  # The failed fsync loses data.
             raise OSError(5, "Input/output error")
         real(fd)
 
@@ -272,13 +271,15 @@ async def test_lines_of_writes_are_in_the_file_before_anybody_is_told(keyring, t
         log.append_read("get", "127.0.0.1", "r", "me", "k")
         lines = [record_line(log, round_number * 3 + n) for n in range(3)]
         log.flush()
-        assert all(log.wait_written(line) is None for line in lines), "nobody has to wait"
-        assert len(list(raw_lines(path))) == lines[-1], "reads that came before stand before"
+        assert all(log.wait_written(line) is None for line in lines), (
+            "flush() must not need the thread"
+        )
+        assert len(list(raw_lines(path))) == lines[-1], "earlier reads must be written first"
         await asyncio.sleep(0.03)
     async with asyncio.timeout(20):
         while log.seq != log.last_seq:  # noqa: ASYNC110 - nothing to await
             await asyncio.sleep(0.01)
-    assert log.fsyncs < 5, "they are synced together"
+    assert log.fsyncs < 5, "fsyncs must be batched"
     log.stop()
     assert verdict(keyring, path) is VerifyCode.OK
 
@@ -289,13 +290,13 @@ async def test_while_a_file_is_not_ready_its_thread_writes_and_the_order_holds(
     path = tmp_path / "a.log"
     log = opened(keyring, path)
     sink = log._workers[0].sink
-    sink._segment_bytes = 4_000  # it rotates, which is the thread's
+    sink._segment_bytes = 4_000  # Force rotations, which only the thread performs.
     waited = 0
     for number in range(1, 200):
         log.append_read("get", "127.0.0.1", "r", "me", "k")
         line = record_line(log, number)
         if number % 10 == 0:
-            with sink.mutex:  # the thread is in the middle of a write
+            with sink.mutex:  # Pretend that the thread is writing.
                 log.flush()
                 assert log.wait_written(line) is not None
         else:
@@ -306,7 +307,7 @@ async def test_while_a_file_is_not_ready_its_thread_writes_and_the_order_holds(
             waited += 1
             async with asyncio.timeout(20):
                 await written
-    assert 19 <= waited < 150, "mostly nobody had to wait"
+    assert 19 <= waited < 150, "most writes should be direct"
     log.stop()
     assert len(segments(path)) > 3
     assert verdict(keyring, path) is VerifyCode.OK
@@ -332,7 +333,7 @@ async def test_a_line_appended_during_an_fsync_is_not_taken_for_durable(keyring,
         await asyncio.to_thread(inside.wait, 20)
         line = record_line(log, 1)
         log.flush()
-        assert log.wait_written(line) is None, "a fsync that hangs does not hold up a write"
+        assert log.wait_written(line) is None, "a blocked fsync must not delay a write"
         free.set()
         await first
     log.stop()
@@ -357,7 +358,7 @@ def test_what_is_appended_during_an_fsync_is_written_anew_if_the_next_one_fails(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(audit_files, "sync", meanwhile)
         assert sink.sync()
-        assert sink.backlog_bytes == 4, "nobody knows whether it was in time"
+        assert sink.backlog_bytes == 4, "the fsync may not have covered this data"
         patch.setattr(audit_files, "sync", failing)
         assert not sink.sync()
     assert not sink.can_append_directly(1)
@@ -397,7 +398,7 @@ def test_a_page_deep_in_a_long_log_is_found_without_reading_all_of_it(keyring, t
     assert read_entries(path, 5_000, 7) == []
 
 
-# --- a file that is no longer there ---------------------------------------------------------------
+# Deleted, truncated and replaced files
 
 
 def cut(path: Path) -> None:
@@ -454,7 +455,7 @@ async def test_a_full_disk_and_an_emptied_file_leave_no_gap_of_nuls(keyring, tmp
         patch.setattr(os, "write", full)
         with pytest.raises(AuditUnavailableError):
             await note(log, "two")
-        os.truncate(path, 0)  # somebody makes room
+        os.truncate(path, 0)  # An operator frees up space.
     async with asyncio.timeout(20):
         while log.unavailable_reason():  # noqa: ASYNC110 - nothing to await
             await asyncio.sleep(0.01)
@@ -477,7 +478,7 @@ async def test_a_log_that_vanished_while_the_node_was_down_is_missed_at_its_star
     assert "ended with entry 0" in again.missing
     again.start()
     await note(again, "three")
-    assert again.seq > 3, "no number is signed for two entries"
+    assert again.seq > 3, "sequence numbers must not be reused"
     again.stop()
     assert verdict(keyring, path) is VerifyCode.DELETE
 
@@ -503,14 +504,14 @@ async def test_older_segments_are_moved_away_and_both_parts_are_whole(keyring, t
         return parts[0].code, parts[1].code
 
     await entries(20)
-    assert moved(up_to_seq=3) == 0, "a start still needs them"
+    assert moved(up_to_seq=3) == 0, "recovery still needs these entries"
     first = moved()
     assert 10 < first < 20
     assert both() == (VerifyCode.OK, VerifyCode.OK)
     assert moved() == 0
     await entries(20)
     older = segments(path)
-    (away / "audit.log.000099").write_bytes(older[0].read_bytes())  # a try that came to no end
+    (away / "audit.log.000099").write_bytes(older[0].read_bytes())  # Left by an interrupted run.
     assert moved() > first
     assert both() == (VerifyCode.OK, VerifyCode.OK)
     log.stop()
@@ -519,7 +520,7 @@ async def test_older_segments_are_moved_away_and_both_parts_are_whole(keyring, t
     again.stop()
     assert verify(raw_lines(path), key, (), read_start_marker(path)).code is VerifyCode.OK
     assert verdict(keyring, path) is VerifyCode.DELETE
-    _, *lines = raw_lines(path)  # somebody deletes an entry, and says that it was moved away
+    _, *lines = raw_lines(path)  # Delete an entry and pretend that it was archived.
     begin = read_start_marker(path)
     assert begin is not None
     digest = hashlib.sha256(lines[0]).hexdigest()

@@ -1,4 +1,4 @@
-"""Searching the audit log goes back through its files, a part at a time."""
+"""Tests of the paged, backward search of the audit log."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LINES = 50
 
 @pytest.fixture
 def log(tmp_path: Path) -> Path:
-    """Fifty lines in two files; each tenth tells of Budi."""
+    """Write 50 entries to two segments. Every tenth entry belongs to the user Budi."""
     chainer, mac = LineEncoder(bytes(32)), FIRST_MAC
     path = tmp_path / "audit.log"
     for seq in range(1, LINES + 1):

@@ -1,4 +1,4 @@
-"""Backups: whole or refused, and what is made of them is a cluster of its own."""
+"""Tests of creating, verifying and restoring backups."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from store_support.database import MASTER, VALUE, make_database, make_records
 
 
 def made(tmp_path: Path) -> tuple[Path, Path, Manifest]:
-    """(data directory of a running node, its backup, the manifest)."""
+    """Back up an open database. Return its directory, the backup's path and the manifest."""
     data = tmp_path / "a"
     data.mkdir()
     database, keyring = make_database(data)
@@ -55,12 +55,12 @@ def test_a_restored_store_is_the_same_data_as_a_new_incarnation(tmp_path: Path) 
     put_back(path, tmp_path / "b")
     was = Keyring.open_or_create(data / "keyring.json", MASTER)
     keyring = Keyring.open_or_create(tmp_path / "b" / "keyring.json", MASTER)
-    assert keyring.audit_mac_key != was.audit_mac_key, "it must not sign as the node it copies"
+    assert keyring.audit_mac_key != was.audit_mac_key, "a restored node needs new audit keys"
     database = Database(tmp_path / "b" / "store.db", keyring)
     state = database.load_state()
     assert (state.role, state.cluster_id, state.epoch) == (Role.PRIMARY, "other", 2)
     assert database.last().seq == 10
-    assert database.read_log(0, 10, 1 << 20) is None, "whoever is behind needs a snapshot"
+    assert database.read_log(0, 10, 1 << 20) is None, "a replica must need a snapshot"
     assert database.read_log(10, 10, 1 << 20) == ()
     assert database.value("late", 1) == b'"in the log only"'
     assert database.value("a", 1) == VALUE
@@ -79,7 +79,7 @@ def test_flipped_bytes_truncations_and_a_wrong_key_are_refused(tmp_path: Path) -
     raw = path.read_bytes()
     bad = tmp_path / "bad"
     into = tmp_path / "into"
-    # (Samples: the MAC covers every byte alike.)
+    # Samples are enough, because the MAC covers all bytes.
     places = [
         *range(0, 1_500, 19),
         *range(1_500, len(raw) - 40, 2_003),
@@ -100,11 +100,13 @@ def test_flipped_bytes_truncations_and_a_wrong_key_are_refused(tmp_path: Path) -
         with pytest.raises(BackupError):
             put_back(bad, tmp_path / "b")
     bad.write_bytes(raw + b"x")
-    with pytest.raises(BackupError, match="longer"):
+    with pytest.raises(BackupError, match="trailing data"):
         put_back(bad, tmp_path / "b")
     with pytest.raises(BackupError, match="master key"):
         put_back(path, tmp_path / "b", master=b"x" * 32)
-    assert sorted(p.name for p in tmp_path.iterdir()) == ["a", "backup", "bad"], "no trace"
+    assert sorted(p.name for p in tmp_path.iterdir()) == ["a", "backup", "bad"], (
+        "no temporary files may remain"
+    )
 
 
 def test_a_restore_overwrites_nothing_and_a_damaged_store_is_not_backed_up(tmp_path: Path) -> None:
@@ -116,7 +118,7 @@ def test_a_restore_overwrites_nothing_and_a_damaged_store_is_not_backed_up(tmp_p
     raw = sqlite3.connect(data / "store.db", isolation_level=None)
     raw.execute("DELETE FROM vals WHERE version = 2")
     keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
-    with pytest.raises(BackupError, match="damaged"):
+    with pytest.raises(BackupError, match="corrupt"):
         create(data, keyring, tmp_path / "second", node="a", made_at="now")
     assert not (tmp_path / "second").exists()
 

@@ -1,6 +1,6 @@
-"""Every byte of what is stored, flipped; every cut: an error or what was there, nothing else.
+"""Tests that flipped bytes and truncated files cause an error, and never yield wrong data.
 
-SOAK=1 flips every byte of the database that is in use; without it, every eleventh.
+By default, every eleventh nonzero byte of the database is flipped. SOAK=1 flips all of them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ BROKEN = (
     ConfigError,
     sqlite3.Error,
     UnicodeDecodeError,
-)  # (a name SQLite quotes)
+)  # SQLite's messages may quote corrupt names.
 STRIDE = 1 if os.environ.get("SOAK") else 11
 
 
@@ -61,8 +61,7 @@ def chain(count: int) -> tuple[list[bytes], list[Checkpoint]]:
 
 
 def judge(older: bytes | None, newer: bytes, *heads: Checkpoint) -> VerifyCode:
-    """What is found in these two segments (their bytes; None: the file is gone), read as
-    `raw_lines` reads files."""
+    """Verify a log with two segments. `older` is None if that file has been deleted."""
     return verify([*io.BytesIO(older or b""), *io.BytesIO(newer)], KEY, heads).code
 
 
@@ -91,12 +90,12 @@ def test_every_cut_of_the_audit_files_is_found_up_to_the_last_anchor() -> None:
     for keep in range(len(raw)):
         cut = raw[:keep]
         assert judge(first, cut, heads[-1]) is VerifyCode.CUT
-        # Without an anchor beyond it, a tail that is gone whole is not missed: that is documented.
+        # A documented limit: without a later anchor, the loss of whole lines goes undetected.
         assert judge(first, cut) is (VerifyCode.OK if keep in borders else VerifyCode.TORN)
         assert judge(first, cut, heads[2]) is (
             VerifyCode.OK if keep in borders else VerifyCode.TORN
         )
-    for keep in range(len(first)):  # in the middle of the log no cut is only a torn line
+    for keep in range(len(first)):  # A truncated older segment is never just a torn line.
         assert judge(first[:keep], raw) in (VerifyCode.DELETE, VerifyCode.EDIT), keep
     assert judge(None, raw) is VerifyCode.DELETE
 
@@ -109,7 +108,7 @@ def test_every_flipped_byte_of_the_anchors_is_refused_or_takes_nothing_away(tmp_
         anchors.store(Checkpoint(head.log_id, head.mac, head.node, head.seq, signature))
     raw = anchors.path.read_bytes()
     _, known = read_anchors(anchors.path)
-    for at in range(0, len(raw) - 1, 3):  # (the last line end: a torn line, passed over)
+    for at in range(0, len(raw) - 1, 3):  # Skip the final newline: that is a torn line.
         flipped = bytearray(raw)
         flipped[at] ^= 0x04
         anchors.path.write_bytes(bytes(flipped))
@@ -142,7 +141,7 @@ def test_a_flipped_byte_of_the_database_is_an_error_or_changes_nothing(tmp_path:
         except BROKEN:
             errors += 1
             continue
-        assert found == expected, f"byte {at}: other data was read"
+        assert found == expected, f"byte {at}: wrong data was read"
     assert errors > len(used[::STRIDE]) // 2
 
 

@@ -1,4 +1,4 @@
-"""A whole older copy of the database that was put back is told by the audit log beside it."""
+"""Tests that the audit log reveals a database that was replaced with an older copy."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from secure_store.storage.rollback import detect_rollback
 
 
 class Node:
-    """One node's files, used as a node uses them: a record is durable, then its line."""
+    """One node's files, written in the real order: first the record, then its audit entry."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -87,14 +87,14 @@ async def test_an_older_database_is_told_by_the_lines_after_it(node: Node, told:
     assert node.verdict() == ""
     node.put_back(kept)
     assert "ends at record 3 of epoch 1" in node.verdict()
-    assert "tells of record 4 of epoch 1" in node.verdict()
+    assert "refers to record 4 of epoch 1" in node.verdict()
 
 
 async def test_a_history_that_was_replaced_by_one_of_a_higher_epoch_is_no_rollback(
     node: Node,
 ) -> None:
-    """An old primary had records 1 to 5 alone; the other node's history ends at 3, in epoch 2."""
-    node.write(5, told=False)  # (killed before it could note how far its lines are)
+    """A former primary with records 1 to 5 installs a snapshot at record 3 of epoch 2."""
+    node.write(5, told=False)  # Killed before it saved the watermark.
     database = Database(node.path, node.keyring, writable=True)
     with database.transaction():
         database.install(Position(2, 3, b"h" * 32), DurableState(epoch=2, cluster_id="c"))
@@ -106,7 +106,7 @@ async def test_a_history_that_was_replaced_by_one_of_a_higher_epoch_is_no_rollba
 
 
 async def test_lines_of_another_log_are_no_evidence(node: Node, tmp_path: Path) -> None:
-    """A restored store with the old log beside it; or lines that somebody has made up."""
+    """Such entries may be forged, or may be the old log next to a restored store."""
     other = tmp_path / "other"
     other.mkdir()
     older = Node(other)

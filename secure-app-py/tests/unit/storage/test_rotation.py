@@ -1,5 +1,4 @@
-"""Another data key, another master key: nothing stays under the old one, at whatever line a crash
-comes."""
+"""Tests of data key and master key rotation, including a crash at every step."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ TABLES = ("meta", "log", "keys", "vals", "tokens", "policies", "remembered")
 
 
 def keys_in_use(database: Database) -> set[int]:
-    """The numbers of the data keys that any row is sealed under."""
+    """Return the IDs of the data keys that encrypt any row."""
     found: set[int] = set()
     for table in TABLES:
         for (sealed,) in database.db.execute(f"SELECT sealed FROM {table}"):  # noqa: S608
@@ -37,7 +36,7 @@ def keys_in_use(database: Database) -> set[int]:
 
 
 def through(job: ReencryptionJob, database: Database) -> int:
-    """Run a pass to its end; gives the number of slices."""
+    """Run a re-encryption job to the end, and return the number of batches."""
     slices = 0
     done = False
     while not done:
@@ -52,7 +51,7 @@ def through(job: ReencryptionJob, database: Database) -> int:
 def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reencryption, "BATCH_BYTES", 300)  # many slices
+    monkeypatch.setattr(reencryption, "BATCH_BYTES", 300)  # Force many batches.
     database, keyring = make_database(tmp_path)
     more = make_records(
         CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50), start=database.last()
@@ -105,13 +104,13 @@ def test_what_is_written_during_a_pass_and_a_second_rotation_are_not_missed(
 
 
 class Crash(BaseException):
-    """The process ends here."""
+    """Stands in for the death of the process."""
 
 
 def test_a_change_of_master_keys_survives_a_crash_at_every_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each durable step (a rename, a link, an unlink, a file's fsync) is made the last one."""
+    """Crash at each rename, link, unlink and fsync in turn."""
     steps = 0
     limit = 0
 
@@ -154,11 +153,11 @@ def test_a_change_of_master_keys_survives_a_crash_at_every_step(
         if ended:
             assert read_master_key(master) != first
             assert read_master_key(folder / "master.key.old") == first
-            (folder / "master.key.old").unlink()  # it may go now
+            (folder / "master.key.old").unlink()  # The old key is no longer needed.
             open_keyring(folder / "keyring.json", master, finish=True)
             break
     else:
-        pytest.fail("it never came to its end")
+        pytest.fail("the rotation never completed")
     assert limit > 8
 
 

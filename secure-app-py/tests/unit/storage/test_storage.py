@@ -1,4 +1,4 @@
-"""What is kept: sealed, swappable by nobody, readable after a restart, whole or not at all."""
+"""Tests of the encrypted database, the keyring and the in-memory view."""
 
 from __future__ import annotations
 
@@ -239,12 +239,12 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
     last = make_records(PutValue("a", 4, b"4", 8, 0), start=database.last())
     database.begin()
     database.append(last)
-    database.apply_records(last, tokens, 60)  # the remembered answer has expired
+    database.apply_records(last, tokens, 60)  # The cached response has expired by then.
     database.trim_log(5)
     database.commit()
     database.check_rows()
     database.close()
-    whole = (tmp_path / "store.db").read_bytes()  # the last connection has emptied the WAL
+    whole = (tmp_path / "store.db").read_bytes()  # Closing has checkpointed the WAL.
     assert not (tmp_path / "store.db-wal").exists()
     sound = Database(tmp_path / "store.db", keyring)
     sound.check_rows()

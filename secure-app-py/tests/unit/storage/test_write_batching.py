@@ -1,4 +1,4 @@
-"""Which writes leave together."""
+"""Tests of how concurrent writes are grouped into batches."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() 
             await asyncio.sleep(0)
 
     await turns([1, 1])
-    assert left == [1, 1], "after a batch of one nothing is waited for"
+    assert left == [1, 1], "no delay after a batch of one"
     await turns([5])
     assert left == [1, 1, 5]
     await turns([1, 1, 1, 1])
-    assert left == [1, 1, 5, 4], "while each turn brings one"
+    assert left == [1, 1, 5, 4], "the batch grows while writes keep arriving"
     await turns([2, 0, 3])
-    assert left[4:] == [2, 3], "a turn that brought none lets it go"
+    assert left[4:] == [2, 3], "an idle iteration flushes the batch"
     await turns([2, *[1] * (MAX_ITERATIONS * 3)])
-    assert max(left[6:]) <= 2 + MAX_ITERATIONS, "and it does not wait for ever"
+    assert max(left[6:]) <= 2 + MAX_ITERATIONS, "the delay is bounded"
     assert sum(left) == 2 + 5 + 4 + 5 + 2 + MAX_ITERATIONS * 3

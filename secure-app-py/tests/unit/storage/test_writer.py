@@ -1,4 +1,4 @@
-"""Who commits (loop or thread), in which order, and how decided records reach the tables."""
+"""Tests of the writer: inline and threaded commits, full disks, and applying decided records."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from store_support.database import MASTER, make_database, make_records
 
 
 class Desk:
-    """A writer on a fresh store, and what it told."""
+    """A writer on a new database, and a record of its callbacks."""
 
     def __init__(self, path: Path) -> None:
         keyring = Keyring.open_or_create(path / "keyring.json", MASTER)
@@ -88,7 +88,7 @@ async def test_a_small_write_is_committed_by_the_loop_one_turn_later(tmp_path, m
     desk = Desk(tmp_path)
     desk.append(put("a", 1))
     desk.append(put("b", 1))
-    assert not desk.told, "the frames of this turn leave first"
+    assert not desk.told, "messages to the peer are sent first"
     await asyncio.sleep(0)
     assert desk.numbers() == [2], "both in one transaction"
     assert desk.writer.inline_commits == 1
@@ -110,7 +110,9 @@ async def test_writes_stay_in_order_while_loop_and_thread_take_turns(tmp_path, m
             await desk.until(lambda: desk.numbers()[-1:] == [desk.number])
     await desk.until(lambda: desk.numbers()[-1:] == [desk.number])
     assert desk.numbers() == sorted(desk.numbers())
-    assert 0 < desk.writer.inline_commits < desk.writer.commits, "both have written"
+    assert 0 < desk.writer.inline_commits < desk.writer.commits, (
+        "both the loop and the thread must have committed"
+    )
     log = desk.again().read_log(0, 1_000, 1 << 30)
     assert log is not None
     assert [r.seq for r in log] == list(range(1, desk.last.seq + 1))
@@ -152,13 +154,13 @@ async def test_a_commit_that_fails_ends_the_node_and_nothing_is_written_after_it
     await asyncio.sleep(0.05)
     await desk.writer.stop()
     assert desk.numbers() == []
-    assert desk.failures == ["the database cannot be written: disk I/O error"]
+    assert desk.failures == ["cannot write to the database: disk I/O error"]
     assert desk.again().last().seq == 0
     assert desk.again().load_state().epoch == 0
 
 
 async def test_what_found_no_room_is_done_when_there_is(tmp_path, monkeypatch) -> None:
-    """SQLite's own error: it is allowed no more pages, for as long as `is_full` says."""
+    """Provoke SQLite's real disk-full error by limiting the page count."""
     monkeypatch.setattr(writer, "DISK_FULL_RETRY_S", 0.001)
     monkeypatch.setattr(backlog, "MAX_DELAY_S", 0.0)
     desk = Desk(tmp_path)
@@ -232,7 +234,7 @@ async def test_a_job_of_the_thread_has_the_database_to_itself(tmp_path, monkeypa
     assert set(inside) == {"writer"}
     desk.append(put("a", 20))
     await asyncio.sleep(0)
-    assert desk.numbers()[-1] == desk.number, "and then it is the loop's again"
+    assert desk.numbers()[-1] == desk.number, "inline commits must resume after the job"
     await desk.writer.stop()
     desk.again().check_rows()
 
@@ -257,8 +259,8 @@ async def test_decided_records_reach_the_tables_a_slice_at_a_time_without_an_fsy
         ]
     )
     await desk.until(lambda: desk.told[-1][1] == desk.last.seq)
-    assert len([t for t in desk.told if t[1]]) >= 4, "in slices"
-    assert desk.writer.commits == commits, "nobody waited for an fsync"
+    assert len([t for t in desk.told if t[1]]) >= 4, "expected several batches"
+    assert desk.writer.commits == commits, "applying records must not fsync"
     again = desk.again()
     assert again.applied() == desk.last
     assert again.value("k3", 5) == b"31"
@@ -284,7 +286,7 @@ async def test_stopping_brings_everything_to_the_tables(tmp_path) -> None:
 
 
 def _some_changes(chance: random.Random, count: int) -> list[Change]:
-    """A history that the rules allow, on few keys."""
+    """Generate a valid sequence of changes to a few keys."""
     states: dict[str, object] = {}
     made: list[Change] = []
     while len(made) < count:
@@ -318,7 +320,7 @@ def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int)
         keyring = Keyring.open_or_create(folder / "keyring.json", MASTER)
         database = Database(folder / "store.db", keyring, writable=True)
         rest = list(made)
-        database.db.execute("PRAGMA synchronous = OFF")  # it is the order that is tested
+        database.db.execute("PRAGMA synchronous = OFF")  # Durability is irrelevant here.
         with database.transaction():
             database.save_state(DurableState(cluster_id="c"))
         while rest:
@@ -345,8 +347,11 @@ def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int)
 
 
 def test_what_was_folded_without_an_fsync_is_lost_whole_or_not_at_all(tmp_path: Path) -> None:
-    """A power cut may leave any beginning of the write-ahead log: whatever it leaves opens, and
-    the log still has what the tables lost."""
+    """A power failure may leave any prefix of the WAL.
+
+    The database must open in every case, and the log must still have the records that the tables
+    lost.
+    """
     database, keyring = make_database(tmp_path)
     more = make_records(put("n", 1, b"x" * 9_000), put("a", 3), start=database.last())
     with database.transaction():
@@ -355,13 +360,13 @@ def test_what_was_folded_without_an_fsync_is_lost_whole_or_not_at_all(tmp_path: 
     tokens = database.load_tokens()
     with database.transaction(fsync=False):
         database.apply_records(more, tokens, 0)
-    assert database.db.execute("PRAGMA synchronous").fetchone() == (2,), "FULL again"
+    assert database.db.execute("synchronous must be FULL again").fetchone() == (2,), "FULL again"
     whole = (tmp_path / "store.db-wal").read_bytes()
     main = (tmp_path / "store.db").read_bytes()
     database.db.close()
     lost = kept = 0
     page = 4096 + 24
-    assert len(whole) == len(synced), "it has its full length from the start"
+    assert len(whole) == len(synced), "the WAL is preallocated"
     starts = range(32, len(whole), page)
     unsynced = [at for at in starts if whole[at : at + page] != synced[at : at + page]]
     for cut in (*unsynced, len(whole)):
@@ -370,7 +375,7 @@ def test_what_was_folded_without_an_fsync_is_lost_whole_or_not_at_all(tmp_path: 
         (folder / "store.db").write_bytes(main)
         (folder / "store.db-wal").write_bytes(whole[:cut] + synced[cut:])
         after = Database(folder / "store.db", keyring)
-        assert after.last() == more[-1].position, "what was synced is there"
+        assert after.last() == more[-1].position, "synced data must survive"
         after.check_rows()
         if after.applied() == more[-1].position:
             kept += 1
@@ -380,5 +385,5 @@ def test_what_was_folded_without_an_fsync_is_lost_whole_or_not_at_all(tmp_path: 
             assert after.key_state("n") is None
             assert after.read_log(after.applied().seq, 10, 1 << 20) == more
         after.db.close()
-    assert lost, "some cuts take it"
-    assert kept, "some do not"
+    assert lost, "some prefixes must lose the transaction"
+    assert kept, "some prefixes must keep the transaction"

@@ -1,4 +1,4 @@
-"""Two nodes' links in one process: who is let in, who is told why not, certificates that change."""
+"""Tests of the replication link, certificate pinning and the TLS listener, in one process."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from testkit.cluster import Reservation
 
 def openssl(words: str, *more: str) -> None:
     if shutil.which("openssl") is None:
-        pytest.skip("no program openssl")
+        pytest.skip("requires openssl")
     subprocess.run(["openssl", *words.split(), *more], check=True, capture_output=True)
 
 
@@ -43,7 +43,7 @@ def certificate(folder: Path, name: str, *more: str, key: str = "rsa:2048") -> N
 
 
 class Side:
-    """One node's end: it listens, and may dial."""
+    """One node's end of the link. It listens, and can also dial."""
 
     def __init__(self, folder: Path, name: str, pins: tuple[str, ...] = ()) -> None:
         reserved = Reservation()
@@ -98,13 +98,13 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 REFUSED = {
-    "as the seed has it": ("a", ("a", "b"), ("a", "b"), "", ""),
-    "a certificate for servers only, as public authorities issue it": (
+    "both certificates are pinned": ("a", ("a", "b"), ("a", "b"), "", ""),
+    "server-only certificate, as public CAs issue": (
         "server-only", ("server-only", "b"), ("server-only", "b"),
         "unsuitable certificate purpose", "unsuitable certificate purpose"),
-    "the replica does not know the primary's": (
+    "the replica does not pin the primary": (
         "a", ("a", "b"), ("c", "b"), "self-signed certificate", "self-signed certificate"),
-    "the primary does not know the replica's": (
+    "the primary does not pin the replica": (
         "a", ("a", "c"), ("a", "b"), "self-signed certificate", "may not know this node's"),
 }  # fmt: skip
 
@@ -218,13 +218,13 @@ async def test_where_a_loop_cannot_watch_sockets_connections_are_accepted_all_th
 
 
 def shown(side: Side) -> str:
-    """The certificate that a new client sees."""
+    """Return the certificate that the server presents to a new client."""
     return ssl.get_server_certificate((side.config.addr.host, side.config.addr.port))
 
 
 @pytest.fixture
 def renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with a.crt, a.key, and what is to come in their place."""
+    """Return a directory with `a.crt`, `a.key` and several candidates to replace them."""
     make_certificate(tmp_path / "a.crt", tmp_path / "a.key", ())
     certificate(tmp_path, "rsa")
     certificate(tmp_path, "ed", key="ed25519")
@@ -257,7 +257,7 @@ async def test_a_renewed_certificate_of_whatever_key_is_taken_and_what_is_unusab
             assert served == (renewed / f"{new}.crt").read_text()
         refused = {
             "encrypted": lambda: put("rsa", "encrypted"),
-            "the key is not this certificate's": lambda: put("rsa", "ed"),
+            "the key does not match the certificate": lambda: put("rsa", "ed"),
             "not valid before": lambda: put("early", "early"),
             "not a file": pipe,
         }
@@ -270,7 +270,7 @@ async def test_a_renewed_certificate_of_whatever_key_is_taken_and_what_is_unusab
 
 
 async def test_tls_12_is_taken_with_forward_secret_authenticated_ciphers_only(made: Path) -> None:
-    """Windows 10's own curl and PowerShell end there."""
+    """TLS 1.2 is needed for curl and PowerShell on Windows 10."""
     async with Side(made, "a") as node:
         host, port = node.config.addr.host, node.config.addr.port
         for ciphers, is_taken in (
@@ -345,15 +345,15 @@ async def test_strangers_who_never_end_their_handshake_keep_nobody_out(tmp_path:
         await listener.accept(listening, asyncio.Protocol, None)
         where = (side.config.addr.host, side.config.addr.port)
         strangers = []
-        for first in (b"\x16", b"", b"\x16", b"\x16"):  # the second says nothing at all
+        for first in (b"\x16", b"", b"\x16", b"\x16"):  # The second client sends nothing.
             reader, writer = await asyncio.open_connection(*where)
             writer.write(first)
             await asyncio.sleep(0.05)
             strangers.append((reader, writer))
         async with asyncio.timeout(20):
-            assert await strangers[1][0].read() == b"", "it was silent"
+            assert await strangers[1][0].read() == b"", "silent connections are evicted first"
             _, client = await asyncio.open_connection(*where, ssl=side.tls.anonymous)
-            assert await strangers[0][0].read() == b"", "it was the oldest"
+            assert await strangers[0][0].read() == b"", "then the oldest handshake is evicted"
         assert not strangers[2][0].at_eof()
         listener.close()
         for _, writer in (*strangers, (None, client)):
