@@ -10,7 +10,6 @@ import math
 import pickle
 import shutil
 import ssl
-from collections.abc import Awaitable, Callable
 from decimal import Decimal
 from pathlib import Path
 
@@ -31,7 +30,6 @@ from secure_store.client import (
 from secure_store.client.trust import Trust, TrustError
 from secure_store.transport.tls import make_certificate
 
-Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 NOBODY = Trust(pin=["00" * 32])
 
 
@@ -318,7 +316,7 @@ def test_errors_cross_a_process_pool() -> None:
         Unavailable("why", definite=False),
         Untrusted("why"),
     ):
-        copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
+        copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - trusted data
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 

@@ -16,7 +16,7 @@ from store_support.database import make_database, make_records
 
 
 def engine_of(state: Any, view: StoreView, database: Database) -> Engine:
-    engine = Engine(state, Mock(on_shown=lambda *_: 0), view, lambda: database)
+    engine = Engine(state, Mock(on_decided=lambda *_: 0), view, lambda: database)
     engine.writer = Mock()
     return engine
 
@@ -26,7 +26,7 @@ async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> Non
     view = StoreView(database, None)
     engine = engine_of(Mock(last=database.last()), view, database)
     ops = (SetOp("bad", b"1", ttl_ms=1 << 70), SetOp("good", b"1"))
-    engine.pending = Mock(asked=lambda request: Write((ops[request],), lambda _: b""))
+    engine.pending = Mock(get_write=lambda request: Write((ops[request],), lambda _: b""))
     engine._admit([0, 1])
     assert isinstance(engine.pending.respond_after.call_args.args[-1], OverflowError)
     assert view.head_state("bad") is None
