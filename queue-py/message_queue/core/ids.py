@@ -60,6 +60,7 @@ _CHECKSUM_DELTAS: Final = int.from_bytes(
 It is the same for every block of 256, because a CRC is linear.
 """
 _SUFFIXES: Final = [b"", *[pair + b"-.... " for pair in _HEX_PAIRS]]
+"""The endings of a block's 256 IDs, with dots in place of the checksum digits."""
 MIN_TABLE_IDS: Final = 8
 """The minimum number of consecutive IDs for which a table of 256 IDs is built."""
 _STEM_END: Final = -len("ff-ffff")
@@ -71,7 +72,9 @@ _MAX_TABLES: Final = 16
 def _id_table(partition: int, epoch: int, block: int) -> list[bytes]:
     """Build the IDs of the 256 sequence numbers that start at `block` * 256.
 
-    These IDs differ only in the last two digits of the sequence number and in the checksum.
+    These IDs differ only in the last two digits of the sequence number and in the checksum. For
+    speed, they are built as one string, and each checksum digit is filled in with one slice
+    assignment.
     """
     if not block:
         return [id_bytes(partition, pack_lsn(epoch, seq)) for seq in range(256)]

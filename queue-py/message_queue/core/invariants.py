@@ -19,10 +19,12 @@ def check_state(state: PartitionState) -> None:
     where = f"partition {state.partition}"
     assert state.sealed <= state.current_epoch, f"{where}: sealed epoch exceeds current epoch"
     for span in state.held.spans():
-        assert state.records.context.within(span) == (span,), f"{where}: held but not covered"
+        assert state.records.context.within(span) == (span,), (
+            f"{where}: a held put is not in the context"
+        )
     for setting in state.records.settings.values():
         assert state.records.context.has(setting.epoch, setting.seq), (
-            f"{where}: setting not covered"
+            f"{where}: a setting is not in the context"
         )
     if state.status is ReplicaStatus.VOTER:
         assert state.sealed > 0, f"{where}: voter without a seal"
@@ -89,7 +91,7 @@ class CommitHistory:
     ) -> None:
         """Record that a leader committed `first` to `upto`, and assert that this is justified.
 
-        `durable` maps each node to the state of its disk at its last completed sync. It also
+        `durable_states` maps each node to the state of its disk at its last completed sync. It also
         includes the states from before any simulated corruption, because those counted toward a
         majority at the time. Each replica set in `groups` must have the records on a majority.
         """
@@ -119,7 +121,7 @@ class CommitHistory:
         """Assert that a new leader has every committed record and holds no acked message."""
         for span in self._committed.get(partition, Intervals()).spans():
             assert state.records.context.within(span) == (span,), (
-                f"partition {partition}: the new leader does not know {span}"
+                f"partition {partition}: the new leader lacks the committed records {span}"
             )
         acked = self._acked.get(partition, Intervals())
         for span in state.held.spans():

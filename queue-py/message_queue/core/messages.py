@@ -17,6 +17,11 @@ The core uses these terms:
 * LSN: The log sequence number (epoch, seq), which identifies a record. A message's LSN is that of
   its `Put`.
 * span: A tuple (epoch, first, last) that stands for an inclusive range of LSNs.
+* context: The LSNs of all records that a replica has stored. It is said to cover those LSNs.
+* held: A put is held from the time that it is stored until it is acked.
+* seal: The state with which a new leader starts its epoch. It closes all earlier epochs.
+* ring: The versioned list of members. An integer field named `ring` holds a version number.
+* joint quorum: The phase of a partition's move in which both its old and its new replicas decide.
 
 Structs are encoded as msgpack arrays that start with an integer tag. The type annotations bound
 every number, and `is_valid_message` checks the rest. Peers are authenticated but not trusted: a
@@ -72,11 +77,11 @@ class Membership(Struct, frozen=True, array_like=True):
     version: Count  # Version 1 is the initial ring from --peers.
     founders: Position  # Positions 0 to founders - 1 bootstrapped the cluster.
     virtual_nodes: Annotated[int, Meta(ge=1, le=4096)]
-    copies: Annotated[int, Meta(ge=1, le=1 << 20)]
+    copies: Annotated[int, Meta(ge=1, le=1 << 20)]  # The replication factor.
     members: tuple[tuple[Position, Member], ...]  # The nodes that should hold data.
     joining: Position | None = None  # A member that is still receiving its partitions.
     leaving: tuple[Position, Member] | None = None  # A former member that is handing over.
-    next_position: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 1
+    next_position: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 1  # Assigned at the next join.
 
 
 class ReplicaStatus(IntEnum):
@@ -210,10 +215,10 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     beat: Count  # The sender's round number, which the reply echoes.
     peer_incarnation: Count  # The receiver's incarnation as known to the sender, or 0.
     cluster_ms: Count  # The sender's cluster time.
-    leads: tuple[tuple[PartitionId, Count], ...]  # (partition, epoch) of elections won.
-    candidacies: tuple[tuple[PartitionId, Count], ...]  # The same, for open elections.
+    leads: tuple[tuple[PartitionId, Count], ...]  # The (partition, epoch) pairs that it leads.
+    candidacies: tuple[tuple[PartitionId, Count], ...]  # The pairs that it is a candidate for.
     ring: Count = 0  # The version of the sender's ring.
-    moving: tuple[PartitionId, ...] = ()  # Led partitions that are not yet in place.
+    moving: tuple[PartitionId, ...] = ()  # Partitions that it leads and has yet to move.
     uncapped_ms: Count = 0  # See `ClusterClock.uncapped_ms`.
 
 
@@ -230,9 +235,9 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=2):
 
 
 class PreVote(Struct, frozen=True, array_like=True, tag=3):
-    """A request to learn whether a replica would grant a vote (Raft thesis, §9.6).
+    """A request that asks whether a replica would grant a vote (Raft thesis, §9.6).
 
-    Neither side stores anything.
+    Neither side stores anything, so a node that cannot win does not disrupt the current leader.
     """
 
     partition: PartitionId
@@ -253,7 +258,10 @@ class PreVoteReply(Struct, frozen=True, array_like=True, tag=4):
 
 
 class RequestVote(Struct, frozen=True, array_like=True, tag=5):
-    """A request to reject all records of lower epochs from now on and to report the stored state.
+    """A request for a vote.
+
+    A replica that votes reports its stored state and rejects all records of lower epochs from then
+    on.
 
     `unanimous` is set when too few voters are left for a majority. Every replica must then vote,
     whatever its status. For a partition that never existed, a majority of empty replicas may
@@ -264,7 +272,9 @@ class RequestVote(Struct, frozen=True, array_like=True, tag=5):
     epoch: Count
     ring: Count
     unanimous: bool
-    beat: Count  # The candidate's last heartbeat. Only later ones can end the vote's lease.
+    # The candidate's latest heartbeat round. A vote also grants a lease, and a delayed heartbeat
+    # from this round or an earlier one must not end that lease.
+    beat: Count
 
 
 class Vote(Struct, frozen=True, array_like=True, tag=6):
@@ -607,7 +617,10 @@ def _swap_if_big_endian(sizes: array[int]) -> array[int]:
 
 
 def is_valid_summary(summary: Summary, max_epoch: int) -> bool:
-    """Check that a summary is well formed, ends by `max_epoch` and holds only covered LSNs."""
+    """Check a summary from a peer.
+
+    It must be well formed, mention no epoch after `max_epoch`, and hold only LSNs in its context.
+    """
     if not well_formed(summary.context) or not well_formed_chunks(summary.held):
         return False
     if summary.context and summary.context[-1][0] > max_epoch:
@@ -626,7 +639,10 @@ def is_valid_summary(summary: Summary, max_epoch: int) -> bool:
 
 
 def _is_valid_replica_set(replicas: tuple[int, ...], old_replicas: tuple[int, ...]) -> bool:
-    """Check that both sets are small and distinct, and that a joint quorum has new replicas."""
+    """Check that each set is within the size limit and has no duplicates.
+
+    `old_replicas` is valid only together with `replicas`.
+    """
     if old_replicas and not replicas:
         return False
     return all(len(s) <= MAX_MEMBERS and len(set(s)) == len(s) for s in (replicas, old_replicas))
@@ -648,6 +664,7 @@ def is_valid_ring(ring: Membership) -> bool:
 
 
 def _is_valid_append(message: Append) -> bool:
+    """Check that the entries are consecutive and well formed, and ack only earlier records."""
     entries = message.entries
     if not entries:
         return False

@@ -18,7 +18,9 @@ from message_queue.core.placement.ring import partition_of
 from message_queue.core.sequence_sets import Count
 
 MAX_BATCH: Final = 1000
+"""The maximum number of messages that one operation stores, leases or acks."""
 MAX_RUNS: Final = 64
+"""The maximum number of runs (see `Run`) in one batch receipt."""
 MAX_RESPONSE_BYTES: Final = 4 << 20
 """The approximate limit on the message bodies in one response.
 
@@ -61,7 +63,7 @@ class Produce(Struct, frozen=True, array_like=True, tag=1):
     queue: Name
     messages: Annotated[tuple[NewMessage, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     batch: bool = False
-    """Whether the client sent `messages` and therefore expects `ids`."""
+    """Whether the request had a `messages` list, in which case the response has an `ids` list."""
 
 
 @final
@@ -71,7 +73,7 @@ class Consume(Struct, frozen=True, array_like=True, tag=2):
     queue: Name
     limit: Annotated[int, Meta(ge=1, le=MAX_BATCH)] = 1
     batch: bool = False
-    """Whether the client passed `max` and therefore expects `messages`."""
+    """Whether the request had a `max` parameter, in which case the response is a list."""
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
     visibility_ms: Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)] | None = None
     prefetch: bool = False
@@ -290,8 +292,9 @@ IN_ORDER: Final = 1
 If the leader rejected one of those, it rejects this one too.
 """
 RESUME_ORDER: Final = 2
-"""The sender has seen the rejections and is resending from the first rejected operation, so the
-leader accepts its ordered operations again.
+"""The sender is resending its ordered operations, starting with the first one that was rejected.
+
+The leader accepts the sender's ordered operations again from here on.
 """
 
 

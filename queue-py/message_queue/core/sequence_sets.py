@@ -20,6 +20,7 @@ from message_queue.core.ids import unpack_lsn
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 Span = tuple[Count, Count, Count]
+"""An inclusive range of LSNs: (epoch, first seq, last seq)."""
 Spans = tuple[Span, ...]
 """The wire format of a set of LSNs: disjoint spans, sorted by epoch and then by seq."""
 

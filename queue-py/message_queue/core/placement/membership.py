@@ -40,7 +40,7 @@ def initial_ring(
 ) -> Membership:
     """Build version 1 of the ring from the addresses in `--peers`.
 
-    `first_id` is this node's own (position, ID).
+    `copies` is the replication factor, and `own_identity` is this node's (position, ID).
     """
     members = tuple(
         (position, Member(addr, first_id[1] if position == first_id[0] else ""))

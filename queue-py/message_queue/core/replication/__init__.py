@@ -13,17 +13,25 @@ client ─▶ leader: (epoch, seq) ─▶ own log ──────────
 The protocol is Viewstamped Replication (Liskov and Cowling, "Viewstamped Replication Revisited",
 2012) with Raft's terminology. It differs from both in four ways:
 
-* Records form a set instead of a log. The state consists of the puts that are held and the LSNs
-  that were ever stored, regardless of order. Messages can therefore be acked in any order, and
-  bodies are never copied into a snapshot.
+* Records form a set instead of a log. Each record is identified by its log sequence number (LSN),
+  the pair (epoch, seq). A replica's state is the LSNs that it ever stored (its context) and the
+  puts among them that are not yet acked (the held puts). Messages can therefore be acked in any
+  order, and bodies are never copied into a snapshot.
 * A vote carries the voter's state. The winner merges the states by union and publishes the result
   as its seal, which closes all earlier epochs. A record that the seal omits is void, even if some
   replica still has it.
 * Leaders hold leases. A follower that renewed a lease votes for no other node until it expires, so
   the leader can deliver messages without a round trip and still be sure that it has not been
   replaced.
-* A lost disk is distinguished from a new node. The replica counts again only after it has copied
-  the partition.
+* A node that lost its disk is distinguished from a new node. It counts toward a majority again
+  only after it has copied the partition.
+
+For example, node 0 leads and crashes. Node 1 holds puts 1 and 2. Node 2 also received put 3, and
+an ack of put 1. Node 1 wins the election with node 2's vote and merges the two states, so its seal
+holds puts 2 and 3. It fetches the body of put 3, replicates the seal and starts serving. A put 4
+that only node 0 stored was never committed, and node 0 drops it when it installs the seal.
+
+The terms correspond as follows:
 
 ```
 This package                  Raft                      Viewstamped Replication

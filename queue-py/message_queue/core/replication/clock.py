@@ -47,7 +47,9 @@ class ClusterClock:
         """The current cluster time. It is 0 on a new node until a peer reports it."""
         self.missed_ms = missed_ms if restored_ms else 0
         self.last_ms = now_ms
+        """The monotonic time at which `ms` was last advanced."""
         self.jumped_ms = 0
+        """The total of the forward jumps that `take_jump` has not reported yet."""
 
     @property
     def uncapped_ms(self) -> int:
@@ -78,9 +80,9 @@ class ClusterClock:
         Call `advance` first. If the two readings refer to different moments, the nodes keep pushing
         each other's clocks forward.
 
-        One millisecond is subtracted for a similar reason. The local reading hides up to a
-        millisecond, so adopting a peer's value exactly could put this node ahead of that peer,
-        which would then adopt this node's value, and so on.
+        One millisecond is subtracted for a similar reason. Readings are rounded to whole
+        milliseconds, so adopting a peer's value exactly could put this node ahead of that peer. The
+        peer would then adopt this node's value, and so on.
         """
         cluster_ms -= 1
         if cluster_ms > self.ms:

@@ -45,12 +45,14 @@ from message_queue.core.replication.step import OwnWrite, Quorum, Step
 from message_queue.core.sequence_sets import SequenceSet
 
 VOTE_TIMEOUTS = 3
+"""The number of request timeouts after which a candidate stops waiting for votes."""
 EAGER_RETRY_MS = 30
 """The retry interval for pre-votes after a leadership transfer or a restart.
 
 The pre-vote may reach a follower before the message that ends the follower's lease.
 """
 FETCH_TIMEOUT_MS = 5_000
+"""A winner that has fetched no body for this long gives up."""
 MAX_PULL_SPANS = 2_048
 
 
@@ -113,11 +115,13 @@ class Election:
         """
         self.phase = Phase.PRE_VOTE
         self.epoch = 0
+        """The epoch that this node is running for, or 0 during the pre-vote."""
         self.seen_epoch = max(seen_epoch, state.current_epoch)
         self.quorum = step.placement.quorum(state)
         """The nodes whose votes are needed, and the replicas that the new seal will name."""
         self.origin = 0
         self.records = RecordSet()
+        """The merged state of the voters, which becomes the seal."""
         self._step = step
         self._state = state
         self._target = target
@@ -157,12 +161,14 @@ class Election:
         Return True if the quorum changed.
         """
         current = self.quorum
+        # A node with the same seal may already have stored the `LeaveJoint` entry.
         left_joint = current.old_replicas and not self._target and not reported.old_replicas
         if not (
             sealed > self._sealed or self._sealed == 0 or (sealed == self._sealed and left_joint)
         ):
             return False
         self._sealed = max(sealed, self._sealed)
+        # Do not start a move if an earlier one is unfinished, or if this one has already happened.
         if reported.old_replicas or set(reported.replicas) == set(self._target):
             self._target = ()
         self.quorum = Quorum(self._target, reported.replicas) if self._target else reported
@@ -220,9 +226,11 @@ class Election:
     # Votes
 
     def _start_voting(self, *, unanimous: bool, bootstrapping: bool) -> None:
+        """Choose an epoch, persist this node's own vote, and request the other votes."""
         step, state = self._step, self._state
         self.phase = Phase.VOTE
         self._unanimous, self._bootstrapping = unanimous, bootstrapping
+        # Choose an epoch that exceeds all known ones and belongs to this node (see `leader_of`).
         self.epoch = (self.seen_epoch // MAX_NODES + 1) * MAX_NODES + step.me
         self._phase_started_ms = step.now_ms
         step.emit("takeover_started", state.partition, self.epoch)
@@ -303,6 +311,7 @@ class Election:
     # Building the new leader's state
 
     def _merge(self) -> None:
+        """Merge the states that have the latest seal, and start fetching the missing bodies."""
         step, state = self._step, self._state
         summaries = [
             summary
@@ -456,6 +465,7 @@ class Fetch:
         ):
             return
         if self._source is not None and len(self._sources) > 1:
+            # Move the unresponsive source to the end of the dict, so that it is tried last.
             self._sources[self._source] = self._sources.pop(self._source)
         self.request_page()
 

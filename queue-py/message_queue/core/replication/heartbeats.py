@@ -36,10 +36,10 @@ class Heartbeats:
         self._replicas = replicas
         self._due_ms = 0
         self.routes: dict[int, tuple[int, int]] = {}
-        """Maps a partition to the epoch of its last announced leader and the time of that
-        announcement.
+        """The routing table, which determines where requests are forwarded.
 
-        It is used for forwarding.
+        It maps a partition to the epoch of its last announced leader and the time of that
+        announcement.
         """
 
     def tick(self) -> None:
@@ -140,9 +140,9 @@ class Heartbeats:
             if replica is None:
                 continue
             replica.seen_epoch = max(replica.seen_epoch, epoch)
-            # The reply renews every partition that it does not list. A deposed leader may still
-            # contact a former replica, so that replica must refuse explicitly, or it would count
-            # toward the leader's majority.
+            # The reply renews every lease that it does not list. A deposed leader may still contact
+            # a former replica. That replica must refuse explicitly, or it would count toward the
+            # leader's majority.
             if not self._is_participant(replica, epoch) or not self._renew(
                 replica, epoch, message.beat
             ):
@@ -154,6 +154,8 @@ class Heartbeats:
                 replica.lease_epoch != epoch or not self._renew(replica, epoch, message.beat)
             ):
                 refused.append((partition, epoch, replica.state.current_epoch))
+        # End the leases that the sender no longer claims. Only a heartbeat that was sent after this
+        # node started is recent enough to prove that the sender has stepped down.
         if peer.knows_my_incarnation:
             claimed = dict(message.leads + message.candidacies)
             for partition, replica in self._replicas.items():

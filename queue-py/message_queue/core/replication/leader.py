@@ -69,6 +69,7 @@ class Progress:
         that the seal is not confirmed.
         """
         self.sent = 0
+        """The last sequence number that was sent to the follower."""
         self.last_request_ms = last_request_ms
         """When the resend timer was last restarted."""
         self.renewed_ms = renewed_ms
@@ -90,14 +91,17 @@ class Leadership:
         self._state = state
         self.epoch = epoch
         self.last = 0
+        """The sequence number of the last appended record."""
         self.own_match = -1
         """Records 1 to `own_match` are durable locally. -1 means that the seal is not yet durable.
         """
         self.committed = 0
+        """Records 1 to `committed` are durable on a majority."""
         self._spare: Collection[int] = ()
         """The followers that the last commit did not need."""
         self._spare_until_ms = -1
         self.serving = False
+        """Whether a majority has the seal, so that the leader may accept requests."""
         self.quorum = step.placement.quorum(state)
         self.followers: dict[int, Progress] = {}
         for peer in self.quorum.others(step.me):
@@ -116,6 +120,7 @@ class Leadership:
         """The epoch of a follower that has voted in a later election and now rejects this leader.
         """
         self.transfer_to: int | None = None
+        """The successor, while a leadership transfer is in progress."""
         self.transfer_until_ms = 0
         self.target: tuple[int, ...] = ()
         """The replicas that the successor should name. Empty keeps the current ones."""
@@ -127,8 +132,9 @@ class Leadership:
     def update_lease(self) -> None:
         """Recompute `lease_until_ms` after a renewal or a change of quorum."""
         me, config = self._step.me, self._step.config
-        until_ms = 1 << 62
+        until_ms = 1 << 62  # A leader without followers holds its lease forever.
         for group in self.quorum.groups:
+            # The number of followers that form a majority, counting this node if it is a member.
             if needed := len(group) // 2 + (me not in group):
                 renewed = sorted([self.followers[n].renewed_ms for n in group if n != me])
                 until_ms = min(until_ms, renewed[-needed] + config.lease_ms - config.drift_ms)
@@ -155,7 +161,9 @@ class Leadership:
 
     @property
     def in_place(self) -> bool:
-        """Whether the leader is serving and no future leader will need the old replicas."""
+        """Whether the leader is serving and any joint quorum has ended with a committed
+        `LeaveJoint`.
+        """
         return (
             self.serving
             and not self.quorum.old_replicas
@@ -182,7 +190,7 @@ class Leadership:
         The caller must have checked that this leader is serving.
         """
         entries: list[LogEntry] = []
-        size = 0
+        size = 0  # An estimate of the encoded size, which limits the resend window.
         seq = self.last + 1
         for draft in drafts:
             if type(draft) is RunDraft:
@@ -203,6 +211,7 @@ class Leadership:
         return self._append(tuple(entries), size)
 
     def _append(self, batch: tuple[LogEntry, ...], size: int) -> int:
+        """Persist a batch, send it to followers that are not behind, and return its first seq."""
         step, partition = self._step, self._state.partition
         first, seq = self.last + 1, last_seq(batch[-1])
         append = Append(partition, self.epoch, batch)
@@ -325,7 +334,7 @@ class Leadership:
         self._commit(upto)
 
     def _commit(self, upto: int) -> None:
-        """Advance `committed` after some node has reached `upto`.
+        """Advance `committed` now that this node or a follower has stored records up to `upto`.
 
         The leader starts serving when a majority has the seal.
         """

@@ -61,7 +61,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Rebalancer:
-    """The task of bringing the partitions that this node leads in line with the ring.
+    """A leader's logic for moving its partitions to the nodes that the ring assigns.
 
     It returns leadership to preferred replicas that have come back, and moves partitions to their
     assigned replicas, a few at a time.
@@ -113,6 +113,7 @@ class Rebalancer:
                 return
 
     def _move_partitions(self) -> None:
+        """Add learners to partitions that must move, and hand over those that are ready."""
         learning = 0
         for replica in self._replicas.values():
             leadership = replica.leadership

@@ -93,9 +93,11 @@ class Replica:
         self.catch_up: CatchUp | None = None
         """The seal that is being installed, if any."""
         self.lease_epoch = 0
+        """The epoch whose leader received this replica's last lease, or 0."""
         self.lease_until_ms = 0
         """Until this local monotonic time, only the leader of `lease_epoch` can get a vote."""
         self.lease_beat = 0
+        """The leader's heartbeat round in which that lease was granted."""
         self.epoch_batch = 0
         """The batch that persisted the current epoch.
 
@@ -342,6 +344,7 @@ class Replica:
     # Running for election
 
     def _stagger(self) -> int:
+        """Return a delay that grows with this node's rank, so that preferred replicas run first."""
         rank = self.step.placement.rank(self.state, self.step.me)
         return rank * STAGGER_MS * self.step.config.slowdown + self.step.random_below(
             STAGGER_MS // 2
@@ -398,6 +401,7 @@ class Replica:
         self.leadership.leases = self.leases
         self.lease_until_ms = 0
         if not step.clock.ms and step.config.wall_ms:
+            # The first leader of a new cluster starts cluster time from its wall clock.
             step.clock.observe(step.config.wall_ms + step.now_ms - step.started_ms)
         step.defer(OwnWrite(state.partition, epoch, 0))
         for peer in self.leadership.followers:
@@ -587,7 +591,7 @@ class Replica:
         to, epoch = leadership.transfer_to, leadership.epoch
         if not leadership.idle or not leadership.serving:
             return
-        # Wait for a step without a commit, so that the node never sees both at once.
+        # Do not report a commit and the loss of leadership in the same step.
         if any(committed.partition == self.partition for committed in step.effects.committed):
             return
         ready = leadership.paused and (to == step.me or leadership.is_up_to_date(to))
@@ -676,8 +680,8 @@ class CatchUp:
     def _witness_quorum(self) -> Quorum:
         """Return the replicas that the seal names, from which the witnesses are drawn.
 
-        An election by any other set first needs a majority of these replicas, so the same witnesses
-        know about it.
+        These witnesses suffice even if the partition has moved since, because the election that
+        moved it needed a majority of these replicas.
         """
         return self._step.placement.sealed_quorum(
             self._state.partition, self._seal.summary.replicas
@@ -685,6 +689,7 @@ class CatchUp:
 
     @property
     def _is_confirmed(self) -> bool:
+        """Whether this replica needs no witnesses, or enough of them have confirmed the epoch."""
         if self._agreed or self._state.status is ReplicaStatus.VOTER:
             return True
         quorum = self._witness_quorum()

@@ -145,7 +145,8 @@ class Replicator:
     def nodes(self, partition: int) -> tuple[int, ...]:
         """Return a partition's replicas, with the preferred leader first.
 
-        They come from the local seal if it is relevant, and otherwise from the ring.
+        They come from the local seal if there is one. During a ring change, a node that is not a
+        replica uses the ring instead, because its seal may be outdated.
         """
         state, placement = self.replicas[partition].state, self._step.placement
         quorum = placement.quorum(state)
@@ -340,6 +341,7 @@ class Replicator:
         return NotLeader(None if leader == self.config.node else leader)
 
     def _begin(self, now_ms: int) -> Effects:
+        """Start a step: advance the clocks and return the step's empty effects."""
         step, clock = self._step, self._clock
         if now_ms > step.now_ms:
             step.now_ms = now_ms
@@ -351,6 +353,7 @@ class Replicator:
         return effects
 
     def _end(self, effects: Effects) -> Effects:
+        """Finish a step: run the deferred actions that are due and complete the effects."""
         step = self._step
         if step.deferred and step.deferred[0][0] <= step.durable:
             self._run_deferred()

@@ -141,6 +141,7 @@ def merge_records(parts: Sequence[RecordSet]) -> RecordSet:
     for part in parts:
         result.context.update(part.context)
         result.held.update(part.held)
+    # A put that a set covers but does not hold was acked there.
     for part in parts:
         for span in result.held.difference(part.held).runs():
             for acked in part.context.within(span):
@@ -177,13 +178,16 @@ class PartitionState:
         self.current_epoch = 0
         """Records, seals and candidates of lower epochs are rejected. It never decreases."""
         self.ring = 0
+        """The highest ring version under which this node has voted or installed a seal."""
         self.status = ReplicaStatus.EMPTY
         self.sealed = 0
         """The epoch of the last installed seal. All earlier epochs are closed."""
         self.origin = 0
+        """The random number that identifies the partition's bootstrap (see `Summary.origin`)."""
         self.replicas: tuple[int, ...] = ()
-        """The replicas named by that seal. Empty means those that the initial ring assigns."""
+        """The replicas named by the last seal. Empty means those that the initial ring assigns."""
         self.old_replicas: tuple[int, ...] = ()
+        """The previous replicas during a joint quorum, and otherwise empty."""
         self.records = RecordSet()
         self.copied = SequenceSet()
         """Puts fetched for a pending seal.

@@ -13,7 +13,7 @@ order:
 4. Handle `committed`, then `lost`, then `acquired`: respond to clients, stop delivery, start
    delivery.
 5. For each partition in `pausing`, which is about to be handed over and no longer delivers, pass
-   the current consumer leases to `Replicator.paused`, however many there are.
+   all current consumer leases to `Replicator.paused`.
 6. If `ring` is set, store the new ring and connect to its members.
 7. Remove the LSNs in `forget` from the index. Their disk space may be reclaimed only after a
    checkpoint is durable (see `PartitionState.checkpoint`).
@@ -64,8 +64,8 @@ class ReplicationConfig(Struct, frozen=True):
     with the preferred leader first.
     """
 
-    node: int
-    nodes: int
+    node: int  # This node's position.
+    nodes: int  # The size of the cluster. It is used only if `membership` is None.
     incarnation: int  # Nonzero, greater at every start, and durable before the core starts.
     preference: tuple[tuple[int, ...], ...] = ()
     membership: Membership | None = None
@@ -284,7 +284,7 @@ class Quorum(Struct, frozen=True):
 
     @property
     def required_witnesses(self) -> int:
-        """The number of replicas that is sure to include a voter from every past election."""
+        """The number of other replicas that always includes a voter of any past election."""
         return len(self.replicas) - len(self.replicas) // 2
 
 
@@ -310,6 +310,8 @@ class ReplicaPlacement:
             next_position=config.nodes,
         )
         self._initial_placement = self._place(ring)
+        # Reconstruct the initial placement. It depends only on the positions, so a placeholder can
+        # stand in for initial members that have left.
         founders = {p: member for p, member in nodes(ring).items() if p < ring.founders}
         if ring.version > 1 and founders:
             placeholder = next(iter(founders.values()))
@@ -338,10 +340,10 @@ class ReplicaPlacement:
     def version(self, state: PartitionState) -> int:
         """Return the ring version to use when running for a partition or sealing it.
 
-        This is the latest version that the node knows or has voted under. The node that reported
-        that version may have lost its disk before it shared the ring itself. Only a leader of the
-        ring's partition can then recover the ring, and replicas reject any version below their own,
-        so elections must be able to use the bare number.
+        This is the latest version that the node knows or has voted under. The two can differ: a
+        candidate may lose its disk after it announced a version but before it shared that ring.
+        Replicas reject any version below their own, so without this rule no leader could be elected
+        to recover the ring.
         """
         return max(self.ring.version, state.ring)
 
@@ -466,7 +468,9 @@ class Step:
         self.now_ms = now_ms
         self.effects = Effects()
         self.batch = 0
+        """The number of the newest batch."""
         self.durable = 0
+        """The number of the newest batch that is known to be durable."""
         self.beat = 0
         """The number of heartbeat rounds sent."""
         self.leaving = False
