@@ -13,7 +13,7 @@ USER = Principal("demo:user", ("user",))
 
 
 @pytest.mark.parametrize(
-    ("principal", "verb", "key", "told"),
+    ("principal", "verb", "key", "message"),
     [
         (USER, "write", "kunci1", "DENIED user: write kunci1 (no rule allows it)"),
         (USER, "read", "gaji/2026", "DENIED user: read gaji/2026 (the rule for gaji/* denies it)"),
@@ -26,15 +26,17 @@ USER = Principal("demo:user", ("user",))
         ),
     ],
 )
-def test_a_denial_names_the_rule(principal: Principal, verb: Verb, key: str, told: str) -> None:
+def test_denial_names_deciding_rule(
+    principal: Principal, verb: Verb, key: str, message: str
+) -> None:
     policies = PolicySet()
     policies.put("user", (Rule("*", ("read",)), Rule("gaji/*", ("read",), Effect.DENY)))
-    assert explain.denied(policies, principal, verb, key) == told
+    assert explain.denied(policies, principal, verb, key) == message
 
 
-def test_a_key_is_named_as_the_audit_log_names_it_and_no_value_is_told() -> None:
+def test_messages_use_audit_key_format_and_omit_values() -> None:
     change = PutValue("kunci1", 3, b'"rahasia"', 0, 0)
-    told = explain.decided(7, (change,), "hmac:{}".format, alone=False)
-    assert told == "record 7 is on both disks and is now committed: hmac:kunci1 has version 3"
+    message = explain.decided(7, (change,), "hmac:{}".format, alone=False)
+    assert message == "record 7 is on both disks and is now committed: hmac:kunci1 has version 3"
     denied = explain.denied(PolicySet(), USER, "write", "kunci1", "hmac:1f")
     assert denied == "DENIED user: write hmac:1f (no rule allows it)"

@@ -20,7 +20,7 @@ from secure_store.core.policy import Effect
 from secure_store.storage.keyring import make_master_key, read_master_key
 from secure_store.storage.static_access import load_policies, load_tokens
 
-SAVED = {
+ENCODINGS = {
     "with a byte-order mark": lambda text: b"\xef\xbb\xbf" + text.encode(),
     "UTF-16, as PowerShell's > writes it": lambda text: (text + "\r\n").encode("utf-16"),
     "with CRLF": lambda text: text.replace("\n", "\r\n").encode() + b"\r\n",
@@ -32,28 +32,30 @@ TOKENS = f'[{{"name": "ops",\n "roles": ["admin"], "sha256": "{HASH}"}}]'
 POLICIES = '{"reader": [{"pattern": "a/*", "verbs": ["read"], "effect": "deny"}]}'
 
 
-def node(folder: Path, **files: Path) -> Config:
+def make_config(directory: Path, **files: Path) -> Config:
     flags = [f"--{flag}={path}" for flag, path in files.items()]
-    return config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={folder / 'd'}", *flags])
+    return config.parse(
+        ["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={directory / 'd'}", *flags]
+    )
 
 
-@pytest.mark.parametrize("how", SAVED)
-def test_what_people_save_is_read_however_their_editor_writes_it(tmp_path: Path, how: str) -> None:
-    saved = SAVED[how]
+@pytest.mark.parametrize("variant", ENCODINGS)
+def test_files_are_read_in_common_encodings(tmp_path: Path, variant: str) -> None:
+    encode = ENCODINGS[variant]
     tokens, policies, token, master = (tmp_path / name for name in ("t", "p", "s", "m"))
     key = make_master_key(master)
-    master.write_bytes(saved(master.read_text().strip()))
-    tokens.write_bytes(saved(TOKENS))
-    policies.write_bytes(saved(POLICIES))
-    token.write_bytes(saved(SECRET))
-    found = node(tmp_path, tokens_file=tokens, policies_file=policies)
-    assert [p.name for p in load_tokens(found).values()] == ["file:ops"]
-    assert (load_policies(found) or {})["reader"][0].effect is Effect.DENY
+    master.write_bytes(encode(master.read_text().strip()))
+    tokens.write_bytes(encode(TOKENS))
+    policies.write_bytes(encode(POLICIES))
+    token.write_bytes(encode(SECRET))
+    node_config = make_config(tmp_path, tokens_file=tokens, policies_file=policies)
+    assert [p.name for p in load_tokens(node_config).values()] == ["file:ops"]
+    assert (load_policies(node_config) or {})["reader"][0].effect is Effect.DENY
     assert read_token(str(token)) == SECRET
     assert read_master_key(master) == key
 
 
-def test_a_token_is_one_line_of_standard_input_or_a_variable(monkeypatch) -> None:
+def test_token_is_read_from_stdin_or_environment(monkeypatch) -> None:
     for raw in (b"one-token\r\nmore\n", "one-token\r\n".encode("utf-16")):
         monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(raw)))
         assert read_token("-") == "one-token"
@@ -61,7 +63,7 @@ def test_a_token_is_one_line_of_standard_input_or_a_variable(monkeypatch) -> Non
     assert read_token(None) == "one-token"
 
 
-TWICE = {
+DUPLICATE_KEYS = {
     "reader": '{"reader": [{"pattern": "a/*", "verbs": ["read"], "effect": "deny"}],'
     ' "reader": [{"pattern": "*", "verbs": ["read"]}]}',
     "effect": '{"reader": [{"pattern": "a", "verbs": ["read"], "effect": "deny", '
@@ -70,53 +72,51 @@ TWICE = {
 }
 
 
-@pytest.mark.parametrize("name", TWICE)
-def test_a_name_that_stands_twice_is_refused_and_named(tmp_path: Path, name: str, capsys) -> None:
+@pytest.mark.parametrize("name", DUPLICATE_KEYS)
+def test_duplicate_key_in_policies_file_is_reported(tmp_path: Path, name: str, capsys) -> None:
     path = tmp_path / "policies.json"
-    path.write_text(TWICE[name])
+    path.write_text(DUPLICATE_KEYS[name])
     with pytest.raises(ConfigError, match=f"duplicate key '{name}'"):
-        load_policies(node(tmp_path, policies_file=path))
+        load_policies(make_config(tmp_path, policies_file=path))
     assert script.main(["policy", "check", "reader", "read", "a/b", "--file", str(path)]) == 2
     assert f"duplicate key '{name}'" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    ("rule", "told"),
+    ("rule", "message"),
     [
         ('"pattern":"a","verbs":["READ"]', "one of admin, audit, delete, list, read, write"),
         ('"pattern":"a","verbs":["read"],', "trailing comma.*line 2"),
         ('"pattern":"café","verbs":["read"]', "line 2.*older code page"),
     ],
 )
-def test_a_mistake_in_a_policies_file_is_told_with_its_remedy(
-    tmp_path: Path, rule: str, told: str
-) -> None:
+def test_invalid_policies_file_gives_helpful_error(tmp_path: Path, rule: str, message: str) -> None:
     path = tmp_path / "p.json"
     path.write_text('{"r":\n[{' + rule + "}]}", encoding="cp1252")
-    with pytest.raises(ConfigError, match=told):
-        load_policies(node(tmp_path, policies_file=path))
+    with pytest.raises(ConfigError, match=message):
+        load_policies(make_config(tmp_path, policies_file=path))
 
 
-def test_a_token_with_two_lists_of_roles_is_refused(tmp_path: Path) -> None:
+def test_duplicate_roles_field_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "tokens.json"
     path.write_text(TOKENS.replace('"roles"', '"roles": ["user"], "roles"'))
     with pytest.raises(ConfigError, match="duplicate key 'roles'"):
-        load_tokens(node(tmp_path, tokens_file=path))
+        load_tokens(make_config(tmp_path, tokens_file=path))
     assert script.main(["token", "bootstrap", str(path), "--name", "b"]) == 2
 
 
-def test_two_tokens_of_one_name_are_refused(tmp_path: Path) -> None:
+def test_duplicate_token_name_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "tokens.json"
     tokens = [{"name": "ops", "roles": ["user"], "sha256": digit * 64} for digit in "12"]
     path.write_text(json.dumps(tokens))
     with pytest.raises(ConfigError, match="'ops': the name is given twice"):
-        load_tokens(node(tmp_path, tokens_file=path))
+        load_tokens(make_config(tmp_path, tokens_file=path))
 
 
 @pytest.mark.skipif(
     sys.platform == "win32" or os.geteuid() != 0, reason="changing a file's owner requires root"
 )
-def test_a_secret_may_be_its_groups_if_root_owns_it(tmp_path: Path) -> None:
+def test_group_readable_secret_is_allowed_if_root_owns_it(tmp_path: Path) -> None:
     """Kubernetes mounts secrets this way, and the node's user cannot change the mode."""
     master, tokens = tmp_path / "m", tmp_path / "t"
     make_master_key(master)
@@ -124,8 +124,8 @@ def test_a_secret_may_be_its_groups_if_root_owns_it(tmp_path: Path) -> None:
     for path in (master, tokens):
         path.chmod(0o440)
     read_master_key(master)
-    found = node(tmp_path, tokens_file=tokens)
-    assert load_tokens(found)
+    node_config = make_config(tmp_path, tokens_file=tokens)
+    assert load_tokens(node_config)
     for uid, mode in ((0, 0o444), (0, 0o460), (1000, 0o440)):
         for path in (master, tokens):
             os.chown(path, uid, 0)
@@ -133,10 +133,10 @@ def test_a_secret_may_be_its_groups_if_root_owns_it(tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match="readable by others"):
             read_master_key(master)
         with pytest.raises(ConfigError, match="readable by others"):
-            load_tokens(found)
+            load_tokens(node_config)
 
 
-def test_commands_read_flags_and_paths_as_a_node_does(tmp_path: Path, monkeypatch, capsys) -> None:
+def test_commands_normalize_flags_and_expand_paths(tmp_path: Path, monkeypatch, capsys) -> None:
     for variable in ("HOME", "USERPROFILE"):
         monkeypatch.setenv(variable, str(tmp_path))
     assert script.main(["cert", "\N{EN DASH}cert=~/a.crt", "--KEY", "~/a.key"]) == 0

@@ -28,8 +28,10 @@ from secure_store.storage.keyring import (
 from store_support.database import MASTER, make_database
 
 
-def everything(folder: Path) -> dict[str, bytes]:
-    return {str(p.relative_to(folder)): p.read_bytes() for p in folder.rglob("*") if p.is_file()}
+def snapshot_files(directory: Path) -> dict[str, bytes]:
+    return {
+        str(p.relative_to(directory)): p.read_bytes() for p in directory.rglob("*") if p.is_file()
+    }
 
 
 @contextmanager
@@ -37,10 +39,10 @@ def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterato
     """Make file operation number `step` fail. With ENOSPC, later ones that need space fail too."""
     steps = [0]
 
-    def one_of(real, *, needs_room: bool):
+    def inject_failure(real, *, needs_space: bool):
         def change(*args, **kwargs):
             steps[0] += 1
-            if steps[0] == step or (steps[0] > step and needs_room and code == errno.ENOSPC):
+            if steps[0] == step or (steps[0] > step and needs_space and code == errno.ENOSPC):
                 raise OSError(code, os.strerror(code))
             return real(*args, **kwargs)
 
@@ -48,46 +50,48 @@ def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterato
 
     sync = "fsync" if sys.platform == "win32" else "fdatasync"
     with monkeypatch.context() as m:
-        m.setattr(Path, "replace", one_of(Path.replace, needs_room=False))
-        m.setattr(os, sync, one_of(getattr(os, sync), needs_room=True))
+        m.setattr(Path, "replace", inject_failure(Path.replace, needs_space=False))
+        m.setattr(os, sync, inject_failure(getattr(os, sync), needs_space=True))
         yield steps
 
 
 @pytest.mark.parametrize("code", [errno.EBUSY, errno.ENOSPC])
 @pytest.mark.parametrize("prepared", [False, True])
-def test_a_refused_change_of_master_keys_leaves_every_file_as_it_was(
+def test_failed_master_key_rotation_changes_no_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, prepared: bool
 ) -> None:
     """EBUSY is the error for replacing a file that is a mount point."""
     for step in range(1, 40):
-        folder = tmp_path / str(step)
-        folder.mkdir()
-        master = folder / "master.key"
-        make_master_key(folder / "master.key.old")
-        keyring = Keyring.open_or_create(folder / "keyring.json", make_master_key(master))
+        directory = tmp_path / str(step)
+        directory.mkdir()
+        master = directory / "master.key"
+        make_master_key(directory / "master.key.old")
+        keyring = Keyring.open_or_create(directory / "keyring.json", make_master_key(master))
         if prepared:
-            make_master_key(folder / "master.key.next")
-        sealed, before = keyring.encrypt(b"n", b"x"), everything(folder)
+            make_master_key(directory / "master.key.next")
+        ciphertext, before = keyring.encrypt(b"n", b"x"), snapshot_files(directory)
         with failing_at(step, monkeypatch, code) as steps:
             try:
                 replace_master(keyring, master)
             except OSError:
-                assert everything(folder) == before, f"step {step}"
+                assert snapshot_files(directory) == before, f"step {step}"
         if steps[0] < step:
             break
         assert (
-            open_keyring(folder / "keyring.json", master, finish=True).decrypt(b"n", sealed) == b"x"
+            open_keyring(directory / "keyring.json", master, finish=True).decrypt(b"n", ciphertext)
+            == b"x"
         )
         assert keyring.rotate() in (2, 3), "the keyring must remain usable"
         assert (
-            open_keyring(folder / "keyring.json", master, finish=True).decrypt(b"n", sealed) == b"x"
+            open_keyring(directory / "keyring.json", master, finish=True).decrypt(b"n", ciphertext)
+            == b"x"
         )
     else:
         pytest.fail("the rotation never completed")
     assert step > 6
 
 
-def test_a_mounted_master_key_is_not_replaced_and_nothing_beside_it_is_needed(
+def test_mounted_master_key_is_not_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = tmp_path / "k"
@@ -100,51 +104,53 @@ def test_a_mounted_master_key_is_not_replaced_and_nothing_beside_it_is_needed(
         return replace(self, target)
 
     monkeypatch.setattr(Path, "replace", mounted)
-    before = everything(tmp_path)
+    before = snapshot_files(tmp_path)
     with pytest.raises(OSError, match="busy"):
         replace_master(keyring, master)
-    assert everything(tmp_path) == before
+    assert snapshot_files(tmp_path) == before
 
 
-def test_nodes_that_share_a_master_key_end_with_one_when_each_has_changed_it(
+def test_nodes_that_share_master_key_rotate_to_same_key(
     tmp_path: Path,
 ) -> None:
     master = tmp_path / "master.key"
     make_master_key(master)
-    rings = [Keyring.open_or_create(tmp_path / n, read_master_key(master)) for n in ("a", "b")]
-    for keyring in rings:
+    keyrings = [Keyring.open_or_create(tmp_path / n, read_master_key(master)) for n in ("a", "b")]
+    for keyring in keyrings:
         assert replace_master(keyring, master) == 2
     (tmp_path / "master.key.old").unlink()  # The manual allows this.
     for name in ("a", "b"):
         assert open_keyring(tmp_path / name, master, finish=True).key_ids == [1, 2]
 
 
-def test_keys_that_are_missing_are_not_made_anew(tmp_path: Path) -> None:
-    for missing, said in (
+def test_missing_keys_are_not_regenerated(tmp_path: Path) -> None:
+    for missing, message in (
         ("master.key", "master key missing"),
         ("keyring.json", "keyring missing"),
         ("store.db", "database missing"),
     ):
-        folder = tmp_path / missing / "data" / "a"
-        (folder / "audit").mkdir(parents=True)
+        directory = tmp_path / missing / "data" / "a"
+        (directory / "audit").mkdir(parents=True)
         for name in ("keyring.json", "store.db", "audit/audit.log"):
-            (folder / name).write_bytes(b"")
-        make_master_key(folder / "master.key")
-        (folder / missing).unlink()
-        before = everything(folder)
-        with pytest.raises(ConfigError, match=said):
-            _keys_of(folder)
-        assert everything(folder) == before
+            (directory / name).write_bytes(b"")
+        make_master_key(directory / "master.key")
+        (directory / missing).unlink()
+        before = snapshot_files(directory)
+        with pytest.raises(ConfigError, match=message):
+            _load_keyring(directory)
+        assert snapshot_files(directory) == before
 
 
-def _keys_of(folder: Path) -> None:
+def _load_keyring(directory: Path) -> None:
     from secure_store import config, server
 
-    server.load_keyring(config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={folder}"]))
+    server.load_keyring(
+        config.parse(["--id=a", "--addr=127.0.0.1:8000", f"--data_dir={directory}"])
+    )
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="requires POSIX owners and modes")
-def test_a_rewritten_file_keeps_its_owner_its_mode_and_the_link_to_it(tmp_path: Path) -> None:
+def test_rewritten_file_keeps_owner_mode_and_symlink(tmp_path: Path) -> None:
     path, link = tmp_path / "t.json", tmp_path / "link.json"
     assert script.main(["token", "bootstrap", str(path)]) == 0
     link.symlink_to(path)
@@ -157,24 +163,24 @@ def test_a_rewritten_file_keeps_its_owner_its_mode_and_the_link_to_it(tmp_path: 
     assert path.read_text().count("sha256") == 2
 
 
-def test_a_token_that_nobody_could_see_is_not_kept(
+def test_token_is_discarded_if_it_cannot_be_printed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Full(io.StringIO):
+    class FullStream(io.StringIO):
         def flush(self) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
 
     path = tmp_path / "tokens.json"
     for _ in range(2):
-        before = everything(tmp_path)
+        before = snapshot_files(tmp_path)
         with monkeypatch.context() as m:
-            m.setattr(sys, "stdout", Full())
+            m.setattr(sys, "stdout", FullStream())
             assert script.main(["token", "bootstrap", str(path), "--name", "b"]) == 2
-        assert everything(tmp_path) == before
+        assert snapshot_files(tmp_path) == before
         assert script.main(["token", "bootstrap", str(path), "--name", "a"]) in (0, 2)
 
 
-def test_a_restore_fills_a_prepared_folder_or_leaves_it_empty(
+def test_restore_into_existing_directory_is_atomic(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a").mkdir()

@@ -23,19 +23,19 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no 
         (True, True, True, False),
     ],
 )
-async def test_sighup_renews_and_ends_only_who_lost_its_terminal(
+async def test_sighup_stops_node_only_if_terminal_is_gone(
     monkeypatch: pytest.MonkeyPatch, had_terminal: bool, is_gone: bool, by_nohup: bool, stops: bool
 ) -> None:
-    stop, renewed = asyncio.Event(), asyncio.Event()
-    before = signal.signal(signal.SIGHUP, signal.SIG_IGN if by_nohup else signal.SIG_DFL)
+    stop, reloaded = asyncio.Event(), asyncio.Event()
+    previous_handler = signal.signal(signal.SIGHUP, signal.SIG_IGN if by_nohup else signal.SIG_DFL)
     try:
         monkeypatch.setattr(os, "isatty", lambda _: had_terminal)
-        server.install_sighup_handler(stop, renewed.set)
+        server.install_sighup_handler(stop, reloaded.set)
         monkeypatch.setattr(os, "isatty", lambda _: had_terminal and not is_gone)
         os.kill(os.getpid(), signal.SIGHUP)
-        happens = stop if stops else renewed
-        await asyncio.wait_for(happens.wait(), 20)
-        assert (stop.is_set(), renewed.is_set()) == (stops, not stops)
+        expected_event = stop if stops else reloaded
+        await asyncio.wait_for(expected_event.wait(), 20)
+        assert (stop.is_set(), reloaded.is_set()) == (stops, not stops)
     finally:
         asyncio.get_running_loop().remove_signal_handler(signal.SIGHUP)
-        signal.signal(signal.SIGHUP, before)
+        signal.signal(signal.SIGHUP, previous_handler)

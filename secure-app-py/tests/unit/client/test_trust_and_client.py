@@ -30,32 +30,32 @@ from secure_store.client import (
 from secure_store.client.trust import Trust, TrustError
 from secure_store.transport.tls import make_certificate
 
-NOBODY = Trust(pin=["00" * 32])
+TRUST_NOTHING = Trust(pin=["00" * 32])
 
 
-class Played:
+class ScriptedNode:
     """An HTTPS server that sends scripted responses and records the requests."""
 
-    def __init__(self, folder: Path, name: str) -> None:
-        self.cert = folder / f"{name}.crt"
-        self._key = folder / f"{name}.key"
+    def __init__(self, directory: Path, name: str) -> None:
+        self.cert = directory / f"{name}.crt"
+        self._key = directory / f"{name}.key"
         if not self.cert.exists():
             make_certificate(self.cert, self._key, ())
-        self.seen: list[tuple[str, str, dict[str, str]]] = []
-        self.answers: list[web.Response | Exception] = []
+        self.requests: list[tuple[str, str, dict[str, str]]] = []
+        self.responses: list[web.Response | Exception] = []
 
-    async def __aenter__(self) -> Played:
-        async def answer(request: web.BaseRequest) -> web.StreamResponse:
-            self.seen.append((request.method, request.path_qs, dict(request.headers)))
-            found = self.answers.pop(0)
-            if isinstance(found, Exception):
+    async def __aenter__(self) -> ScriptedNode:
+        async def handle(request: web.BaseRequest) -> web.StreamResponse:
+            self.requests.append((request.method, request.path_qs, dict(request.headers)))
+            response = self.responses.pop(0)
+            if isinstance(response, Exception):
                 assert request.transport is not None
                 request.transport.abort()
-            return found if isinstance(found, web.Response) else web.Response()
+            return response if isinstance(response, web.Response) else web.Response()
 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(self.cert, self._key)
-        self._runner = web.ServerRunner(web.Server(answer))
+        self._runner = web.ServerRunner(web.Server(handle))
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", 0, ssl_context=context)
         await site.start()
@@ -70,7 +70,7 @@ class Played:
         return Trust(cert=[self.cert])
 
 
-def json(status: int, body: str = "{}", **headers: str) -> web.Response:
+def json_response(status: int, body: str = "{}", **headers: str) -> web.Response:
     return web.Response(
         status=status,
         text=body,
@@ -79,87 +79,92 @@ def json(status: int, body: str = "{}", **headers: str) -> web.Response:
     )
 
 
-SET = '{"status":"ok","key":"k","value":1}'
+SET_RESPONSE = '{"status":"ok","key":"k","value":1}'
 
 
-async def test_a_write_is_repeated_under_one_idempotency_key_until_its_outcome_is_known(
+async def test_write_is_retried_with_same_idempotency_key(
     tmp_path: Path,
 ) -> None:
-    async with Played(tmp_path, "a") as node:
-        node.answers = [
+    async with ScriptedNode(tmp_path, "a") as node:
+        node.responses = [
             ConnectionResetError(),
-            json(503, '{"error":"x","definite":false}'),
-            json(200, SET, ETag='"7"', X_Replication="degraded"),
+            json_response(503, '{"error":"x","definite":false}'),
+            json_response(200, SET_RESPONSE, ETag='"7"', X_Replication="degraded"),
         ]
         async with SecureClient([node.url], "t", trust=node.trust) as client:
             written = await client.set("k", 1)
         assert (written.version, written.degraded) == (7, True)
-        keys = {headers["Idempotency-Key"] for _, _, headers in node.seen}
-        assert (len(node.seen), len(keys)) == (3, 1)
+        keys = {headers["Idempotency-Key"] for _, _, headers in node.requests}
+        assert (len(node.requests), len(keys)) == (3, 1)
 
 
-async def test_a_token_is_not_made_twice(tmp_path: Path) -> None:
-    async with Played(tmp_path, "a") as node:
+async def test_create_token_is_not_retried_after_unknown_outcome(tmp_path: Path) -> None:
+    async with ScriptedNode(tmp_path, "a") as node:
         async with SecureClient([node.url], "t", trust=node.trust) as client:
-            node.answers = [ConnectionResetError()]
+            node.responses = [ConnectionResetError()]
             with pytest.raises(Unavailable) as unknown:
                 await client.create_token(["user"])
             assert not unknown.value.definite
-            assert len(node.seen) == 1
-            node.answers = [
-                json(503, '{"error":"x","definite":true}'),
-                json(200, '{"token":"s3cret","accessor":"a"}'),
+            assert len(node.requests) == 1
+            node.responses = [
+                json_response(503, '{"error":"x","definite":true}'),
+                json_response(200, '{"token":"s3cret","accessor":"a"}'),
             ]
-            made = await client.create_token(["user"])
-        assert made.token == "s3cret"
-        assert "s3cret" not in repr(made)
+            created = await client.create_token(["user"])
+        assert created.token == "s3cret"
+        assert "s3cret" not in repr(created)
 
 
-async def test_it_follows_the_primary_and_stays_there(tmp_path: Path) -> None:
-    async with Played(tmp_path, "a") as one, Played(tmp_path, "a") as two:
-        one.answers = [json(421, f'{{"error":"Not the primary","primary":"{two.url}"}}')]
-        two.answers = [json(200, SET), json(200, SET)]
-        async with SecureClient([one.url], "t", trust=one.trust) as client:
+async def test_client_follows_and_remembers_primary(tmp_path: Path) -> None:
+    async with ScriptedNode(tmp_path, "a") as first, ScriptedNode(tmp_path, "a") as second:
+        first.responses = [
+            json_response(421, f'{{"error":"Not the primary","primary":"{second.url}"}}')
+        ]
+        second.responses = [json_response(200, SET_RESPONSE), json_response(200, SET_RESPONSE)]
+        async with SecureClient([first.url], "t", trust=first.trust) as client:
             await client.set("k", 1)
             await client.set("k", 1)
-            assert client.primary == two.url
-        assert (len(one.seen), len(two.seen)) == (1, 2)
+            assert client.primary == second.url
+        assert (len(first.requests), len(second.requests)) == (1, 2)
 
 
-async def test_where_it_is_sent_it_sends_no_token_before_it_trusts(tmp_path: Path) -> None:
-    async with Played(tmp_path, "a") as one, Played(tmp_path, "foreign") as thief:
-        for where in (thief.url, "http://127.0.0.1:1", "nonsense"):
-            one.answers = [
-                json(421, f'{{"error":"Not the primary","primary":"{where}"}}'),
-                json(200, SET),
+async def test_redirect_to_untrusted_node_sends_no_token(tmp_path: Path) -> None:
+    async with ScriptedNode(tmp_path, "a") as first, ScriptedNode(tmp_path, "foreign") as impostor:
+        for redirect_url in (impostor.url, "http://127.0.0.1:1", "nonsense"):
+            first.responses = [
+                json_response(421, f'{{"error":"Not the primary","primary":"{redirect_url}"}}'),
+                json_response(200, SET_RESPONSE),
             ]
-            async with SecureClient([one.url], "t", trust=one.trust) as client:
-                if where == thief.url:
+            async with SecureClient([first.url], "t", trust=first.trust) as client:
+                if redirect_url == impostor.url:
                     with pytest.raises(Untrusted):
                         await client.set("k", 1)
                 else:
                     await client.set("k", 1)
-        assert thief.seen == []
+        assert impostor.requests == []
 
 
-async def test_it_waits_as_long_as_it_is_told_to(tmp_path: Path) -> None:
-    async with Played(tmp_path, "a") as node:
+async def test_retry_after_is_honored(tmp_path: Path) -> None:
+    async with ScriptedNode(tmp_path, "a") as node:
         loop = asyncio.get_running_loop()
         for status in (429, 503):
-            node.answers = [json(status, Retry_After="1"), json(200, '{"key":"k","value":1}')]
+            node.responses = [
+                json_response(status, Retry_After="1"),
+                json_response(200, '{"key":"k","value":1}'),
+            ]
             async with SecureClient([node.url], "t", trust=node.trust) as client:
-                began = loop.time()
+                started_at = loop.time()
                 await client.get("k")
-                assert loop.time() - began >= 1.0
-        node.answers = [json(503, '{"error":"strict"}', Retry_After="60")]
+                assert loop.time() - started_at >= 1.0
+        node.responses = [json_response(503, '{"error":"strict"}', Retry_After="60")]
         async with SecureClient([node.url], "t", trust=node.trust, persist_s=1) as client:
-            with pytest.raises(Unavailable, match="strict") as late:
+            with pytest.raises(Unavailable, match="strict") as error_info:
                 await client.set("k", 1)
-            assert late.value.definite
+            assert error_info.value.definite
 
 
-async def test_refusals_are_typed_and_are_not_repeated(tmp_path: Path) -> None:
-    kinds = {
+async def test_rejections_raise_typed_errors_without_retry(tmp_path: Path) -> None:
+    error_classes = {
         401: Unauthenticated,
         403: Forbidden,
         404: NotFound,
@@ -169,52 +174,52 @@ async def test_refusals_are_typed_and_are_not_repeated(tmp_path: Path) -> None:
         413: Refused,
         507: Refused,
     }
-    async with Played(tmp_path, "a") as node:
+    async with ScriptedNode(tmp_path, "a") as node:
         async with SecureClient([node.url], "t", trust=node.trust) as client:
-            for status, kind in kinds.items():
-                node.answers = [json(status, '{"error":"why","current_version":3}')]
-                with pytest.raises(kind, match="why") as refused:
+            for status, error_class in error_classes.items():
+                node.responses = [json_response(status, '{"error":"why","current_version":3}')]
+                with pytest.raises(error_class, match="why") as rejected:
                     await client.set("k", 1)
-                assert refused.value.status == status
-                if isinstance(refused.value, Conflict):
-                    assert refused.value.current_version == 3
-        assert len(node.seen) == len(kinds)
+                assert rejected.value.status == status
+                if isinstance(rejected.value, Conflict):
+                    assert rejected.value.current_version == 3
+        assert len(node.requests) == len(error_classes)
 
 
-async def test_the_token_stands_in_no_log_error_or_repr(
+async def test_token_is_absent_from_logs_errors_and_repr(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
-    async with Played(tmp_path, "a") as node:
-        node.answers = [json(401, '{"error":"no"}'), ConnectionResetError()]
+    async with ScriptedNode(tmp_path, "a") as node:
+        node.responses = [json_response(401, '{"error":"no"}'), ConnectionResetError()]
         async with SecureClient([node.url], "s3cret", trust=node.trust, persist_s=0.2) as client:
-            said = repr(client)
+            text = repr(client)
             for call in (client.get("k"), client.create_token(["user"])):
                 with pytest.raises(SecureError) as error:
                     await call
-                said += repr(error.value) + str(error.value)
-        assert "s3cret" not in said + caplog.text
-        assert all("s3cret" not in path for _, path, _ in node.seen)
+                text += repr(error.value) + str(error.value)
+        assert "s3cret" not in text + caplog.text
+        assert all("s3cret" not in path for _, path, _ in node.requests)
 
 
-async def test_trust_by_certificate_by_hash_and_by_authority(tmp_path: Path) -> None:
-    async with Played(tmp_path, "a") as node, Played(tmp_path, "b") as other:
+async def test_trust_by_certificate_fingerprint_or_ca(tmp_path: Path) -> None:
+    async with ScriptedNode(tmp_path, "a") as node, ScriptedNode(tmp_path, "b") as other:
         der = ssl.PEM_cert_to_DER_cert(node.cert.read_text())
         pin = hashlib.sha256(der).hexdigest()
         colons = ":".join(pin[i : i + 2] for i in range(0, 64, 2)).upper()
-        both = tmp_path / "both.crt"  # Two certificates, as during a renewal.
-        both.write_text(other.cert.read_text() + node.cert.read_text())
+        bundle = tmp_path / "both.crt"  # Two certificates, as during a renewal.
+        bundle.write_text(other.cert.read_text() + node.cert.read_text())
         for trust in (
             Trust(cert=[other.cert, node.cert]),
             Trust(pin=[pin]),
             Trust(pin=[colons]),
-            Trust(cert=[both]),
+            Trust(cert=[bundle]),
             Trust(cert=str(node.cert)),
             Trust(pin=pin),
             Trust(pin=["sha256:" + pin]),
             Trust(ca=node.cert),
         ):
-            node.answers = [json(200, '{"key":"k","value":1}')]
+            node.responses = [json_response(200, '{"key":"k","value":1}')]
             async with SecureClient([node.url], "t", trust=trust) as client:
                 assert (await client.get("k")).value == 1
         for trust in (
@@ -239,7 +244,7 @@ async def test_trust_by_certificate_by_hash_and_by_authority(tmp_path: Path) -> 
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="requires openssl")
-async def test_plain_certificates_of_openssl_are_taken_on_every_python(tmp_path: Path) -> None:
+async def test_default_openssl_certificates_are_accepted(tmp_path: Path) -> None:
     """Cover a private CA without keyUsage, and a leaf certificate used as its own CA."""
     san = "subjectAltName=IP:127.0.0.1"
     files = "-keyout {0}.key -out {0}.crt"
@@ -250,31 +255,31 @@ async def test_plain_certificates_of_openssl_are_taken_on_every_python(tmp_path:
         "x509 -req -in n.csr -CA ca.crt -CAkey ca.key -copy_extensions copy -out n.crt",
         f"{plain.format('leaf')} -addext {san} -addext basicConstraints=critical,CA:FALSE",
     ]
-    for words in commands:
-        made = await asyncio.create_subprocess_exec(
-            "openssl", *words.split(), cwd=tmp_path, stderr=asyncio.subprocess.DEVNULL
+    for command in commands:
+        process = await asyncio.create_subprocess_exec(
+            "openssl", *command.split(), cwd=tmp_path, stderr=asyncio.subprocess.DEVNULL
         )
-        assert await made.wait() == 0, words
+        assert await process.wait() == 0, command
     for name, authority in (("n", "ca"), ("leaf", "leaf")):
-        async with Played(tmp_path, name) as node:
-            node.answers = [json(200, '{"key":"k","value":1}')]
+        async with ScriptedNode(tmp_path, name) as node:
+            node.responses = [json_response(200, '{"key":"k","value":1}')]
             trust = Trust(ca=tmp_path / f"{authority}.crt")
             async with SecureClient([node.url], "t", trust=trust) as client:
                 assert (await client.get("k")).value == 1
 
 
-async def test_a_new_connection_takes_up_the_last_tls_session(tmp_path: Path) -> None:
-    async with Played(tmp_path, "a") as node:
+async def test_new_connection_resumes_tls_session(tmp_path: Path) -> None:
+    async with ScriptedNode(tmp_path, "a") as node:
         async with SecureClient([node.url], "t", trust=node.trust) as client:
             reused = []
             for _ in range(3):
-                node.answers = [json(200, '{"key":"k","value":1}', Connection="close")]
+                node.responses = [json_response(200, '{"key":"k","value":1}', Connection="close")]
                 await client.get("k")
                 reused.append(client.context(node.url).session_reused)
         assert reused == [False, True, True]
 
 
-def test_a_bad_url_or_token_is_told_of_at_once(tmp_path: Path) -> None:
+def test_invalid_url_or_token_raises_value_error(tmp_path: Path) -> None:
     for urls, token in (
         ([], "t"),
         (["http://a:1"], "t"),
@@ -285,12 +290,12 @@ def test_a_bad_url_or_token_is_told_of_at_once(tmp_path: Path) -> None:
         ("https://a:8ooo", "t"),
     ):
         with pytest.raises(ValueError, match=r"URL|https|token|Port"):
-            SecureClient(urls, token, trust=NOBODY)
+            SecureClient(urls, token, trust=TRUST_NOTHING)
 
 
-async def test_what_json_would_change_is_refused_by_its_name(tmp_path: Path) -> None:
+async def test_non_json_argument_is_rejected_by_name(tmp_path: Path) -> None:
     async with (
-        Played(tmp_path, "a") as node,
+        ScriptedNode(tmp_path, "a") as node,
         SecureClient(node.url, "t", trust=node.trust) as store,
     ):
         for value in (math.inf, [math.nan], b"x", {1}, {"a": datetime.date.min}, {1: 2}):
@@ -310,7 +315,7 @@ async def test_what_json_would_change_is_refused_by_its_name(tmp_path: Path) -> 
         assert node.seen == []
 
 
-def test_errors_cross_a_process_pool() -> None:
+def test_errors_can_be_pickled() -> None:
     for error in (
         Conflict(409, {"error": "why", "current_version": 3}, definite=False),
         Unavailable("why", definite=False),
@@ -320,19 +325,19 @@ def test_errors_cross_a_process_pool() -> None:
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 
-async def test_each_event_loop_opens_a_client_and_its_last_block_closes_it(tmp_path: Path) -> None:
-    async with Played(tmp_path, "a") as node:
-        node.answers = [json(200, '{"key":"k","value":1.10}') for _ in range(2)]
+async def test_client_is_opened_per_event_loop_and_blocks_nest(tmp_path: Path) -> None:
+    async with ScriptedNode(tmp_path, "a") as node:
+        node.responses = [json_response(200, '{"key":"k","value":1.10}') for _ in range(2)]
         client = SecureClient(node.url, "t", trust=node.trust)
 
-        async def elsewhere() -> object:
+        async def use_in_other_loop() -> object:
             with pytest.raises(RuntimeError, match="another process or event loop"):
                 await client.get("k")
             async with client:
                 return (await client.get("k", exact=True)).value
 
         async with client:
-            assert await asyncio.to_thread(asyncio.run, elsewhere()) == Decimal("1.10")
+            assert await asyncio.to_thread(asyncio.run, use_in_other_loop()) == Decimal("1.10")
             async with client:
                 pass
             assert (await client.get("k")).value == 1.1

@@ -23,7 +23,7 @@ from secure_store.core.audit import (
 KEY = b"k" * 32
 
 
-def entry(seq: int, who: str) -> AuditEntry:
+def make_entry(seq: int, who: str) -> AuditEntry:
     return AuditEntry(
         action="set",
         addr="127.0.0.1",
@@ -38,101 +38,107 @@ def entry(seq: int, who: str) -> AuditEntry:
     )
 
 
-def chain(count: int, key: bytes = KEY, who: str = "demo:admin") -> list[bytes]:
+def make_chain(count: int, key: bytes = KEY, who: str = "demo:admin") -> list[bytes]:
     lines: list[bytes] = []
     mac = FIRST_MAC
     for seq in range(1, count + 1):
-        line, mac = LineEncoder(key).encode(mac, entry(seq, who))
+        line, mac = LineEncoder(key).encode(mac, make_entry(seq, who))
         lines.append(line)
     return lines
 
 
-def head(lines: list[bytes], seq: int) -> Checkpoint:
+def checkpoint_at(lines: list[bytes], seq: int) -> Checkpoint:
     parsed = parse_line(lines[seq - 1])
     assert parsed is not None
     return Checkpoint("log", parsed[0].mac, "nodeA", seq)
 
 
-def judge(lines: list[bytes], *heads: Checkpoint) -> VerifyResult:
-    return verify(lines, KEY, heads)
+def verify_lines(lines: list[bytes], *checkpoints: Checkpoint) -> VerifyResult:
+    return verify(lines, KEY, checkpoints)
 
 
-def test_an_untouched_log_is_ok_and_the_unanchored_tail_is_counted() -> None:
-    lines = chain(10)
-    assert judge(lines) == VerifyResult(VerifyCode.OK, 0, "", 10, 10)
-    assert judge(lines, head(lines, 4), head(lines, 7)) == VerifyResult(VerifyCode.OK, 0, "", 10, 3)
-    assert judge([]).code is VerifyCode.OK
+def test_intact_log_verifies_and_counts_unanchored_entries() -> None:
+    lines = make_chain(10)
+    assert verify_lines(lines) == VerifyResult(VerifyCode.OK, 0, "", 10, 10)
+    assert verify_lines(lines, checkpoint_at(lines, 4), checkpoint_at(lines, 7)) == VerifyResult(
+        VerifyCode.OK, 0, "", 10, 3
+    )
+    assert verify_lines([]).code is VerifyCode.OK
 
 
-def test_an_edited_line_is_an_edit() -> None:
-    lines = chain(10)
+def test_edited_line_is_reported_as_edit() -> None:
+    lines = make_chain(10)
     lines[4] = lines[4].replace(b'"status":200', b'"status":403')
-    verdict = judge(lines)
-    assert (verdict.code, verdict.seq) == (VerifyCode.EDIT, 5)
+    result = verify_lines(lines)
+    assert (result.code, result.seq) == (VerifyCode.EDIT, 5)
 
 
-def test_a_removed_line_is_a_deletion_also_at_the_beginning() -> None:
-    for gone in (1, 5, 9):
-        lines = chain(10)
-        del lines[gone - 1]
-        verdict = judge(lines)
-        assert (verdict.code, verdict.seq) == (VerifyCode.DELETE, gone)
+def test_removed_line_is_reported_as_deletion() -> None:
+    for removed_seq in (1, 5, 9):
+        lines = make_chain(10)
+        del lines[removed_seq - 1]
+        result = verify_lines(lines)
+        assert (result.code, result.seq) == (VerifyCode.DELETE, removed_seq)
 
 
-def test_swapped_lines_are_a_reordering() -> None:
-    lines = chain(10)
+def test_swapped_lines_are_reported_as_reordering() -> None:
+    lines = make_chain(10)
     lines[3], lines[6] = lines[6], lines[3]
-    verdict = judge(lines)
-    assert (verdict.code, verdict.seq) == (VerifyCode.REORDER, 4)
-    repeated = chain(5)
+    result = verify_lines(lines)
+    assert (result.code, result.seq) == (VerifyCode.REORDER, 4)
+    repeated = make_chain(5)
     repeated.insert(3, repeated[1])
-    assert judge(repeated).code is VerifyCode.REORDER
+    assert verify_lines(repeated).code is VerifyCode.REORDER
 
 
-def test_a_missing_tail_is_a_cut_if_a_head_beyond_it_is_known() -> None:
-    lines = chain(10)
-    verdict = judge(lines[:6], head(lines, 8))
-    assert (verdict.code, verdict.seq) == (VerifyCode.CUT, 7)
-    assert judge([], head(lines, 8)).code is VerifyCode.CUT
-    assert judge(lines[:6]).code is VerifyCode.OK, "truncation is undetectable without an anchor"
+def test_truncation_is_detected_with_later_anchor() -> None:
+    lines = make_chain(10)
+    result = verify_lines(lines[:6], checkpoint_at(lines, 8))
+    assert (result.code, result.seq) == (VerifyCode.CUT, 7)
+    assert verify_lines([], checkpoint_at(lines, 8)).code is VerifyCode.CUT
+    assert verify_lines(lines[:6]).code is VerifyCode.OK, (
+        "truncation is undetectable without an anchor"
+    )
 
 
-def test_a_log_made_anew_with_the_key_is_a_rewrite() -> None:
-    lines = chain(10)
-    forged = chain(10, who="nobody")
-    verdict = judge(forged, head(lines, 3), head(lines, 8))
-    assert (verdict.code, verdict.seq) == (VerifyCode.REWRITE, 3)
+def test_log_regenerated_with_key_is_reported_as_rewrite() -> None:
+    lines = make_chain(10)
+    forged = make_chain(10, who="nobody")
+    result = verify_lines(forged, checkpoint_at(lines, 3), checkpoint_at(lines, 8))
+    assert (result.code, result.seq) == (VerifyCode.REWRITE, 3)
 
 
-def test_changing_one_entry_with_the_key_moves_every_later_head() -> None:
-    lines = chain(10)
+def test_rewriting_one_entry_invalidates_later_anchors() -> None:
+    lines = make_chain(10)
     forged = [*lines[:1]]
     mac = bytes.fromhex(parse_line(lines[0])[0].mac)
     for seq in range(2, 11):
         who = "nobody" if seq == 2 else "demo:admin"
-        line, mac = LineEncoder(KEY).encode(mac, entry(seq, who))
+        line, mac = LineEncoder(KEY).encode(mac, make_entry(seq, who))
         forged.append(line)
-    assert judge(forged).code is VerifyCode.OK
-    assert judge(forged, head(lines, 8)).code is VerifyCode.REWRITE
+    assert verify_lines(forged).code is VerifyCode.OK
+    assert verify_lines(forged, checkpoint_at(lines, 8)).code is VerifyCode.REWRITE
 
 
-def test_two_signed_heads_of_one_entry_are_a_fork() -> None:
-    lines, other = chain(10), chain(10, who="nobody")
-    verdict = judge(lines, head(lines, 4), head(lines, 8), head(other, 8))
-    assert (verdict.code, verdict.seq) == (VerifyCode.FORK, 8)
+def test_conflicting_checkpoints_are_reported_as_fork() -> None:
+    lines, other = make_chain(10), make_chain(10, who="nobody")
+    result = verify_lines(
+        lines, checkpoint_at(lines, 4), checkpoint_at(lines, 8), checkpoint_at(other, 8)
+    )
+    assert (result.code, result.seq) == (VerifyCode.FORK, 8)
 
 
-def test_half_a_line_at_the_end_is_torn_and_anchors_come_first() -> None:
-    lines = chain(10)
+def test_incomplete_last_line_is_torn_unless_anchored() -> None:
+    lines = make_chain(10)
     torn = [*lines[:9], lines[9][:40]]
-    assert (judge(torn).code, judge(torn).seq) == (VerifyCode.TORN, 10)
-    assert judge(torn, head(lines, 9)).code is VerifyCode.TORN
-    assert judge(torn, head(lines, 10)).code is VerifyCode.CUT
+    assert (verify_lines(torn).code, verify_lines(torn).seq) == (VerifyCode.TORN, 10)
+    assert verify_lines(torn, checkpoint_at(lines, 9)).code is VerifyCode.TORN
+    assert verify_lines(torn, checkpoint_at(lines, 10)).code is VerifyCode.CUT
 
 
-def test_the_chain_rests_on_recomputed_macs_and_not_on_stored_ones() -> None:
+def test_verification_recomputes_macs() -> None:
     """Forge one MAC with a wrong key, and chain the next line correctly to the forged MAC."""
-    lines = chain(6)
+    lines = make_chain(6)
     parsed = [parse_line(line) for line in lines]
     body = parsed[2][1].replace(b"key-3", b"key-X")
     forged = compute_mac(b"wrong", bytes.fromhex(parsed[1][0].mac), body)
@@ -140,43 +146,43 @@ def test_the_chain_rests_on_recomputed_macs_and_not_on_stored_ones() -> None:
     body4 = parsed[3][1]
     mac4 = compute_mac(KEY, forged, body4)
     lines[3] = body4[:-1] + b',"mac":"' + mac4.hex().encode() + b'"}\n'
-    assert judge(lines).code is VerifyCode.EDIT
-    assert judge(lines).seq == 3
+    assert verify_lines(lines).code is VerifyCode.EDIT
+    assert verify_lines(lines).seq == 3
 
 
-def test_without_the_key_nothing_verifies() -> None:
-    assert verify(chain(3), b"other" * 6, ()).code is VerifyCode.EDIT
+def test_wrong_key_fails_verification() -> None:
+    assert verify(make_chain(3), b"other" * 6, ()).code is VerifyCode.EDIT
 
 
-def test_every_flipped_byte_is_found() -> None:
-    raw = b"".join(chain(4))
+def test_every_flipped_byte_is_detected() -> None:
+    raw = b"".join(make_chain(4))
     rng = random.Random(7)
-    for at in range(len(raw)):
+    for index in range(len(raw)):
         flipped = bytearray(raw)
-        flipped[at] ^= 1 << rng.randrange(8)
-        verdict = judge(bytes(flipped).splitlines(keepends=True))
-        assert verdict.code is not VerifyCode.OK, f"byte {at}"
+        flipped[index] ^= 1 << rng.randrange(8)
+        result = verify_lines(bytes(flipped).splitlines(keepends=True))
+        assert result.code is not VerifyCode.OK, f"byte {index}"
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.integers(1, 12), st.data())
-def test_any_rearrangement_but_a_cut_is_found_without_anchors(count: int, data) -> None:
-    lines = chain(count)
+def test_any_rearrangement_except_truncation_is_detected(count: int, data) -> None:
+    lines = make_chain(count)
     picked = data.draw(st.lists(st.sampled_from(range(count)), max_size=count + 2))
-    verdict = judge([lines[i] for i in picked])
-    assert (verdict.code is VerifyCode.OK) is (picked == list(range(len(picked))))
+    result = verify_lines([lines[i] for i in picked])
+    assert (result.code is VerifyCode.OK) is (picked == list(range(len(picked))))
 
 
 @pytest.mark.parametrize(
     "text",
-    [b"{}\n", b"not json\n", b"\xff\n", b'{"seq":1}\n', chain(1)[0].replace(b",", b", ", 1)],
+    [b"{}\n", b"not json\n", b"\xff\n", b'{"seq":1}\n', make_chain(1)[0].replace(b",", b", ", 1)],
 )
-def test_only_the_canonical_form_of_a_line_is_a_line(text: bytes) -> None:
+def test_noncanonical_line_is_rejected(text: bytes) -> None:
     assert parse_line(text) is None
 
 
 @given(st.binary(max_size=100), st.binary(max_size=32), st.text(max_size=20))
-def test_a_kept_key_state_gives_the_same_mac_as_hmac(key: bytes, previous: bytes, who: str) -> None:
+def test_line_encoder_matches_standard_hmac(key: bytes, previous: bytes, who: str) -> None:
     entry = AuditEntry(
         action="get",
         addr="",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from secure_store.core.policy import MAX_CACHED_DECISIONS, Effect, PolicySet, Rule
 
 
-def test_a_remembered_verdict_is_void_once_any_policy_changes() -> None:
+def test_policy_change_invalidates_cached_decisions() -> None:
     policies = PolicySet({"r": (Rule("a/*", ("read",)),)})
     assert policies.allows(("r",), "read", "a/b")
     policies.put("r", (Rule("a/*", ("read",), Effect.DENY),))
@@ -14,7 +14,7 @@ def test_a_remembered_verdict_is_void_once_any_policy_changes() -> None:
     assert policies.allows(("r", "s"), "read", "a/b")
 
 
-def test_remembered_verdicts_are_bounded() -> None:
+def test_decision_cache_is_bounded() -> None:
     policies = PolicySet({"r": (Rule("k/+", ("read",)),)})
     for n in range(MAX_CACHED_DECISIONS + 10):
         assert policies.allows(("r",), "read", f"k/{n}")

@@ -49,11 +49,11 @@ from secure_store.core.privilege_check import exceeds_permissions
         ("A", "a", False),
     ],
 )
-def test_a_pattern_covers_whole_segments_only(pattern: str, key: str, expected: bool) -> None:
+def test_pattern_matches_whole_segments(pattern: str, key: str, expected: bool) -> None:
     assert matches(pattern, key) is expected
 
 
-def test_the_most_specific_rule_decides() -> None:
+def test_most_specific_rule_decides() -> None:
     rules = (
         Rule("*", ("read",)),
         Rule("a/*", ("read",), Effect.DENY),
@@ -67,14 +67,14 @@ def test_the_most_specific_rule_decides() -> None:
     assert not is_allowed(rules, "write", "x"), "default deny"
 
 
-def test_deny_wins_between_equally_specific_rules_in_either_order() -> None:
+def test_deny_wins_between_equally_specific_rules() -> None:
     allow, deny = Rule("a/*", ("read",)), Rule("a/*", ("read",), Effect.DENY)
     for rules in ((allow, deny), (deny, allow)):
         assert not is_allowed(rules, "read", "a/b")
         assert not CompiledRules(rules).allows("read", "a/b")
 
 
-def test_rules_of_several_roles_are_pooled_and_unknown_roles_grant_nothing() -> None:
+def test_roles_are_combined_and_unknown_roles_grant_nothing() -> None:
     policies = PolicySet()
     policies.put("auditor", (Rule("*", ("audit",)), Rule("secret/*", ("read",), Effect.DENY)))
     assert policies.allows(("user",), "read", "secret/x")
@@ -90,24 +90,24 @@ def test_rules_of_several_roles_are_pooled_and_unknown_roles_grant_nothing() -> 
 @pytest.mark.parametrize(
     "key", ["", "a/../b", "..", "a\nb", "a\x00", "\x1b[0m", "x" * 257, "\ud800"]
 )
-def test_a_key_that_could_be_read_two_ways_is_refused(key: str) -> None:
+def test_invalid_key_is_rejected(key: str) -> None:
     with pytest.raises(PolicyError):
         check_key(key)
 
 
 @pytest.mark.parametrize("pattern", ["a/*/b", "a*", "a/b+", "", "a/../*"])
-def test_wildcards_are_whole_segments(pattern: str) -> None:
+def test_invalid_pattern_is_rejected(pattern: str) -> None:
     with pytest.raises(PolicyError):
         check_pattern(pattern)
 
 
 @pytest.mark.parametrize("role", ["", "Root", "root ", "a" * 65, "1a", "a/b", "ä"])
-def test_a_role_has_one_spelling(role: str) -> None:
+def test_invalid_role_name_is_rejected(role: str) -> None:
     with pytest.raises(PolicyError):
         check_role_name(role)
 
 
-def test_a_rule_names_a_verb_and_a_role_has_few_rules() -> None:
+def test_rule_without_verbs_and_too_many_rules_are_rejected() -> None:
     with pytest.raises(PolicyError):
         check_rules((Rule("a", ()),))
     with pytest.raises(PolicyError):
@@ -134,23 +134,25 @@ rules = st.builds(
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(rules, max_size=12), keys, st.sampled_from(VERBS))
-def test_the_tree_agrees_with_the_naive_evaluator(some: list[Rule], key: str, verb: str) -> None:
-    assert CompiledRules(some).allows(verb, key) is is_allowed(some, verb, key)
+def test_trie_agrees_with_linear_evaluator(rule_list: list[Rule], key: str, verb: str) -> None:
+    assert CompiledRules(rule_list).allows(verb, key) is is_allowed(rule_list, verb, key)
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(rules, max_size=8), keys, st.sampled_from(VERBS), st.randoms())
-def test_the_order_of_rules_does_not_matter(some: list[Rule], key: str, verb: str, rng) -> None:
-    shuffled = list(some)
+def test_rule_order_does_not_matter(rule_list: list[Rule], key: str, verb: str, rng) -> None:
+    shuffled = list(rule_list)
     rng.shuffle(shuffled)
-    assert is_allowed(some, verb, key) is is_allowed(shuffled, verb, key)
+    assert is_allowed(rule_list, verb, key) is is_allowed(shuffled, verb, key)
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(rules, max_size=8), rules, keys, st.sampled_from(VERBS))
-def test_a_further_denial_never_allows_more(some, denial: Rule, key: str, verb: str) -> None:
+def test_adding_deny_rule_never_allows_more(rule_list, denial: Rule, key: str, verb: str) -> None:
     denied = Rule(denial.pattern, denial.verbs, Effect.DENY)
-    assert not (is_allowed([*some, denied], verb, key) and not is_allowed(some, verb, key))
+    assert not (
+        is_allowed([*rule_list, denied], verb, key) and not is_allowed(rule_list, verb, key)
+    )
 
 
 segments = st.sampled_from(["a", "b", "+"])
@@ -159,24 +161,27 @@ patterns = st.builds(
     st.lists(segments, max_size=3),
     st.booleans(),
 )
-some_rules = st.lists(
+read_rule_lists = st.lists(
     st.builds(Rule, patterns, st.just(("read",)), st.sampled_from(list(Effect))), max_size=6
 )
 KEYS = ["/".join(parts) for n in range(1, 6) for parts in itertools.product("abz", repeat=n)]
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
-@given(some_rules, some_rules)
-def test_outranking_is_what_trying_every_key_says(child: list[Rule], parent: list[Rule]) -> None:
-    mine, theirs = CompiledRules(child), CompiledRules(parent)
-    exceeds = any(mine.allows("read", key) and not theirs.allows("read", key) for key in KEYS)
-    assert exceeds_permissions(mine, theirs) is exceeds
+@given(read_rule_lists, read_rule_lists)
+def test_escalation_check_agrees_with_brute_force(child: list[Rule], parent: list[Rule]) -> None:
+    compiled_child, compiled_parent = CompiledRules(child), CompiledRules(parent)
+    exceeds = any(
+        compiled_child.allows("read", key) and not compiled_parent.allows("read", key)
+        for key in KEYS
+    )
+    assert exceeds_permissions(compiled_child, compiled_parent) is exceeds
 
 
-def test_a_policy_that_is_hard_to_compare_is_taken_to_outrank() -> None:
+def test_overly_complex_policy_counts_as_escalation() -> None:
     hard = [
-        Rule("/".join("+" if i != at else f"s{i}{n}" for i in range(24)) + "/*", ("read",))
-        for at in range(24)
+        Rule("/".join("+" if i != index else f"s{i}{n}" for i in range(24)) + "/*", ("read",))
+        for index in range(24)
         for n in range(10)
     ]
     denied = [Rule(r.pattern, r.verbs, Effect.DENY) for r in hard]
@@ -186,9 +191,9 @@ def test_a_policy_that_is_hard_to_compare_is_taken_to_outrank() -> None:
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
-@given(some_rules, st.sampled_from(KEYS))
-def test_the_rule_that_is_named_is_the_one_that_decides(rules: list[Rule], key: str) -> None:
-    named = find_deciding_rule(rules, "read", key)
-    assert is_allowed(rules, "read", key) is (named is not None and named.effect is Effect.ALLOW)
+@given(read_rule_lists, st.sampled_from(KEYS))
+def test_deciding_rule_matches_decision(rules: list[Rule], key: str) -> None:
+    rule = find_deciding_rule(rules, "read", key)
+    assert is_allowed(rules, "read", key) is (rule is not None and rule.effect is Effect.ALLOW)
     assert CompiledRules(rules).allows("read", key) is is_allowed(rules, "read", key)
-    assert named is None or matches(named.pattern, key)
+    assert rule is None or matches(rule.pattern, key)

@@ -18,9 +18,9 @@ from secure_store.storage.keyring import Keyring
 KEY = b"m" * 32
 
 
-def history(count: int, *, node: str = "nodeA") -> list[tuple[tuple, Record]]:
+def make_history(count: int, *, node: str = "nodeA") -> list[tuple[tuple, Record]]:
     """Return (changes, record) pairs for `count` audited writes."""
-    made = []
+    history = []
     last = ORIGIN
     for n in range(1, count + 1):
         changes = (
@@ -29,11 +29,11 @@ def history(count: int, *, node: str = "nodeA") -> list[tuple[tuple, Record]]:
         )
         record = next_record("c", last, 1, encode_changes(changes))
         last = record.position
-        made.append((changes, record))
-    return made
+        history.append((changes, record))
+    return history
 
 
-class World:
+class AuditDirectory:
     """One node's audit directory, which a test can reopen and damage."""
 
     def __init__(self, path: Path) -> None:
@@ -49,106 +49,108 @@ class World:
         lines = list(raw_lines(self.path))
         self.path.write_bytes(b"".join(lines[: len(lines) - count]))
 
-    def records(self) -> list[int]:
+    def audited_records(self) -> list[int]:
         """Verify the chain, and return the record numbers that its entries refer to."""
         assert verify(raw_lines(self.path), self.keyring.audit_mac_key).code is VerifyCode.OK
-        found = [msgspec.json.decode(raw).get("record", 0) for raw in raw_lines(self.path)]
-        return [number for number in found if number]
+        numbers = [msgspec.json.decode(raw).get("record", 0) for raw in raw_lines(self.path)]
+        return [number for number in numbers if number]
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> World:
-    return World(tmp_path)
+def audit_dir(tmp_path: Path) -> AuditDirectory:
+    return AuditDirectory(tmp_path)
 
 
-async def run(world: World, made: list[tuple[tuple, Record]]) -> AuditWatermark:
+async def decide_all(
+    audit_dir: AuditDirectory, history: list[tuple[tuple, Record]]
+) -> AuditWatermark:
     """Decide all records, stop cleanly, and return the watermark that could be saved."""
-    audit, outbox = world.open()
-    for changes, record in made:
+    audit, outbox = audit_dir.open()
+    for changes, record in history:
         line = outbox.on_decided(changes, record.seq)
         assert line == audit.last_seq
-        if (filed := audit.wait_written(line)) is not None:
-            await filed
+        if (written := audit.wait_written(line)) is not None:
+            await written
     audit.stop()
     return outbox.durable_watermark()
 
 
-async def test_a_line_is_in_the_file_before_it_counts_as_written(world: World) -> None:
-    made = history(3)
-    audit, outbox = world.open()
-    for changes, record in made:
+async def test_entry_is_in_file_when_reported_written(audit_dir: AuditDirectory) -> None:
+    history = make_history(3)
+    audit, outbox = audit_dir.open()
+    for changes, record in history:
         line = outbox.on_decided(changes, record.seq)
-        if (filed := audit.wait_written(line)) is not None:
-            await filed
-        assert world.records()[-1] == record.seq
+        if (written := audit.wait_written(line)) is not None:
+            await written
+        assert audit_dir.audited_records()[-1] == record.seq
     audit.stop()
 
 
-async def test_lines_that_a_power_cut_lost_are_written_at_the_start_once(world: World) -> None:
-    made = history(6)
-    await run(world, made)
-    world.lose_lines(2)
+async def test_lost_entries_are_recovered_once(audit_dir: AuditDirectory) -> None:
+    history = make_history(6)
+    await decide_all(audit_dir, history)
+    audit_dir.lose_lines(2)
     for expected in (2, 0):  # The second start has nothing to recover.
-        audit, outbox = world.open()
-        kept = [record for _, record in made]
-        assert outbox.recover(AuditWatermark(1, 1), kept, 6) == expected
+        audit, outbox = audit_dir.open()
+        records = [record for _, record in history]
+        assert outbox.recover(AuditWatermark(1, 1), records, 6) == expected
         audit.stop()
-        assert world.records() == [1, 2, 3, 4, 5, 6]
+        assert audit_dir.audited_records() == [1, 2, 3, 4, 5, 6]
 
 
-async def test_what_is_decided_after_the_start_gets_its_line_then_and_only_once(world) -> None:
-    made = history(5)
-    await run(world, made[:4])
-    world.lose_lines(2)  # Entries 3 and 4 are lost. Record 5 was never decided.
-    audit, outbox = world.open()
-    assert outbox.recover(AuditWatermark(), [record for _, record in made], 3) == 1
-    for changes, record in made:
+async def test_record_decided_after_start_is_audited_once(audit_dir) -> None:
+    history = make_history(5)
+    await decide_all(audit_dir, history[:4])
+    audit_dir.lose_lines(2)  # Entries 3 and 4 are lost. Record 5 was never decided.
+    audit, outbox = audit_dir.open()
+    assert outbox.recover(AuditWatermark(), [record for _, record in history], 3) == 1
+    for changes, record in history:
         outbox.on_decided(changes, record.seq)  # The engine replays unapplied records.
     audit.stop()
-    assert world.records() == [1, 2, 3, 4, 5]
+    assert audit_dir.audited_records() == [1, 2, 3, 4, 5]
 
 
-async def test_a_line_that_is_there_is_not_written_again_when_its_record_is_decided_anew(
-    world: World,
+async def test_existing_entry_is_not_duplicated_when_record_is_decided_again(
+    audit_dir: AuditDirectory,
 ) -> None:
-    made = history(3)
-    await run(world, made)
-    audit, outbox = world.open()
-    assert outbox.recover(AuditWatermark(), [record for _, record in made], 1) == 0
-    for changes, record in made:
+    history = make_history(3)
+    await decide_all(audit_dir, history)
+    audit, outbox = audit_dir.open()
+    assert outbox.recover(AuditWatermark(), [record for _, record in history], 1) == 0
+    for changes, record in history:
         assert outbox.on_decided(changes, record.seq) == 0
     audit.stop()
-    assert world.records() == [1, 2, 3]
+    assert audit_dir.audited_records() == [1, 2, 3]
 
 
-async def test_the_node_that_took_the_request_tells_of_it_and_no_other(world: World) -> None:
-    made = history(3, node="nodeB")
-    audit, outbox = world.open()
-    for changes, record in made:
+async def test_only_receiving_node_audits_write(audit_dir: AuditDirectory) -> None:
+    history = make_history(3, node="nodeB")
+    audit, outbox = audit_dir.open()
+    for changes, record in history:
         assert outbox.on_decided(changes, record.seq) == 0
-    assert outbox.recover(AuditWatermark(), [record for _, record in made], 3) == 0
+    assert outbox.recover(AuditWatermark(), [record for _, record in history], 3) == 0
     assert outbox.durable_watermark() == AuditWatermark(3, 0)
     audit.stop()
-    assert world.records() == []
+    assert audit_dir.audited_records() == []
 
 
-async def test_another_history_with_the_same_numbers_has_lines_of_its_own(world: World) -> None:
-    await run(world, history(4))
-    audit, outbox = world.open()
-    old = [record for _, record in history(4)]
+async def test_records_after_snapshot_get_new_entries(audit_dir: AuditDirectory) -> None:
+    await decide_all(audit_dir, make_history(4))
+    audit, outbox = audit_dir.open()
+    old = [record for _, record in make_history(4)]
     outbox.recover(AuditWatermark(1, 1), old, 1)
     outbox.on_snapshot(2)  # Records 3 and 4 have been quarantined.
     assert (outbox.durable_watermark(), outbox.installs) == (AuditWatermark(2, 1), 1)
     changes = (AuditInfo("nodeA", "set_value", "", "other", "other-3", 9_000, "me"),)
     assert outbox.on_decided(changes, 3) > 0
     audit.stop()
-    assert world.records() == [1, 2, 3, 4, 3]
+    assert audit_dir.audited_records() == [1, 2, 3, 4, 3]
 
 
-async def test_only_what_is_durable_may_be_saved_as_told(world: World) -> None:
-    made = history(2)
-    audit, outbox = world.open()
-    outbox.on_decided(*_of(made[0]))
+async def test_watermark_covers_only_durable_entries(audit_dir: AuditDirectory) -> None:
+    history = make_history(2)
+    audit, outbox = audit_dir.open()
+    outbox.on_decided(*_changes_and_seq(history[0]))
     assert outbox.durable_watermark() == AuditWatermark()
     durable = audit.append(
         "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
@@ -159,9 +161,9 @@ async def test_only_what_is_durable_may_be_saved_as_told(world: World) -> None:
     audit.stop()
 
 
-async def test_a_start_looks_at_few_lines_however_much_was_read(world: World) -> None:
-    audit, outbox = world.open()
-    changes, record = history(1)[0]
+async def test_watermark_advances_with_reads_alone(audit_dir: AuditDirectory) -> None:
+    audit, outbox = audit_dir.open()
+    changes, record = make_history(1)[0]
     outbox.on_decided(changes, record.seq)
     for _ in range(MAX_LINES_AFTER_WATERMARK + 10):
         audit.append_read("get", "127.0.0.1", "r", "me", "k")
@@ -172,30 +174,30 @@ async def test_a_start_looks_at_few_lines_however_much_was_read(world: World) ->
     assert outbox.durable_watermark().line == 0, "the entries are not durable yet"
     await durable
     outbox.durable_watermark()
-    marked = outbox.durable_watermark()
-    assert marked == AuditWatermark(1, audit.seq)
+    watermark = outbox.durable_watermark()
+    assert watermark == AuditWatermark(1, audit.seq)
     audit.stop()
 
 
-def _of(made: tuple[tuple, Record]) -> tuple[tuple, int]:
-    return made[0], made[1].seq
+def _changes_and_seq(item: tuple[tuple, Record]) -> tuple[tuple, int]:
+    return item[0], item[1].seq
 
 
-async def test_lines_that_wait_for_their_records_decision_are_found_by_the_next_start_too(
-    world: World,
+async def test_watermark_does_not_pass_entries_of_undecided_records(
+    audit_dir: AuditDirectory,
 ) -> None:
     """Crash twice, the second time before all records of the first run are decided again."""
-    made = history(6)
-    told = await run(world, made[:2])
-    await run(world, made[2:])  # No watermark is saved after record 2.
-    audit, outbox = world.open()
-    assert outbox.recover(told, [record for _, record in made], 4) == 0
+    history = make_history(6)
+    watermark = await decide_all(audit_dir, history[:2])
+    await decide_all(audit_dir, history[2:])  # No watermark is saved after record 2.
+    audit, outbox = audit_dir.open()
+    assert outbox.recover(watermark, [record for _, record in history], 4) == 0
     # Records 5 and 6 have entries, but are not decided again yet.
     saved = outbox.durable_watermark()
     audit.stop()
     assert saved.record == 4
-    audit, outbox = world.open()
-    assert outbox.recover(saved, [record for _, record in made], 6) == 0
+    audit, outbox = audit_dir.open()
+    assert outbox.recover(saved, [record for _, record in history], 6) == 0
     assert outbox.durable_watermark() == AuditWatermark(6, audit.last_seq)
     audit.stop()
-    assert world.records() == [1, 2, 3, 4, 5, 6]
+    assert audit_dir.audited_records() == [1, 2, 3, 4, 5, 6]

@@ -19,7 +19,7 @@ AUDITOR, CLERK = Principal("a", ("auditor",)), Principal("c", ("clerk",))
 WRITTEN = VersionInfo(1, 1, None, None, destroyed=False, readable=True)
 
 
-class Node:
+class StubNode:
     """A node on which the auditor may only read the log, and the clerk only list `open/`."""
 
     node_id = "nodeA"
@@ -41,78 +41,78 @@ class Node:
         return [b'{"seq":%d}' % seq for seq in range(after_seq + 1, last + 1)]
 
 
-class Pages:
+class Dashboards:
     """A feed with open dashboards, and the events that they have received."""
 
     def __init__(self) -> None:
-        self.node, self.hub = Node(), EventHub()
-        self.showing = DashboardFeed(self.node, self.hub)
-        self.heard: list[tuple[Principal, str]] = []
+        self.node, self.hub = StubNode(), EventHub()
+        self.feed = DashboardFeed(self.node, self.hub)
+        self.received: list[tuple[Principal, str]] = []
 
     def open(self, principal: Principal) -> Subscriber:
-        page = Subscriber(principal, lambda: True, frozenset({"state", "keys", "lines"}))
-        self.hub.subscribers.append(page)
-        self.showing.on_subscribe(page)
-        return page
+        subscriber = Subscriber(principal, lambda: True, frozenset({"state", "keys", "lines"}))
+        self.hub.subscribers.append(subscriber)
+        self.feed.on_subscribe(subscriber)
+        return subscriber
 
-    async def told(self, page: Subscriber, kind: str) -> dict[str, object]:
+    async def next_event(self, subscriber: Subscriber, kind: str) -> dict[str, object]:
         """Wait for the subscriber's next event of this kind."""
         async with asyncio.timeout(10):
             while True:
-                while page.lines:
-                    name, data = page.lines.popleft().decode().split("\n")[:2]
-                    self.heard.append((page.principal, name + data))
+                while subscriber.lines:
+                    name, data = subscriber.lines.popleft().decode().split("\n")[:2]
+                    self.received.append((subscriber.principal, name + data))
                     if name == f"event: {kind}":
                         return dict(json.loads(data.removeprefix("data: ")))
                 await asyncio.sleep(0)
 
 
 @pytest.fixture
-def pages(monkeypatch: pytest.MonkeyPatch) -> Pages:
+def dashboards(monkeypatch: pytest.MonkeyPatch) -> Dashboards:
     monkeypatch.setattr(dashboard_feed, "PUSH_INTERVAL_S", 0.001)
-    return Pages()
+    return Dashboards()
 
 
 def put(key: str) -> PutValue:
     return PutValue(key, 1, b'"a secret"', 1, 0)
 
 
-async def test_the_log_goes_to_who_may_read_it_and_keys_to_who_may_list_them(pages: Pages) -> None:
-    auditor, clerk = pages.open(AUDITOR), pages.open(CLERK)
-    pages.node.audit_seq = 2
-    pages.showing.on_decided([put("open/a"), put("closed/b")])
-    assert (await pages.told(auditor, "lines"))["entries"] == [{"seq": 1}, {"seq": 2}]
-    assert await pages.told(clerk, "keys") == {"there": {"open/a": True}, "more": False}
-    for page in (auditor, clerk):
-        await pages.told(page, "state")
-        await pages.told(page, "state")
-    assert not [line for _, line in pages.heard if "closed" in line or "secret" in line]
-    assert not [line for who, line in pages.heard if who is CLERK and "lines" in line]
+async def test_events_are_filtered_by_permissions(dashboards: Dashboards) -> None:
+    auditor, clerk = dashboards.open(AUDITOR), dashboards.open(CLERK)
+    dashboards.node.audit_seq = 2
+    dashboards.feed.on_decided([put("open/a"), put("closed/b")])
+    assert (await dashboards.next_event(auditor, "lines"))["entries"] == [{"seq": 1}, {"seq": 2}]
+    assert await dashboards.next_event(clerk, "keys") == {"there": {"open/a": True}, "more": False}
+    for subscriber in (auditor, clerk):
+        await dashboards.next_event(subscriber, "state")
+        await dashboards.next_event(subscriber, "state")
+    assert not [line for _, line in dashboards.received if "closed" in line or "secret" in line]
+    assert not [line for who, line in dashboards.received if who is CLERK and "lines" in line]
 
 
-async def test_policies_that_change_are_told_because_the_page_may_show_less(pages: Pages) -> None:
-    clerk = pages.open(CLERK)
-    pages.showing.on_decided([PutPolicy("clerk", ())])
-    assert await pages.told(clerk, "rights") == {}
+async def test_policy_change_is_announced(dashboards: Dashboards) -> None:
+    clerk = dashboards.open(CLERK)
+    dashboards.feed.on_decided([PutPolicy("clerk", ())])
+    assert await dashboards.next_event(clerk, "rights") == {}
 
 
-async def test_a_busy_node_tells_so_much_and_how_much_more_there_was(pages: Pages) -> None:
-    auditor = pages.open(AUDITOR)
-    pages.node.audit_seq = 1
-    await pages.told(auditor, "lines")
-    pages.node.audit_seq = 1000
-    told = await pages.told(auditor, "lines")
-    assert told["missed"] == 999 - MAX_LINES
-    clerk = pages.open(CLERK)
-    pages.showing.on_decided([put(f"open/{n}") for n in range(MAX_KEYS + 5)])
-    keys = await pages.told(clerk, "keys")
+async def test_events_are_limited_and_report_overflow(dashboards: Dashboards) -> None:
+    auditor = dashboards.open(AUDITOR)
+    dashboards.node.audit_seq = 1
+    await dashboards.next_event(auditor, "lines")
+    dashboards.node.audit_seq = 1000
+    event = await dashboards.next_event(auditor, "lines")
+    assert event["missed"] == 999 - MAX_LINES
+    clerk = dashboards.open(CLERK)
+    dashboards.feed.on_decided([put(f"open/{n}") for n in range(MAX_KEYS + 5)])
+    keys = await dashboards.next_event(clerk, "keys")
     assert keys["more"] is True
 
 
-async def test_nothing_is_noted_while_no_page_is_open(pages: Pages) -> None:
-    page = pages.open(CLERK)
-    pages.hub.subscribers.remove(page)
-    pages.showing.on_decided([put("open/a")])
-    again = pages.open(CLERK)
-    pages.showing.on_decided([put("open/b")])
-    assert (await pages.told(again, "keys"))["there"] == {"open/b": True}
+async def test_changes_are_not_collected_without_subscribers(dashboards: Dashboards) -> None:
+    subscriber = dashboards.open(CLERK)
+    dashboards.hub.subscribers.remove(subscriber)
+    dashboards.feed.on_decided([put("open/a")])
+    reopened = dashboards.open(CLERK)
+    dashboards.feed.on_decided([put("open/b")])
+    assert (await dashboards.next_event(reopened, "keys"))["there"] == {"open/b": True}

@@ -15,16 +15,16 @@ from secure_store.storage.view import StoreView
 from store_support.database import make_database, make_records
 
 
-def engine_of(state: Any, view: StoreView, database: Database) -> Engine:
+def make_engine(state: Any, view: StoreView, database: Database) -> Engine:
     engine = Engine(state, Mock(on_decided=lambda *_: 0), view, lambda: database)
     engine.writer = Mock()
     return engine
 
 
-async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> None:
+async def test_unencodable_write_does_not_affect_others(tmp_path: Path) -> None:
     database, _ = make_database(tmp_path)
     view = StoreView(database, None)
-    engine = engine_of(Mock(last=database.last()), view, database)
+    engine = make_engine(Mock(last=database.last()), view, database)
     ops = (SetOp("bad", b"1", ttl_ms=1 << 70), SetOp("good", b"1"))
     engine.pending = Mock(get_write=lambda request: Write((ops[request],), lambda _: b""))
     engine._admit([0, 1])
@@ -34,7 +34,7 @@ async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> Non
     database.close()
 
 
-async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same(
+async def test_head_view_includes_records_decided_on_append(
     tmp_path: Path,
 ) -> None:
     """A restarted primary decides its replica's tail in the same step that appends it.
@@ -44,16 +44,16 @@ async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same
     database, keyring = make_database(tmp_path)
     before = database.last()
     view = StoreView(Database(tmp_path / "store.db", keyring), None)
-    engine = engine_of(None, view, database)  # These methods do not use the state.
+    engine = make_engine(None, view, database)  # These methods do not use the state.
     engine._head_seq = before.seq
-    own = make_records(PutValue("tail", 1, b"1", 1, 0), start=before)
-    engine._track_undecided(own)
-    engine._make_visible(own[-1].seq)
-    remember = CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 2, 2**53)
+    older = make_records(PutValue("tail", 1, b"1", 1, 0), start=before)
+    engine._track_undecided(older)
+    engine._make_visible(older[-1].seq)
+    cached = CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 2, 2**53)
     token = PutToken("made", b"i" * 32, ("user",), "name", 1, 0, -1, "")
-    taken = make_records(PutValue("tail", 2, b"2", 1, 0), remember, token, start=own[-1].position)
-    engine._track_undecided(taken)
-    engine._make_visible(taken[-1].seq)
+    tail = make_records(PutValue("tail", 2, b"2", 1, 0), cached, token, start=older[-1].position)
+    engine._track_undecided(tail)
+    engine._make_visible(tail[-1].seq)
     state = view.head_state("tail")
     assert state is not None
     assert state.newest.number == 2

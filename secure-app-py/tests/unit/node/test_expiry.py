@@ -26,40 +26,40 @@ KEYS = ("a", "a/b", "c", "d")
 
 
 @dataclass
-class Node:
+class NodeStorage:
     """One node's database. After a crash, unapplied records are replayed from the log."""
 
     path: Path
     keyring: Keyring
-    waiting: list[Record] = field(default_factory=list)
+    unapplied: list[Record] = field(default_factory=list)
 
     def open(self) -> None:
         self.database = Database(self.path, self.keyring, writable=True)
         self.view = StoreView(Database(self.path, self.keyring), None)
         for record in self.database.read_log(self.database.applied().seq, 1 << 30, 1 << 30) or ():
-            self.see(record)
+            self.make_visible(record)
 
     def append(self, record: Record) -> None:
         with self.database.transaction():
             self.database.append((record,))
-        self.see(record)
+        self.make_visible(record)
 
-    def see(self, record: Record) -> None:
+    def make_visible(self, record: Record) -> None:
         changes = decode_changes(record.payload)
         self.view.append(changes, record.seq)
         self.view.make_visible(changes, record.seq)
-        self.waiting.append(record)
+        self.unapplied.append(record)
 
-    def fold(self) -> None:
-        if self.waiting:
+    def apply_pending(self) -> None:
+        if self.unapplied:
             with self.database.transaction():
-                self.database.apply_records(tuple(self.waiting), TokenSet(), 0)
-            self.view.on_applied(self.waiting[-1].seq)
-            self.waiting.clear()
+                self.database.apply_records(tuple(self.unapplied), TokenSet(), 0)
+            self.view.on_applied(self.unapplied[-1].seq)
+            self.unapplied.clear()
 
     def crash(self) -> None:
         self.database.close()
-        self.waiting.clear()
+        self.unapplied.clear()
         self.open()
 
 
@@ -70,13 +70,13 @@ class Model:
     keys: dict[str, list[list]] = field(default_factory=dict)
 
 
-class Run:
-    def __init__(self, seed: int, folder: Path, keyring: Keyring) -> None:
+class Simulation:
+    def __init__(self, seed: int, directory: Path, keyring: Keyring) -> None:
         self.rng = random.Random(seed)
         self.now_ms = 1_000
         self.last: Position = ORIGIN
         self.model = Model()
-        self.nodes = [Node(folder / f"{seed}-{n}.db", keyring) for n in range(2)]
+        self.nodes = [NodeStorage(directory / f"{seed}-{n}.db", keyring) for n in range(2)]
         for node in self.nodes:
             node.open()
         self.commit((Genesis(b"t" * 32),))
@@ -105,8 +105,8 @@ class Run:
                 value = f"{self.last.seq}".encode()
                 if len(versions) < 19:  # Stay below the retention limit, which the model lacks.
                     assert self.write(plan.SetOp(key, value, None, ttl_ms))
-                    end = self.now_ms + ttl_ms if ttl_ms else 0
-                    self.model.keys.setdefault(key, versions).append([value, end, False])
+                    expires_ms = self.now_ms + ttl_ms if ttl_ms else 0
+                    self.model.keys.setdefault(key, versions).append([value, expires_ms, False])
             case 3 if versions:
                 number = rng.randrange(len(versions)) + 1
                 if self.write(plan.DestroyOp(key, number)):
@@ -126,56 +126,58 @@ class Run:
     def sweep(self) -> None:
         """Destroy all expired values, as `node/expiry.py` does."""
         for node in self.nodes:
-            node.fold()
-        while found := self.nodes[0].view.due(self.now_ms, self.rng.choice((1, 3, 50))):
-            assert self.write(*(plan.ExpireOp(key, version) for key, version in found))
+            node.apply_pending()
+        while expired := self.nodes[0].view.due(self.now_ms, self.rng.choice((1, 3, 50))):
+            assert self.write(*(plan.ExpireOp(key, version) for key, version in expired))
             for node in self.nodes:
-                node.fold()
+                node.apply_pending()
 
-    def judge(self) -> int:
+    def check_against_model(self) -> int:
         destroyed = 0
         for key, versions in self.model.keys.items():
-            for each in versions:
-                due = each[1] and self.now_ms >= each[1]
-                destroyed += bool(due and not each[2])
-                each[2] = each[2] or bool(due)
+            for version in versions:
+                due = version[1] and self.now_ms >= version[1]
+                destroyed += bool(due and not version[2])
+                version[2] = version[2] or bool(due)
             for node in self.nodes:
                 state = node.database.key_state(key)
                 assert state is not None
                 assert [v.destroyed for v in state.versions] == [v[2] for v in versions]
                 stored = [node.database.value(key, n) for n in range(1, len(versions) + 1)]
-                assert stored == [None if gone else value for value, _, gone in versions]
+                assert stored == [
+                    None if is_destroyed else value for value, _, is_destroyed in versions
+                ]
         for node in self.nodes:
             node.database.check_rows()
             states = node.database.keys_from("", 100)
             assert {key for key, _ in states} == set(self.model.keys)
-            wanted = sorted((s.due_ms, key) for key, s in states if s.due_ms)
-            assert node.database.db.execute("SELECT * FROM due").fetchall() == wanted
+            expected = sorted((s.due_ms, key) for key, s in states if s.due_ms)
+            assert node.database.db.execute("SELECT * FROM due").fetchall() == expected
         return destroyed
 
 
-def test_what_is_over_is_destroyed_on_both_nodes_and_nothing_else(tmp_path: Path) -> None:
+def test_exactly_expired_values_are_destroyed_on_both_nodes(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
     destroyed = 0
     for seed in seeds(6):
-        run = Run(seed, tmp_path, keyring)
+        run = Simulation(seed, tmp_path, keyring)
         for _ in range(4):
             for _ in range(run.rng.randrange(5, 40)):
                 run.step()
             run.sweep()
-            destroyed += run.judge()
+            destroyed += run.check_against_model()
         for node in run.nodes:
             node.database.close()
     assert destroyed > 5, "too few values expired for a meaningful test"
 
 
-def test_what_a_replica_gets_by_snapshot_it_can_destroy_as_a_primary(tmp_path: Path) -> None:
+def test_snapshot_rebuilds_expiry_index(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
-    run = Run(1, tmp_path, keyring)
+    run = Simulation(1, tmp_path, keyring)
     assert run.write(plan.SetOp("k", b"1", None, 50))
     for node in run.nodes:
-        node.fold()
-    other = Node(tmp_path / "other.db", keyring)
+        node.apply_pending()
+    other = NodeStorage(tmp_path / "other.db", keyring)
     other.open()
     source = run.nodes[0].database
     with other.database.transaction():
@@ -186,26 +188,26 @@ def test_what_a_replica_gets_by_snapshot_it_can_destroy_as_a_primary(tmp_path: P
     assert other.database.due(run.now_ms + 50, 10) == ["k"]
 
 
-def test_an_index_row_that_was_taken_away_is_found(tmp_path: Path) -> None:
+def test_deleted_expiry_index_row_is_detected(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
-    run = Run(2, tmp_path, keyring)
+    run = Simulation(2, tmp_path, keyring)
     assert run.write(plan.SetOp("k", b"1", None, 50))
     node = run.nodes[0]
-    node.fold()
+    node.apply_pending()
     node.database.db.execute("DELETE FROM due")
     with pytest.raises(CorruptDataError):
         node.database.check_rows()
 
 
-def test_a_version_that_is_another_one_by_now_is_left_alone(tmp_path: Path) -> None:
+def test_recreated_key_is_not_destroyed_by_stale_expiry(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
-    run = Run(3, tmp_path, keyring)
+    run = Simulation(3, tmp_path, keyring)
     assert run.write(plan.SetOp("k", b"1", None, 50))
-    run.nodes[0].fold()
+    run.nodes[0].apply_pending()
     run.now_ms += 60
-    (found,) = run.nodes[0].view.due(run.now_ms, 10)
+    (expired,) = run.nodes[0].view.due(run.now_ms, 10)
     assert run.write(plan.DestroyOp("k", None))
     assert run.write(plan.SetOp("k", b"anew"))
     before = run.last
-    assert run.write(plan.ExpireOp(*found))
+    assert run.write(plan.ExpireOp(*expired))
     assert run.last == before, "a value that has time left was destroyed"

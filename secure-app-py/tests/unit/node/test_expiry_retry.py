@@ -14,24 +14,24 @@ from secure_store.node import expiry
 from secure_store.node.expiry import ExpirySweeper
 
 
-class Due:
+class StubView:
     """A view with one expired value."""
 
     def __init__(self) -> None:
-        self.left = [("k", 1)]
+        self.remaining = [("k", 1)]
         self.head_tokens = self
 
     def due(self, now_ms: int, limit: int) -> list[tuple[str, int]]:
-        return self.left[:limit]
+        return self.remaining[:limit]
 
     def expired(self, before_ms: int, limit: int) -> list[str]:
         return []
 
 
-class Refuses:
+class FlakyEngine:
     """An engine whose first write fails."""
 
-    def __init__(self, view: Due) -> None:
+    def __init__(self, view: StubView) -> None:
         self.state = None
         self.view = view
         self.writes = 0
@@ -41,15 +41,15 @@ class Refuses:
         self.writes += 1
         if self.writes == 1:
             raise OperationFailedError(0, kv.MissingError())
-        self.view.left.clear()
+        self.view.remaining.clear()
         self.done.set()
 
 
-async def test_a_pass_that_failed_is_not_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sweeper_retries_after_failed_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expiry, "SWEEP_INTERVAL_S", 0.001)
     monkeypatch.setattr(expiry, "can_admit", lambda state, now_ms: True)
-    view, metrics = Due(), Metrics()
-    engine = Refuses(view)
+    view, metrics = StubView(), Metrics()
+    engine = FlakyEngine(view)
     sweeper = ExpirySweeper(
         "n",
         cast(Any, view),

@@ -9,14 +9,14 @@ from secure_store.core.audit import Checkpoint
 from secure_store.storage.anchors import AnchorFile, read_anchors
 
 
-def test_half_a_line_does_not_spoil_the_next_one(tmp_path: Path) -> None:
-    key, head = Ed25519PrivateKey.generate(), Checkpoint("log", "", "b", 1)
-    head = replace(head, signature=key.sign(head.signed_text()).hex())
+def test_incomplete_line_does_not_corrupt_next_checkpoint(tmp_path: Path) -> None:
+    key, checkpoint = Ed25519PrivateKey.generate(), Checkpoint("log", "", "b", 1)
+    checkpoint = replace(checkpoint, signature=key.sign(checkpoint.signed_text()).hex())
     anchors = AnchorFile(tmp_path, "b", key.public_key().public_bytes_raw())
     for is_restarted in (False, True):
         with anchors.path.open("ab") as file:
             file.write(b'{"log')
         if is_restarted:
             anchors = AnchorFile(tmp_path, "b", anchors.public_key)
-        anchors.store(head)
-    assert read_anchors(anchors.path)[1] == [head, head]
+        anchors.store(checkpoint)
+    assert read_anchors(anchors.path)[1] == [checkpoint, checkpoint]

@@ -18,7 +18,7 @@ from secure_store.storage.keyring import Keyring
 from store_support.database import MASTER, VALUE, make_database, make_records
 
 
-def made(tmp_path: Path) -> tuple[Path, Path, Manifest]:
+def make_backup(tmp_path: Path) -> tuple[Path, Path, Manifest]:
     """Back up an open database. Return its directory, the backup's path and the manifest."""
     data = tmp_path / "a"
     data.mkdir()
@@ -31,14 +31,20 @@ def made(tmp_path: Path) -> tuple[Path, Path, Manifest]:
     return data, tmp_path / "backup", manifest
 
 
-def put_back(path: Path, to: Path, *, keep_tokens: bool = True, master: bytes = MASTER):
+def restore_backup(path: Path, data_dir: Path, *, keep_tokens: bool = True, master: bytes = MASTER):
     return restore(
-        path, master, to, node="b", fresh_cluster_id="other", keep_tokens=keep_tokens, now_ms=1
+        path,
+        master,
+        data_dir,
+        node="b",
+        fresh_cluster_id="other",
+        keep_tokens=keep_tokens,
+        now_ms=1,
     )
 
 
-def test_a_backup_of_a_store_in_use_holds_everything_and_nothing_in_the_clear(tmp_path) -> None:
-    _, path, manifest = made(tmp_path)
+def test_backup_of_open_store_is_complete_and_encrypted(tmp_path) -> None:
+    _, path, manifest = make_backup(tmp_path)
     assert (manifest.cluster_id, manifest.epoch, manifest.seq, manifest.keys) == ("c", 1, 10, 2)
     assert sys.platform == "win32" or path.stat().st_mode & 0o077 == 0
     raw = path.read_bytes()
@@ -50,12 +56,14 @@ def test_a_backup_of_a_store_in_use_holds_everything_and_nothing_in_the_clear(tm
         create(tmp_path / "a", keyring, path, node="a", made_at="now")
 
 
-def test_a_restored_store_is_the_same_data_as_a_new_incarnation(tmp_path: Path) -> None:
-    data, path, _ = made(tmp_path)
-    put_back(path, tmp_path / "b")
-    was = Keyring.open_or_create(data / "keyring.json", MASTER)
+def test_restored_store_has_same_data_in_new_cluster(tmp_path: Path) -> None:
+    data, path, _ = make_backup(tmp_path)
+    restore_backup(path, tmp_path / "b")
+    old_keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
     keyring = Keyring.open_or_create(tmp_path / "b" / "keyring.json", MASTER)
-    assert keyring.audit_mac_key != was.audit_mac_key, "a restored node needs new audit keys"
+    assert keyring.audit_mac_key != old_keyring.audit_mac_key, (
+        "a restored node needs new audit keys"
+    )
     database = Database(tmp_path / "b" / "store.db", keyring)
     state = database.load_state()
     assert (state.role, state.cluster_id, state.epoch) == (Role.PRIMARY, "other", 2)
@@ -67,54 +75,54 @@ def test_a_restored_store_is_the_same_data_as_a_new_incarnation(tmp_path: Path) 
     assert list(database.load_tokens().by_accessor) == ["acc"]
     assert database.token_key() == b"t" * 32
     assert list(database.inspect()) == []
-    put_back(path, tmp_path / "c", keep_tokens=False)
+    restore_backup(path, tmp_path / "c", keep_tokens=False)
     keyring = Keyring.open_or_create(tmp_path / "c" / "keyring.json", MASTER)
     database = Database(tmp_path / "c" / "store.db", keyring)
     assert database.load_tokens().by_accessor == {}
     assert list(database.inspect()) == []
 
 
-def test_flipped_bytes_truncations_and_a_wrong_key_are_refused(tmp_path: Path) -> None:
-    _, path, _ = made(tmp_path)
+def test_corrupt_backup_or_wrong_key_is_rejected(tmp_path: Path) -> None:
+    _, path, _ = make_backup(tmp_path)
     raw = path.read_bytes()
     bad = tmp_path / "bad"
-    into = tmp_path / "into"
+    unpack_dir = tmp_path / "into"
     # Samples are enough, because the MAC covers all bytes.
-    places = [
+    offsets = [
         *range(0, 1_500, 19),
         *range(1_500, len(raw) - 40, 2_003),
         *range(len(raw) - 32, len(raw), 7),
     ]
-    for at in places:
+    for offset in offsets:
         flipped = bytearray(raw)
-        flipped[at] ^= 0x04
+        flipped[offset] ^= 0x04
         bad.write_bytes(bytes(flipped))
-        into.mkdir()
+        unpack_dir.mkdir()
         with pytest.raises(BackupError):
-            verify(bad, MASTER, into)
-        for left in into.iterdir():
-            left.unlink()
-        into.rmdir()
+            verify(bad, MASTER, unpack_dir)
+        for leftover in unpack_dir.iterdir():
+            leftover.unlink()
+        unpack_dir.rmdir()
     for cut in (0, 10, 60, len(raw) // 2, len(raw) - 1):
         bad.write_bytes(raw[:cut])
         with pytest.raises(BackupError):
-            put_back(bad, tmp_path / "b")
+            restore_backup(bad, tmp_path / "b")
     bad.write_bytes(raw + b"x")
     with pytest.raises(BackupError, match="trailing data"):
-        put_back(bad, tmp_path / "b")
+        restore_backup(bad, tmp_path / "b")
     with pytest.raises(BackupError, match="master key"):
-        put_back(path, tmp_path / "b", master=b"x" * 32)
+        restore_backup(path, tmp_path / "b", master=b"x" * 32)
     assert sorted(p.name for p in tmp_path.iterdir()) == ["a", "backup", "bad"], (
         "no temporary files may remain"
     )
 
 
-def test_a_restore_overwrites_nothing_and_a_damaged_store_is_not_backed_up(tmp_path: Path) -> None:
-    data, path, _ = made(tmp_path)
+def test_restore_never_overwrites_and_corrupt_store_is_not_backed_up(tmp_path: Path) -> None:
+    data, path, _ = make_backup(tmp_path)
     with pytest.raises(BackupError, match="not empty"):
-        put_back(path, data)
+        restore_backup(path, data)
     (tmp_path / "empty").mkdir()
-    put_back(path, tmp_path / "empty")
+    restore_backup(path, tmp_path / "empty")
     raw = sqlite3.connect(data / "store.db", isolation_level=None)
     raw.execute("DELETE FROM vals WHERE version = 2")
     keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
@@ -123,13 +131,13 @@ def test_a_restore_overwrites_nothing_and_a_damaged_store_is_not_backed_up(tmp_p
     assert not (tmp_path / "second").exists()
 
 
-def test_a_full_disk_is_the_one_that_the_backup_goes_to(tmp_path: Path, monkeypatch) -> None:
-    data, _, _ = made(tmp_path)
+def test_disk_full_error_names_destination(tmp_path: Path, monkeypatch) -> None:
+    data, _, _ = make_backup(tmp_path)
     keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
     (tmp_path / "full").mkdir()
-    by_sqlite = sqlite3.OperationalError("database or disk is full")
-    by_sqlite.sqlite_errorname = "SQLITE_FULL"
-    for error in (by_sqlite, OSError(errno.ENOSPC, "No space left on device")):
+    sqlite_error = sqlite3.OperationalError("database or disk is full")
+    sqlite_error.sqlite_errorname = "SQLITE_FULL"
+    for error in (sqlite_error, OSError(errno.ENOSPC, "No space left on device")):
         monkeypatch.setattr(Database, "copy_to", mock.Mock(side_effect=error))
         with pytest.raises(BackupError, match=r"full: .*(is full|left on device)$"):
             create(data, keyring, tmp_path / "full" / "b", node="a", made_at="now")

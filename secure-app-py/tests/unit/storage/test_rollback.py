@@ -18,18 +18,18 @@ from secure_store.storage.keyring import Keyring
 from secure_store.storage.rollback import detect_rollback
 
 
-class Node:
+class NodeFiles:
     """One node's files, written in the real order: first the record, then its audit entry."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.keyring = Keyring.open_or_create(folder / "keyring.json", b"m" * 32)
-        self.path, self.log = folder / "store.db", folder / "audit.log"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.keyring = Keyring.open_or_create(directory / "keyring.json", b"m" * 32)
+        self.path, self.log = directory / "store.db", directory / "audit.log"
         self.last: Position = ORIGIN
         self.epoch = 1
         Database(self.path, self.keyring, writable=True).close()
 
-    def write(self, count: int, *, told: bool = True) -> None:
+    def write(self, count: int, *, save_watermark: bool = True) -> None:
         database = Database(self.path, self.keyring, writable=True)
         audit = AuditLog("nodeA", "log", self.keyring, (self.log,), on_state=lambda _: None)
         audit.start()
@@ -47,25 +47,25 @@ class Node:
             outbox.on_decided(changes, record.seq, record.epoch)
             self.last = record.position
         audit.stop()
-        if told:
+        if save_watermark:
             with database.transaction():
                 database.save_watermark(AuditWatermark(self.last.seq, audit.last_seq))
         database.close()
 
     def copy(self) -> Path:
-        kept = self.folder / "kept.db"
+        copy_path = self.directory / "kept.db"
         database = Database(self.path, self.keyring, writable=True)
-        kept.unlink(missing_ok=True)
-        database.copy_to(kept)
+        copy_path.unlink(missing_ok=True)
+        database.copy_to(copy_path)
         database.close()
-        return kept
+        return copy_path
 
-    def put_back(self, kept: Path) -> None:
-        for each in self.folder.glob("store.db*"):
-            each.unlink()
-        shutil.copy(kept, self.path)
+    def roll_back_to(self, copy_path: Path) -> None:
+        for path in self.directory.glob("store.db*"):
+            path.unlink()
+        shutil.copy(copy_path, self.path)
 
-    def verdict(self) -> str:
+    def detect(self) -> str:
         database = Database(self.path, self.keyring)
         try:
             return detect_rollback(database, (self.log,), self.keyring.audit_mac_key)
@@ -74,43 +74,45 @@ class Node:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> Node:
-    return Node(tmp_path)
+async def node(tmp_path: Path) -> NodeFiles:
+    return NodeFiles(tmp_path)
 
 
-@pytest.mark.parametrize("told", [True, False])
-async def test_an_older_database_is_told_by_the_lines_after_it(node: Node, told: bool) -> None:
-    node.write(3, told=told)
-    kept = node.copy()
-    assert node.verdict() == ""
-    node.write(1, told=told)
-    assert node.verdict() == ""
-    node.put_back(kept)
-    assert "ends at record 3 of epoch 1" in node.verdict()
-    assert "refers to record 4 of epoch 1" in node.verdict()
+@pytest.mark.parametrize("save_watermark", [True, False])
+async def test_rollback_is_detected_from_later_audit_entries(
+    node: NodeFiles, save_watermark: bool
+) -> None:
+    node.write(3, save_watermark=save_watermark)
+    copy_path = node.copy()
+    assert node.detect() == ""
+    node.write(1, save_watermark=save_watermark)
+    assert node.detect() == ""
+    node.roll_back_to(copy_path)
+    assert "ends at record 3 of epoch 1" in node.detect()
+    assert "refers to record 4 of epoch 1" in node.detect()
 
 
-async def test_a_history_that_was_replaced_by_one_of_a_higher_epoch_is_no_rollback(
-    node: Node,
+async def test_shorter_log_of_higher_epoch_is_not_rollback(
+    node: NodeFiles,
 ) -> None:
     """A former primary with records 1 to 5 installs a snapshot at record 3 of epoch 2."""
-    node.write(5, told=False)  # Killed before it saved the watermark.
+    node.write(5, save_watermark=False)  # Killed before it saved the watermark.
     database = Database(node.path, node.keyring, writable=True)
     with database.transaction():
         database.install(Position(2, 3, b"h" * 32), DurableState(epoch=2, cluster_id="c"))
     database.close()
-    assert node.verdict() == ""
+    assert node.detect() == ""
     node.last, node.epoch = Position(2, 3, b"h" * 32), 2
     node.write(1)
-    assert node.verdict() == ""
+    assert node.detect() == ""
 
 
-async def test_lines_of_another_log_are_no_evidence(node: Node, tmp_path: Path) -> None:
+async def test_entries_with_foreign_mac_are_ignored(node: NodeFiles, tmp_path: Path) -> None:
     """Such entries may be forged, or may be the old log next to a restored store."""
     other = tmp_path / "other"
     other.mkdir()
-    older = Node(other)
+    older = NodeFiles(other)
     older.write(9)
     node.write(2)
     shutil.copy(older.log, node.log)
-    assert node.verdict() == ""
+    assert node.detect() == ""

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.changes import CacheResponse, PutValue
-from secure_store.storage import keyring as keyrings
+from secure_store.storage import keyring as keyring_module
 from secure_store.storage import reencryption
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import (
@@ -28,69 +28,69 @@ TABLES = ("meta", "log", "keys", "vals", "tokens", "policies", "remembered")
 
 def keys_in_use(database: Database) -> set[int]:
     """Return the IDs of the data keys that encrypt any row."""
-    found: set[int] = set()
+    key_ids: set[int] = set()
     for table in TABLES:
-        for (sealed,) in database.db.execute(f"SELECT sealed FROM {table}"):  # noqa: S608
-            found.add(int.from_bytes(sealed[:4], "big"))
-    return found
+        for (ciphertext,) in database.db.execute(f"SELECT sealed FROM {table}"):  # noqa: S608
+            key_ids.add(int.from_bytes(ciphertext[:4], "big"))
+    return key_ids
 
 
-def through(job: ReencryptionJob, database: Database) -> int:
+def run_to_completion(job: ReencryptionJob, database: Database) -> int:
     """Run a re-encryption job to the end, and return the number of batches."""
-    slices = 0
-    done = False
-    while not done:
+    batches = 0
+    is_finished = False
+    while not is_finished:
         database.begin()
-        done = job.run_batch(database)
+        is_finished = job.run_batch(database)
         database.commit()
         database.check_rows()
-        slices += 1
-    return slices
+        batches += 1
+    return batches
 
 
-def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
+def test_reencryption_covers_all_rows_and_preserves_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reencryption, "BATCH_BYTES", 300)  # Force many batches.
     database, keyring = make_database(tmp_path)
-    more = make_records(
+    records = make_records(
         CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50), start=database.last()
     )
     database.begin()
-    database.append(more)
-    database.apply_records(more, database.load_tokens(), 0)
+    database.append(records)
+    database.apply_records(records, database.load_tokens(), 0)
     database.commit()
     before = read_contents(database)
     keyring.rotate()
     job = ReencryptionJob(keyring.active_key)
-    assert through(job, database) > len(TABLES)
+    assert run_to_completion(job, database) > len(TABLES)
     assert keys_in_use(database) == {2}
     assert job.reencrypted_rows > 10
     keyring.retire(job.target)
     database.close()
-    again = Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
-    assert again.key_ids == [2]
-    fresh = Database(tmp_path / "store.db", again)
+    reopened = Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
+    assert reopened.key_ids == [2]
+    fresh = Database(tmp_path / "store.db", reopened)
     assert read_contents(fresh) == before
     assert list(fresh.inspect()) == []
 
 
-def test_what_is_written_during_a_pass_and_a_second_rotation_are_not_missed(
+def test_reencryption_handles_concurrent_writes_and_second_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reencryption, "BATCH_BYTES", 1)
     database, keyring = make_database(tmp_path)
     keyring.rotate()
     job = ReencryptionJob(keyring.active_key)
-    done = False
+    is_finished = False
     version = 2
-    while not done:
+    while not is_finished:
         database.begin()
-        done = job.run_batch(database)
+        is_finished = job.run_batch(database)
         version += 1
-        more = make_records(PutValue("a", version, b"1", 8, 0), start=database.last())
-        database.append(more)
-        database.apply_records(more, database.load_tokens(), 0)
+        records = make_records(PutValue("a", version, b"1", 8, 0), start=database.last())
+        database.append(records)
+        database.apply_records(records, database.load_tokens(), 0)
         if version == 10:
             keyring.rotate()
         database.commit()
@@ -99,15 +99,15 @@ def test_what_is_written_during_a_pass_and_a_second_rotation_are_not_missed(
     assert min(keys_in_use(database)) >= job.target == 2
     keyring.retire(job.target)
     assert keyring.key_ids == [2, 3]
-    through(ReencryptionJob(3), database)
+    run_to_completion(ReencryptionJob(3), database)
     assert keys_in_use(database) == {3}
 
 
-class Crash(BaseException):
+class SimulatedCrash(BaseException):
     """Stands in for the death of the process."""
 
 
-def test_a_change_of_master_keys_survives_a_crash_at_every_step(
+def test_master_key_rotation_survives_crash_at_every_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Crash at each rename, link, unlink and fsync in turn."""
@@ -118,19 +118,19 @@ def test_a_change_of_master_keys_survives_a_crash_at_every_step(
         def step(*args, **kwargs):
             nonlocal steps
             if steps == limit:
-                raise Crash
+                raise SimulatedCrash
             steps += 1
             return real(*args, **kwargs)
 
         return step
 
     for limit in range(60):
-        folder = tmp_path / str(limit)
-        folder.mkdir()
-        master = folder / "master.key"
+        directory = tmp_path / str(limit)
+        directory.mkdir()
+        master = directory / "master.key"
         first = make_master_key(master)
-        keyring = Keyring.open_or_create(folder / "keyring.json", first)
-        sealed = keyring.encrypt(b"n", b"old")
+        keyring = Keyring.open_or_create(directory / "keyring.json", first)
+        ciphertext = keyring.encrypt(b"n", b"old")
         steps = 0
         with monkeypatch.context() as m:
             m.setattr(Path, "replace", counted(Path.replace))
@@ -139,38 +139,38 @@ def test_a_change_of_master_keys_survives_a_crash_at_every_step(
             m.setattr(os, "fsync", counted(os.fsync))
             if sys.platform != "win32":
                 m.setattr(os, "fdatasync", counted(os.fdatasync))
-            m.setattr(keyrings, "sync_directory", counted(files.sync_directory))
+            m.setattr(keyring_module, "sync_directory", counted(files.sync_directory))
             try:
                 replace_master(keyring, master)
-                ended = True
-            except Crash:
-                ended = False
-        looked = open_keyring(folder / "keyring.json", master, finish=False)
-        assert looked.decrypt(b"n", sealed) == b"old"
-        again = open_keyring(folder / "keyring.json", master, finish=True)
-        assert again.decrypt(b"n", sealed) == b"old"
-        Keyring.open_or_create(folder / "keyring.json", read_master_key(master))
-        if ended:
+                completed = True
+            except SimulatedCrash:
+                completed = False
+        read_only = open_keyring(directory / "keyring.json", master, finish=False)
+        assert read_only.decrypt(b"n", ciphertext) == b"old"
+        reopened = open_keyring(directory / "keyring.json", master, finish=True)
+        assert reopened.decrypt(b"n", ciphertext) == b"old"
+        Keyring.open_or_create(directory / "keyring.json", read_master_key(master))
+        if completed:
             assert read_master_key(master) != first
-            assert read_master_key(folder / "master.key.old") == first
-            (folder / "master.key.old").unlink()  # The old key is no longer needed.
-            open_keyring(folder / "keyring.json", master, finish=True)
+            assert read_master_key(directory / "master.key.old") == first
+            (directory / "master.key.old").unlink()  # The old key is no longer needed.
+            open_keyring(directory / "keyring.json", master, finish=True)
             break
     else:
         pytest.fail("the rotation never completed")
     assert limit > 8
 
 
-@pytest.mark.parametrize("changes", [1, 3])
-def test_a_node_that_shares_the_file_follows_at_its_next_start(
-    tmp_path: Path, changes: int
-) -> None:
+@pytest.mark.parametrize("rotations", [1, 3])
+def test_node_sharing_master_key_adopts_new_key_at_start(tmp_path: Path, rotations: int) -> None:
     master = tmp_path / "master[1].key"
     one = Keyring.open_or_create(tmp_path / "one.json", make_master_key(master))
     other = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master))
-    sealed = other.encrypt(b"n", b"x")
-    for _ in range(changes):
+    ciphertext = other.encrypt(b"n", b"x")
+    for _ in range(rotations):
         replace_master(one, master)
-    assert open_keyring(tmp_path / "two.json", master, finish=True).decrypt(b"n", sealed) == b"x"
-    again = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master))
-    assert again.decrypt(b"n", sealed) == b"x"
+    assert (
+        open_keyring(tmp_path / "two.json", master, finish=True).decrypt(b"n", ciphertext) == b"x"
+    )
+    reopened = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master))
+    assert reopened.decrypt(b"n", ciphertext) == b"x"

@@ -27,21 +27,21 @@ from secure_store.vendor.nodekit.system.files import is_private
 from store_support.database import MASTER, VALUE, make_database, make_records, read_contents
 
 
-def readable(view: StoreView, prefix: str, after: str) -> list[str]:
+def readable_keys(view: StoreView, prefix: str, after: str) -> list[str]:
     return [key for key, state in view.scan(prefix, after) if state.newest.is_readable(100)]
 
 
-def test_what_was_committed_is_read_back_by_another_connection(tmp_path: Path) -> None:
+def test_committed_data_is_visible_to_another_connection(tmp_path: Path) -> None:
     database, _ = make_database(tmp_path)
-    again = Database(
+    reopened = Database(
         tmp_path / "store.db", Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
     )
-    assert read_contents(again) == read_contents(database)
-    assert again.value("a", 1) == VALUE
-    assert again.last().seq == 9
+    assert read_contents(reopened) == read_contents(database)
+    assert reopened.value("a", 1) == VALUE
+    assert reopened.last().seq == 9
 
 
-def test_an_uncommitted_transaction_leaves_nothing(tmp_path: Path) -> None:
+def test_rolled_back_transaction_leaves_no_data(tmp_path: Path) -> None:
     database, keyring = make_database(tmp_path)
     before = read_contents(database)
     database.begin()
@@ -50,7 +50,7 @@ def test_an_uncommitted_transaction_leaves_nothing(tmp_path: Path) -> None:
     assert read_contents(Database(tmp_path / "store.db", keyring)) == before
 
 
-def test_no_file_holds_a_value_or_a_token_in_the_clear(tmp_path: Path) -> None:
+def test_files_contain_no_plaintext_secrets(tmp_path: Path) -> None:
     database, _ = make_database(tmp_path)
     database.close()
     for path in tmp_path.iterdir():
@@ -60,7 +60,7 @@ def test_no_file_holds_a_value_or_a_token_in_the_clear(tmp_path: Path) -> None:
         assert MASTER not in raw, path
 
 
-SEALED = [
+ENCRYPTED_TABLES = [
     ("meta", "name"),
     ("log", "seq"),
     ("keys", "key"),
@@ -70,39 +70,37 @@ SEALED = [
 ]
 
 
-@pytest.mark.parametrize(("table", "name"), SEALED)
-def test_every_flipped_byte_of_a_sealed_field_is_an_error_never_wrong_data(
-    tmp_path: Path, table: str, name: str
-) -> None:
+@pytest.mark.parametrize(("table", "name"), ENCRYPTED_TABLES)
+def test_flipped_ciphertext_byte_raises_error(tmp_path: Path, table: str, name: str) -> None:
     database, keyring = make_database(tmp_path)
     database.close()
     raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
     raw.execute("PRAGMA synchronous = OFF")
     select = f"SELECT {name}, sealed FROM {table}"  # noqa: S608 - constants above
     update = f"UPDATE {table} SET sealed = ? WHERE {name} = ?"  # noqa: S608
-    for identity, sealed in raw.execute(select).fetchall():
-        for at in range(len(sealed)):
-            flipped = bytearray(sealed)
-            flipped[at] ^= 0x10
+    for identity, ciphertext in raw.execute(select).fetchall():
+        for offset in range(len(ciphertext)):
+            flipped = bytearray(ciphertext)
+            flipped[offset] ^= 0x10
             raw.execute(update, (bytes(flipped), identity))
             with pytest.raises(CorruptDataError):
                 read_contents(Database(tmp_path / "store.db", keyring))
-        raw.execute(update, (sealed, identity))
+        raw.execute(update, (ciphertext, identity))
     read_contents(Database(tmp_path / "store.db", keyring))
 
 
-def test_inspection_finds_nothing_in_a_sound_store_and_names_what_is_damaged(tmp_path) -> None:
+def test_inspect_reports_only_corrupt_database(tmp_path) -> None:
     database, keyring = make_database(tmp_path)
     assert list(database.inspect()) == []
     database.close()
     raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
     for table in ("log", "vals", "tokens", "meta"):
         raw.execute(f"UPDATE {table} SET sealed = zeroblob(length(sealed))")  # noqa: S608
-        found = list(Database(tmp_path / "store.db", keyring).inspect())
-        assert found, table
+        problems = list(Database(tmp_path / "store.db", keyring).inspect())
+        assert problems, table
 
 
-def test_swapped_and_renamed_rows_do_not_open(tmp_path: Path) -> None:
+def test_renamed_rows_cannot_be_decrypted(tmp_path: Path) -> None:
     database, keyring = make_database(tmp_path)
     database.close()
     raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
@@ -119,36 +117,36 @@ def test_swapped_and_renamed_rows_do_not_open(tmp_path: Path) -> None:
         Database(tmp_path / "store.db", keyring).last()
 
 
-def test_a_wrong_master_key_and_a_damaged_keyring_are_refused(tmp_path: Path) -> None:
+def test_wrong_master_key_or_corrupt_keyring_is_rejected(tmp_path: Path) -> None:
     make_database(tmp_path)
     path = tmp_path / "keyring.json"
     with pytest.raises(ConfigError, match="master key"):
         Keyring.open_or_create(path, b"x" * 32)
     raw = path.read_bytes()
-    for at in range(0, len(raw), 7):
+    for offset in range(0, len(raw), 7):
         flipped = bytearray(raw)
-        flipped[at] ^= 2
+        flipped[offset] ^= 2
         path.write_bytes(bytes(flipped))
         with pytest.raises(ConfigError):
             Keyring.open_or_create(path, MASTER)
 
 
-def test_a_rotated_key_seals_what_comes_and_opens_what_was(tmp_path: Path) -> None:
+def test_rotated_keyring_decrypts_old_and_new_data(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
     old = keyring.encrypt(b"n", b"old")
     assert keyring.rotate() == 2
     new = keyring.encrypt(b"n", b"new")
     keyring.rewrap(b"n" * 32)
-    again = Keyring.open_or_create(tmp_path / "keyring.json", b"n" * 32)
-    assert (again.decrypt(b"n", old), again.decrypt(b"n", new)) == (b"old", b"new")
-    assert again.active_key == 2
+    reopened = Keyring.open_or_create(tmp_path / "keyring.json", b"n" * 32)
+    assert (reopened.decrypt(b"n", old), reopened.decrypt(b"n", new)) == (b"old", b"new")
+    assert reopened.active_key == 2
     with pytest.raises(CorruptDataError):
-        again.decrypt(b"m", new)
+        reopened.decrypt(b"m", new)
     with pytest.raises(ConfigError):
         Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
 
 
-def test_a_master_key_file_is_private_and_is_never_overwritten(tmp_path: Path) -> None:
+def test_master_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "master.key"
     key = make_master_key(path)
     assert read_master_key(path) == key
@@ -161,7 +159,7 @@ def test_a_master_key_file_is_private_and_is_never_overwritten(tmp_path: Path) -
             read_master_key(path)
 
 
-def test_a_snapshot_makes_the_same_state_under_another_key(tmp_path: Path) -> None:
+def test_snapshot_reproduces_state_under_another_key(tmp_path: Path) -> None:
     (tmp_path / "one").mkdir()
     (tmp_path / "two").mkdir()
     database, _ = make_database(tmp_path / "one")
@@ -183,13 +181,13 @@ def test_a_snapshot_makes_the_same_state_under_another_key(tmp_path: Path) -> No
     assert copy.token_key() == database.token_key()
     assert copy.load_policies() == database.load_policies()
     assert list(copy.load_tokens().by_accessor) == ["acc"]
-    aside = tmp_path / "two" / "aside.db"
-    copy.copy_to(aside)
-    assert is_private(aside)
-    assert Database(aside, other).value("a", 1) == VALUE
+    copy_path = tmp_path / "two" / "aside.db"
+    copy.copy_to(copy_path)
+    assert is_private(copy_path)
+    assert Database(copy_path, other).value("a", 1) == VALUE
 
 
-def test_reads_see_what_is_shown_and_plans_what_is_appended(tmp_path: Path) -> None:
+def test_reads_see_decided_records_and_plans_see_appended(tmp_path: Path) -> None:
     database, keyring = make_database(tmp_path)
     view = StoreView(Database(tmp_path / "store.db", keyring), None)
     change = PutValue("a", 3, b"3", 8, 0)
@@ -201,28 +199,28 @@ def test_reads_see_what_is_shown_and_plans_what_is_appended(tmp_path: Path) -> N
     assert not view.has_undecided("a", 10)
     view.make_visible((change,), 10)
     assert view.current("a", 100) == (3, b"3")
-    assert readable(view, "", "") == ["a"]
+    assert readable_keys(view, "", "") == ["a"]
     view.make_visible((PutValue("aa", 1, b"1", 8, 0),), 11)
-    assert readable(view, "", "") == ["a", "aa"]
-    assert readable(view, "", "a") == ["aa"]
-    more = make_records(change, PutValue("aa", 1, b"1", 8, 0), start=database.last())
+    assert readable_keys(view, "", "") == ["a", "aa"]
+    assert readable_keys(view, "", "a") == ["aa"]
+    records = make_records(change, PutValue("aa", 1, b"1", 8, 0), start=database.last())
     database.begin()
-    database.append(more)
-    database.apply_records(more, TokenSet(), 0)
+    database.append(records)
+    database.apply_records(records, TokenSet(), 0)
     database.commit()
     view.on_applied(11)
     assert view.current("a", 100) == (3, b"3")
     assert view.value("a", 1) == VALUE
-    assert readable(view, "a", "") == ["a", "aa"]
+    assert readable_keys(view, "a", "") == ["a", "aa"]
 
 
-def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_path: Path) -> None:
+def test_missing_or_outdated_row_is_detected(tmp_path: Path) -> None:
     database, keyring = make_database(tmp_path)
     database.check_rows()
     before = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
     old_state = before.execute("SELECT sealed FROM keys WHERE key = 'a'").fetchone()[0]
     before.close()
-    more = make_records(
+    records = make_records(
         PutValue("a", 3, b"3", 8, 0),
         CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50),
         UseToken("acc", 4),
@@ -232,8 +230,8 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
     )
     tokens = database.load_tokens()
     database.begin()
-    database.append(more)
-    database.apply_records(more, tokens, 0)
+    database.append(records)
+    database.apply_records(records, tokens, 0)
     database.commit()
     database.check_rows()
     last = make_records(PutValue("a", 4, b"4", 8, 0), start=database.last())
@@ -244,11 +242,11 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
     database.commit()
     database.check_rows()
     database.close()
-    whole = (tmp_path / "store.db").read_bytes()  # Closing has checkpointed the WAL.
+    original = (tmp_path / "store.db").read_bytes()  # Closing has checkpointed the WAL.
     assert not (tmp_path / "store.db-wal").exists()
-    sound = Database(tmp_path / "store.db", keyring)
-    sound.check_rows()
-    sound.close()
+    intact = Database(tmp_path / "store.db", keyring)
+    intact.check_rows()
+    intact.close()
     damages = [
         "DELETE FROM keys WHERE key = 'b'",
         "DELETE FROM vals WHERE key = 'a' AND version = 1",
@@ -262,7 +260,7 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
         "UPDATE keys SET sealed = :old WHERE key = 'a'",
     ]
     for damage in damages:
-        (tmp_path / "store.db").write_bytes(whole)
+        (tmp_path / "store.db").write_bytes(original)
         raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
         raw.execute(damage, {"old": old_state} if ":old" in damage else {})
         raw.close()
@@ -272,17 +270,17 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
         damaged.close()
 
 
-def test_the_tally_of_an_interrupted_transaction_is_forgotten(tmp_path: Path) -> None:
+def test_rollback_discards_changes_to_integrity_summary(tmp_path: Path) -> None:
     database, _ = make_database(tmp_path)
-    again = make_records(PutValue("z", 1, b"1", 1, 0), start=database.last())
+    records = make_records(PutValue("z", 1, b"1", 1, 0), start=database.last())
     for _ in range(2):
         database.begin()
-        database.append(again)
-        database.apply_records(again, TokenSet(), 0)
+        database.append(records)
+        database.apply_records(records, TokenSet(), 0)
         database.rollback()
         database.check_rows()
     database.begin()
-    database.append(again)
-    database.apply_records(again, TokenSet(), 0)
+    database.append(records)
+    database.apply_records(records, TokenSet(), 0)
     database.commit()
     database.check_rows()

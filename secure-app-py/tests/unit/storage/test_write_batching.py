@@ -7,36 +7,36 @@ import asyncio
 from secure_store.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchScheduler
 
 
-async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() -> None:
+async def test_single_write_is_not_delayed_and_bursts_are_batched() -> None:
     loop = asyncio.get_running_loop()
-    waiting: list[int] = []
-    left: list[int] = []
+    queued: list[int] = []
+    batch_sizes: list[int] = []
 
-    def go() -> None:
-        left.append(len(waiting))
-        batching.record_batch(len(waiting))
-        waiting.clear()
+    def flush() -> None:
+        batch_sizes.append(len(queued))
+        batching.record_batch(len(queued))
+        queued.clear()
 
-    batching = BatchScheduler(loop, lambda: len(waiting), go)
+    batching = BatchScheduler(loop, lambda: len(queued), flush)
 
-    async def turns(arrivals: list[int]) -> None:
+    async def run_iterations(arrivals: list[int]) -> None:
         for count in arrivals:
             for _ in range(count):
-                if not waiting:
+                if not queued:
                     batching.begin()
-                waiting.append(1)
+                queued.append(1)
             await asyncio.sleep(0)
         for _ in range(MAX_ITERATIONS + 2):
             await asyncio.sleep(0)
 
-    await turns([1, 1])
-    assert left == [1, 1], "no delay after a batch of one"
-    await turns([5])
-    assert left == [1, 1, 5]
-    await turns([1, 1, 1, 1])
-    assert left == [1, 1, 5, 4], "the batch grows while writes keep arriving"
-    await turns([2, 0, 3])
-    assert left[4:] == [2, 3], "an idle iteration flushes the batch"
-    await turns([2, *[1] * (MAX_ITERATIONS * 3)])
-    assert max(left[6:]) <= 2 + MAX_ITERATIONS, "the delay is bounded"
-    assert sum(left) == 2 + 5 + 4 + 5 + 2 + MAX_ITERATIONS * 3
+    await run_iterations([1, 1])
+    assert batch_sizes == [1, 1], "no delay after a batch of one"
+    await run_iterations([5])
+    assert batch_sizes == [1, 1, 5]
+    await run_iterations([1, 1, 1, 1])
+    assert batch_sizes == [1, 1, 5, 4], "the batch grows while writes keep arriving"
+    await run_iterations([2, 0, 3])
+    assert batch_sizes[4:] == [2, 3], "an idle iteration flushes the batch"
+    await run_iterations([2, *[1] * (MAX_ITERATIONS * 3)])
+    assert max(batch_sizes[6:]) <= 2 + MAX_ITERATIONS, "the delay is bounded"
+    assert sum(batch_sizes) == 2 + 5 + 4 + 5 + 2 + MAX_ITERATIONS * 3

@@ -31,73 +31,75 @@ from secure_store.vendor.nodekit.system.process import bind
 from testkit.cluster import Reservation
 
 
-def openssl(words: str, *more: str) -> None:
+def openssl(args: str, *extra_args: str) -> None:
     if shutil.which("openssl") is None:
         pytest.skip("requires openssl")
-    subprocess.run(["openssl", *words.split(), *more], check=True, capture_output=True)
+    subprocess.run(["openssl", *args.split(), *extra_args], check=True, capture_output=True)
 
 
-def certificate(folder: Path, name: str, *more: str, key: str = "rsa:2048") -> None:
-    files = f"-keyout {folder / name}.key -out {folder / name}.crt"
-    openssl(f"req -x509 -newkey {key} -nodes -subj /CN=x {files}", *more)
+def make_openssl_certificate(
+    directory: Path, name: str, *extra_args: str, key: str = "rsa:2048"
+) -> None:
+    files = f"-keyout {directory / name}.key -out {directory / name}.crt"
+    openssl(f"req -x509 -newkey {key} -nodes -subj /CN=x {files}", *extra_args)
 
 
-class Side:
+class Endpoint:
     """One node's end of the link. It listens, and can also dial."""
 
-    def __init__(self, folder: Path, name: str, pins: tuple[str, ...] = ()) -> None:
+    def __init__(self, directory: Path, name: str, pins: tuple[str, ...] = ()) -> None:
         reserved = Reservation()
         weakref.finalize(self, reserved.release)
-        files = [f"--cert={folder / name}.crt", f"--key={folder / name}.key"]
-        files += [f"--peer_cert={folder / pin}.crt" for pin in pins]
+        files = [f"--cert={directory / name}.crt", f"--key={directory / name}.key"]
+        files += [f"--peer_cert={directory / pin}.crt" for pin in pins]
         self.config = config.parse([f"--id={name}", f"--addr={reserved.address}", *files])
         self.url = self.config.url
         self.tls = Tls(self.config)
-        self.apart = LinkMonitor(lambda *_: None)
+        self.monitor = LinkMonitor(lambda *_: None)
         self.up = asyncio.Event()
-        self.heard: asyncio.Queue[list[object]] = asyncio.Queue()
+        self.received: asyncio.Queue[list[object]] = asyncio.Queue()
 
-    async def __aenter__(self) -> Side:
+    async def __aenter__(self) -> Endpoint:
         self.links = ReplicationLinks(
             self.tls,
-            self.apart,
+            self.monitor,
             on_up=lambda *_: self.up.set(),
             on_down=lambda _: None,
-            on_frame=lambda _, messages: self.heard.put_nowait(messages),
+            on_frame=lambda _, messages: self.received.put_nowait(messages),
         )
         self._socket = bind(self.config.addr, "--addr")
-        self._front = HttpServer("secure-store")
+        self._server = HttpServer("secure-store")
         route = Route("GET", PEER_PATH, self.links.accept, "", None, streams=True)
-        self._front.serve(Api("secure-store", [route], Metrics()))
+        self._server.serve(Api("secure-store", [route], Metrics()))
         listener = Listener(lambda: self.tls.server, self.links.on_handshake_failed)
-        await self._front.listen(self._socket, None, listener.accept)
+        await self._server.listen(self._socket, None, listener.accept)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.links.stop()
-        await self._front.stop(0.1)
+        await self._server.stop(0.1)
         self._socket.close()
 
-    async def reach(self, other: Side) -> None:
+    async def connect(self, other: Endpoint) -> None:
         self.links.dial(other.url)
         await asyncio.wait_for(self.up.wait(), 20)
 
-    async def says(self, reason: str) -> None:
+    async def wait_for_reason(self, reason: str) -> None:
         async with asyncio.timeout(20):
-            while reason not in self.apart.reason:  # noqa: ASYNC110 - there is nothing to await
+            while reason not in self.monitor.reason:  # noqa: ASYNC110 - there is nothing to await
                 await asyncio.sleep(0.01)
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("certificates")
-    certificate(folder, "server-only", "-addext", "extendedKeyUsage=serverAuth")
+def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("certificates")
+    make_openssl_certificate(directory, "server-only", "-addext", "extendedKeyUsage=serverAuth")
     for name in ("a", "b", "c"):
-        make_certificate(folder / f"{name}.crt", folder / f"{name}.key", ())
-    return folder
+        make_certificate(directory / f"{name}.crt", directory / f"{name}.key", ())
+    return directory
 
 
-REFUSED = {
+CERTIFICATE_CASES = {
     "both certificates are pinned": ("a", ("a", "b"), ("a", "b"), "", ""),
     "server-only certificate, as public CAs issue": (
         "server-only", ("server-only", "b"), ("server-only", "b"),
@@ -109,14 +111,17 @@ REFUSED = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("case", REFUSED)
-async def test_both_nodes_know_why_a_certificate_keeps_them_apart(made: Path, case: str) -> None:
-    own, pinned_here, pinned_there, dialer_says, other_says = REFUSED[case]
-    async with Side(made, own, pinned_here) as primary, Side(made, "b", pinned_there) as replica:
+@pytest.mark.parametrize("case", CERTIFICATE_CASES)
+async def test_both_nodes_report_certificate_problem(certs: Path, case: str) -> None:
+    own, primary_pins, replica_pins, primary_reason, replica_reason = CERTIFICATE_CASES[case]
+    async with (
+        Endpoint(certs, own, primary_pins) as primary,
+        Endpoint(certs, "b", replica_pins) as replica,
+    ):
         primary.links.dial(replica.url)
-        if dialer_says:
-            await primary.says(dialer_says)
-            await replica.says(other_says)
+        if primary_reason:
+            await primary.wait_for_reason(primary_reason)
+            await replica.wait_for_reason(replica_reason)
             assert not primary.up.is_set()
             assert not replica.up.is_set()
         else:
@@ -124,110 +129,112 @@ async def test_both_nodes_know_why_a_certificate_keeps_them_apart(made: Path, ca
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-async def test_certificates_and_keys_are_read_as_windows_saves_them(tmp_path, encoding) -> None:
+async def test_windows_encoded_certificates_are_accepted(tmp_path, encoding) -> None:
     cert, key = tmp_path / "a.crt", tmp_path / "a.key"
     make_certificate(cert, key, ())
     for path in (cert, key):
         path.write_text(path.read_text(), encoding, newline="\r\n")
     assert certificate_problems(cert) == tls.key_problems(cert, key) == []
     assert Trust(ca=cert).context().cert_store_stats()["x509"] == 1
-    async with Side(tmp_path, "a", ("a",)) as primary, Side(tmp_path, "a") as replica:
+    async with Endpoint(tmp_path, "a", ("a",)) as primary, Endpoint(tmp_path, "a") as replica:
         primary.links.dial(replica.url)
         await asyncio.wait_for(primary.up.wait(), 20)
 
 
-async def test_a_renewed_certificate_is_pinned_beside_the_old_one_without_a_restart(
-    made: Path, tmp_path: Path
-) -> None:
+async def test_new_pin_takes_effect_without_restart(certs: Path, tmp_path: Path) -> None:
     for name in ("a", "b"):
-        for end in ("crt", "key"):
-            (tmp_path / f"{name}.{end}").write_bytes((made / f"{name}.{end}").read_bytes())
-    (tmp_path / "known.crt").write_bytes((made / "a.crt").read_bytes())
-    async with Side(tmp_path, "b", ("known",)) as replica:
-        for end in ("key", "crt"):
-            (tmp_path / f"a.{end}").write_bytes((made / f"c.{end}").read_bytes())
-        async with Side(tmp_path, "a", ("b",)) as primary:
+        for suffix in ("crt", "key"):
+            (tmp_path / f"{name}.{suffix}").write_bytes((certs / f"{name}.{suffix}").read_bytes())
+    (tmp_path / "known.crt").write_bytes((certs / "a.crt").read_bytes())
+    async with Endpoint(tmp_path, "b", ("known",)) as replica:
+        for suffix in ("key", "crt"):
+            (tmp_path / f"a.{suffix}").write_bytes((certs / f"c.{suffix}").read_bytes())
+        async with Endpoint(tmp_path, "a", ("b",)) as primary:
             primary.links.dial(replica.url)
-            await primary.says("self-signed certificate")
+            await primary.wait_for_reason("self-signed certificate")
             with (tmp_path / "known.crt").open("ab") as pins:
-                pins.write((made / "c.crt").read_bytes())
+                pins.write((certs / "c.crt").read_bytes())
             assert replica.tls.reload_if_changed()
             await asyncio.wait_for(primary.up.wait(), 20)
 
 
-async def test_a_node_that_dials_itself_or_nobody_says_so(made: Path) -> None:
-    async with Side(made, "a") as node:
+async def test_dialing_self_or_closed_port_is_reported(certs: Path) -> None:
+    async with Endpoint(certs, "a") as node:
         node.links.dial(node.url)
-        await node.says("that is this node itself")
-        absent = Side(made, "b")
+        await node.wait_for_reason("that is this node itself")
+        absent = Endpoint(certs, "b")
         node.links.dial(absent.url)
-        await node.says("Connection refused")
+        await node.wait_for_reason("Connection refused")
         assert not node.up.is_set()
 
 
-async def test_a_handshake_that_was_given_up_says_nothing_of_certificates(made: Path) -> None:
-    async with Side(made, "a") as replica:
+async def test_aborted_handshake_is_not_blamed_on_certificate(certs: Path) -> None:
+    async with Endpoint(certs, "a") as replica:
         replica.links.on_handshake_failed("127.0.0.1", ConnectionResetError())
-        assert replica.apart.reason == ""
+        assert replica.monitor.reason == ""
 
 
-async def test_nothing_follows_a_message_that_a_link_could_not_take(made, monkeypatch) -> None:
+async def test_link_closes_instead_of_dropping_message(certs, monkeypatch) -> None:
     monkeypatch.setattr(connections, "OUTBOX_BYTES", 1000)
-    async with Side(made, "a") as primary, Side(made, "a") as replica:
-        await primary.reach(replica)
+    async with Endpoint(certs, "a") as primary, Endpoint(certs, "a") as replica:
+        await primary.connect(replica)
         for message in (Ping(), SnapshotRows((bytes(1000),)), Ping()):
             primary.links.send(primary.links.opened_count, message)
-        assert await asyncio.wait_for(replica.heard.get(), 20) == [Ping()]
+        assert await asyncio.wait_for(replica.received.get(), 20) == [Ping()]
 
 
-async def test_a_third_node_that_dials_displaces_nobody(made: Path) -> None:
-    async with Side(made, "a") as primary, Side(made, "a") as replica, Side(made, "a") as third:
-        await primary.reach(replica)
+async def test_third_node_does_not_displace_link(certs: Path) -> None:
+    async with (
+        Endpoint(certs, "a") as primary,
+        Endpoint(certs, "a") as replica,
+        Endpoint(certs, "a") as third,
+    ):
+        await primary.connect(replica)
         number = primary.links.opened_count
-        await third.reach(replica)
+        await third.connect(replica)
         primary.links.send(number, Ping())
-        assert await asyncio.wait_for(replica.heard.get(), 20) == [Ping()]
+        assert await asyncio.wait_for(replica.received.get(), 20) == [Ping()]
 
 
-async def test_a_certificate_that_a_pinned_one_has_signed_is_no_peer(made: Path) -> None:
-    signed_by_a = ("-subj", "/CN=child", "-CA", f"{made}/a.crt", "-CAkey", f"{made}/a.key")
-    certificate(made, "child", *signed_by_a)
-    async with Side(made, "b", ("a",)) as node, Side(made, "child", ("b",)) as child:
+async def test_certificate_issued_by_pinned_one_is_rejected(certs: Path) -> None:
+    signed_by_a = ("-subj", "/CN=child", "-CA", f"{certs}/a.crt", "-CAkey", f"{certs}/a.key")
+    make_openssl_certificate(certs, "child", *signed_by_a)
+    async with Endpoint(certs, "b", ("a",)) as node, Endpoint(certs, "child", ("b",)) as child:
         node.links.dial(child.url)
-        await node.says(f"cannot trust {child.url}: it is not one of the pinned")
+        await node.wait_for_reason(f"cannot trust {child.url}: it is not one of the pinned")
         node.links.dial(None)
         child.links.dial(node.url)
-        await child.says("Peer certificate required: it is not one of the pinned")
+        await child.wait_for_reason("Peer certificate required: it is not one of the pinned")
         assert not node.up.is_set()
 
 
-async def test_where_a_loop_cannot_watch_sockets_connections_are_accepted_all_the_same(
-    made: Path, monkeypatch: pytest.MonkeyPatch
+async def test_listener_works_without_add_reader(
+    certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def windows(*_: object) -> None:
+    def unsupported(*_: object) -> None:
         raise NotImplementedError
 
-    async with Side(made, "a") as replica:
+    async with Endpoint(certs, "a") as replica:
         pass
     loop = asyncio.get_running_loop()
     add_reader = loop.add_reader
-    monkeypatch.setattr(loop, "add_reader", windows)
+    monkeypatch.setattr(loop, "add_reader", unsupported)
     async with replica:
         monkeypatch.setattr(loop, "add_reader", add_reader)
-        assert await asyncio.to_thread(shown, replica)
+        assert await asyncio.to_thread(fetch_certificate, replica)
 
 
-def shown(side: Side) -> str:
+def fetch_certificate(endpoint: Endpoint) -> str:
     """Return the certificate that the server presents to a new client."""
-    return ssl.get_server_certificate((side.config.addr.host, side.config.addr.port))
+    return ssl.get_server_certificate((endpoint.config.addr.host, endpoint.config.addr.port))
 
 
 @pytest.fixture
-def renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def renewal_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a directory with `a.crt`, `a.key` and several candidates to replace them."""
     make_certificate(tmp_path / "a.crt", tmp_path / "a.key", ())
-    certificate(tmp_path, "rsa")
-    certificate(tmp_path, "ed", key="ed25519")
+    make_openssl_certificate(tmp_path, "rsa")
+    make_openssl_certificate(tmp_path, "ed", key="ed25519")
     openssl(f"pkey -in {tmp_path}/rsa.key -aes256 -passout pass:x -out {tmp_path}/encrypted.key")
     with monkeypatch.context() as m:
         next_year = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=365)
@@ -236,44 +243,44 @@ def renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-async def test_a_renewed_certificate_of_whatever_key_is_taken_and_what_is_unusable_is_not(
-    renewed: Path,
+async def test_reload_accepts_any_key_type_and_rejects_unusable_files(
+    renewal_dir: Path,
 ) -> None:
-    def put(cert: str, key: str) -> None:
+    def install(cert: str, key: str) -> None:
         for source, name in ((f"{key}.key", "a.key"), (f"{cert}.crt", "a.crt")):
-            (renewed / "scratch").write_bytes((renewed / source).read_bytes())
-            (renewed / "scratch").replace(renewed / name)
+            (renewal_dir / "scratch").write_bytes((renewal_dir / source).read_bytes())
+            (renewal_dir / "scratch").replace(renewal_dir / name)
 
-    def pipe() -> None:
-        (renewed / "a.key").unlink()
-        os.mkfifo(renewed / "a.key")
+    def replace_key_with_pipe() -> None:
+        (renewal_dir / "a.key").unlink()
+        os.mkfifo(renewal_dir / "a.key")
 
-    async with Side(renewed, "a") as node:
+    async with Endpoint(renewal_dir, "a") as node:
         for new in ("rsa", "ed", "rsa"):
-            put(new, new)
+            install(new, new)
             assert node.tls.reload_if_changed()
             assert not node.tls.reload_if_changed()
-            served = await asyncio.to_thread(shown, node)
-            assert served == (renewed / f"{new}.crt").read_text()
-        refused = {
-            "encrypted": lambda: put("rsa", "encrypted"),
-            "the key does not match the certificate": lambda: put("rsa", "ed"),
-            "not valid before": lambda: put("early", "early"),
-            "not a file": pipe,
+            served = await asyncio.to_thread(fetch_certificate, node)
+            assert served == (renewal_dir / f"{new}.crt").read_text()
+        invalid_changes = {
+            "encrypted": lambda: install("rsa", "encrypted"),
+            "the key does not match the certificate": lambda: install("rsa", "ed"),
+            "not valid before": lambda: install("early", "early"),
+            "not a file": replace_key_with_pipe,
         }
-        for reason, change in refused.items():
+        for reason, change in invalid_changes.items():
             change()
             with pytest.raises(ConfigError, match=reason):
                 node.tls.reload_if_changed()
-            assert await asyncio.to_thread(shown, node) == served
-    assert "not valid before" in certificate_problems(renewed / "early.crt")[0]
+            assert await asyncio.to_thread(fetch_certificate, node) == served
+    assert "not valid before" in certificate_problems(renewal_dir / "early.crt")[0]
 
 
-async def test_tls_12_is_taken_with_forward_secret_authenticated_ciphers_only(made: Path) -> None:
+async def test_tls_12_allows_only_forward_secret_aead_ciphers(certs: Path) -> None:
     """TLS 1.2 is needed for curl and PowerShell on Windows 10."""
-    async with Side(made, "a") as node:
+    async with Endpoint(certs, "a") as node:
         host, port = node.config.addr.host, node.config.addr.port
-        for ciphers, is_taken in (
+        for ciphers, is_accepted in (
             ("ALL", True),
             ("AES128-SHA:AES256-GCM-SHA384", False),
             ("ECDHE-ECDSA-AES128-SHA256", False),
@@ -285,24 +292,24 @@ async def test_tls_12_is_taken_with_forward_secret_authenticated_ciphers_only(ma
             try:
                 _, writer = await asyncio.open_connection(host, port, ssl=context)
             except (ssl.SSLError, ConnectionError):
-                assert not is_taken
+                assert not is_accepted
                 continue
-            assert is_taken, ciphers
+            assert is_accepted, ciphers
             name, version, _ = writer.get_extra_info("cipher")
             assert (name[:6], version) == ("ECDHE-", "TLSv1.2")
             assert "GCM" in name or "CHACHA20" in name
             writer.close()
 
 
-def test_doctor_knows_certificates_that_the_other_node_refuses(made: Path, tmp_path: Path) -> None:
-    assert certificate_problems(made / "a.crt") == []
-    assert "lacks clientAuth" in certificate_problems(made / "server-only.crt")[0]
-    certificate(tmp_path, "agree", "-addext", "keyUsage=keyAgreement")
+def test_unsuitable_key_usage_is_reported(certs: Path, tmp_path: Path) -> None:
+    assert certificate_problems(certs / "a.crt") == []
+    assert "lacks clientAuth" in certificate_problems(certs / "server-only.crt")[0]
+    make_openssl_certificate(tmp_path, "agree", "-addext", "keyUsage=keyAgreement")
     assert "lacks digitalSignature" in certificate_problems(tmp_path / "agree.crt")[0]
 
 
 @pytest.mark.parametrize(
-    ("said", "other", "where"),
+    ("advertised", "peer", "expected"),
     [
         ("https://0.0.0.0:8000", "10.0.0.1", "https://10.0.0.1:8000"),
         ("https://[::]:8000", "::ffff:10.0.0.1", "https://10.0.0.1:8000"),
@@ -315,46 +322,44 @@ def test_doctor_knows_certificates_that_the_other_node_refuses(made: Path, tmp_p
         ("", "10.0.0.1", ""),
     ],
 )
-def test_where_a_node_listens_and_where_it_is_reached_are_two_things(
-    said: str, other: str, where: str
-) -> None:
-    assert resolve_peer_url(said, other) == where
+def test_resolve_peer_url(advertised: str, peer: str, expected: str) -> None:
+    assert resolve_peer_url(advertised, peer) == expected
 
 
-def test_what_keeps_nodes_apart_is_said_once_and_only_if_it_lasts() -> None:
-    said: list[tuple[str, str]] = []
-    apart = LinkMonitor(lambda event, details: said.append((event, details)))
-    apart.set_reason("a")
+def test_disconnection_is_reported_once_after_grace_period() -> None:
+    events: list[tuple[str, str]] = []
+    monitor = LinkMonitor(lambda event, details: events.append((event, details)))
+    monitor.set_reason("a")
     for now_s in (0.0, GRACE_PERIOD_S / 2):
-        apart.tick(is_linked=False, now_s=now_s)
-    apart.tick(is_linked=True, now_s=GRACE_PERIOD_S)
-    assert (said, apart.reason) == ([], "")
+        monitor.tick(is_linked=False, now_s=now_s)
+    monitor.tick(is_linked=True, now_s=GRACE_PERIOD_S)
+    assert (events, monitor.reason) == ([], "")
     for now_s in range(10):
-        apart.set_reason("b" if now_s % 2 else "c")
-        apart.tick(is_linked=False, now_s=now_s)
-    assert said == [("apart", "b"), ("apart", "c")]
-    apart.tick(is_linked=True, now_s=20)
-    assert said[2][0] == "linked"
+        monitor.set_reason("b" if now_s % 2 else "c")
+        monitor.tick(is_linked=False, now_s=now_s)
+    assert events == [("apart", "b"), ("apart", "c")]
+    monitor.tick(is_linked=True, now_s=20)
+    assert events[2][0] == "linked"
 
 
-async def test_strangers_who_never_end_their_handshake_keep_nobody_out(tmp_path: Path) -> None:
-    certificate(tmp_path, "a")
-    side = Side(tmp_path, "a")
-    with bind(side.config.addr, "--addr") as listening:
-        listener = Listener(lambda: side.tls.server, lambda *_: None, max_pending=3)
+async def test_stalled_handshakes_are_evicted_at_limit(tmp_path: Path) -> None:
+    make_openssl_certificate(tmp_path, "a")
+    endpoint = Endpoint(tmp_path, "a")
+    with bind(endpoint.config.addr, "--addr") as listening:
+        listener = Listener(lambda: endpoint.tls.server, lambda *_: None, max_pending=3)
         await listener.accept(listening, asyncio.Protocol, None)
-        where = (side.config.addr.host, side.config.addr.port)
-        strangers = []
+        address = (endpoint.config.addr.host, endpoint.config.addr.port)
+        stalled = []
         for first in (b"\x16", b"", b"\x16", b"\x16"):  # The second client sends nothing.
-            reader, writer = await asyncio.open_connection(*where)
+            reader, writer = await asyncio.open_connection(*address)
             writer.write(first)
             await asyncio.sleep(0.05)
-            strangers.append((reader, writer))
+            stalled.append((reader, writer))
         async with asyncio.timeout(20):
-            assert await strangers[1][0].read() == b"", "silent connections are evicted first"
-            _, client = await asyncio.open_connection(*where, ssl=side.tls.anonymous)
-            assert await strangers[0][0].read() == b"", "then the oldest handshake is evicted"
-        assert not strangers[2][0].at_eof()
+            assert await stalled[1][0].read() == b"", "silent connections are evicted first"
+            _, client = await asyncio.open_connection(*address, ssl=endpoint.tls.anonymous)
+            assert await stalled[0][0].read() == b"", "then the oldest handshake is evicted"
+        assert not stalled[2][0].at_eof()
         listener.close()
-        for _, writer in (*strangers, (None, client)):
+        for _, writer in (*stalled, (None, client)):
             writer.close()
