@@ -98,10 +98,10 @@ def ids_of(partition: int, first: int, count: int) -> list[bytes]:
     epoch, seq = unpack_lsn(first)
     ids: list[bytes] = []
     while count > 0:
-        part = _id_table(partition, epoch, seq >> 8)[seq & 255 : (seq & 255) + count]
-        ids += part
-        seq += len(part)
-        count -= len(part)
+        block_ids = _id_table(partition, epoch, seq >> 8)[seq & 255 : (seq & 255) + count]
+        ids += block_ids
+        seq += len(block_ids)
+        count -= len(block_ids)
     return ids
 
 
@@ -111,9 +111,9 @@ def _parse_table(partition: int, epoch: int, block: int) -> dict[str, ParsedId]:
     first = pack_lsn(epoch, block << 8)
     ids = _id_table(partition, epoch, block)
     return {
-        name.decode(): ParsedId(partition, first + low)
-        for low, name in enumerate(ids)
-        if block or low  # Sequence numbers start at 1.
+        text.decode(): ParsedId(partition, first + offset)
+        for offset, text in enumerate(ids)
+        if block or offset  # Sequence numbers start at 1.
     }
 
 
@@ -121,21 +121,21 @@ def parse_ids(texts: Sequence[str]) -> list[ParsedId | None]:
     """Parse many IDs, using a lookup table for those that are close together."""
     if len(texts) < MIN_TABLE_IDS:
         return list(map(parse_id, texts))
-    names: list[ParsedId | None] = []
+    results: list[ParsedId | None] = []
     table: dict[str, ParsedId] = {}
     # Building a table costs as much as parsing a hundred IDs. Build one only for a block that many
     # of the IDs belong to, and limit the number of tables per call.
     min_neighbors = max(MIN_TABLE_IDS, len(texts) // _MAX_TABLES)
     neighbors = Counter([text[:_STEM_END] for text in texts])
     for text in texts:
-        name = table.get(text)
-        if name is None:
-            name = parse_id(text)
-            if name is not None and neighbors[text[:_STEM_END]] >= min_neighbors:
-                epoch, seq = unpack_lsn(name.lsn)
-                table = _parse_table(name.partition, epoch, seq >> 8)
-        names.append(name)
-    return names
+        parsed = table.get(text)
+        if parsed is None:
+            parsed = parse_id(text)
+            if parsed is not None and neighbors[text[:_STEM_END]] >= min_neighbors:
+                epoch, seq = unpack_lsn(parsed.lsn)
+                table = _parse_table(parsed.partition, epoch, seq >> 8)
+        results.append(parsed)
+    return results
 
 
 def message_id(partition: int, lsn: int) -> str:

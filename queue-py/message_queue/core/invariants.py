@@ -86,7 +86,7 @@ class CommitHistory:
         epoch: int,
         first: int,
         upto: int,
-        durable: Mapping[int, Sequence[PartitionState]],
+        durable_states: Mapping[int, Sequence[PartitionState]],
         groups: Sequence[Sequence[int]],
     ) -> None:
         """Record that a leader committed `first` to `upto`, and assert that this is justified.
@@ -98,7 +98,7 @@ class CommitHistory:
         span = (epoch, first, upto)
         durable_nodes = {
             node
-            for node, states in durable.items()
+            for node, states in durable_states.items()
             if any(state.records.context.within(span) == (span,) for state in states)
         }
         for group in groups:
@@ -125,13 +125,15 @@ class CommitHistory:
             )
         acked = self._acked.get(partition, Intervals())
         for span in state.held.spans():
-            restored = acked.within(span)
-            assert not restored, f"partition {partition}: {restored} reappeared after being acked"
+            reappeared = acked.within(span)
+            assert not reappeared, (
+                f"partition {partition}: {reappeared} reappeared after being acked"
+            )
         proposed_acks = self._proposed_acks.get(partition, Intervals())
         for span in self._puts.get(partition, SequenceSet()).difference(state.held).spans():
-            known = proposed_acks.within(span)
-            gone = sum(last - first + 1 for _, first, last in known)
-            assert gone == span[2] - span[1] + 1, (
+            acked_spans = proposed_acks.within(span)
+            acked_count = sum(last - first + 1 for _, first, last in acked_spans)
+            assert acked_count == span[2] - span[1] + 1, (
                 f"partition {partition}: {span} is lost without an ack"
             )
 
@@ -139,5 +141,7 @@ class CommitHistory:
         """Assert that a serving leader holds no message that was acked."""
         acked = self._acked.get(partition, Intervals())
         for span in state.held.spans():
-            restored = acked.within(span)
-            assert not restored, f"partition {partition}: {restored} is held again after its ack"
+            reappeared = acked.within(span)
+            assert not reappeared, (
+                f"partition {partition}: {reappeared} is held again after its ack"
+            )

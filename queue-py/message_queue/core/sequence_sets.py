@@ -213,15 +213,15 @@ class SequenceSet:
     def after(self, epoch: int, seq: int, limit: int) -> list[Span]:
         """Return up to `limit` of the LSNs that follow (epoch, seq), as sorted spans. O(chunks)."""
         found: list[Span] = []
-        for e in sorted(at for at in self._epochs if at >= epoch):
-            low = seq + 1 if e == epoch else 0
-            chunks = self._epochs[e]
+        for span_epoch in sorted(candidate for candidate in self._epochs if candidate >= epoch):
+            low = seq + 1 if span_epoch == epoch else 0
+            chunks = self._epochs[span_epoch]
             for number in sorted(number for number in chunks if number >= low >> 10):
                 base = number << 10
                 bits = chunks[number] & ~((1 << max(0, low - base)) - 1)
-                for _, first, last in runs_in(e, base, bits):
+                for _, first, last in runs_in(span_epoch, base, bits):
                     last = min(last, first + limit - 1)
-                    found.append((e, first, last))
+                    found.append((span_epoch, first, last))
                     limit -= last - first + 1
                     if not limit:
                         return found
@@ -359,8 +359,8 @@ class Intervals:
         runs = self._epochs.get(epoch)
         if not runs or seq > runs[-1][1]:
             return False
-        at = bisect_right(runs, seq, key=_first) - 1
-        return at >= 0 and seq <= runs[at][1]
+        index = bisect_right(runs, seq, key=_first) - 1
+        return index >= 0 and seq <= runs[index][1]
 
     def add(self, epoch: int, first: int, last: int) -> None:
         """Add the LSNs `first` to `last`, merging adjacent intervals."""
@@ -407,12 +407,12 @@ class Intervals:
         if not runs:
             return ()
         result: list[Span] = []
-        at = max(bisect_right(runs, first, key=_first) - 1, 0)
-        while at < len(runs) and runs[at][0] <= last:
-            low, high = runs[at]
+        index = max(bisect_right(runs, first, key=_first) - 1, 0)
+        while index < len(runs) and runs[index][0] <= last:
+            low, high = runs[index]
             if high >= first:
                 result.append((epoch, max(low, first), min(high, last)))
-            at += 1
+            index += 1
         return tuple(result)
 
     def without(self, span: Span) -> Spans:

@@ -36,14 +36,17 @@ class ChangeRejected(Struct, frozen=True):
 
 
 def initial_ring(
-    addresses: tuple[str, ...], virtual_nodes: int, copies: int, first_id: tuple[int, str] = (0, "")
+    addresses: tuple[str, ...],
+    virtual_nodes: int,
+    copies: int,
+    own_identity: tuple[int, str] = (0, ""),
 ) -> Membership:
     """Build version 1 of the ring from the addresses in `--peers`.
 
     `copies` is the replication factor, and `own_identity` is this node's (position, ID).
     """
     members = tuple(
-        (position, Member(addr, first_id[1] if position == first_id[0] else ""))
+        (position, Member(addr, own_identity[1] if position == own_identity[0] else ""))
         for position, addr in enumerate(addresses)
     )
     return Membership(
@@ -53,10 +56,10 @@ def initial_ring(
 
 def nodes(ring: Membership) -> dict[int, Member]:
     """Return all participating nodes by position, including a node that is leaving."""
-    found = dict(ring.members)
+    members = dict(ring.members)
     if ring.leaving is not None:
-        found[ring.leaving[0]] = ring.leaving[1]
-    return found
+        members[ring.leaving[0]] = ring.leaving[1]
+    return members
 
 
 def with_announced(ring: Membership, announced: Mapping[int, Member]) -> Membership:
@@ -116,19 +119,19 @@ def dismiss(ring: Membership, addr: str) -> Membership | ChangeRejected:
     """Return the ring with a node removed, or `ring` itself if the node is already leaving."""
     if ring.leaving is not None and ring.leaving[1].addr == addr:
         return ring
-    found = [(position, member) for position, member in ring.members if member.addr == addr]
-    if not found:
+    matches = [(position, member) for position, member in ring.members if member.addr == addr]
+    if not matches:
         return ChangeRejected(404, "No such node")
-    position, member = found[0]
+    position, member = matches[0]
     if is_changing(ring) and ring.joining != position:
         return ChangeRejected(409, "Another ring change is in progress")
-    rest = tuple(item for item in ring.members if item[0] != position)
-    if ring.joining != position and len(rest) < ring.copies // 2 + 1:
+    remaining = tuple(item for item in ring.members if item[0] != position)
+    if ring.joining != position and len(remaining) < ring.copies // 2 + 1:
         return ChangeRejected(409, "Too few nodes would be left")
     return replace(
         ring,
         version=ring.version + 1,
-        members=rest,
+        members=remaining,
         joining=None,
         leaving=(position, member),
     )

@@ -69,12 +69,12 @@ class HashRing:
 
     def _walk(self, point: int, copies: int) -> tuple[int, ...]:
         """Return the first `copies` distinct nodes clockwise from a point."""
-        found: list[int] = []
+        replicas: list[int] = []
         start = bisect_right(self._points, point)
         for step in range(len(self._owners)):
             node = self._owners[(start + step) % len(self._owners)]
-            if node not in found:
-                found.append(node)
-                if len(found) == copies:
+            if node not in replicas:
+                replicas.append(node)
+                if len(replicas) == copies:
                     break
-        return tuple(found)
+        return tuple(replicas)

@@ -217,10 +217,14 @@ class Election:
         if self.quorum.is_unanimous(granted):
             self._start_voting(unanimous=True, bootstrapping=False)
             return
-        empty = own_status is ReplicaStatus.EMPTY and all(
+        all_empty = own_status is ReplicaStatus.EMPTY and all(
             reply.status is ReplicaStatus.EMPTY for reply in self._pre_votes.values()
         )
-        if bootstrap_rule is BootstrapRule.MAJORITY and empty and self.quorum.has_majority(granted):
+        if (
+            bootstrap_rule is BootstrapRule.MAJORITY
+            and all_empty
+            and self.quorum.has_majority(granted)
+        ):
             self._start_voting(unanimous=True, bootstrapping=True)
 
     # Votes
@@ -300,12 +304,12 @@ class Election:
             if any(status is not ReplicaStatus.EMPTY for status in statuses.values()):
                 self.phase = Phase.LOST
                 return
-            enough = self.quorum.has_majority(statuses)
+            has_enough_votes = self.quorum.has_majority(statuses)
         elif self._unanimous:
-            enough = self.quorum.is_unanimous(statuses)
+            has_enough_votes = self.quorum.is_unanimous(statuses)
         else:
-            enough = self.quorum.has_majority(voters(statuses))
-        if enough:
+            has_enough_votes = self.quorum.has_majority(voters(statuses))
+        if has_enough_votes:
             self._merge()
 
     # Building the new leader's state
@@ -474,11 +478,13 @@ class Fetch:
         held = self._sources.get(sender)
         if held is None or message.for_epoch != self.epoch:
             return
-        new = tuple(copy for copy in message.copies if self.remaining.discard(copy.epoch, copy.seq))
-        if new:
-            record = CopyRecord(self._state.partition, self.epoch, new)
+        new_copies = tuple(
+            copy for copy in message.copies if self.remaining.discard(copy.epoch, copy.seq)
+        )
+        if new_copies:
+            record = CopyRecord(self._state.partition, self.epoch, new_copies)
             self._step.persist(record, self._state)
         for span in message.missing:
             held.remove_range(*span)
-        if not self.done and (new or message.missing):
+        if not self.done and (new_copies or message.missing):
             self.request_page()

@@ -62,7 +62,7 @@ class Heartbeats:
         """
         step = self._step
         leading: list[tuple[int, int]] = []
-        running: list[tuple[int, int]] = []
+        campaigning: list[tuple[int, int]] = []
         not_in_place: list[int] = []
         for partition, replica in self._replicas.items():
             leadership, election = replica.leadership, replica.election
@@ -73,16 +73,16 @@ class Heartbeats:
                     not_in_place.append(partition)
             elif election is not None and election.epoch:
                 # A candidate must keep the leases that came with its votes alive.
-                (leading if election.elected else running).append((partition, election.epoch))
+                (leading if election.elected else campaigning).append((partition, election.epoch))
                 if election.elected:
                     not_in_place.append(partition)
-        leads, candidacies, moving = tuple(leading), tuple(running), tuple(not_in_place)
+        leads, candidacies, moving = tuple(leading), tuple(campaigning), tuple(not_in_place)
         version = step.placement.ring.version
         self._record_in_place(leads, moving, version)
         step.beat += 1
         for node in nodes:
             peer = step.peers[node]
-            beat = Heartbeat(
+            heartbeat = Heartbeat(
                 step.beat,
                 peer.incarnation,
                 step.clock.ms,
@@ -93,7 +93,7 @@ class Heartbeats:
                 step.clock.uncapped_ms,
             )
             peer.record_heartbeat(step.beat, leads + candidacies, step.now_ms)
-            step.send(node, beat)
+            step.send(node, heartbeat)
             has_ring = peer.ring >= version and step.seen_within(
                 node, step.config.election_timeout_ms
             )
@@ -219,7 +219,7 @@ class Heartbeats:
         step, state = self._step, replica.state
         if epoch < state.current_epoch:
             return False
-        replica.reset_timer()
+        replica.reset_election_timer()
         if epoch > state.current_epoch:
             # The leader was elected without this node. Its epoch must be durable before a lease is
             # granted, so only a later heartbeat can be confirmed.
@@ -229,7 +229,7 @@ class Heartbeats:
             return False
         if replica.epoch_batch > step.durable:
             return False
-        if state.status is not ReplicaStatus.VOTER and replica.agreed_epoch != epoch:
+        if state.status is not ReplicaStatus.VOTER and replica.unanimous_vote_epoch != epoch:
             return False
         replica.grant_lease(epoch, beat)
         return True

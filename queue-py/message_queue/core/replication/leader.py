@@ -136,8 +136,8 @@ class Leadership:
         for group in self.quorum.groups:
             # The number of followers that form a majority, counting this node if it is a member.
             if needed := len(group) // 2 + (me not in group):
-                renewed = sorted([self.followers[n].renewed_ms for n in group if n != me])
-                until_ms = min(until_ms, renewed[-needed] + config.lease_ms - config.drift_ms)
+                renewal_times = sorted([self.followers[n].renewed_ms for n in group if n != me])
+                until_ms = min(until_ms, renewal_times[-needed] + config.lease_ms - config.drift_ms)
         self.lease_until_ms = until_ms
 
     # Followers
@@ -221,10 +221,10 @@ class Leadership:
         if self.followers:
             self._window.append((seq, append, size))
             self._window_bytes += size
-            stored = seq
+            min_match = seq
             for peer, follower in self.followers.items():
-                if follower.match < stored:
-                    stored = follower.match
+                if follower.match < min_match:
+                    min_match = follower.match
                 if follower.match >= 0 and follower.sent == first - 1:
                     if seq - follower.match > MAX_UNACKED_RECORDS:
                         continue
@@ -232,15 +232,15 @@ class Leadership:
                         follower.last_request_ms = step.now_ms
                     follower.sent = seq
                     step.send(peer, append)
-            self._trim_window(stored)
+            self._trim_window(min_match)
             if step.now_ms <= self._spare_until_ms:
                 step.effects.spare = self._spare
         return first
 
-    def _trim_window(self, stored: int) -> None:
+    def _trim_window(self, min_match: int) -> None:
         """Drop batches that all followers have stored or that exceed the size limit."""
         window, limit = self._window, self._step.config.window_bytes
-        while window and (window[0][0] <= stored or self._window_bytes > limit):
+        while window and (window[0][0] <= min_match or self._window_bytes > limit):
             self._window_bytes -= window.popleft()[2]
 
     def send_missing(self, peer: int) -> None:
@@ -343,8 +343,8 @@ class Leadership:
         stored_seqs = {self._step.me: self.own_match}
         for peer, follower in self.followers.items():
             stored_seqs[peer] = follower.match
-        reached = self.quorum.majority_seq(stored_seqs)
-        if reached < 0:
+        majority_seq = self.quorum.majority_seq(stored_seqs)
+        if majority_seq < 0:
             return
         effects, partition = self._step.effects, self._state.partition
         if not self.serving:
@@ -353,11 +353,11 @@ class Leadership:
             self._step.emit("owner_elected", partition, self.epoch)
             if self.quorum.old_replicas:
                 self._leave_joint()
-        if reached > self.committed:
-            self.committed = reached
-            self._spare = [peer for peer in self.followers if stored_seqs[peer] < reached]
+        if majority_seq > self.committed:
+            self.committed = majority_seq
+            self._spare = [peer for peer in self.followers if stored_seqs[peer] < majority_seq]
             self._spare_until_ms = self._step.now_ms + BUSY_INTERVAL_MS
-            effects.committed.append(Committed(partition, self.epoch, reached))
+            effects.committed.append(Committed(partition, self.epoch, majority_seq))
 
     @property
     def idle(self) -> bool:

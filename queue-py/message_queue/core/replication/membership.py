@@ -79,12 +79,12 @@ class Rebalancer:
         `routes` is `Heartbeats.routes`.
         """
         step = self._step
-        due = step.now_ms >= self._leaders_due_ms
-        if due:
+        transfers_due = step.now_ms >= self._leaders_due_ms
+        if transfers_due:
             self._leaders_due_ms = step.now_ms + step.config.election_timeout_ms // 2
         if step.leaving:
             return
-        if due:
+        if transfers_due:
             self._transfer_to_preferred()
         self._move_partitions()
         if step.now_ms >= self._release_due_ms:
@@ -114,7 +114,7 @@ class Rebalancer:
 
     def _move_partitions(self) -> None:
         """Add learners to partitions that must move, and hand over those that are ready."""
-        learning = 0
+        active_moves = 0
         for replica in self._replicas.values():
             leadership = replica.leadership
             if leadership is None or not leadership.in_place or leadership.transfer_to is not None:
@@ -128,11 +128,11 @@ class Rebalancer:
             learners = [node for node in target if node not in current]
             if not all(self._step.is_up(node) for node in learners):
                 continue
-            if learning >= MAX_CONCURRENT_MOVES and leadership.followers.keys().isdisjoint(
+            if active_moves >= MAX_CONCURRENT_MOVES and leadership.followers.keys().isdisjoint(
                 learners
             ):
                 continue
-            learning += 1
+            active_moves += 1
             leadership.set_learners(learners)
             self._hand_over(replica, leadership, target)
 

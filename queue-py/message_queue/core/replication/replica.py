@@ -104,7 +104,7 @@ class Replica:
         A lease is granted only once that batch is durable, so that a restarted node knows which
         leader may hold its lease.
         """
-        self.agreed_epoch = 0
+        self.unanimous_vote_epoch = 0
         """The last epoch of a unanimous election in which this incarnation voted."""
         self.seen_epoch = 0
         """The highest epoch that any node is known to have. A candidate must exceed it."""
@@ -115,7 +115,7 @@ class Replica:
         """Whether the previous leader chose this node as its successor."""
         self._target: tuple[int, ...] = ()
         """The replicas that the previous leader requested. Empty keeps the current ones."""
-        self.election_due_ms = step.now_ms + 2 * self._stagger()
+        self.election_due_ms = step.now_ms + 2 * self._election_delay_ms()
         """When to start an election, unless a leader is heard from first."""
         if state.current_epoch:
             # Assume that this node granted a lease just before it stopped.
@@ -142,7 +142,7 @@ class Replica:
             leadership is None or self.step.now_ms >= leadership.lease_until_ms
         )
 
-    def reset_timer(self) -> None:
+    def reset_election_timer(self) -> None:
         """Postpone the next election because a leader or a candidate is active."""
         step = self.step
         self.election_due_ms = (
@@ -151,7 +151,7 @@ class Replica:
 
     def on_leader_disconnected(self) -> None:
         """Schedule an election for the end of the lease, because the leader's connection broke."""
-        due_ms = max(self.step.now_ms, self.lease_until_ms) + self._stagger()
+        due_ms = max(self.step.now_ms, self.lease_until_ms) + self._election_delay_ms()
         self.election_due_ms = min(self.election_due_ms, due_ms)
 
     def on_leader_stepped_down(self, beat: int) -> None:
@@ -223,9 +223,9 @@ class Replica:
             step.persist(EpochRecord(state.partition, message.epoch, message.ring), state)
             self.epoch_batch = step.batch
         if message.unanimous:
-            self.agreed_epoch = message.epoch
+            self.unanimous_vote_epoch = message.epoch
         self.grant_lease(message.epoch, message.beat)
-        self.reset_timer()
+        self.reset_election_timer()
         vote = Vote(state.partition, message.epoch, state.status, state.summary())
         step.defer(DeferredReply(sender, vote))
         self.abandon_old_epochs()
@@ -254,10 +254,10 @@ class Replica:
             self.catch_up.renew(message)
             self.install_seal()
         elif _is_duplicate_seal(state, message):
-            self.reply_stored(sender)
+            self.send_append_reply(sender)
         else:
-            agreed = self.agreed_epoch == message.epoch
-            self.catch_up = CatchUp(step, state, message, agreed=agreed)
+            voted_in_epoch = self.unanimous_vote_epoch == message.epoch
+            self.catch_up = CatchUp(step, state, message, voted_in_epoch=voted_in_epoch)
             self.install_seal()
         self.abandon_old_epochs()
 
@@ -276,9 +276,9 @@ class Replica:
         if context.without((message.epoch, first, last)):
             record = AppendRecord(state.partition, message.epoch, message.entries)
             self.step.persist(record, state)
-        self.reply_stored(sender, last)
+        self.send_append_reply(sender, last)
 
-    def on_leases(self, epoch: int, leases: bytes) -> None:
+    def on_consumer_leases(self, epoch: int, leases: bytes) -> None:
         """Keep the latest consumer leases in case this node becomes the leader."""
         if self.leases_epoch <= epoch <= self.state.current_epoch:
             self.leases_epoch = epoch
@@ -293,7 +293,7 @@ class Replica:
             self.lease_until_ms = 0
         elif message.to != step.me:
             return  # A learner can be the successor although it has not granted a lease.
-        self.on_leases(message.epoch, message.leases)
+        self.on_consumer_leases(message.epoch, message.leases)
         if message.to == step.me:
             self.become_successor(message.target)
         else:
@@ -313,7 +313,7 @@ class Replica:
 
     # Recovery
 
-    def on_recovery(self, sender: int, message: RecoveryRequest) -> None:
+    def on_recovery_request(self, sender: int, message: RecoveryRequest) -> None:
         """Report the current epoch to a recovering replica, once that epoch is durable."""
         state = self.state
         reply = RecoveryReply(state.partition, message.nonce, state.current_epoch, state.status)
@@ -331,19 +331,19 @@ class Replica:
         """Read the requested bodies for a peer, and immediately report those that are missing."""
         step, partition = self.step, self.partition
         bodies = self.state.bodies()
-        found = join_spans(part for span in message.wanted for part in bodies.within(span))
+        available = join_spans(part for span in message.wanted for part in bodies.within(span))
         missing = bodies.outside(message.wanted)
         if missing:
             step.send(sender, Copies(partition, message.for_epoch, (), missing))
-        if found:
+        if available:
             max_bytes = step.config.copy_bytes
             step.effects.reads.append(
-                ReadRequest(sender, partition, message.for_epoch, found, max_bytes)
+                ReadRequest(sender, partition, message.for_epoch, available, max_bytes)
             )
 
     # Running for election
 
-    def _stagger(self) -> int:
+    def _election_delay_ms(self) -> int:
         """Return a delay that grows with this node's rank, so that preferred replicas run first."""
         rank = self.step.placement.rank(self.state, self.step.me)
         return rank * STAGGER_MS * self.step.config.slowdown + self.step.random_below(
@@ -381,7 +381,9 @@ class Replica:
         self.seen_epoch = max(self.seen_epoch, election.seen_epoch)
         if election.phase is Phase.LOST:
             self.election = None
-            self.election_due_ms = step.now_ms + 50 + step.random_below(150) + self._stagger()
+            self.election_due_ms = (
+                step.now_ms + 50 + step.random_below(150) + self._election_delay_ms()
+            )
         elif election.phase is Phase.WON:
             self._become_leader(election)
 
@@ -445,9 +447,9 @@ class Replica:
         if catch_up is not None and catch_up.finish():
             self.catch_up = None
             self.step.emit("sealed", self.partition, catch_up.epoch)
-            self.reply_stored(leader_of(catch_up.epoch))
+            self.send_append_reply(leader_of(catch_up.epoch))
 
-    def reply_stored(self, to: int, last: int = 0) -> None:
+    def send_append_reply(self, to: int, last: int = 0) -> None:
         """Acknowledge the stored prefix once it is durable.
 
         `last` is the sequence number just received. The reply reports a gap if the prefix ends
@@ -473,7 +475,7 @@ class Replica:
             self.leadership.on_own_write(upto)
             self._finish_transfer()
 
-    def connected(self, peer: int) -> None:
+    def on_peer_connected(self, peer: int) -> None:
         """Resend whatever may have been lost while the connection to a peer was down."""
         if self.leadership is not None:
             self.leadership.connected(peer)
@@ -507,7 +509,7 @@ class Replica:
         elif leadership.higher_epoch > leadership.epoch:
             if step.now_ms >= leadership.lease_until_ms:
                 self._step_down(clean=False)
-                self.election_due_ms = step.now_ms + self._stagger() + 50
+                self.election_due_ms = step.now_ms + self._election_delay_ms() + 50
             else:
                 # A follower voted in a failed election and now rejects this epoch. Once nothing is
                 # in flight, this node starts a higher epoch, which the follower can accept.
@@ -570,7 +572,7 @@ class Replica:
         ready = [node for node in others if leadership.is_up_to_date(node)]
         self.transfer(next(iter(ready or others), step.me))
 
-    def paused(self, leases: bytes | None) -> None:
+    def on_paused(self, leases: bytes | None) -> None:
         """Record that delivery has stopped for a transfer.
 
         `leases` holds the final consumer leases, or None if they have not changed since they were
@@ -616,8 +618,8 @@ def _is_duplicate_seal(state: PartitionState, message: Seal) -> bool:
     """Return whether a seal is already installed and covers no record that this node lacks."""
     if message.epoch != state.sealed or state.status is not ReplicaStatus.VOTER:
         return False
-    known = state.records.context
-    return all(known.within(span) == (span,) for span in message.summary.context)
+    context = state.records.context
+    return all(context.within(span) == (span,) for span in message.summary.context)
 
 
 class CatchUp:
@@ -634,16 +636,18 @@ class CatchUp:
     The seal is written only after every held put in its summary is in the local log.
     """
 
-    def __init__(self, step: Step, state: PartitionState, seal: Seal, *, agreed: bool) -> None:
+    def __init__(
+        self, step: Step, state: PartitionState, seal: Seal, *, voted_in_epoch: bool
+    ) -> None:
         self._step = step
         self._state = state
         self._seal = seal
-        self._agreed = agreed
+        self._voted_in_epoch = voted_in_epoch
         self._witnesses: set[int] = set()
         self._nonce = step.random_bits() % 2**53
         self._last_request_ms = step.now_ms
         self._fetch = self._start_fetch()
-        self._ask_witnesses()
+        self._request_witnesses()
 
     @property
     def epoch(self) -> int:
@@ -662,15 +666,15 @@ class CatchUp:
         if seal.epoch == state.sealed:
             # Skip puts that this node saw acked in the same epoch, after the summary was made.
             for span in missing.spans():
-                for known in state.records.context.within(span):
-                    missing.remove_range(*known)
+                for acked in state.records.context.within(span):
+                    missing.remove_range(*acked)
         fetch = Fetch(self._step, state, seal.epoch, missing)
         fetch.add_source(leader_of(seal.epoch), held)
         if missing:
             fetch.request_page()
         return fetch
 
-    def _ask_witnesses(self) -> None:
+    def _request_witnesses(self) -> None:
         if self._is_confirmed:
             return
         for peer in self._witness_quorum().others(self._step.me):
@@ -690,7 +694,7 @@ class CatchUp:
     @property
     def _is_confirmed(self) -> bool:
         """Whether this replica needs no witnesses, or enough of them have confirmed the epoch."""
-        if self._agreed or self._state.status is ReplicaStatus.VOTER:
+        if self._voted_in_epoch or self._state.status is ReplicaStatus.VOTER:
             return True
         quorum = self._witness_quorum()
         confirmations = sum(node in self._witnesses for node in quorum.others(self._step.me))
@@ -719,7 +723,7 @@ class CatchUp:
         self._fetch.tick()
         if step.now_ms - self._last_request_ms >= step.config.timeout_ms:
             self._last_request_ms = step.now_ms
-            self._ask_witnesses()
+            self._request_witnesses()
 
     def finish(self) -> bool:
         """Install the seal if all bodies and witnesses are present. Return True on success."""
@@ -743,6 +747,6 @@ class CatchUp:
         """
         if self._seal.epoch == self._state.sealed:
             return ()
-        known = Intervals(self._seal.summary.context)
+        seal_context = Intervals(self._seal.summary.context)
         local_only = self._state.held.difference(SequenceSet.from_chunks(self._seal.summary.held))
-        return tuple(span for span in local_only.runs() if known.within(span) != (span,))
+        return tuple(span for span in local_only.runs() if seal_context.within(span) != (span,))

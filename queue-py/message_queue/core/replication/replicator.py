@@ -226,7 +226,7 @@ class Replicator:
         if peer in self.peers:
             self._heartbeats.send((peer,))
         for replica in self.replicas.values():
-            replica.connected(peer)
+            replica.on_peer_connected(peer)
         return self._end(effects)
 
     def peer_disconnected(self, peer: int, now_ms: int) -> Effects:
@@ -302,7 +302,7 @@ class Replicator:
         Pass None if they have not changed since the last `share_leases`.
         """
         effects = self._begin(now_ms)
-        self.replicas[partition].paused(leases)
+        self.replicas[partition].on_paused(leases)
         return self._end(effects)
 
     def transfer_all(self, now_ms: int) -> Effects:
@@ -467,11 +467,11 @@ class Replicator:
             case Copies():
                 replica.on_copies(sender, message)
             case RecoveryRequest():
-                replica.on_recovery(sender, message)
+                replica.on_recovery_request(sender, message)
             case RecoveryReply():
                 replica.on_recovery_reply(sender, message)
             case ConsumerLeases(_, epoch, leases):
-                replica.on_leases(epoch, leases)
+                replica.on_consumer_leases(epoch, leases)
             case TransferLeadership():
                 replica.on_transfer(message)
             case ReleaseRequest():

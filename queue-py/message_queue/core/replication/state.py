@@ -102,12 +102,12 @@ class RecordSet:
             case Ack():
                 removed: list[Span] = []
                 for target in entry.targets:
-                    found = self.held.remove_range(*target)
-                    if found != (target,):
+                    removed_spans = self.held.remove_range(*target)
+                    if removed_spans != (target,):
                         # The ack may have overtaken its put. Covering the LSN makes the late put a
                         # no-op.
                         self.context.add(*target)
-                    removed.extend(found)
+                    removed.extend(removed_spans)
                 return join_spans(removed)
             case Set(_, key, value):
                 old = self.settings.get(key)
@@ -135,19 +135,19 @@ class RecordSet:
                 del self.settings[key]
 
 
-def merge_records(parts: Sequence[RecordSet]) -> RecordSet:
+def merge_records(record_sets: Sequence[RecordSet]) -> RecordSet:
     """Return the union of record sets. A put is held if any set holds it and none has acked it."""
     result = RecordSet()
-    for part in parts:
-        result.context.update(part.context)
-        result.held.update(part.held)
+    for records in record_sets:
+        result.context.update(records.context)
+        result.held.update(records.held)
     # A put that a set covers but does not hold was acked there.
-    for part in parts:
-        for span in result.held.difference(part.held).runs():
-            for acked in part.context.within(span):
+    for records in record_sets:
+        for span in result.held.difference(records.held).runs():
+            for acked in records.context.within(span):
                 result.held.remove_range(*acked)
-    for part in parts:
-        for key, setting in part.settings.items():
+    for records in record_sets:
+        for key, setting in records.settings.items():
             old = result.settings.get(key)
             if old is None or (old.epoch, old.seq) < (setting.epoch, setting.seq):
                 result.settings[key] = setting

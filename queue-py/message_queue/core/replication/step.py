@@ -262,7 +262,7 @@ class Quorum(Struct, frozen=True):
 
     def has_majority(self, agreed: Collection[int]) -> bool:
         """Return whether `agreed` contains a majority of each group."""
-        return all(sum(n in agreed for n in g) > len(g) // 2 for g in self.groups)
+        return all(sum(n in agreed for n in group) > len(group) // 2 for group in self.groups)
 
     def is_unanimous(self, agreed: Collection[int]) -> bool:
         """Return whether `agreed` contains every node."""
@@ -270,7 +270,10 @@ class Quorum(Struct, frozen=True):
 
     def is_blocked_by(self, refused: Collection[int]) -> bool:
         """Return whether some group cannot reach a majority without the nodes in `refused`."""
-        return any(len(g) - sum(n in refused for n in g) <= len(g) // 2 for g in self.groups)
+        return any(
+            len(group) - sum(n in refused for n in group) <= len(group) // 2
+            for group in self.groups
+        )
 
     def majority_seq(self, stored_seqs: Mapping[int, int]) -> int:
         """Return the highest seq that a majority of each group has stored."""
@@ -279,7 +282,8 @@ class Quorum(Struct, frozen=True):
                 (len(self.replicas) - 1) // 2
             ]
         return min(
-            sorted((stored_seqs[n] for n in g), reverse=True)[len(g) // 2] for g in self.groups
+            sorted((stored_seqs[n] for n in group), reverse=True)[len(group) // 2]
+            for group in self.groups
         )
 
     @property
@@ -334,8 +338,10 @@ class ReplicaPlacement:
 
     def is_viable(self, ring: Membership, up: Collection[int]) -> bool:
         """Return whether every partition would have a majority of nodes in `up` under `ring`."""
-        placed = self._place(ring).values()
-        return all(sum(node in up for node in r) > len(r) // 2 for r in placed)
+        replica_sets = self._place(ring).values()
+        return all(
+            sum(node in up for node in replicas) > len(replicas) // 2 for replicas in replica_sets
+        )
 
     def version(self, state: PartitionState) -> int:
         """Return the ring version to use when running for a partition or sealing it.
