@@ -1,4 +1,5 @@
-# A pair of nodes on one machine. First, here, what only you may have (secure-store is installed by `pip install ..`):
+# A pair of nodes on one machine. First install the command with `pip install ..`, and create the
+# secrets in this directory:
 #   mkdir -m 700 secrets && cd secrets
 #   secure-store cert --host 127.0.0.1
 #   secure-store key make nodeA.key
@@ -6,8 +7,8 @@
 #   secure-store token bootstrap tokens.json > admin.token
 # Then:  export OWNER=$(id -u); docker compose up --build
 # and:   secure-store get a/key --url https://127.0.0.1:8000,https://127.0.0.1:8001 --cert secrets/server.crt --token_file secrets/admin.token
-# The nodes share one network, as in a pod, so 127.0.0.1:800x is the same node inside and on this
-# machine: redirects and every address in an answer work for clients, too.
+# The nodes share one network namespace, as in a pod. 127.0.0.1:800x therefore means the same node
+# in the containers and on the host, so the addresses in redirects also work for clients.
 name: secure-store
 x-node: &node
   build:
@@ -15,7 +16,7 @@ x-node: &node
     dockerfile: deploy/Containerfile
   image: secure-store
   network_mode: service:network
-  user: "${OWNER:?the id of the user who owns the folder secrets: OWNER=$$(id -u)}"
+  user: "${OWNER:?set it to the user ID that owns the secrets directory: OWNER=$$(id -u)}"
   restart: on-failure:5
 services:
   network:

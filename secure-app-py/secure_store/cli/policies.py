@@ -17,6 +17,7 @@ from secure_store.core.policy import (
     Effect,
     PolicyError,
     Rule,
+    Verb,
     check_key,
     check_role_name,
     check_rules,
@@ -102,7 +103,7 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> int:
 )
 @connection_options()
 def check_policy(
-    connection: ConnectionOptions, role: str, verb: str, key: str, file: str | None
+    connection: ConnectionOptions, role: str, verb: Verb, key: str, file: str | None
 ) -> int:
     """Test whether a role may perform an operation on a key.
 

@@ -150,7 +150,7 @@ def resolve_trust(connection: ConnectionOptions) -> Trust:
         raise ConfigError(f"--cert/--ca/--pin: {e}") from None
 
 
-def connected(
+def run_with_client(
     connection: ConnectionOptions, operation: Callable[[SecureClient], Awaitable[T]]
 ) -> T:
     """Open a client, run `operation` with it and return the result.
@@ -175,12 +175,12 @@ def run_admin_request(
 ) -> T:
     """Run `operation` with a client, and report a failed request as a `CommandError`."""
     try:
-        return connected(connection, operation)
+        return run_with_client(connection, operation)
     except SecureError as e:
-        raise CommandError(explained(e), "refused") from None
+        raise CommandError(describe_error(e), "refused") from None
 
 
-def explained(error: SecureError) -> str:
+def describe_error(error: SecureError) -> str:
     """Return the error message, followed by the response's `detail` field if it has one."""
     detail = getattr(error, "body", {}).get("detail")
     return f"{error} ({detail})" if detail else str(error)

@@ -1,61 +1,61 @@
-// The audit logs of both nodes, as they are written; and what was written long ago, when it is looked for.
+// The audit log section: a live view of the logs of both nodes, and a search of older entries.
 
 import { FIRST, count, html, redraw } from "./kit.js";
 
-const KEPT = 500;
+const MAX_ENTRIES = 500;
 const TONES = { denied: "bad", failed: "warn", unknown: "warn", system: "soft", allowed: "" };
 
 export class AuditLog {
   #live;
-  #rights;
-  #lines = []; // the newest first
-  #waiting = null; // lines that came while the log is held
-  #sought = "";
-  #older = null; // what a search of the files has found: {lines, before: node -> entry, isBusy}
+  #permissions;
+  #lines = []; // Newest first.
+  #buffered = null; // Entries that arrived while the view is paused, or null if it is not paused.
+  #query = "";
+  #searchResults = null; // The results of a server-side search: {lines, before: node -> entry, isBusy}
   #nodes = new Set();
 
-  constructor(live, rights) {
+  constructor(live, permissions) {
     this.#live = live;
-    this.#rights = rights;
+    this.#permissions = permissions;
   }
 
   clear() {
     this.#lines = [];
-    this.#waiting = this.#older = null;
+    this.#buffered = this.#searchResults = null;
   }
 
-  /** The event `lines`. After a lost connection some come again. */
-  take({ node, entries }) {
+  /** Handle a `lines` event. Entries may be repeated after a reconnection. */
+  onLines({ node, entries }) {
     this.#nodes.add(node);
-    this.#rights.look(entries);
-    if (this.#waiting) this.#waiting = merged(this.#waiting, entries);
-    else this.#lines = merged(this.#lines, entries);
+    this.#permissions.onAuditEntries(entries);
+    if (this.#buffered) this.#buffered = merge(this.#buffered, entries);
+    else this.#lines = merge(this.#lines, entries);
   }
 
-  #hold() {
-    if (this.#waiting) this.#lines = merged(this.#lines, this.#waiting);
-    this.#waiting = this.#waiting ? null : [];
+  #togglePause() {
+    if (this.#buffered) this.#lines = merge(this.#lines, this.#buffered);
+    this.#buffered = this.#buffered ? null : [];
     redraw();
   }
 
-  #seek(event) {
-    this.#sought = event.target.value;
-    this.#older = null;
+  #onSearchInput(event) {
+    this.#query = event.target.value;
+    this.#searchResults = null;
     redraw();
   }
 
-  /** Look on in the files of both nodes. */
-  async #lookBack() {
-    const older = (this.#older ??= { lines: [], before: Object.fromEntries([...this.#nodes].map((node) => [node, 0])), error: "" });
+  /** Fetch the next page of search results from both nodes. */
+  async #searchOlder() {
+    const older = (this.#searchResults ??= { lines: [], before: Object.fromEntries([...this.#nodes].map((node) => [node, 0])), error: "" });
     older.isBusy = true;
     redraw();
     try {
-      const left = Object.entries(older.before).filter(([, before]) => before !== null);
-      await Promise.all(left.map(async ([node, before]) => {
-        const query = new URLSearchParams({ node, before, search: this.#sought, limit: FIRST });
-        const found = await this.#live.ask(`audit?${query}`);
-        older.before[node] = found.before;
-        older.lines = merged(older.lines, found.entries);
+      const remaining = Object.entries(older.before).filter(([, before]) => before !== null);
+      await Promise.all(remaining.map(async ([node, before]) => {
+        const query = new URLSearchParams({ node, before, search: this.#query, limit: FIRST });
+        const page = await this.#live.ask(`audit?${query}`);
+        older.before[node] = page.before;
+        older.lines = merge(older.lines, page.entries);
       }));
     } catch (error) {
       older.error = error.message;
@@ -68,54 +68,54 @@ export class AuditLog {
     if (!audit) {
       return html`<section aria-labelledby="audit"><h2 id="audit">Audit log</h2><p class="empty">This token may not read the audit log.</p></section>`;
     }
-    const sought = this.#sought.toLowerCase();
-    const all = this.#older ? merged(this.#lines, this.#older.lines, Infinity) : this.#lines;
-    const found = sought ? all.filter((line) => words(line).toLowerCase().includes(sought)) : all;
-    const isMoreBehind = !this.#older || Object.values(this.#older.before).some((before) => before !== null);
+    const query = this.#query.toLowerCase();
+    const all = this.#searchResults ? merge(this.#lines, this.#searchResults.lines, Infinity) : this.#lines;
+    const matches = query ? all.filter((line) => searchableText(line).toLowerCase().includes(query)) : all;
+    const hasOlder = !this.#searchResults || Object.values(this.#searchResults.before).some((before) => before !== null);
     return html`
       <section aria-labelledby="audit">
         <div class="head">
           <h2 id="audit">Audit log</h2>
-          <span class="soft">of both nodes, as it is written</span>
+          <span class="soft">Live entries from both nodes</span>
           <div class="right">
-            <button aria-pressed=${this.#waiting !== null} onClick=${() => this.#hold()}>${this.#waiting ? `Go on (${count(this.#waiting.length)} new)` : "Hold"}</button>
-            <input type="search" aria-label="Search the audit log" placeholder="Who, what, key, outcome…" value=${this.#sought} onInput=${(event) => this.#seek(event)} />
+            <button aria-pressed=${this.#buffered !== null} onClick=${() => this.#togglePause()}>${this.#buffered ? `Resume (${count(this.#buffered.length)} new)` : "Pause"}</button>
+            <input type="search" aria-label="Search the audit log" placeholder="User, action, key, outcome…" value=${this.#query} onInput=${(event) => this.#onSearchInput(event)} />
           </div>
         </div>
         <div class="scroll"><table class="log" aria-labelledby="audit">
-          <thead><tr><th scope="col">Time</th><th scope="col">Who</th><th scope="col">Did</th><th scope="col">Key</th><th scope="col">Outcome</th><th scope="col">Node</th></tr></thead>
-          <tbody>${found.slice(0, this.#older ? KEPT : FIRST).map((line) => html`
+          <thead><tr><th scope="col">Time</th><th scope="col">User</th><th scope="col">Action</th><th scope="col">Key</th><th scope="col">Outcome</th><th scope="col">Node</th></tr></thead>
+          <tbody>${matches.slice(0, this.#searchResults ? MAX_ENTRIES : FIRST).map((line) => html`
             <tr key="${line.node} ${line.seq}">
-              <td class="time" title=${line.ts}>${time(line.ts)}</td>
-              <td>${line.who || html`<span class="soft">nobody known</span>`}</td>
+              <td class="time" title=${line.ts}>${formatTime(line.ts)}</td>
+              <td>${line.who || html`<span class="soft">anonymous</span>`}</td>
               <td>${line.action.replace(/^pair\./, "").replaceAll("_", " ")}</td>
               <td class="name">${line.key ?? line.detail}</td>
               <td class=${TONES[line.outcome]}>${line.outcome}${line.status > 0 && line.outcome !== "allowed" && ` (${line.status})`}</td>
               <td>${line.node}</td>
             </tr>`)}</tbody>
         </table></div>
-        ${found.length === 0 && html`<p class="empty">${sought ? `No line here has “${this.#sought}” in it.` : "…"}</p>`}
-        ${sought && html`<p class="more">
-          ${this.#older?.error && html`<span class="bad" role="alert">${this.#older.error}</span>${" "}`}
-          ${isMoreBehind
-            ? html`<button disabled=${this.#older?.isBusy} onClick=${() => this.#lookBack()}>${this.#older ? "Look further back" : "Look in the whole log"}</button>`
-            : "That is the whole log."}</p>`}
+        ${matches.length === 0 && html`<p class="empty">${query ? `No loaded entry contains “${this.#query}”.` : "…"}</p>`}
+        ${query && html`<p class="more">
+          ${this.#searchResults?.error && html`<span class="bad" role="alert">${this.#searchResults.error}</span>${" "}`}
+          ${hasOlder
+            ? html`<button disabled=${this.#searchResults?.isBusy} onClick=${() => this.#searchOlder()}>${this.#searchResults ? "Search older entries" : "Search the whole log"}</button>`
+            : "The whole log has been searched."}</p>`}
       </section>`;
   }
 }
 
-/** Both without doubles, the newest first. */
-function merged(lines, more, most = KEPT) {
-  const known = new Map([...lines, ...more].map((line) => [`${line.node} ${line.seq}`, line]));
-  return [...known.values()].sort((a, b) => (a.ts === b.ts ? b.seq - a.seq : a.ts < b.ts ? 1 : -1)).slice(0, most);
+/** Merge two lists of entries without duplicates, newest first. */
+function merge(lines, more, limit = MAX_ENTRIES) {
+  const byId = new Map([...lines, ...more].map((line) => [`${line.node} ${line.seq}`, line]));
+  return [...byId.values()].sort((a, b) => (a.ts === b.ts ? b.seq - a.seq : a.ts < b.ts ? 1 : -1)).slice(0, limit);
 }
 
-function words({ ts, who, action, key, addr, outcome, status, detail, request_id: request, node }) {
+function searchableText({ ts, who, action, key, addr, outcome, status, detail, request_id: request, node }) {
   return [ts, who, action.replaceAll("_", " "), action, key, addr, outcome, status, detail, request, node].join(" ");
 }
 
-/** Today's lines by the clock, older ones with their day, as the reader's clock has it. */
-function time(ts) {
+/** Format a timestamp in the user's time zone, with the date unless it is today. */
+function formatTime(ts) {
   const at = new Date(ts);
   const day = at.toDateString() === new Date().toDateString() ? "" : `${at.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} `;
   return day + at.toLocaleTimeString("en-GB");

@@ -1,67 +1,67 @@
-// The two nodes: which is the primary, and how far the replica is.
+// The replication section: the role of each node and the lag of the replica.
 
 import { Spark, count, html, lasting } from "./kit.js";
 
-const HISTORY = 120; // seconds that are drawn
-const OVER = 10; // seconds that a rate is taken over
-const SILENT_MS = 4000; // a node tells its state every second
+const HISTORY_S = 120; // Length of the sparkline.
+const RATE_WINDOW_S = 10; // The write rate is averaged over this window.
+const STALE_AFTER_MS = 4000; // A node normally reports its state every second.
 
 export class Pair {
-  #states = new Map(); // node -> {…GET /status, at}
-  #written = []; // the newest record of the pair, second by second
+  #states = new Map(); // Maps a node's name to its latest status and the time of arrival.
+  #seqSamples = []; // The primary's last sequence number, sampled once per second.
 
-  take(state) {
+  onState(state) {
     this.#states.set(state.id, { ...state, at: Date.now() });
-    if (state.role === "primary") this.#written = [...this.#written, state.last_seq].slice(-HISTORY - OVER);
+    if (state.role === "primary") this.#seqSamples = [...this.#seqSamples, state.last_seq].slice(-HISTORY_S - RATE_WINDOW_S);
   }
 
-  draw(me) {
-    const here = this.#states.get(me);
+  draw(localId) {
+    const here = this.#states.get(localId);
     if (!here) return null;
     const other = this.#states.get(here.peer.id);
-    const isHeard = other && Date.now() - other.at < SILENT_MS;
-    const away = here.peer.id || here.peer.url ? { id: here.peer.id || "the other node", url: here.peer.url } : null;
-    const both = [here, isHeard ? other : away].filter(Boolean);
+    const isPeerReporting = other && Date.now() - other.at < STALE_AFTER_MS;
+    const unreachablePeer = here.peer.id || here.peer.url ? { id: here.peer.id || "peer", url: here.peer.url } : null;
+    const both = [here, isPeerReporting ? other : unreachablePeer].filter(Boolean);
     if (both[1]?.role === "primary" || here.role === "replica") both.reverse();
     const [primary, replica] = both;
-    const rates = this.#written.map((seq, at) => Math.max(0, seq - this.#written[Math.max(0, at - OVER)]) / Math.min(at, OVER)).slice(1).slice(-HISTORY);
+    const rates = this.#seqSamples.map((seq, at) => Math.max(0, seq - this.#seqSamples[Math.max(0, at - RATE_WINDOW_S)]) / Math.min(at, RATE_WINDOW_S)).slice(1).slice(-HISTORY_S);
     return html`
       <section aria-labelledby="pair">
-        <div class="head"><h2 id="pair">The pair</h2><span class="soft">${MODES[here.mode]}</span></div>
+        <div class="head"><h2 id="pair">Replication</h2><span class="soft">${MODES[here.mode]}</span></div>
         <div class="pair">
-          ${node(primary, me)}
-          ${replica && html`${link(here, primary, replica, isHeard)}${node(replica, me)}`}
-          <div class="rate"><span class="label">Records a second</span><${Spark} values=${rates} what="Records written a second" /></div>
+          ${node(primary, localId)}
+          ${replica && html`${link(here, primary, replica, isPeerReporting)}${node(replica, localId)}`}
+          <div class="rate"><span class="label">Writes/s</span><${Spark} values=${rates} what="Writes per second" /></div>
         </div>
       </section>`;
   }
 }
 
 const MODES = {
-  available: "goes on alone while one is away",
-  strict: "writes only while both are there",
+  available: "Available mode: writes continue if the replica is down",
+  strict: "Strict mode: writes require both nodes",
 };
 
-function node({ id, url, role, last_seq: seq, audit }, me) {
+function node({ id, url, role, last_seq: seq, audit }, localId) {
   return html`
     <div class="node">
-      <div>${id === me ? html`<strong>${id}</strong>` : html`<a href="${url}/">${id}</a>`} <span class="tag ${role === "primary" ? "strong" : ""}">${role ?? "away"}</span></div>
-      <div class="soft">${seq === undefined ? "says nothing" : `record ${count(seq)}`}</div>
+      <div>${id === localId ? html`<strong>${id}</strong>` : html`<a href="${url}/">${id}</a>`} <span class="tag ${role === "primary" ? "strong" : ""}">${role ?? "unreachable"}</span></div>
+      <div class="soft">${seq === undefined ? "no status" : `record ${count(seq)}`}</div>
       ${audit?.failure && html`<div class="bad">audit log: ${audit.failure}</div>`}
     </div>`;
 }
 
-/** What is between them, in words and as a line that is whole or broken. */
-function link(here, primary, replica, isHeard) {
-  const [tone, words] = distance(here, primary, replica, isHeard);
-  return html`<div class="link ${tone}"><span>${words}</span><i aria-hidden="true"></i></div>`;
+/** Render the connection between the nodes as a label and a solid or dashed arrow. */
+function link(here, primary, replica, isPeerReporting) {
+  const [tone, label] = describeLink(here, primary, replica, isPeerReporting);
+  return html`<div class="link ${tone}"><span>${label}</span><i aria-hidden="true"></i></div>`;
 }
 
-function distance(here, primary, replica, isHeard) {
-  const silent = here.last_contact_ms_ago === null ? "" : `, last heard of ${lasting(here.last_contact_ms_ago)} ago`;
-  if (here.link === "down") return ["bad", `${here.refused ?? here.apart ?? "no connection"}${silent}`];
-  if (!isHeard) return ["warn", "connected"];
+function describeLink(here, primary, replica, isPeerReporting) {
+  const lastContact = here.last_contact_ms_ago === null ? "" : `, last contact ${lasting(here.last_contact_ms_ago)} ago`;
+  if (here.link === "down") return ["bad", `${here.refused ?? here.apart ?? "no connection"}${lastContact}`];
+  if (!isPeerReporting) return ["warn", "connected"];
   const behind = primary.replica_lag ?? primary.last_seq - replica.last_seq;
-  if (primary.in_step && !primary.degraded) return ["good", behind > 0 ? `in step, ${count(behind)} on the way` : "in step"];
+  if (primary.in_step && !primary.degraded) return ["good", behind > 0 ? `in step, ${count(behind)} in flight` : "in step"];
   return ["warn", behind > 0 ? `catching up: ${count(behind)} records behind` : "catching up"];
 }

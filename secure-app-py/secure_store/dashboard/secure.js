@@ -1,38 +1,39 @@
-// The page of the secure store. Nothing is asked without a token, and nothing is shown that it may not see.
+// The dashboard of the secure store. It sends no API request until the user enters a token, and
+// shows only what that token may see.
 
 import { AuditLog } from "./audit.js";
 import { Keys } from "./keys.js";
 import { Frame, Live, draw, html, redraw } from "./kit.js";
 import { Pair } from "./pair.js";
-import { Rights } from "./rights.js";
+import { Permissions } from "./permissions.js";
 
-let me = null; // GET /whoami
+let me = null; // The response to GET /whoami.
 
 const live = new Live({
   kinds: ["state", "keys", "lines"],
   isPrivate: true,
   begin,
   event(kind, data) {
-    if (kind === "state") pair.take(data);
-    else if (kind === "keys") keys.follow(data);
-    else if (kind === "lines") audit.take(data);
-    else if (kind === "rights") begin().catch(() => {}); // the stream breaks as well, and says so
+    if (kind === "state") pair.onState(data);
+    else if (kind === "keys") keys.onKeys(data);
+    else if (kind === "lines") audit.onLines(data);
+    else if (kind === "rights") begin().catch(() => {}); // A broken stream reports the error.
     redraw();
   },
   changed: redraw,
 });
 const pair = new Pair();
 const keys = new Keys(live);
-const rights = new Rights(live);
-const audit = new AuditLog(live, rights);
+const permissions = new Permissions(live);
+const audit = new AuditLog(live, permissions);
 
-/** Another token, or other policies: what was shown before may be no business of who looks now. */
+/** Reload everything after the token or a policy has changed, and drop data that may no longer be visible. */
 async function begin() {
-  keys.hide();
-  const now = await live.ask("whoami");
-  if (now.name !== me?.name || !now.may_see.audit) audit.clear();
-  me = now;
-  await Promise.all([keys.load(), rights.load(me)]);
+  keys.hideValues();
+  const identity = await live.ask("whoami");
+  if (identity.name !== me?.name || !identity.may_see.audit) audit.clear();
+  me = identity;
+  await Promise.all([keys.load(), permissions.load(me)]);
   redraw();
 }
 
@@ -42,7 +43,7 @@ draw(() => html`
       ${pair.draw(me.node)}
       <div class="columns">
         ${keys.draw(me)}
-        ${rights.draw(me)}
+        ${permissions.draw(me)}
       </div>
       ${audit.draw(me)}`}
   <//>`);

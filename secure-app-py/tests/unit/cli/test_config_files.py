@@ -87,7 +87,7 @@ def test_duplicate_key_in_policies_file_is_reported(tmp_path: Path, name: str, c
     [
         ('"pattern":"a","verbs":["READ"]', "one of admin, audit, delete, list, read, write"),
         ('"pattern":"a","verbs":["read"],', "trailing comma.*line 2"),
-        ('"pattern":"café","verbs":["read"]', "line 2.*older code page"),
+        ('"pattern":"café","verbs":["read"]', "line 2.*legacy code page"),
     ],
 )
 def test_invalid_policies_file_gives_helpful_error(tmp_path: Path, rule: str, message: str) -> None:

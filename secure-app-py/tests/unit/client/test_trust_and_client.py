@@ -1,4 +1,4 @@
-"""Tests of the client's certificate checks, retries and token secrecy, against a scripted server."""
+"""Tests of certificate checks, retries and token secrecy, against a scripted server."""
 
 from __future__ import annotations
 
@@ -312,7 +312,7 @@ async def test_non_json_argument_is_rejected_by_name(tmp_path: Path) -> None:
         ):
             with pytest.raises((TypeError, ValueError), match=f"^{name}"):
                 await call
-        assert node.seen == []
+        assert node.requests == []
 
 
 def test_errors_can_be_pickled() -> None:

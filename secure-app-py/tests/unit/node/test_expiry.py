@@ -117,7 +117,7 @@ class Simulation:
             case 5:
                 self.write(plan.DeleteOp(key))
             case 6:
-                rng.choice(self.nodes).fold()
+                rng.choice(self.nodes).apply_pending()
             case 7:
                 rng.choice(self.nodes).crash()
             case _:

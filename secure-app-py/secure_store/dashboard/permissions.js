@@ -1,0 +1,72 @@
+// The permissions section: the rules of each role, and the list of tokens.
+
+import { FIRST, count, html, moment, redraw } from "./kit.js";
+
+const VERBS = ["read", "write", "delete", "list", "audit", "admin"];
+const PERMISSION_ACTIONS = new Set(["put_policy", "create_token", "revoke_token"]);
+
+export class Permissions {
+  #live;
+  #me = null;
+  #roles = null; // Maps a role to its rules.
+  #tokens = null; // The first page of tokens.
+  #total = 0;
+
+  constructor(live) {
+    this.#live = live;
+  }
+
+  async load(me = this.#me) {
+    this.#me = me;
+    const { policies, tokens } = me.may_see;
+    const [policyResponse, tokenResponse] = await Promise.all([
+      policies ? this.#live.ask("policies") : null,
+      tokens ? this.#live.ask(`tokens?limit=${FIRST}`) : null,
+    ]);
+    this.#roles = policyResponse?.roles;
+    this.#tokens = tokenResponse?.tokens;
+    this.#total = tokenResponse?.total ?? 0;
+    redraw();
+  }
+
+  /** Reload if any of these audit entries reports a change of policies or tokens. */
+  onAuditEntries(lines) {
+    if (lines.some(({ action, outcome }) => PERMISSION_ACTIONS.has(action) && outcome === "allowed")) this.load().catch(() => {});
+  }
+
+  draw({ name, roles, expires_ms: expires }) {
+    const ownRoles = new Set(roles);
+    return html`
+      <section aria-labelledby="rights">
+        <div class="head"><h2 id="rights">Permissions</h2>
+          <span class="soft">Signed in as ${name}${roles.length > 0 && ` (${roles.join(", ")})`}${expires && `, expires ${moment(expires)}`}</span></div>
+        ${this.#roles
+          ? html`<div class="scroll"><table class="rights" aria-labelledby="rights">
+              <thead><tr><th scope="col">Role</th><th scope="col">Keys</th>${VERBS.map((verb) => html`<th scope="col">${verb}</th>`)}</tr></thead>
+              <tbody>${Object.entries(this.#roles).sort(([a], [b]) => (a < b ? -1 : 1)).map(([role, rules]) => this.#role(role, rules, ownRoles.has(role)))}</tbody>
+            </table></div>
+            <p class="more">Access is denied by default. The rule with the most specific pattern decides.</p>`
+          : html`<p class="empty">This token may not see the policies.</p>`}
+        ${this.#tokens?.length > 0 && html`
+          <h3>Tokens</h3>
+          <div class="scroll"><table aria-label="Tokens">
+            <thead><tr><th scope="col">Name</th><th scope="col">Roles</th><th scope="col">Expires</th></tr></thead>
+            <tbody>${this.#tokens.map((token) => html`
+              <tr key=${token.accessor}><td class="name">${token.name || token.accessor}</td><td>${token.roles.join(", ")}</td>
+                <td>${token.expires_ms ? moment(token.expires_ms) : "never"}${token.uses_left !== null && `, ${count(token.uses_left)} uses left`}</td></tr>`)}</tbody>
+          </table></div>
+          ${this.#total > FIRST && html`<p class="more">Showing the first ${FIRST} of ${count(this.#total)} tokens.</p>`}`}
+      </section>`;
+  }
+
+  #role(role, rules, isOwnRole) {
+    const name = html`<th scope="rowgroup" rowspan=${Math.max(1, rules.length)}>${role}${isOwnRole && html` <span class="tag">you</span>`}</th>`;
+    if (rules.length === 0) return html`<tr key=${role}>${name}<td colspan=${VERBS.length + 1} class="soft">no rules</td></tr>`;
+    return rules.map(({ pattern, verbs, effect = "allow" }, index) => html`
+      <tr key="${role} ${index}">
+        ${index === 0 && name}
+        <td class="name mono">${pattern}</td>
+        ${VERBS.map((verb) => html`<td>${verbs.includes(verb) && html`<span class=${effect === "allow" ? "good" : "bad"} role="img" aria-label="${effect} ${verb}">${effect === "allow" ? "✓" : "✕"}</span>`}</td>`)}
+      </tr>`);
+  }
+}
