@@ -1,7 +1,7 @@
 // A live table of keys by nodes. Each cell shows the MESI state of one node's copy of a key.
 // Selecting a key expands its directory entry.
 
-import { FIRST, askFirst, attempt, clock, count, html, redraw, typed } from "./kit.js";
+import { MAX_ROWS, confirmDialog, formatNumber, formatTime, html, parseUserValue, redraw, runAction } from "./kit.js";
 
 const STATE_DESCRIPTIONS = {
   M: "Modified: the only copy, written by this node",
@@ -34,7 +34,7 @@ export class Copies {
   /** Fetch the first 100 keys that match the search text. */
   async load() {
     const requestId = ++this.#lastRequestId;
-    const response = await this.#live.ask(`copies?search=${encodeURIComponent(this.#searchText)}`);
+    const response = await this.#live.request(`copies?search=${encodeURIComponent(this.#searchText)}`);
     if (requestId !== this.#lastRequestId) return; // A newer search has superseded this one.
     this.#rows = new Map(response.keys.map((row) => [row.key, { ...row, changeCounts: {}, arrows: [] }]));
     this.#total = response.total;
@@ -80,8 +80,8 @@ export class Copies {
     this.#total++;
     this.#rows.set(key, row);
     const sorted = [...this.#rows].sort(([a], [b]) => (a < b ? -1 : 1));
-    this.#isPartial ||= sorted.length > FIRST;
-    this.#rows = new Map(sorted.slice(0, FIRST));
+    this.#isPartial ||= sorted.length > MAX_ROWS;
+    this.#rows = new Map(sorted.slice(0, MAX_ROWS));
     return row;
   }
 
@@ -111,7 +111,7 @@ export class Copies {
     const opened = this.#opened;
     if (!opened) return;
     try {
-      opened.entry = await this.#live.ask(`directory?key=${encodeURIComponent(opened.key)}`);
+      opened.entry = await this.#live.request(`directory?key=${encodeURIComponent(opened.key)}`);
       opened.error = "";
     } catch (error) {
       opened.error = error.message;
@@ -120,15 +120,15 @@ export class Copies {
   }
 
   #read(key) {
-    return attempt(async () => {
-      const response = await this.#live.ask(`read?key=${encodeURIComponent(key)}`, { verbatim: "value" });
+    return runAction(async () => {
+      const response = await this.#live.request(`read?key=${encodeURIComponent(key)}`, { verbatim: "value" });
       if (this.#opened?.key === key) this.#opened.value = response.value;
       return response;
     }, ({ hit }) => (hit ? "Cache hit on this node" : "Cache miss: the value is now cached on this node"));
   }
 
   async #write(key = "") {
-    const form = await askFirst({
+    const form = await confirmDialog({
       title: key ? `Write ${key}` : "Write a key",
       text: "All other copies are invalidated before the write completes.",
       action: "Write",
@@ -138,8 +138,8 @@ export class Copies {
       ],
     });
     if (!form) return;
-    const body = { key: key || form.key, value: typed(form.value) };
-    await attempt(() => this.#live.ask("write", { method: "POST", body }), (result) => `Wrote ${result.key}, version ${result.version}`);
+    const body = { key: key || form.key, value: parseUserValue(form.value) };
+    await runAction(() => this.#live.request("write", { method: "POST", body }), (result) => `Wrote ${result.key}, version ${result.version}`);
     if (this.#opened?.key === body.key) delete this.#opened.value;
   }
 
@@ -177,7 +177,7 @@ export class Copies {
             <p>${rows.length === 0 && "No cached key matches. "}
               <button class="plain" aria-expanded=${this.#opened?.key === this.#searchText} onClick=${() => this.#toggleDetails(this.#searchText)}>Look up “${this.#searchText}” in the directory</button></p>
             ${this.#opened?.key === this.#searchText && this.#renderDetails()}`}
-          ${this.#total > rows.length && html`<p class="more">Showing ${count(rows.length)} of ${count(this.#total)} cached keys. Search to find the others.</p>`}
+          ${this.#total > rows.length && html`<p class="more">Showing ${formatNumber(rows.length)} of ${formatNumber(this.#total)} cached keys. Search to find the others.</p>`}
         </section>
         <div class="side">
           <section aria-labelledby="legend">
@@ -190,7 +190,7 @@ export class Copies {
             ${this.#invalidations.length === 0
               ? html`<p class="soft">None since the dashboard was opened. A write invalidates the copies on other nodes.</p>`
               : html`<ol class="invalidations">${this.#invalidations.map(({ key, by, from, at }) => html`
-                  <li key="${at} ${key} ${by}"><time class="soft">${clock(at)}</time> <span>${key}: a write on ${by} invalidated ${from.join(", ")}</span></li>`)}</ol>`}
+                  <li key="${at} ${key} ${by}"><time class="soft">${formatTime(at)}</time> <span>${key}: a write on ${by} invalidated ${from.join(", ")}</span></li>`)}</ol>`}
           </section>
         </div>
       </div>`;

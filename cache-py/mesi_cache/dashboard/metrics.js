@@ -1,6 +1,6 @@
 // The table of per-node metrics: occupancy, hit ratio, latency and request rate.
 
-import { Bar, Spark, count, html } from "./kit.js";
+import { Bar, Spark, formatNumber, html } from "./kit.js";
 
 const HISTORY_S = 120; // Time span of the sparklines.
 const RATIO_WINDOW_S = 10; // Window of the hit ratio. A single second may contain too few reads.
@@ -34,8 +34,8 @@ export class NodeMetrics {
         <div class="head"><h2 id="nodes">Nodes</h2><span class="soft">Last two minutes</span></div>
         <div class="scroll"><table aria-labelledby="nodes" class="nodes">
           <thead><tr>
-            <th scope="col">Node</th><th scope="col" class="spare">Lines</th><th scope="col">Hit ratio</th>
-            <th scope="col">Miss latency</th><th scope="col">Write latency</th><th scope="col" class="number spare">Requests/s</th>
+            <th scope="col">Node</th><th scope="col" class="secondary">Lines</th><th scope="col">Hit ratio</th>
+            <th scope="col">Miss latency</th><th scope="col">Write latency</th><th scope="col" class="number secondary">Requests/s</th>
           </tr></thead>
           <tbody>${this.nodes.map((node) => this.#renderRow(node))}</tbody>
         </table></div>
@@ -54,13 +54,13 @@ export class NodeMetrics {
     return html`
       <tr key=${id}>
         ${name}
-        <td class="spare"><div class="trend"><span class="now">${count(now.lines)} of ${count(now.capacity)}</span>
-          <${Bar} value=${now.lines} most=${now.capacity} what="${now.lines} of ${now.capacity} lines" /></div></td>
-        <td><div class="trend"><span class="now">${ratios.length ? `${count(ratios.at(-1))} %` : "–"}</span>
-          <${Spark} values=${ratios} most=${100} unit=" %" what="Hit ratio at ${id}" /></div></td>
+        <td class="secondary"><div class="trend"><span class="now">${formatNumber(now.lines)} of ${formatNumber(now.capacity)}</span>
+          <${Bar} value=${now.lines} max=${now.capacity} label="${now.lines} of ${now.capacity} lines" /></div></td>
+        <td><div class="trend"><span class="now">${ratios.length ? `${formatNumber(ratios.at(-1))} %` : "–"}</span>
+          <${Spark} values=${ratios} max=${100} unit=" %" label="Hit ratio at ${id}" /></div></td>
         <td>${renderLatency(history, "miss_ms", `Miss latency at ${id}`)}</td>
         <td>${renderLatency(history, "write_ms", `Write latency at ${id}`)}</td>
-        <td class="number spare">${count(requestRate)}</td>
+        <td class="number secondary">${formatNumber(requestRate)}</td>
       </tr>`;
   }
 }
@@ -83,7 +83,7 @@ function renderLatency(history, kind, label) {
   const newest = samples.at(-1);
   if (!newest) return "–";
   return html`<div class="trend">
-    <span class="now" title="p50 ${newest.p50} ms, p99 ${newest.p99} ms">${count(newest.p50)} ms</span>
-    <${Spark} values=${samples.map((sample) => sample.p50)} unit=" ms" what=${label} />
+    <span class="now" title="p50 ${newest.p50} ms, p99 ${newest.p99} ms">${formatNumber(newest.p50)} ms</span>
+    <${Spark} values=${samples.map((sample) => sample.p50)} unit=" ms" label=${label} />
   </div>`;
 }

@@ -164,5 +164,5 @@ async def test_token_is_required_and_limits_permissions(visitor: Visitor, tmp_pa
         await page.get_by_label("Key", exact=True).fill("guarded")
         await page.get_by_label("Value", exact=True).fill("2")
         await page.get_by_role("button", name="Write", exact=True).click()
-        await expect(page.locator(".told.bad")).to_contain_text("Insufficient permissions")
+        await expect(page.locator(".notification.bad")).to_contain_text("Insufficient permissions")
         await visitor.close()  # Close the browser before the nodes stop.

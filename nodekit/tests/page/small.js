@@ -4,7 +4,7 @@ let status = {};
 
 const live = new Live({
   async begin() {
-    status = await live.ask("status");
+    status = await live.request("status");
   },
   event() {},
   changed: redraw,

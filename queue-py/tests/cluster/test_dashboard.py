@@ -189,7 +189,7 @@ async def test_dashboard_with_token_many_queues_and_reconnect(
         visitor.expect_error("403")
         await page.get_by_role("button", name="Purge…").click()
         await page.get_by_role("button", name="Purge queue").click()
-        await expect(page.locator(".told.bad")).to_contain_text("Insufficient permissions")
+        await expect(page.locator(".notification.bad")).to_contain_text("Insufficient permissions")
 
         visitor.expect_error("net::ERR_")
         visitor.expect_error("503")  # Returned while the node recovers.

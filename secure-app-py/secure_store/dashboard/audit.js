@@ -1,6 +1,6 @@
 // The audit log section: a live view of the logs of both nodes, and a search of older entries.
 
-import { FIRST, count, html, redraw } from "./kit.js";
+import { MAX_ROWS, formatNumber, html, redraw } from "./kit.js";
 
 const MAX_ENTRIES = 500;
 const TONES = { denied: "bad", failed: "warn", unknown: "warn", system: "soft", allowed: "" };
@@ -52,8 +52,8 @@ export class AuditLog {
     try {
       const remaining = Object.entries(older.before).filter(([, before]) => before !== null);
       await Promise.all(remaining.map(async ([node, before]) => {
-        const query = new URLSearchParams({ node, before, search: this.#query, limit: FIRST });
-        const page = await this.#live.ask(`audit?${query}`);
+        const query = new URLSearchParams({ node, before, search: this.#query, limit: MAX_ROWS });
+        const page = await this.#live.request(`audit?${query}`);
         older.before[node] = page.before;
         older.lines = merge(older.lines, page.entries);
       }));
@@ -78,13 +78,13 @@ export class AuditLog {
           <h2 id="audit">Audit log</h2>
           <span class="soft">Live entries from both nodes</span>
           <div class="right">
-            <button aria-pressed=${this.#buffered !== null} onClick=${() => this.#togglePause()}>${this.#buffered ? `Resume (${count(this.#buffered.length)} new)` : "Pause"}</button>
+            <button aria-pressed=${this.#buffered !== null} onClick=${() => this.#togglePause()}>${this.#buffered ? `Resume (${formatNumber(this.#buffered.length)} new)` : "Pause"}</button>
             <input type="search" aria-label="Search the audit log" placeholder="User, action, key, outcome…" value=${this.#query} onInput=${(event) => this.#onSearchInput(event)} />
           </div>
         </div>
         <div class="scroll"><table class="log" aria-labelledby="audit">
           <thead><tr><th scope="col">Time</th><th scope="col">User</th><th scope="col">Action</th><th scope="col">Key</th><th scope="col">Outcome</th><th scope="col">Node</th></tr></thead>
-          <tbody>${matches.slice(0, this.#searchResults ? MAX_ENTRIES : FIRST).map((line) => html`
+          <tbody>${matches.slice(0, this.#searchResults ? MAX_ENTRIES : MAX_ROWS).map((line) => html`
             <tr key="${line.node} ${line.seq}">
               <td class="time" title=${line.ts}>${formatTime(line.ts)}</td>
               <td>${line.who || html`<span class="soft">anonymous</span>`}</td>

@@ -1,7 +1,7 @@
 // The keys section: the keys that the token may list, and the history of the selected key.
 // A value is fetched only when the user reveals it.
 
-import { FIRST, clock, html, lasting, moment, redraw } from "./kit.js";
+import { MAX_ROWS, formatDuration, formatTime, formatTimestamp, html, redraw } from "./kit.js";
 
 const SEARCH_DEBOUNCE_MS = 200;
 
@@ -29,8 +29,8 @@ export class Keys {
     const names = [];
     let after = "";
     // The server may end a page early after many deleted or hidden keys.
-    while (after !== null && names.length < FIRST) {
-      const page = await this.#live.ask(`list?${new URLSearchParams({ limit: FIRST - names.length, prefix: this.#prefix, after })}`);
+    while (after !== null && names.length < MAX_ROWS) {
+      const page = await this.#live.request(`list?${new URLSearchParams({ limit: MAX_ROWS - names.length, prefix: this.#prefix, after })}`);
       if (loadId !== this.#loadId) return; // A newer load has superseded this one.
       names.push(...page.keys);
       after = page.next;
@@ -50,8 +50,8 @@ export class Keys {
       else this.#changed.delete(key);
       if (exists && isShown && !this.#names.includes(key)) {
         const names = [...this.#names, key].sort((a, b) => (a < b ? -1 : 1));
-        this.#hasMore ||= names.length > FIRST;
-        this.#names = names.slice(0, FIRST);
+        this.#hasMore ||= names.length > MAX_ROWS;
+        this.#names = names.slice(0, MAX_ROWS);
       } else if (!exists) this.#names = this.#names.filter((name) => name !== key);
     }
     if (more) this.load().catch(() => {});
@@ -71,7 +71,7 @@ export class Keys {
 
   async #loadHistory(opened) {
     try {
-      const { versions } = await this.#live.ask(`history?key=${encodeURIComponent(opened.key)}`);
+      const { versions } = await this.#live.request(`history?key=${encodeURIComponent(opened.key)}`);
       opened.versions = versions.reverse();
     } catch (error) {
       opened.error = error.message;
@@ -83,7 +83,7 @@ export class Keys {
     if (version in opened.revealed) delete opened.revealed[version];
     else {
       try {
-        const { value } = await this.#live.ask(`get?key=${encodeURIComponent(opened.key)}&version=${version}`, { verbatim: "value" });
+        const { value } = await this.#live.request(`get?key=${encodeURIComponent(opened.key)}&version=${version}`, { verbatim: "value" });
         opened.revealed[version] = typeof value === "string" ? value : JSON.stringify(value, null, 2);
       } catch (error) {
         opened.error = error.message;
@@ -105,7 +105,7 @@ export class Keys {
               <thead><tr><th scope="col">Key</th><th scope="col" class="number">Last change seen</th></tr></thead>
               <tbody>${this.#names.map((key) => this.#row(key))}</tbody>
             </table>`}
-        ${this.#hasMore && html`<p class="more">Showing the first ${FIRST} keys. Enter a prefix to find others.</p>`}
+        ${this.#hasMore && html`<p class="more">Showing the first ${MAX_ROWS} keys. Enter a prefix to find others.</p>`}
       </section>`;
   }
 
@@ -115,7 +115,7 @@ export class Keys {
     return html`
       <tr key=${key} class=${isOpen ? "opened" : ""}>
         <td class="name"><button class="plain" aria-expanded=${isOpen} onClick=${() => this.#toggleKey(key)}>${key}</button></td>
-        <td class="number soft">${at && clock(at)}</td>
+        <td class="number soft">${at && formatTime(at)}</td>
       </tr>
       ${isOpen && html`<tr key="${key}\n" class="detail"><td colspan="2">${this.#history(this.#opened)}</td></tr>`}`;
   }
@@ -129,7 +129,7 @@ export class Keys {
           <thead><tr><th scope="col">Version</th><th scope="col">Written</th><th scope="col">Value</th></tr></thead>
           <tbody>${versions.map((entry) => html`
             <tr key=${entry.version}>
-              <td>${entry.version}</td><td>${moment(entry.created_ms)}</td>
+              <td>${entry.version}</td><td>${formatTimestamp(entry.created_ms)}</td>
               <td>${entry.readable
                 ? html`<button class="small" aria-expanded=${entry.version in revealed} aria-label="${entry.version in revealed ? "Hide" : "Show"} version ${entry.version}"
                     onClick=${() => this.#toggleValue(opened, entry.version)}>${entry.version in revealed ? "Hide" : "Show"}</button>${expiry(entry)}`
@@ -142,10 +142,10 @@ export class Keys {
 }
 
 function expiry({ expires_ms: at }) {
-  return at && html` <span class="soft">expires in ${lasting(at - Date.now())}</span>`;
+  return at && html` <span class="soft">expires in ${formatDuration(at - Date.now())}</span>`;
 }
 
 function unreadableReason({ destroyed, deleted_ms: deleted }) {
   if (destroyed) return "destroyed";
-  return deleted ? `deleted ${moment(deleted)}` : "expired";
+  return deleted ? `deleted ${formatTimestamp(deleted)}` : "expired";
 }

@@ -1,6 +1,6 @@
 // The replication section: the role of each node and the lag of the replica.
 
-import { Spark, count, html, lasting } from "./kit.js";
+import { Spark, formatDuration, formatNumber, html } from "./kit.js";
 
 const HISTORY_S = 120; // Length of the sparkline.
 const RATE_WINDOW_S = 10; // The write rate is averaged over this window.
@@ -31,7 +31,7 @@ export class Pair {
         <div class="pair">
           ${node(primary, localId)}
           ${replica && html`${link(here, primary, replica, isPeerReporting)}${node(replica, localId)}`}
-          <div class="rate"><span class="label">Writes/s</span><${Spark} values=${rates} what="Writes per second" /></div>
+          <div class="rate"><span class="label">Writes/s</span><${Spark} values=${rates} label="Writes per second" /></div>
         </div>
       </section>`;
   }
@@ -46,7 +46,7 @@ function node({ id, url, role, last_seq: seq, audit }, localId) {
   return html`
     <div class="node">
       <div>${id === localId ? html`<strong>${id}</strong>` : html`<a href="${url}/">${id}</a>`} <span class="tag ${role === "primary" ? "strong" : ""}">${role ?? "unreachable"}</span></div>
-      <div class="soft">${seq === undefined ? "no status" : `record ${count(seq)}`}</div>
+      <div class="soft">${seq === undefined ? "no status" : `record ${formatNumber(seq)}`}</div>
       ${audit?.failure && html`<div class="bad">audit log: ${audit.failure}</div>`}
     </div>`;
 }
@@ -58,10 +58,10 @@ function link(here, primary, replica, isPeerReporting) {
 }
 
 function describeLink(here, primary, replica, isPeerReporting) {
-  const lastContact = here.last_contact_ms_ago === null ? "" : `, last contact ${lasting(here.last_contact_ms_ago)} ago`;
+  const lastContact = here.last_contact_ms_ago === null ? "" : `, last contact ${formatDuration(here.last_contact_ms_ago)} ago`;
   if (here.link === "down") return ["bad", `${here.refused ?? here.apart ?? "no connection"}${lastContact}`];
   if (!isPeerReporting) return ["warn", "connected"];
   const behind = primary.replica_lag ?? primary.last_seq - replica.last_seq;
-  if (primary.in_step && !primary.degraded) return ["good", behind > 0 ? `in step, ${count(behind)} in flight` : "in step"];
-  return ["warn", behind > 0 ? `catching up: ${count(behind)} records behind` : "catching up"];
+  if (primary.in_step && !primary.degraded) return ["good", behind > 0 ? `in step, ${formatNumber(behind)} in flight` : "in step"];
+  return ["warn", behind > 0 ? `catching up: ${formatNumber(behind)} records behind` : "catching up"];
 }

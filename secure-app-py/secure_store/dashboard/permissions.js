@@ -1,6 +1,6 @@
 // The permissions section: the rules of each role, and the list of tokens.
 
-import { FIRST, count, html, moment, redraw } from "./kit.js";
+import { MAX_ROWS, formatNumber, formatTimestamp, html, redraw } from "./kit.js";
 
 const VERBS = ["read", "write", "delete", "list", "audit", "admin"];
 const PERMISSION_ACTIONS = new Set(["put_policy", "create_token", "revoke_token"]);
@@ -20,8 +20,8 @@ export class Permissions {
     this.#me = me;
     const { policies, tokens } = me.may_see;
     const [policyResponse, tokenResponse] = await Promise.all([
-      policies ? this.#live.ask("policies") : null,
-      tokens ? this.#live.ask(`tokens?limit=${FIRST}`) : null,
+      policies ? this.#live.request("policies") : null,
+      tokens ? this.#live.request(`tokens?limit=${MAX_ROWS}`) : null,
     ]);
     this.#roles = policyResponse?.roles;
     this.#tokens = tokenResponse?.tokens;
@@ -39,7 +39,7 @@ export class Permissions {
     return html`
       <section aria-labelledby="rights">
         <div class="head"><h2 id="rights">Permissions</h2>
-          <span class="soft">Signed in as ${name}${roles.length > 0 && ` (${roles.join(", ")})`}${expires && `, expires ${moment(expires)}`}</span></div>
+          <span class="soft">Signed in as ${name}${roles.length > 0 && ` (${roles.join(", ")})`}${expires && `, expires ${formatTimestamp(expires)}`}</span></div>
         ${this.#roles
           ? html`<div class="scroll"><table class="rights" aria-labelledby="rights">
               <thead><tr><th scope="col">Role</th><th scope="col">Keys</th>${VERBS.map((verb) => html`<th scope="col">${verb}</th>`)}</tr></thead>
@@ -53,9 +53,9 @@ export class Permissions {
             <thead><tr><th scope="col">Name</th><th scope="col">Roles</th><th scope="col">Expires</th></tr></thead>
             <tbody>${this.#tokens.map((token) => html`
               <tr key=${token.accessor}><td class="name">${token.name || token.accessor}</td><td>${token.roles.join(", ")}</td>
-                <td>${token.expires_ms ? moment(token.expires_ms) : "never"}${token.uses_left !== null && `, ${count(token.uses_left)} uses left`}</td></tr>`)}</tbody>
+                <td>${token.expires_ms ? formatTimestamp(token.expires_ms) : "never"}${token.uses_left !== null && `, ${formatNumber(token.uses_left)} uses left`}</td></tr>`)}</tbody>
           </table></div>
-          ${this.#total > FIRST && html`<p class="more">Showing the first ${FIRST} of ${count(this.#total)} tokens.</p>`}`}
+          ${this.#total > MAX_ROWS && html`<p class="more">Showing the first ${MAX_ROWS} of ${formatNumber(this.#total)} tokens.</p>`}`}
       </section>`;
   }
 

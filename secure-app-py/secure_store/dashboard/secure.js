@@ -30,7 +30,7 @@ const audit = new AuditLog(live, permissions);
 /** Reload everything after the token or a policy has changed, and drop data that may no longer be visible. */
 async function begin() {
   keys.hideValues();
-  const identity = await live.ask("whoami");
+  const identity = await live.request("whoami");
   if (identity.name !== me?.name || !identity.may_see.audit) audit.clear();
   me = identity;
   await Promise.all([keys.load(), permissions.load(me)]);

@@ -1,7 +1,7 @@
 // Draws the wait-for graph. Each arrow points from a waiter to a client that blocks it.
 // Clients that are not waiting appear in the leftmost column.
 
-import { html, many } from "./kit.js";
+import { html, pluralize } from "./kit.js";
 
 const BOX = { width: 126, height: 28 };
 const COLUMN_WIDTH = 226; // Leaves space for a lock name between two columns.
@@ -69,10 +69,10 @@ function renderGraph(edges, highlighted, deadlock) {
           ${x > 0 && html`<text class="lock" x="-8" y="9" text-anchor="end">${truncate(locksOf(client, drawn), COLUMN_WIDTH - BOX.width - 8)}</text>`}
         </g>`)}
     </svg></div>
-    <ul class="unseen">${drawn.filter((edge) => edge.lock_name).map((edge) => html`
+    <ul class="visually-hidden">${drawn.filter((edge) => edge.lock_name).map((edge) => html`
       <li>${edge.waiter} waits for ${edge.blocker} (${edge.lock_name})</li>`)}
     </ul>
-    ${positions.omitted > 0 && html`<p class="more">And ${many(positions.omitted, "more client")}.</p>`}`;
+    ${positions.omitted > 0 && html`<p class="more">And ${pluralize(positions.omitted, "more client")}.</p>`}`;
 }
 
 /** Render the rejected request that would have closed the cycle. */

@@ -1,7 +1,10 @@
 // The lock manager's dashboard: nodes, recent events, the wait-for graph and locks.
 
 import { waitGraph } from "./graph.js";
-import { Bar, Frame, Live, Loader, Spark, Table, askFirst, attempt, clock, count, draw, html, lasting, moment, redraw } from "./kit.js";
+import {
+  Bar, Frame, Live, Loader, Spark, Table, confirmDialog, describePeerError, draw, formatDuration, formatNumber,
+  formatTime, formatTimestamp, html, redraw, runAction,
+} from "./kit.js";
 
 const SAMPLES_PER_MINUTE = 120; // Metrics arrive twice per second.
 const MAX_EVENTS = 30;
@@ -30,17 +33,17 @@ const live = new Live({
 });
 
 const nodesLoader = new Loader(async () => {
-  nodes = (await live.ask("nodes")).nodes;
+  nodes = (await live.request("nodes")).nodes;
   return 900;
 });
 
 const locksLoader = new Loader(async (isWanted) => {
-  const overview = await live.ask(`overview?search=${encodeURIComponent(searchText)}`);
-  const graph = (searchText || overview.locks.some((lock) => lock.waited_for_by)) && await live.ask(`wait-graph?consistency=stale&most=${MAX_EDGES}`);
+  const overview = await live.request(`overview?search=${encodeURIComponent(searchText)}`);
+  const graph = (searchText || overview.locks.some((lock) => lock.waited_for_by)) && await live.request(`wait-graph?consistency=stale&most=${MAX_EDGES}`);
   const name = expandedLock?.lock_name;
   const details = name && (/^\.\.?$/.test(name) // Browsers remove "." and ".." from URL paths.
     ? overview.locks.find((lock) => lock.lock_name === name)
-    : await live.ask(`locks/${encodeURIComponent(name)}?consistency=stale`));
+    : await live.request(`locks/${encodeURIComponent(name)}?consistency=stale`));
   if (isWanted()) {
     locks = { ...overview, at: performance.now() };
     edges = graph || { edges: [] };
@@ -98,7 +101,7 @@ const RecentEvents = () => html`
     <div class="head"><h2 id="events">Recent events</h2></div>
     ${recentEvents.length === 0 && html`<p class="empty">No events since this node started.</p>`}
     <ol class="events">${recentEvents.map(({ text, at, times, bad }) => html`
-      <li key=${at + text}><time class="soft">${moment(at)}</time> <span class=${bad ? "bad" : ""}>${text}${times > 1 && ` (${times} times)`}</span></li>`)}
+      <li key=${at + text}><time class="soft">${formatTimestamp(at)}</time> <span class=${bad ? "bad" : ""}>${text}${times > 1 && ` (${times} times)`}</span></li>`)}
     </ol>
   </section>`;
 
@@ -113,11 +116,11 @@ function Nodes() {
     ? html`<span class="tag ${status.state === "LEADER" ? "strong" : status.state === "CANDIDATE" ? "warn" : "soft"}">${ROLES[status.state]}</span>`
     : html`<span class="tag bad">Unreachable</span>`);
   const applied = ({ status, error }) => {
-    if (!status) return html`<span class="bad">${error}</span>`;
+    if (!status) return html`<span class="bad">${describePeerError(error)}</span>`;
     const behind = highestCommitIndex - status.applied_index;
     return html`
-      <span class="beside">${count(status.applied_index)}<${Bar} value=${status.applied_index} most=${highestCommitIndex} what="applied ${count(status.applied_index)} of ${count(highestCommitIndex)}" />
-      <span class=${behind > 1000 ? "warn" : "soft"}>${behind > 0 ? `${count(behind)} behind` : "up to date"}</span></span>`;
+      <span class="beside">${formatNumber(status.applied_index)}<${Bar} value=${status.applied_index} max=${highestCommitIndex} label="applied ${formatNumber(status.applied_index)} of ${formatNumber(highestCommitIndex)}" />
+      <span class=${behind > 1000 ? "warn" : "soft"}>${behind > 0 ? `${formatNumber(behind)} behind` : "up to date"}</span></span>`;
   };
   return html`
     <section aria-labelledby="nodes">
@@ -144,12 +147,12 @@ function Lease({ hold, at }) {
   const remainingMs = Math.max(0, hold.expires_in_ms - (performance.now() - at));
   const fraction = remainingMs / (hold.ttl_ms ?? hold.expires_in_ms);
   return html`<span class="beside">
-    ${hold.ttl_ms && html`<${Bar} value=${remainingMs} most=${hold.ttl_ms} what="${lasting(remainingMs)} of ${lasting(hold.ttl_ms)} left" tone=${fraction < 0.2 ? "warn" : ""} />`}
-    <span>${lasting(remainingMs)} left</span></span>`;
+    ${hold.ttl_ms && html`<${Bar} value=${remainingMs} max=${hold.ttl_ms} label="${formatDuration(remainingMs)} of ${formatDuration(hold.ttl_ms)} left" tone=${fraction < 0.2 ? "warn" : ""} />`}
+    <span>${formatDuration(remainingMs)} left</span></span>`;
 }
 
 async function forceRelease(lock, client) {
-  const form = await askFirst({
+  const form = await confirmDialog({
     title: `Force-release ${lock}?`,
     text: `${client} holds this lock and will not be notified. If it is still running, two clients may use the resource at once, and only their fencing tokens will distinguish them.`,
     fields: [{ name: "reason", label: "Reason (logged by the leader)", required: true }],
@@ -158,8 +161,8 @@ async function forceRelease(lock, client) {
   });
   if (!form) return;
   const body = { lock_name: lock, client_id: client, reason: form.reason };
-  await attempt(
-    () => live.ask("admin/force_release?forward=true", { method: "POST", body }),
+  await runAction(
+    () => live.request("admin/force_release?forward=true", { method: "POST", body }),
     ({ count: released }) => (released ? `Released ${lock} from ${client}` : `${client} no longer holds ${lock}`),
   );
   locksLoader.now();
@@ -171,7 +174,7 @@ function toggleDetails(name) {
   locksLoader.now();
 }
 
-const ClientList = ({ first, all }) => html`${first.join(", ")}${all > first.length && html`<span class="soft"> and ${count(all - first.length)} more</span>`}`;
+const ClientList = ({ first, all }) => html`${first.join(", ")}${all > first.length && html`<span class="soft"> and ${formatNumber(all - first.length)} more</span>`}`;
 
 function LockDetails({ lock }) {
   const { holders, waiters, at } = lock;
@@ -181,7 +184,7 @@ function LockDetails({ lock }) {
         <${Table} label="holders" rows=${holders} keyOf=${(hold) => hold.client_id} empty="No holders." columns=${[
           { title: "Client", cell: (hold) => hold.client_id, name: true },
           { title: "Type", cell: (hold) => (hold.permits ? `${hold.permits} of ${lock.limit}` : hold.lock_type) },
-          { title: "Fencing token", cell: (hold) => hold.fencing_token, number: true, spare: true },
+          { title: "Fencing token", cell: (hold) => hold.fencing_token, number: true, secondary: true },
           { title: "Lease", cell: (hold) => html`<${Lease} hold=${hold} at=${at} />` },
           { title: "", cell: (hold) => html`<button class="small" onClick=${() => forceRelease(lock.lock_name, hold.client_id)}>Release…</button>` },
         ]} />
@@ -190,7 +193,7 @@ function LockDetails({ lock }) {
         <${Table} label="waiters" rows=${waiters} keyOf=${(waiter) => waiter.position + waiter.client_id} textOf=${(waiter) => waiter.client_id} empty="No waiters." columns=${[
           { title: "Client", cell: (waiter) => waiter.client_id, name: true },
           { title: "Type", cell: (waiter) => waiter.lock_type },
-          { title: "Waiting for", cell: (waiter) => lasting(waiter.waiting_ms), number: true },
+          { title: "Waiting for", cell: (waiter) => formatDuration(waiter.waiting_ms), number: true },
         ]} />
       </div>
     </div>`;
@@ -200,8 +203,8 @@ const Locks = () => html`
   <section aria-labelledby="locks">
     <div class="head">
       <h2 id="locks">Locks</h2>
-      <span class="soft">${count(metrics.locks ?? locks.matching)} in use, ${count(metrics.waiters ?? 0)} ${metrics.waiters === 1 ? "client waiting" : "clients waiting"}</span>
-      <span class="right"><span class="soft">${count(grants.at(-1) ?? 0)} grants/s</span><${Spark} values=${grants} what="Grants per second" /></span>
+      <span class="soft">${formatNumber(metrics.locks ?? locks.matching)} in use, ${formatNumber(metrics.waiters ?? 0)} ${metrics.waiters === 1 ? "client waiting" : "clients waiting"}</span>
+      <span class="right"><span class="soft">${formatNumber(grants.at(-1) ?? 0)} grants/s</span><${Spark} values=${grants} label="Grants per second" /></span>
     </div>
     <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} empty="No locks are in use."
       search=${(text) => { searchText = text; locksLoader.now(); }}
@@ -225,7 +228,7 @@ function Waits() {
         ${edges.truncated && html`<span class="soft">Showing the longest waits</span>`}
       </div>
       ${cycle && html`<p class="bad" role="alert">
-        Deadlock prevented at ${clock(cycle.at)}: ${cycle.cycle[0]} requested ${cycle.locks.join(", ")} and would have waited for
+        Deadlock prevented at ${formatTime(cycle.at)}: ${cycle.cycle[0]} requested ${cycle.locks.join(", ")} and would have waited for
         ${" "}${[...cycle.cycle.slice(1), cycle.cycle[0]].join(", which waits for ")}.
       </p>`}
       ${waitGraph(edges.edges, cycle)}
