@@ -121,8 +121,8 @@ def load_keyring(config: Config) -> Keyring:
         and any(map(segments, config.audit_files))
     ):
         raise ConfigError(
-            f"database missing: {database_path} does not exist, but the audit log does; put the file "
-            "back, or restore a backup into an empty directory"
+            f"database missing: {database_path} does not exist, but the audit log does; put the "
+            "file back, or restore a backup into an empty directory"
         )
     if config.master_key_file is None and not (path.exists() or keyring_path.exists()):
         make_master_key(path)
@@ -169,11 +169,12 @@ def load_state(
             genesis=encode_changes((Genesis(secrets.token_bytes(32)),)),
             now_ms=monotonic_ms(),
         )
+    # SQLite's error messages may quote corrupt, undecodable names.
     except (
         CorruptDataError,
         sqlite3.Error,
         UnicodeDecodeError,
-    ) as e:  # SQLite's error messages may quote corrupt, undecodable names.
+    ) as e:
         raise ConfigError(f"{config.data_dir}: {e}") from None
     return state, effects, recovered, clock
 
@@ -188,7 +189,7 @@ async def serve(
     generated_cert: bool,
 ) -> int:
     """Assemble the node, serve until a signal or a fault, and return the exit code."""
-    stop = process.stop_requested()
+    stop = process.create_stop_event()
     faults: list[str] = []
 
     def on_fatal(reason: str) -> None:

@@ -29,9 +29,8 @@ def parse_conditions(context: RequestContext, key: str | None) -> tuple[Conditio
         if key is None:
             detail = "this request does not concern a single key: use expected_version"
             raise ApiError(400, "Invalid field", field=name, detail=detail)
-        if isinstance(
-            context.headers, MultiMapping
-        ):  # Repeated headers form one list (section 5.3).
+        # Repeated headers form one list (section 5.3).
+        if isinstance(context.headers, MultiMapping):
             header = ",".join(context.headers.getall(name))
         negated = name == IF_NONE_MATCH
         conditions.append(Condition(key, _parse_etags(header, name, allow_weak=negated), negated))

@@ -88,7 +88,7 @@ class WatchHub(Streams[Watcher]):
     def publish(self, changes: tuple[Change, ...], position: Position) -> None:
         """Queue a decided record's events for all watchers."""
         for watcher in self.subscribers:
-            if not watcher.ended and (lines := watcher.visible(changes, position)):
+            if not watcher.ended and (lines := watcher.format_events(changes, position)):
                 watcher.put(lines)
 
     def publish_lost(self) -> None:

@@ -89,7 +89,7 @@ def verify_log(
         count = result.entries + 1 - result.first if result.entries else 0
         summary = f"ok: {count} entries"
         if start and count:
-            summary += f" starting at entry {result.first} ({start.why})"
+            summary += f" starting at entry {result.first} ({start.reason})"
         summary += (
             f", {result.unanchored} after the last anchor" if anchors else ", no anchors given"
         )

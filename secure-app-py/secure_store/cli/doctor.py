@@ -212,9 +212,8 @@ def _check_audit_chain(context: DoctorContext) -> list[str]:
     for path in context.audit_files:
         start, mac_key = read_start_marker(path), context.keyring.audit_mac_key
         result = verify(raw_lines(path), mac_key, (), start)
-        if (
-            result.code is VerifyCode.TORN
-        ):  # A running node may be in the middle of writing the line.
+        # A running node may be in the middle of writing the line.
+        if result.code is VerifyCode.TORN:
             time.sleep(0.2)
             result = verify(raw_lines(path), mac_key, (), start)
         if not segments(path):

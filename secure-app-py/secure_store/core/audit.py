@@ -76,19 +76,19 @@ class StartMarker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An authenticated statement of where a log starts after older entries were archived.
 
     The MAC of the first remaining line cannot be verified, because it depends on an archived line.
-    The marker vouches for that line instead. `seal` is an HMAC of the other fields.
+    The marker vouches for that line instead. `mac` is an HMAC of the other fields.
     """
 
     seq: int
     line_sha256: str
-    why: str
-    seal: str = ""
+    reason: str = msgspec.field(name="why")
+    mac: str = msgspec.field(default="", name="seal")
 
     def with_mac(self, key: bytes) -> StartMarker:
-        """Return a copy whose `seal` field contains the HMAC under `key`."""
-        message = _encode((b"begin", self.seq, self.line_sha256, self.why))
-        seal = hmac.digest(key, b"secure-store/begin/1\0" + message, "sha256").hex()
-        return msgspec.structs.replace(self, seal=seal)
+        """Return a copy whose `mac` field contains the HMAC under `key`."""
+        message = _encode((b"begin", self.seq, self.line_sha256, self.reason))
+        mac = hmac.digest(key, b"secure-store/begin/1\0" + message, "sha256").hex()
+        return msgspec.structs.replace(self, mac=mac)
 
 
 class AuditWatermark(msgspec.Struct, frozen=True, array_like=True):
@@ -252,7 +252,7 @@ def verify(
 
 def _matches_start_marker(start: StartMarker, line: AuditLine, raw: bytes, key: bytes) -> bool:
     digest = hashlib.sha256(normalize_line(raw)).hexdigest()
-    is_authentic = hmac.compare_digest(start.with_mac(key).seal, start.seal)
+    is_authentic = hmac.compare_digest(start.with_mac(key).mac, start.mac)
     return is_authentic and (line.seq, digest) == (start.seq, start.line_sha256)
 
 

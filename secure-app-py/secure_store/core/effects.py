@@ -28,11 +28,12 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     epoch: int = 0  # The highest epoch seen.
     mode: Mode = Mode.AVAILABLE
     in_step: bool = False  # On the primary: only writes that the replica has are acknowledged.
-    told_in_step: bool = False  # On the replica: the primary has confirmed that it is in step.
+    # On the replica: the primary has confirmed that it is in step.
+    confirmed_in_step: bool = msgspec.field(default=False, name="told_in_step")
     # On the replica: the final position of a primary that shut down cleanly.
-    sealed: Position | None = None
+    handover_position: Position | None = msgspec.field(default=None, name="sealed")
     # After a demotion: later records may have diverged and must stay invisible.
-    shown_limit: int | None = None
+    visible_limit: int | None = msgspec.field(default=None, name="shown_limit")
     peer_url: str = ""
     peer_id: str = ""
 
@@ -285,8 +286,7 @@ class Effects:
     # Started writes whose outcome is unknown, as (request, reason).
     unknown: list[tuple[int, str]] = field(default_factory=list)
     promotions: list[PromotionResult] = field(default_factory=list)
-    shutdown_ready: list[int] = field(
-        default_factory=list
-    )  # Shutdown requests that may now proceed.
+    # Shutdown requests that may now proceed.
+    shutdown_ready: list[int] = field(default_factory=list)
     # (event, details) pairs for the log and the audit log.
     notes: list[tuple[str, str]] = field(default_factory=list)

@@ -144,15 +144,15 @@ def on_ack(state: PairState, effects: Effects, message: Ack, now_ms: int) -> Non
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
-    if message.durable_seq >= session.next_seq or message.shown_seq > message.durable_seq:
+    if message.durable_seq >= session.next_seq or message.visible_seq > message.durable_seq:
         end_session(state, effects, "Ack of what was never sent")
         return
-    if message.durable_seq > session.acked_seq or message.shown_seq > session.acked_visible_seq:
+    if message.durable_seq > session.acked_seq or message.visible_seq > session.acked_visible_seq:
         session.progress_ms = now_ms
     session.acked_seq = max(session.acked_seq, message.durable_seq)
     while session.unacked and session.unacked[0][0] <= session.acked_seq:
         session.unacked_bytes -= session.unacked.popleft()[1]
-    session.acked_visible_seq = max(session.acked_visible_seq, message.shown_seq)
+    session.acked_visible_seq = max(session.acked_visible_seq, message.visible_seq)
     update_in_step(state, effects, now_ms)
     advance_commit(state, effects, now_ms)
     send_records(state, effects, now_ms)

@@ -39,6 +39,7 @@ from secure_store.core.messages import (
     Message,
     Mode,
     Ping,
+    PrimaryDurable,
     Promoted,
     Records,
     Reject,
@@ -50,7 +51,6 @@ from secure_store.core.messages import (
     TailRequest,
     Welcome,
 )
-from secure_store.core.messages import PrimaryDurable as DurableAt
 from secure_store.core.pair import (
     BATCH_RECORDS,
     HEARTBEAT_INTERVAL_MS,
@@ -110,7 +110,7 @@ def start(
         state.confirmed = False
         state.restart_seq = last.seq
     elif durable.role is not Role.UNJOINED:
-        limit = last.seq if durable.shown_limit is None else durable.shown_limit
+        limit = last.seq if durable.visible_limit is None else durable.visible_limit
         state.visible_seq = max(visible_seq, min(last.seq, limit))
     if durable.role is Role.PRIMARY and requested_mode is Mode.STRICT:
         # The mode must be durable before the replica learns of it.
@@ -307,10 +307,10 @@ def _on_message_as_replica(
     match message:
         case Records():
             replica.on_records(state, effects, message, now_ms)
-        case DurableAt(seq):
+        case PrimaryDurable(seq):
             replica.on_primary_durable(state, effects, seq, now_ms)
         case InStep():
-            save_state(state, effects, told_in_step=True)
+            save_state(state, effects, confirmed_in_step=True)
         case TailRequest(after):
             effects.fetch.append(Fetch(link, after.seq, after.seq + BATCH_RECORDS))
         case SnapshotBegin():

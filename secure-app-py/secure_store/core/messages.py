@@ -82,13 +82,11 @@ class Ack(msgspec.Struct, frozen=True, tag="ack"):
     """Replica to primary: how far the log is durable on the replica, and on both nodes."""
 
     durable_seq: Seq
-    shown_seq: Seq
+    visible_seq: Seq = msgspec.field(name="shown_seq")
 
 
 class InStep(msgspec.Struct, frozen=True, tag="in_step"):
     """Primary to replica: from now on, only writes that the replica has are acknowledged."""
-
-    pass
 
 
 class TailRequest(msgspec.Struct, frozen=True, tag="tail_request"):
@@ -125,8 +123,6 @@ class SnapshotEnd(msgspec.Struct, frozen=True, tag="snapshot_end"):
 class HandoverRequest(msgspec.Struct, frozen=True, tag="seal_request"):
     """Replica to primary: asks the primary to stop, so that the replica can be promoted."""
 
-    pass
-
 
 class HandoverReady(msgspec.Struct, frozen=True, tag="sealed"):
     """Primary to replica: the primary has stopped at `last`. If `leaving`, it is shutting down."""
@@ -144,8 +140,6 @@ class HandoverRejected(msgspec.Struct, frozen=True, tag="seal_refused"):
 class HandoverAck(msgspec.Struct, frozen=True, tag="seal_noted"):
     """Replica to primary: the final position of a primary that is shutting down is now durable."""
 
-    pass
-
 
 class Promoted(msgspec.Struct, frozen=True, tag="promoted"):
     """Replica to primary: the sender has become the primary of a higher epoch."""
@@ -155,8 +149,6 @@ class Promoted(msgspec.Struct, frozen=True, tag="promoted"):
 
 class Ping(msgspec.Struct, frozen=True, tag="ping"):
     """Either direction: a heartbeat on an idle link."""
-
-    pass
 
 
 Message = (

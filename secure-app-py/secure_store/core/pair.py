@@ -52,9 +52,8 @@ WINDOW_RECORDS = 4_096  # Maximum number of records that are sent but not acknow
 WINDOW_BYTES = 16 << 20
 BATCH_RECORDS = 256
 BATCH_BYTES = 1 << 20
-MAX_IN_STEP_LAG = (
-    256  # The in-step flag may be set if the replica lags by at most this many records.
-)
+# The in-step flag may be set if the replica lags by at most this many records.
+MAX_IN_STEP_LAG = 256
 MAX_WAITING_WRITES = 10_000  # Maximum number of held and undecided writes.
 
 
@@ -123,7 +122,7 @@ class PairState:
     fresh_cluster_id: str
     genesis: bytes
     durable: DurableState
-    desired: DurableState  # The latest state submitted to the disk. It becomes `durable` after the fsync.
+    desired: DurableState  # The latest state submitted to the disk, which may not be durable yet.
     last: Position  # The last appended record.
     durable_seq: int
     visible_seq: int
@@ -131,18 +130,17 @@ class PairState:
     restart_seq: int = 0  # After a restart in step: the end of the log at that time.
     connect_deadline_ms: int = 0  # Until this time, writes wait for a link to be established.
     barrier_seq: int = 0  # The last record appended before the in-step flag was set.
-    handing_over: bool = False
+    handing_over: bool = False  # Whether the primary has stopped admitting writes for a handover.
     shutdown_request: int | None = None
-    conflict_reason: str = (
-        ""  # If set, the nodes are incompatible and writes fail with this reason.
-    )
-    last_hello_rejection: str = (
-        ""  # The last reason sent in a `Reject`, to avoid logging it repeatedly.
-    )
+    # If set, the nodes are incompatible and writes fail with this reason.
+    conflict_reason: str = ""
+    # The last reason sent in a `Reject`, to avoid logging it repeatedly.
+    last_hello_rejection: str = ""
     session: Session | None = None
     last_contact_ms: int | None = None
     last_op_number: int = 0  # The number of the latest persist operation.
     in_flight: deque[PersistOp] = field(default_factory=deque)
+    # Messages that wait for the disk, as (operation number, link, message).
     after_persist: list[tuple[int, int, Message | None]] = field(default_factory=list)
     # Records that may not be on both disks yet.
     recent: dict[int, Record] = field(default_factory=dict)
@@ -287,9 +285,9 @@ def demote(state: PairState, effects: Effects, epoch: int) -> None:
         role=Role.REPLICA,
         epoch=epoch,
         in_step=False,
-        told_in_step=False,
-        sealed=None,
-        shown_limit=state.visible_seq,
+        confirmed_in_step=False,
+        handover_position=None,
+        visible_limit=state.visible_seq,
     )
     state.handing_over = False
     state.confirmed = True

@@ -90,9 +90,8 @@ def tick(state: PairState, effects: Effects, now_ms: int) -> None:
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):
         end_session(state, effects, "the replica does not answer")
     if state.durable.mode is Mode.AVAILABLE and state.confirmed and not state.handing_over:
-        save_state(
-            state, effects, in_step=False
-        )  # The writes are acknowledged once this change is durable.
+        # The writes are acknowledged once this change is durable.
+        save_state(state, effects, in_step=False)
         return
     overdue = list(takewhile(lambda w: w.arrived_ms + REPLICA_WAIT_MS <= now_ms, state.pending))
     for write in overdue:

@@ -65,9 +65,8 @@ def reject_hello(state: PairState, effects: Effects, link: int, reason: str) -> 
     """Send a `Reject` and close the link."""
     effects.send.append((link, Reject(reason, state.desired.epoch)))
     effects.close.append((link, reason))
-    if (
-        state.last_hello_rejection != reason
-    ):  # The peer retries five times per second, so log only changes.
+    # The peer retries five times per second, so log only changes.
+    if state.last_hello_rejection != reason:
         state.last_hello_rejection = reason
         effects.notes.append(("turned_away", reason))
 
@@ -85,15 +84,15 @@ def follow(state: PairState, effects: Effects, link: int, hello: Hello, now_ms: 
         demote(state, effects, hello.epoch)
     reject_held(state, effects, "Not the primary", not_primary=True)
     still_in_step = (
-        state.desired.told_in_step and hello.in_step and hello.epoch == state.desired.epoch
+        state.desired.confirmed_in_step and hello.in_step and hello.epoch == state.desired.epoch
     )
     changes = {
         "role": Role.REPLICA,
         "cluster_id": hello.cluster_id,
         "epoch": hello.epoch,
         "mode": hello.mode,
-        "told_in_step": still_in_step,
-        "sealed": None,
+        "confirmed_in_step": still_in_step,
+        "handover_position": None,
         "peer_url": hello.url,
         "peer_id": hello.node_id,
     }
@@ -145,8 +144,8 @@ def on_primary_durable(state: PairState, effects: Effects, seq: int, now_ms: int
     session = state.session
     if session is None or session.phase is not Phase.FOLLOWING:
         return
-    if state.desired.shown_limit is not None:
-        save_state(state, effects, shown_limit=None)
+    if state.desired.visible_limit is not None:
+        save_state(state, effects, visible_limit=None)
     session.primary_durable_seq = max(session.primary_durable_seq, seq)
     advance_visible(state, effects)
     acknowledge(state, effects, now_ms)
@@ -220,7 +219,7 @@ def on_snapshot_end(state: PairState, effects: Effects, row_count: int) -> None:
     session.staging = None
     session.acked_seq = session.acked_visible_seq = -1  # Earlier acknowledgments no longer apply.
     session.primary_durable_seq = begin.position.seq
-    state.desired = replace(state.desired, shown_limit=None)
+    state.desired = replace(state.desired, visible_limit=None)
     state.last = begin.position
     state.durable_seq = state.visible_seq = 0
     state.recent.clear()
@@ -283,8 +282,8 @@ def promote_without_primary(state: PairState, effects: Effects, now_ms: int) -> 
         return
     _, force, _ = state.promoting
     desired = state.desired
-    if (desired.sealed is not None and desired.sealed == state.last) or (
-        desired.mode is Mode.STRICT and desired.told_in_step
+    if (desired.handover_position is not None and desired.handover_position == state.last) or (
+        desired.mode is Mode.STRICT and desired.confirmed_in_step
     ):
         begin_promotion(state, effects, forced=False)
     elif force:
@@ -308,9 +307,9 @@ def begin_promotion(state: PairState, effects: Effects, *, forced: bool) -> None
         role=Role.PRIMARY,
         epoch=epoch,
         in_step=False,
-        told_in_step=False,
-        sealed=None,
-        shown_limit=None,
+        confirmed_in_step=False,
+        handover_position=None,
+        visible_limit=None,
     )
 
 
@@ -365,5 +364,5 @@ def on_handover_ready(
     elif state.promoting is not None:
         begin_promotion(state, effects, forced=False)
     elif message.leaving:
-        number = save_state(state, effects, sealed=message.last)
+        number = save_state(state, effects, handover_position=message.last)
         send_after(state, number, HandoverAck())

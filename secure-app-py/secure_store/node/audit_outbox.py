@@ -15,9 +15,8 @@ from secure_store.core.changes import AuditInfo, Change, decode_changes
 from secure_store.core.records import Record
 from secure_store.storage.audit_log import AuditLog
 
-MAX_LINES_AFTER_WATERMARK = (
-    10_000  # Limits how many entries a start must scan, even after many reads.
-)
+# Limits how many entries a start must scan, even after many reads.
+MAX_LINES_AFTER_WATERMARK = 10_000
 
 
 class AuditOutbox:

@@ -250,9 +250,8 @@ class StoreNode:
         keys: list[str] = []
         now_ms = wall_ms()
         for scanned, (key, state) in enumerate(self._view.scan(prefix, after), 1):
-            if (deleted or state.newest.is_readable(now_ms)) and self.allows(
-                principal, "list", key
-            ):
+            is_listable = deleted or state.newest.is_readable(now_ms)
+            if is_listable and self.allows(principal, "list", key):
                 if len(keys) == limit:
                     return Listing(tuple(keys), keys[-1])
                 keys.append(key)
@@ -339,10 +338,8 @@ class StoreNode:
             metrics.writes_unknown += 1
             raise
         metrics.writes_degraded += result.degraded
-        if (
-            result.audit_seq
-            and (audit_written := self.audit.wait_written(result.audit_seq)) is not None
-        ):
+        audit_written = self.audit.wait_written(result.audit_seq) if result.audit_seq else None
+        if audit_written is not None:
             try:
                 await audit_written
             except AuditUnavailableError:
@@ -389,7 +386,7 @@ class StoreNode:
         """
         if len(self._keyring.key_ids) >= MAX_DATA_KEYS:
             raise RotationRejectedError(
-                f"{MAX_DATA_KEYS} data keys are still in use: run {command_line('doctor')} to see why"
+                f"{MAX_DATA_KEYS} data keys are still in use: run {command_line('doctor')}"
             )
         if self._rotation_task is not None and not self._rotation_task.done():
             raise RotationRejectedError("another rotation is in progress")

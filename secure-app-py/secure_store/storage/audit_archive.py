@@ -80,9 +80,8 @@ def _copy_segments(log: Path, to_move: list[Path], directory: Path) -> None:
         write_durably(start_marker_path(target), start_marker_path(log).read_bytes())
     archived = {_read_first_line(existing) for existing in segments(target)}
     for segment in to_move:
-        if (
-            _read_first_line(segment) not in archived
-        ):  # An interrupted run may have copied it already.
+        # An interrupted run may have copied it already.
+        if _read_first_line(segment) not in archived:
             _copy_file(segment, segment_path(target, max(segment_numbers(target), default=0) + 1))
     sync_directory(directory)
 

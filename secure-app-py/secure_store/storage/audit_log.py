@@ -179,7 +179,7 @@ class AuditLog:
             worker.thread.join(max(0.0, deadline - time.monotonic()))
 
     def records_since(self, seq: int) -> set[tuple[int, str, str]]:
-        """Return (record, request ID, timestamp) for each write that is logged after entry `seq`."""
+        """Return (record, request ID, timestamp) of each write logged after entry `seq`."""
         lines = (line for line, _ in entries_after(self._path, seq))
         return {(line.record, line.request_id, line.ts) for line in lines if line.record}
 
@@ -348,7 +348,7 @@ class AuditLog:
             self._loop.call_soon_threadsafe(self._update_progress)
 
     def _update_progress(self) -> None:
-        """Wake up waiters, detect failure or recovery, and abandon sinks that are too far behind."""
+        """Wake up waiters, detect failure or recovery, and abandon lagging sinks."""
         for worker in self._workers:
             while worker.sink.losses:
                 self._on_lost(worker.sink.losses.popleft())
@@ -403,7 +403,7 @@ class AuditLog:
 
     def _log_rejections(self) -> None:
         if self._rejected_count:
-            refused, self._rejected_count = self._rejected_count, 0
+            count, self._rejected_count = self._rejected_count, 0
             self.append(
                 "audit.refused",
                 addr="",
@@ -411,7 +411,7 @@ class AuditLog:
                 request_id="",
                 status=503,
                 who=f"node:{self._node_id}",
-                detail=f"{refused} requests were refused while no audit file could be written",
+                detail=f"{count} requests were refused while no audit file could be written",
             )
 
 

@@ -28,7 +28,6 @@ from secure_store.storage.connection import (
     value_aad,
 )
 from secure_store.storage.state_tables import STATE_TABLES, SnapshotRow, StateTables
-from secure_store.storage.state_tables import StoredResponse as Remembered
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.system.files import replace, sync, sync_directory, write_private
 

@@ -91,9 +91,8 @@ class _KeyUpdate:
         self.row = row
         self.values: dict[int, bytes] = {}  # New values to insert.
         self.destroyed: list[int] = []  # Versions whose rows must be deleted.
-        self.was_destroyed = (
-            False  # Whether the whole key was destroyed, which restarts its numbering.
-        )
+        # Whether the whole key was destroyed, which restarts its numbering.
+        self.was_destroyed = False
 
     def add(self, change: kv.KeyChange) -> None:
         self.state = kv.apply(self.state, change)
@@ -312,8 +311,9 @@ class StateTables(Connection):
 
     def _drop_named(self, table: str, name: str) -> None:
         old = self.db.execute(
-            f"SELECT {HEADER_SQL} FROM {table} WHERE name = ?", (name,)
-        ).fetchone()  # noqa: S608 - constants
+            f"SELECT {HEADER_SQL} FROM {table} WHERE name = ?",  # noqa: S608 - constants
+            (name,),
+        ).fetchone()
         if old is not None:
             self.track_delete(named_row_aad(table, name), old[0])
             self.db.execute(f"DELETE FROM {table} WHERE name = ?", (name,))  # noqa: S608 - constant

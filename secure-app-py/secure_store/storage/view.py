@@ -33,7 +33,8 @@ from secure_store.core.changes import (
 from secure_store.core.kv import KeyState
 from secure_store.core.policy import PolicySet, Rule
 from secure_store.core.records import Position
-from secure_store.storage.database import Database, Remembered
+from secure_store.storage.database import Database
+from secure_store.storage.state_tables import StoredResponse
 
 CACHE_BYTES = 64 << 20
 MAX_REPLAY_RECORDS = 1024
@@ -73,7 +74,7 @@ class StoreView:
         self._visible = _Overlay()
         self._values: dict[tuple[str, int], tuple[bytes, int]] = {}
         self._values_order: deque[tuple[int, tuple[str, int]]] = deque()
-        self._responses: dict[bytes, Remembered] = {}
+        self._responses: dict[bytes, StoredResponse] = {}
         self._responses_order: deque[tuple[int, bytes]] = deque()
         self._cache: OrderedDict[str, tuple[KeyState | None, bytes | None]] = OrderedDict()
         self._cache_bytes = 0
@@ -106,7 +107,7 @@ class StoreView:
                 expired += [(key, v.number) for v in state.versions if v.is_due(now_ms)]
         return expired
 
-    def head_cached_response(self, scope_hash: bytes) -> Remembered | None:
+    def head_cached_response(self, scope_hash: bytes) -> StoredResponse | None:
         """Return the cached response for an idempotency scope, decided or not."""
         return self._responses.get(scope_hash) or self._database.cached_response(scope_hash)
 
@@ -119,7 +120,7 @@ class StoreView:
                 case PutToken() | RevokeToken() | UseToken():
                     self.head_tokens.apply(change)
                 case CacheResponse():
-                    self._responses[change.scope_hash] = Remembered.from_change(change)
+                    self._responses[change.scope_hash] = StoredResponse.from_change(change)
                     self._responses_order.append((seq, change.scope_hash))
                 case PutPolicy(role, rules):
                     self.head_policies.put(role, rules)
@@ -237,7 +238,7 @@ class StoreView:
             self._cache_bytes -= len(key) + len(dropped[1] or b"") + _ENTRY_BYTES
 
     def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
-        """Iterate over the keys with this prefix that sort after `after`, including deleted ones."""
+        """Iterate over the keys with this prefix after `after`, including deleted ones."""
         start = max(prefix, after + "\0" if after else prefix)
         overlay = self._visible.states
         visible = [

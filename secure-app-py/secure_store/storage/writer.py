@@ -236,14 +236,11 @@ class Writer:
             self._fail(e)
             return
         self.inline_commits += 1
-        self._mean_commit_s += (
-            time.perf_counter() - started_s - self._mean_commit_s
-        ) * _EWMA_WEIGHT
+        elapsed_s = time.perf_counter() - started_s
+        self._mean_commit_s += (elapsed_s - self._mean_commit_s) * _EWMA_WEIGHT
         if self._mean_commit_s > self._slow_commit_s:
-            self._thread_commits_left, self._mean_commit_s = (
-                THREAD_COMMITS_AFTER_SLOW,
-                self._slow_commit_s / 2,
-            )
+            self._thread_commits_left = THREAD_COMMITS_AFTER_SLOW
+            self._mean_commit_s = self._slow_commit_s / 2
         self._on_durable(ops[-1].number, self._backlog.applied_seq)
         self._checkpoint_if_needed()
 
@@ -320,9 +317,8 @@ class Writer:
                         self._retry_until_space(partial(self._quarantine, op.begin))
                 if ops:
                     self._retry_until_space(partial(self._write, ops))
-                    reported = (
-                        0 if tasks else submissions
-                    )  # Without tasks, one wake-up reports everything.
+                    # Without tasks, one wake-up reports everything.
+                    reported = 0 if tasks else submissions
                     self._call_on_loop(
                         self._on_thread_progress,
                         reported,

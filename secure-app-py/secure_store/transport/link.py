@@ -6,8 +6,8 @@ connections:
 * Only peers with a pinned certificate are accepted.
 * A link never drops a message. If it cannot queue one, it closes, and the state machine starts over
   on the next link.
-* Both nodes learn why a connection fails (see `transport/link_monitor.py`). The reasons are written to
-  the audit log, so their wording is stable.
+* Both nodes learn why a connection fails (see `transport/link_monitor.py`). The reasons are written
+  to the audit log, so do not reword them.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class AuditCheckpoint(msgspec.Struct, frozen=True, tag="audit_head"):
 class _Closing(msgspec.Struct, frozen=True, tag="closing"):
     """The last message on a link, with the reason for closing it."""
 
-    why: str
+    reason: str = msgspec.field(name="why")
 
 
 class _Incarnation(msgspec.Struct, frozen=True):
@@ -232,7 +232,7 @@ class ReplicationLinks:
         received: list[WireMessage] = []
         for message in messages:
             if isinstance(message, _Closing):
-                info.close_reason = f"the other node has closed the link: {message.why}"
+                info.close_reason = f"the other node has closed the link: {message.reason}"
             elif isinstance(message, (Hello, Welcome)):
                 received.append(replace(message, url=resolve_peer_url(message.url, info.peer)))
             else:

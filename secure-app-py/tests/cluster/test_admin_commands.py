@@ -159,10 +159,10 @@ async def test_commands_have_examples_and_one_line_usage_errors(tmp_path) -> Non
         ["audit", "verify"],
         ["doctor"],
     ):
-        helped = await run(tmp_path, *args, "--help")
-        assert helped.returncode == 0
-        assert "Examples:" in helped.stdout, args
-        assert "main.py" in helped.stdout, args
+        result = await run(tmp_path, *args, "--help")
+        assert result.returncode == 0
+        assert "Examples:" in result.stdout, args
+        assert "main.py" in result.stdout, args
 
 
 async def test_token_bootstrap_works_offline(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ async def admin(cluster: Cluster):
 
 
 async def new_token(cluster: Cluster, admin: HttpClient, **fields: Any) -> tuple[HttpClient, str]:
-    created = await call(admin, "POST", "/tokens", fields)
+    created = await http_request(admin, "POST", "/tokens", fields)
     assert created.status == 200, created.body
     client = cluster.client(0, headers={"Authorization": f"Bearer {created.json['token']}"})
     return client, created.json["accessor"]
@@ -175,27 +175,30 @@ async def test_versions_deletes_and_history(admin: HttpClient) -> None:
     assert (conflict.status, conflict.json["current_version"]) == (409, 1)
     await set_value(admin, "v", 2, expected_version=1)
     assert (await http_get(admin, "/get?key=v&version=1")).json["value"] == 1
-    assert (await call(admin, "POST", "/delete", {"key": "v"})).json == {"status": "ok", "key": "v"}
+    assert (await http_request(admin, "POST", "/delete", {"key": "v"})).json == {
+        "status": "ok",
+        "key": "v",
+    }
     gone = await http_get(admin, "/get?key=v")
     assert (gone.status, gone.body) == (404, b'{"error":"Key not found"}')
-    assert (await call(admin, "POST", "/delete", {"key": "v"})).status == 404
-    assert (await call(admin, "POST", "/undelete", {"key": "v"})).status == 200
+    assert (await http_request(admin, "POST", "/delete", {"key": "v"})).status == 404
+    assert (await http_request(admin, "POST", "/undelete", {"key": "v"})).status == 200
     assert (await http_get(admin, "/get?key=v")).json["value"] == 2
-    assert (await call(admin, "POST", "/destroy", {"key": "v", "version": 1})).status == 200
+    assert (await http_request(admin, "POST", "/destroy", {"key": "v", "version": 1})).status == 200
     assert (await http_get(admin, "/get?key=v&version=1")).status == 404
     versions = (await http_get(admin, "/history?key=v")).json["versions"]
     assert [(v["version"], v["destroyed"], v["readable"]) for v in versions] == [
         (1, True, False),
         (2, False, True),
     ]
-    assert (await call(admin, "POST", "/destroy", {"key": "v"})).status == 200
+    assert (await http_request(admin, "POST", "/destroy", {"key": "v"})).status == 200
     assert (await http_get(admin, "/history?key=v")).status == 404
 
 
 async def test_conditional_requests(admin: HttpClient) -> None:
     async def send(method: str, path: str, body: Any = None, **headers: str) -> tuple[int, str]:
         request_headers = {name.replace("_", "-"): value for name, value in headers.items()}
-        reply = await call(admin, method, path, body, **request_headers)
+        reply = await http_request(admin, method, path, body, **request_headers)
         return reply.status, reply.headers.get("etag", "")
 
     body_fields = {"key": "etag", "value": 1}
@@ -203,7 +206,7 @@ async def test_conditional_requests(admin: HttpClient) -> None:
     assert (await send("POST", "/set", body_fields, If_None_Match="*"))[0] == 412
     assert await send("POST", "/set", body_fields, If_Match='"1"') == (200, '"2"')
     for tags in ('"1"', 'W/"2"', '"x"'):
-        stale = await call(admin, "POST", "/set", body_fields, **{"If-Match": tags})
+        stale = await http_request(admin, "POST", "/set", body_fields, **{"If-Match": tags})
         assert (stale.status, stale.json["current_version"]) == (412, 2), tags
     for path in ("/delete", "/destroy", "/undelete"):
         assert (await send("POST", path, {"key": "etag"}, If_Match='"1"'))[0] == 412
@@ -270,13 +273,13 @@ async def test_expired_value_is_destroyed_on_both_disks(
 
 async def test_transaction_is_atomic(cluster: Cluster, admin: HttpClient) -> None:
     ops = [{"op": "set", "key": "t/a", "value": 1}, {"op": "set", "key": "t/b", "value": 2}]
-    result = await call(admin, "POST", "/txn", {"ops": ops})
+    result = await http_request(admin, "POST", "/txn", {"ops": ops})
     assert result.json == {"status": "ok", "versions": [1, 1]}
     ops = [{"op": "delete", "key": "t/a"}, {"op": "check", "key": "t/b", "expected_version": 7}]
-    failed = await call(admin, "POST", "/txn", {"ops": ops})
+    failed = await http_request(admin, "POST", "/txn", {"ops": ops})
     assert (failed.status, failed.json["index"]) == (409, 1)
     assert (await http_get(admin, "/get?key=t/a")).status == 200
-    await call(
+    await http_request(
         admin,
         "PUT",
         "/policies/half",
@@ -290,15 +293,15 @@ async def test_transaction_is_atomic(cluster: Cluster, admin: HttpClient) -> Non
     partial_client, _ = await new_token(cluster, admin, roles=["half"])
     async with partial_client:
         ops = [{"op": "set", "key": "t/a", "value": 9}, {"op": "set", "key": "t/b", "value": 9}]
-        assert (await call(partial_client, "POST", "/txn", {"ops": ops})).status == 403
+        assert (await http_request(partial_client, "POST", "/txn", {"ops": ops})).status == 403
         assert (await http_get(partial_client, "/get?key=t/a")).json["value"] == 1
-        assert (await call(partial_client, "POST", "/txn", {"ops": ops[:1]})).status == 200
+        assert (await http_request(partial_client, "POST", "/txn", {"ops": ops[:1]})).status == 200
 
 
 async def test_list_is_filtered_by_permissions(cluster: Cluster, admin) -> None:
     for key in ("l/a", "l/b", "l/secret/x", "l/c"):
         await set_value(admin, key, 1)
-    await call(
+    await http_request(
         admin,
         "PUT",
         "/policies/lister",
@@ -327,7 +330,7 @@ async def test_token_paging_is_stable_under_revocation(
     admin: HttpClient,
 ) -> None:
     for _ in range(5):
-        await call(admin, "POST", "/tokens", {"roles": ["user"], "name": "paged"})
+        await http_request(admin, "POST", "/tokens", {"roles": ["user"], "name": "paged"})
     all_tokens = (await http_get(admin, "/tokens")).json["tokens"]
     assert (await http_get(admin, "/tokens?limit=1")).json["total"] == len(all_tokens)
     seen, after = [], ""
@@ -337,7 +340,7 @@ async def test_token_paging_is_stable_under_revocation(
         seen += [token["accessor"] for token in page["tokens"]]
         for token in page["tokens"]:
             if token["name"] == "paged":
-                await call(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
+                await http_request(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
         after = page["next"]
     assert seen == sorted(token["accessor"] for token in all_tokens)
     assert (await http_get(admin, "/tokens?limit=0")).json["field"] == "limit"
@@ -353,7 +356,7 @@ async def test_token_revocation_cascades_and_uses_are_counted(
     assert "token" not in listed[0]
     async with parent, child:
         assert (await http_get(child, "/list")).status == 200
-        revoked = await call(admin, "DELETE", "/tokens", {"accessor": accessor})
+        revoked = await http_request(admin, "DELETE", "/tokens", {"accessor": accessor})
         assert revoked.status == 200
         unknown = await http_get(parent, "/list")
         assert unknown.status == 401
@@ -363,7 +366,7 @@ async def test_token_revocation_cascades_and_uses_are_counted(
             ) as unknown_client:
                 assert (await http_get(unknown_client, "/list")).body == unknown.body
         assert (await http_get(child, "/list")).status == 401
-    assert (await call(admin, "DELETE", "/tokens", {"accessor": accessor})).status == 404
+    assert (await http_request(admin, "DELETE", "/tokens", {"accessor": accessor})).status == 404
     limited_client, _ = await new_token(cluster, admin, roles=["user"], uses=2)
     async with limited_client:
         statuses = [(await http_get(limited_client, "/list")).status for _ in range(3)]
@@ -372,11 +375,11 @@ async def test_token_revocation_cascades_and_uses_are_counted(
 
 async def test_idempotency_key_deduplicates_writes(admin: HttpClient) -> None:
     body = {"key": "idem", "value": 1}
-    first = await call(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
-    again = await call(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
+    first = await http_request(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
+    again = await http_request(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
     assert (again.status, again.body, again.headers["etag"]) == (200, first.body, '"1"')
     assert again.headers["idempotent-replay"] == "true"
-    other = await call(
+    other = await http_request(
         admin, "POST", "/set", {"key": "idem", "value": 2}, **{"Idempotency-Key": "k1"}
     )
     assert other.status == 422
@@ -386,7 +389,7 @@ async def test_idempotency_key_deduplicates_writes(admin: HttpClient) -> None:
 async def test_watch_is_filtered_and_ends_on_revocation(
     cluster: Cluster, admin: HttpClient
 ) -> None:
-    await call(
+    await http_request(
         admin,
         "PUT",
         "/policies/watcher",
@@ -397,7 +400,7 @@ async def test_watch_is_filtered_and_ends_on_revocation(
             ]
         },
     )
-    created = (await call(admin, "POST", "/tokens", {"roles": ["watcher"]})).json
+    created = (await http_request(admin, "POST", "/tokens", {"roles": ["watcher"]})).json
     host, port = cluster.views[0].bind().split(":")
     reader, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
     writer.write(
@@ -413,7 +416,7 @@ async def test_watch_is_filtered_and_ends_on_revocation(
         await set_value(admin, "w/yes", [1])
         seen = await reader.readuntil(b"}\n\n")
         assert b'data: {"key":"w/yes","version":1,"value":[1]}' in seen
-        await call(admin, "DELETE", "/tokens", {"accessor": created["accessor"]})
+        await http_request(admin, "DELETE", "/tokens", {"accessor": created["accessor"]})
         async with asyncio.timeout(10):  # Shorter than the keep-alive interval.
             rest = await reader.read()
         assert b"event: end" in rest
@@ -428,13 +431,13 @@ async def test_policies_are_validated_and_replicated(cluster, admin) -> None:
         [{"pattern": "a", "verbs": []}],
     ]
     for rules in bad:
-        assert (await call(admin, "PUT", "/policies/x", {"rules": rules})).status == 400
-    assert (await call(admin, "PUT", "/policies/Root", {"rules": []})).status == 400
+        assert (await http_request(admin, "PUT", "/policies/x", {"rules": rules})).status == 400
+    assert (await http_request(admin, "PUT", "/policies/Root", {"rules": []})).status == 400
     assert (await http_get(admin, "/policies/none")).status == 404
     await set_value(admin, "p/a", 1)
     rules = [{"pattern": "p/*", "verbs": ["read"]}]
-    await call(admin, "PUT", "/policies/both", {"rules": rules})
-    created = (await call(admin, "POST", "/tokens", {"roles": ["both"]})).json
+    await http_request(admin, "PUT", "/policies/both", {"rules": rules})
+    created = (await http_request(admin, "POST", "/tokens", {"roles": ["both"]})).json
     for index in (0, 1):
         async with cluster.client(
             index, headers={"Authorization": f"Bearer {created['token']}"}
@@ -445,7 +448,7 @@ async def test_policies_are_validated_and_replicated(cluster, admin) -> None:
 
 
 async def test_audit_entry_identifies_request_without_value(admin: HttpClient) -> None:
-    await call(
+    await http_request(
         admin, "POST", "/set", {"key": "aud", "value": "v4lue"}, **{"X-Request-Id": "my-req"}
     )
     entries: list[dict] = []
@@ -469,7 +472,7 @@ async def test_audit_entry_identifies_request_without_value(admin: HttpClient) -
 async def test_values_stay_readable_after_key_rotation(admin: HttpClient) -> None:
     await set_value(admin, "rot", "old")
     before = (await http_get(admin, "/status")).json["data_key"]
-    assert (await call(admin, "POST", "/admin/rotate", {})).json["data_key"] == before + 1
+    assert (await http_request(admin, "POST", "/admin/rotate", {})).json["data_key"] == before + 1
     await set_value(admin, "rot2", "new")
     assert (await http_get(admin, "/get?key=rot")).json["value"] == "old"
     assert (await http_get(admin, "/get?key=rot2")).json["value"] == "new"

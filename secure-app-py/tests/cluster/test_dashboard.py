@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
+from store_support.cluster import ADMIN, USER, Pair, http_request, make_pair
 from testkit.browser import PHONE, Visitor
-
-from .pair import ADMIN, USER, Pair, call, pair
 
 if TYPE_CHECKING:
     from playwright.async_api import Locator, Page
@@ -24,7 +23,7 @@ XSS_PAYLOAD = "<img src=x onerror=document.title=1>"
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
-    async with pair(tmp_path_factory.mktemp("page")) as nodes:
+    async with make_pair(tmp_path_factory.mktemp("page")) as nodes:
         await request_json(nodes, "POST", "/set", {"key": "shop/password", "value": "old secret"})
         await request_json(nodes, "POST", "/set", {"key": "shop/password", "value": 2**64 - 1})
         await request_json(nodes, "POST", "/set", {"key": "wifi/guests", "value": XSS_PAYLOAD})
@@ -35,7 +34,7 @@ async def request_json(
     cluster: Pair, method: str, path: str, body: object = None, node: int = 0
 ) -> Any:
     async with cluster.client(node) as client:
-        reply = await call(client, method, path, body)
+        reply = await http_request(client, method, path, body)
     assert reply.status == 200, reply
     return reply.json
 
@@ -157,7 +156,7 @@ async def test_permissions_table_shows_rules(visitor: Visitor, cluster: Pair) ->
 async def test_audit_log_is_live_and_searchable(visitor: Visitor, cluster: Pair) -> None:
     page = await open_dashboard(visitor, cluster, 0, ADMIN_TOKEN)
     async with cluster.client(1) as client:
-        assert (await call(client, "GET", "/get?key=nobody/has/it")).status == 404
+        assert (await http_request(client, "GET", "/get?key=nobody/has/it")).status == 404
     log = page.get_by_role("table", name="Audit log")
     line = log.get_by_role("row").filter(has_text="nobody/has/it")
     await expect(line).to_contain_text("failed (404)nodeB")

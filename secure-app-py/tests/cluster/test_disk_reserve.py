@@ -19,18 +19,20 @@ pytestmark = pytest.mark.cluster
 NODE_SCRIPT = f"""
 import sqlite3, sys
 sys.path.insert(0, {str(MAIN.parent)!r})
-from secure_store import cli
-from secure_store.storage import connection, space
-space.LOOK_S = 0
-space.disk_usage = lambda at: (1 << 40, 0, 1 << (20 if (at / "full").exists() else 30))
+from secure_store.cli import script
+from secure_store.storage import connection, disk_reserve
+disk_reserve.CHECK_INTERVAL_S = 0
+disk_reserve.disk_usage = lambda path: (
+    1 << 40, 0, 1 << (20 if (path / "nearly_full").exists() else 30)
+)
 def commit(self, real=connection.Connection.commit):
-    if self.path.with_name("brimful").exists():
+    if self.path.with_name("no_space").exists():
         error = sqlite3.OperationalError("database or disk is full")
         error.sqlite_errorcode = sqlite3.SQLITE_FULL
         raise error
     real(self)
 connection.Connection.commit = commit
-sys.exit(cli.main(sys.argv[1:]))
+sys.exit(script.main(sys.argv[1:]))
 """
 
 
@@ -42,14 +44,14 @@ async def test_full_disk_rejects_new_values_and_recovers(tmp_path: Path) -> None
     body, idempotency_header = {"key": "a", "value": 1}, {"Idempotency-Key": "once"}
     async with cluster, cluster.client(0) as admin:
         assert (await http_request(admin, "POST", "/set", body, **idempotency_header)).status == 200
-        (tmp_path / "data/a/full").touch()
+        (tmp_path / "data/a/nearly_full").touch()
         rejected = await set_value(admin, "a", 2)
         assert (rejected.status, rejected.json) == (503, {"error": "Disk full", "definite": True})
         assert (await http_get(admin, "/readyz")).json["reason"] == "Disk full"
         assert (await http_request(admin, "POST", "/set", body, **idempotency_header)).status == 200
         assert (await http_get(admin, "/get?key=a")).json == body
         assert (await http_request(admin, "POST", "/delete", {"key": "a"})).status == 200
-        (tmp_path / "data/a/full").unlink()
+        (tmp_path / "data/a/nearly_full").unlink()
         assert (await set_value(admin, "a", 3)).status == 200
 
 
@@ -69,7 +71,7 @@ async def test_both_nodes_survive_full_disk(tmp_path: Path) -> None:
 
         assert (await set_value(primary, "old", "kept")).status == 200
         await wait_for_text(replica, "/get?key=old", "kept")
-        for marker in ("full", "brimful"):
+        for marker in ("nearly_full", "no_space"):
             (tmp_path / "data/b" / marker).touch()
             degraded_reply = await set_value(primary, marker, "caught up")
             assert (degraded_reply.status, degraded_reply.headers["x-replication"]) == (
@@ -83,11 +85,11 @@ async def test_both_nodes_survive_full_disk(tmp_path: Path) -> None:
             await wait_for_text(replica, f"/get?key={marker}", "caught up")
             await pair.wait_linked()
 
-        (tmp_path / "data/a/brimful").touch()
+        (tmp_path / "data/a/no_space").touch()
         assert (await set_value(primary, "open", 1)).json["error"] == "Disk full"
         rejected = await http_request(primary, "POST", "/delete", {"key": "old"})
         assert rejected.json == {"error": "Disk full", "definite": True}
-        (tmp_path / "data/a/brimful").unlink()
+        (tmp_path / "data/a/no_space").unlink()
         await pair.ready(0)
         assert (await set_value(primary, "new", "taken")).status == 200
         await wait_for_text(replica, "/get?key=new", "taken")

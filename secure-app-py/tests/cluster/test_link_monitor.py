@@ -46,9 +46,8 @@ async def test_promotion_works_with_wildcard_addresses(
         assert " WARNING " in line
         assert "Connection refused" in line
 
-        async def doctor_reports_disconnection() -> (
-            bool
-        ):  # The audit entry is written with a delay.
+        # The audit entry is written with a delay.
+        async def doctor_reports_disconnection() -> bool:
             args = ["--id", "nodeB", "--master_key_file", "m.key"]
             return "Connection refused" in run_command(tmp_path, "doctor", *args).stdout
 

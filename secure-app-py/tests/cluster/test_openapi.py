@@ -27,10 +27,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
 STREAM_PATHS = ("/events", "/watch")  # These responses never end.
+# Same schemas as /destroy and /get, so only fuzzing covers them.
 DUPLICATE_SCHEMA_PATHS = (
     "/undelete",
     "/history",
-)  # Same schemas as /destroy and /get, so only fuzzing covers them.
+)
 METHODS = ["get", "put", "post", "delete", "options", "patch", "trace"]
 UNREPLICATED_PATHS = ("/admin/promote", "/admin/rotate")  # These change only the node's own state.
 CHECKS = (

@@ -43,11 +43,11 @@ def bearer(token: str) -> dict[str, str]:
 
 
 async def put_policy(admin: HttpClient, role: str, *rules: dict[str, Any]) -> None:
-    assert (await call(admin, "PUT", f"/policies/{role}", {"rules": rules})).status == 200
+    assert (await http_request(admin, "PUT", f"/policies/{role}", {"rules": rules})).status == 200
 
 
 async def create_token(client: HttpClient, **fields: Any) -> dict[str, Any]:
-    reply = await call(client, "POST", "/tokens", fields)
+    reply = await http_request(client, "POST", "/tokens", fields)
     assert reply.status == 200, reply.body
     return reply.json
 
@@ -77,7 +77,7 @@ async def test_child_token_never_exceeds_parent(cluster, admin) -> None:
     lead = await create_token(admin, roles=["lead"], ttl_ms=60_000)
     async with cluster.client(0, headers=bearer(lead["token"])) as client:
         for roles in (["admin"], ["user"], ["member", "admin"]):
-            rejected = await call(client, "POST", "/tokens", {"roles": roles})
+            rejected = await http_request(client, "POST", "/tokens", {"roles": roles})
             assert rejected.status == 403, roles
             assert rejected.body == b'{"error":"Insufficient permissions"}'
             assert 'error="insufficient_scope"' in rejected.headers["www-authenticate"]
@@ -96,7 +96,7 @@ async def test_child_token_never_exceeds_parent(cluster, admin) -> None:
             assert (await http_get(client, "/get?key=team/docs/a")).status == 200
             assert (await http_get(client, "/get?key=wider")).status == 403
     async with cluster.client(0) as any_admin:
-        revoked = await call(any_admin, "DELETE", "/tokens", {"accessor": lead["accessor"]})
+        revoked = await http_request(any_admin, "DELETE", "/tokens", {"accessor": lead["accessor"]})
         assert "x-replication" not in revoked.headers
     for index in (0, 1):
         for item in (lead, child, without_ttl):
@@ -139,16 +139,18 @@ async def test_use_limit_is_exact_under_concurrency(cluster: Cluster, admin: Htt
     await eventually(all_uses_are_audited)
     limited = await create_token(admin, roles=["admin"], uses=5)
     async with cluster.client(0, headers=bearer(limited["token"])) as client:
-        rejected = await call(client, "POST", "/tokens", {"roles": ["user"]})
+        rejected = await http_request(client, "POST", "/tokens", {"roles": ["user"]})
         assert rejected.status == 403, "a child token would bypass the limit"
 
 
 async def test_children_of_static_token_are_revoked_by_its_name(cluster, admin) -> None:
     child = await create_token(admin, roles=["user"])
-    assert (await call(admin, "DELETE", "/tokens", {"accessor": "demo:admin"})).status == 200
+    assert (
+        await http_request(admin, "DELETE", "/tokens", {"accessor": "demo:admin"})
+    ).status == 200
     async with cluster.client(0, headers=bearer(child["token"])) as client:
         assert (await http_get(client, "/list")).status == 401
-    unknown = await call(admin, "DELETE", "/tokens", {"accessor": "demo:admin"})
+    unknown = await http_request(admin, "DELETE", "/tokens", {"accessor": "demo:admin"})
     assert (unknown.status, unknown.json) == (404, {"error": "Token not found"})
 
 
@@ -175,7 +177,7 @@ async def test_stream_ends_when_token_is_revoked_or_expires(
             return len(opened) == len(streams)
 
         await eventually(all_open)
-        await call(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
+        await http_request(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
 
 
 async def test_watch_resumes_at_either_node(cluster, admin) -> None:
@@ -184,7 +186,7 @@ async def test_watch_resumes_at_either_node(cluster, admin) -> None:
         ops = [{"op": "set", "key": f"r/{n}", "value": n} for n in (2, 3)]
         seen = await reader.readuntil(b"}\n\n")
         _, last_id = [x[4:] for x in seen.decode().splitlines() if x.startswith("id: ")]
-        await call(admin, "POST", "/txn", {"ops": [*ops, {"op": "delete", "key": "r/1"}]})
+        await http_request(admin, "POST", "/txn", {"ops": [*ops, {"op": "delete", "key": "r/1"}]})
         txn_events = await reader.readuntil(b'"version":1}\n\n')
         assert txn_events.count(b"id: ") == 1, "only a record's last event has an ID"
         assert txn_events.index(b"id: ") > txn_events.index(b'"r/3"')
@@ -234,7 +236,7 @@ async def test_token_is_accepted_only_in_authorization_header(cluster: Cluster) 
 async def test_list_cursor_does_not_reveal_hidden_keys(cluster, admin) -> None:
     for n in range(25):
         ops = [{"op": "set", "key": f"hid/{n:02}/{i:03}", "value": 0} for i in range(100)]
-        assert (await call(admin, "POST", "/txn", {"ops": ops})).status == 200
+        assert (await http_request(admin, "POST", "/txn", {"ops": ops})).status == 200
     await set_value(admin, "hid/zz", 0)
     await put_policy(admin, "narrow", {"pattern": "hid/zz", "verbs": ["list"]})
     narrow = await create_token(admin, roles=["narrow"])
@@ -279,7 +281,7 @@ async def test_policy_listing_and_dry_run(cluster, admin) -> None:
         assert (await http_get(admin, f"/policies/{path}")).status == 400
     assert (await http_get(admin, "/policies/nobody/check?verb=read&key=a")).status == 404
     for rules in ([], [{"pattern": "*", "verbs": ["read"]}]):
-        locked = await call(admin, "PUT", "/policies/admin", {"rules": rules})
+        locked = await http_request(admin, "PUT", "/policies/admin", {"rules": rules})
         assert (locked.status, locked.json["error"]) == (
             409,
             "This would lock you out of the policies",

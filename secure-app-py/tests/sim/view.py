@@ -1,4 +1,4 @@
-"""How `testkit.visualize` displays the pair's nodes and messages with `--step` and `--html`."""
+"""The display of the pair's nodes and messages for `--step` and `--html`."""
 
 from __future__ import annotations
 

@@ -223,8 +223,8 @@ class SimNode:
             position = self.position(look_up.seq)
             now_ms = self.host.now_ms()
             self.events.append(LookedUp(look_up.link, look_up.seq, position, now_ms))
-        for wanted in effects.snapshot:
-            self.send_snapshot(wanted)
+        for snapshot in effects.snapshot:
+            self.send_snapshot(snapshot)
         if effects.reset:
             self.harness.on_reset(self)
         if effects.visible is not None:

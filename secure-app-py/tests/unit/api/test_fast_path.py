@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from secure_store import config as node_config
 from secure_store.api.app import SecureApi
+from secure_store.config import parse
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.limiter import MAX_INVALID, AuthFailureLimiter
 from secure_store.core.tokens import Principal
@@ -24,9 +24,8 @@ from secure_store.vendor.nodekit.http.server import HttpServer
 
 ADMIN, LIMITED = Principal("demo:admin", ("admin",)), Principal("token:l", ("admin",), "l", 3)
 GET = "GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer good\r\n"
-AIOHTTP_ONLY_HEADER = (
-    "Cookie: a=b\r\n"  # The fast path leaves requests with this header to aiohttp.
-)
+# The fast path leaves requests with this header to aiohttp.
+AIOHTTP_ONLY_HEADER = "Cookie: a=b\r\n"
 
 
 class StubAudit:
@@ -146,7 +145,7 @@ async def read_response(reader: asyncio.StreamReader) -> tuple[str, bytes]:
 @asynccontextmanager
 async def run_server() -> AsyncIterator[RunningServer]:
     service = StubService()
-    config = node_config.parse(["--id=nodeA", "--addr=127.0.0.1:1"])
+    config = parse(["--id=nodeA", "--addr=127.0.0.1:1"])
     listening = socket.create_server(("127.0.0.1", 0))
     server = RunningServer(service, listening.getsockname()[1])
 
@@ -242,7 +241,7 @@ async def test_audit_failure_gives_503_and_replica_redirects() -> None:
             server.service.audit.failure = None
             server.service.is_primary = False
             assert " 200 " in (await server.send(GET + extra_header))[0][0], (
-                "a replica answers reads"
+                "a replica serves reads"
             )
             assert (
                 " 421 "
@@ -259,7 +258,7 @@ async def test_invalid_tokens_are_rejected_before_body_and_throttled() -> None:
         guess = "POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n"
         for _ in range(MAX_INVALID):
             head, _ = (await server.send(guess + "Content-Length: 1000000\r\n"))[0]
-            assert " 401 " in head, "before the body has come"
+            assert " 401 " in head, "the response must not wait for the body"
         assert " 429 " in (await server.send(guess))[0][0]
 
 
