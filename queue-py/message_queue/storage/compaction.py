@@ -51,15 +51,15 @@ CHECK_INTERVAL_S = 1.0
 MIN_LIVE_FRACTION = 0.5
 """A segment is rewritten when less than this fraction of its bytes is live."""
 MAX_EXTRA_SEGMENTS = 32
+"""The number of small segments that may accumulate before they trigger compaction."""
 _NO_GAIN_PAUSE_S = 30.0
 _MOVE_BYTES = 512 * 1024
 _WRITE_BYTES = 1 << 20
 _BLOCKS_PER_STEP: Final = 32
 MIN_SNAPSHOT_REPLAY_COST = 20_000
-"""No snapshot is written until the records after the last one cost this much to replay (see
-`records.replay_cost`).
+"""The minimum replay cost (see `records.replay_cost`) that justifies a snapshot.
 
-Above it, a snapshot is due when the cost exceeds a quarter of the stored puts.
+Above this minimum, a snapshot is due when the cost exceeds a quarter of the stored puts.
 """
 SNAPSHOT_SIZE_FACTOR = 4
 """A snapshot is also due once the log has grown by this many times the snapshot's size.
@@ -304,6 +304,7 @@ class Compactor:
         return puts
 
     async def _move(self, partition: int, page: dict[int, list[int]]) -> None:
+        """Append copies of the puts in `page`, which maps frame locators to their live LSNs."""
         payloads = await self._log.read(list(page))
         copies: list[Copy] = []
         lost: list[int] = []
@@ -325,6 +326,7 @@ class Compactor:
             await self._barrier()
 
     async def _remove(self, segment: int, keep: bool) -> None:
+        """Delete a segment, or move it to `quarantine/` if it is damaged."""
         if keep:
             await wrap(_move_to_quarantine)(self._log.directory, segment)
             self._quarantine.discard(segment)

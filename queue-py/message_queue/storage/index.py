@@ -7,6 +7,9 @@ sequence numbers stores columns as arrays, at 30 bytes per put.
 A put that is not a plain message (it has a group, delay or TTL, or is a dedupe mark) also has an
 "extra": its reduced meta, kept in a dict. Headers and bodies are read from the segment on demand.
 
+A put's location is a locator, which packs its frame's segment, offset and length into one integer
+(see `segments.pack_locator`).
+
 The index also counts the live bytes of each segment, which determines when compaction rewrites or
 deletes it.
 """
@@ -58,7 +61,7 @@ class QueueNameTable:
         self._free: list[int] = []
 
     def acquire(self, name: str, times: int = 1) -> int:
-        """Add `times` references to a name and return its number, which is never 0."""
+        """Add `count` references to a name and return its number, which is never 0."""
         number = self._numbers.get(name)
         if number is None:
             if self._free:
@@ -73,7 +76,7 @@ class QueueNameTable:
         return number
 
     def release(self, number: int, times: int = 1) -> None:
-        """Drop `times` references to a name, and free its number if none are left."""
+        """Drop `count` references to a name, and free its number if none are left."""
         self._uses[number] -= times
         if not self._uses[number]:
             del self._numbers[self._names[number]]

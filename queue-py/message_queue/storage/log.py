@@ -80,6 +80,7 @@ _INITIAL_RETRY_S = 0.02
 _MAX_RETRY_S = 1.0
 RESERVE_BYTES = 8 * 1024 * 1024
 STARTUP_BYTES = 256 * 1024
+"""The space that a node needs in order to start on a full disk."""
 _RESERVE_FILE = "reserve"
 
 
@@ -351,6 +352,7 @@ class SegmentLog(Generic[T]):
         )
 
     async def _write_loop(self) -> None:
+        """Run the writer task: sleep until a batch needs more than `_flush` can do, and write it."""
         while not self._halted:
             if self._thread_busy or not self._waiting or not self._needs_writer_task():
                 if self._closing and not self._thread_busy:
@@ -437,6 +439,7 @@ class SegmentLog(Generic[T]):
             raise
 
     def _would_overflow(self, extra_bytes: int) -> bool:
+        """Return whether writing `extra_bytes` more requires a new segment."""
         size = self.sizes[self._segment]
         too_long = size + extra_bytes > self.segment_bytes or self._rotate
         return size > len(HEADER) and too_long
@@ -539,6 +542,8 @@ class SegmentLog(Generic[T]):
 
 
 class _SyncError(Exception):
+    """A failed fdatasync. Unlike a failed write, it must not be retried on the same file."""
+
     pass
 
 

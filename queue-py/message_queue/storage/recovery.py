@@ -82,6 +82,7 @@ class RecoveryResult:
     """Whether an unusable snapshot must be deleted once `withdrawn` is durable."""
     warnings: list[str] = field(default_factory=list)
     cut_bytes: int = 0
+    """The number of bytes that were truncated from the torn end of the log."""
     damaged: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
     """The unreadable byte ranges of each damaged segment."""
     withdrawn: list[LogRecord] = field(default_factory=list)
@@ -161,7 +162,7 @@ def _load_segments(
 ) -> Iterator[tuple[int, bytes, int]]:
     """Yield (segment, data, CRC-32), reading the next segment while the caller replays one.
 
-    The CRC of a prefix that `marks` covers was already verified and is not computed again.
+    The CRC of a prefix that is listed in `segment_ends` was already verified and is reused.
     """
 
     def load(number: int) -> tuple[bytes, int]:
@@ -217,6 +218,7 @@ def _read_segment(
 def _replay(
     recovered: RecoveryResult, segment: int, frame: LogFrame, checkpointed: set[int]
 ) -> None:
+    """Apply one frame to the states and the index, or record it as damaged."""
     try:
         record = decode(frame.payload)
     except UnreadableRecordError:

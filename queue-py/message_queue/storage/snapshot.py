@@ -75,6 +75,7 @@ class SnapshotEnd(Struct, frozen=True, array_like=True, tag=3):
     replay_from: tuple[int, int]
     """The (segment, offset) at which replay starts."""
     marks: tuple[SegmentEnd, ...]
+    """The size and CRC of every segment that the snapshot depends on."""
     clock_ms: int
     """The cluster time in `clock`. Snapshots of earlier releases have only this field."""
     clock: ClockRecord | None = None

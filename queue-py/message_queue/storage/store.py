@@ -129,9 +129,9 @@ class Store:
         """The replay cost of all records appended since startup."""
         self._compactor_task: asyncio.Task[None] | None = None
         self.position: int | None = None
-        """This node's position.
+        """This node's position, which distinguishes its own records from those of other leaders.
 
-        Records from other leaders are reported first and indexed afterward.
+        A record from another leader is reported as durable first and indexed afterward.
         """
         self.on_damage: Callable[[int, Spans], None] = lambda _partition, _lost: None
         """Called with a partition and the LSNs that compaction found unreadable."""

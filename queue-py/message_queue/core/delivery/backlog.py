@@ -5,8 +5,8 @@ have no group, delay or TTL, and uses only one bit for each. That is enough, bec
 determines a message's position and the remaining data is either on disk (`IndexView`) or in memory
 with the rest of its run (`WaitingBatch`).
 
-A message leaves the backlog when its turn comes or a request names it. It then gets an entry or
-becomes part of an in-flight batch.
+A message leaves the backlog when it is about to be delivered or a request refers to its ID. It then
+gets an entry or becomes part of an in-flight batch.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ SLOT_BYTES: Final = 48
 WAITING_BATCH_BYTES: Final = 320
 """The measured memory overhead of a `WaitingBatch`.
 
-Messages that were stored one at a time each have their own.
+A message that was stored on its own has a batch to itself.
 """
 _BLOCK_BITS: Final = 10
 _BLOCK_SIZE: Final = 1 << _BLOCK_BITS
@@ -98,7 +98,7 @@ class ReadyList:
         self._fresh: list[deque[MessageEntry] | None] = [None] * PRIORITIES
         self._returned: list[list[tuple[int, MessageEntry]] | None] = [None] * PRIORITIES
         self._levels = 0
-        """Bit p is set when priority p may have messages."""
+        """A bitmap in which bit p is set when priority p may have messages."""
 
     def push(self, entry: MessageEntry) -> None:
         """Add a READY entry.
@@ -412,7 +412,7 @@ class WaitingBatches:
     # Adding messages
 
     def register(self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep: bool) -> bool:
-        """Register newly committed plain messages, and cache their bodies if `keep` is set.
+        """Register newly committed plain messages, and cache their bodies if they fit in memory.
 
         Return False if they cannot wait in the backlog, because there is neither memory for the
         bodies nor an index.
@@ -513,6 +513,7 @@ class WaitingBatches:
 
     def body_bytes(self, base: int, bits: int) -> int:
         """Return the total body size of the messages in a chunk that `bits` selects."""
+        # Expand the bitmap to one byte per LSN, lowest bit first, as `compress` expects.
         selectors = f"{bits:b}"[::-1].encode().replace(b"0", b"\0")
         view = self._index_view
         sizes = view.sizes(base, len(selectors)) if view is not None else [0] * len(selectors)

@@ -1,12 +1,12 @@
-"""Leased messages: in-flight batches, the lease list for a successor, and timers.
+"""Leased messages: in-flight batches, lease timers, and the leases shared with followers.
 
 A consumer that takes a hundred messages at a time usually acks them together too. Consecutive
 messages that are delivered together therefore form one `InFlightBatch`, with one object, one timer
 and one lease record. Leasing and acking it costs about as much as for a single message.
 
-An ack of part of a batch splits the batch. A nack, extension or release converts the named message
-into a `MessageEntry`, and an expired lease converts all of them. Messages with a group, a delay or
-a TTL are never in a batch.
+An ack of part of a batch splits the batch. A nack, extension or release converts the affected
+message into a `MessageEntry`, and an expired lease converts all of them. Messages with a group, a
+delay or a TTL are never in a batch.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from message_queue.core.delivery.message import (
 )
 
 MAX_LEASES = 20_000
-"""The most messages whose leases are shared with followers.
+"""The maximum number of messages whose leases are shared with followers.
 
 Any others are redelivered early after a failover, which is cheaper than sharing them.
 """
@@ -97,7 +97,7 @@ ReceiptSpans = Sequence[tuple[int, int, Receipt]]
 
 
 class Grant(Struct, frozen=True):
-    """The messages leased to a waiting consumer, which ends its wait."""
+    """The messages leased to a waiting consumer. `token` identifies the long poll that they end."""
 
     token: int
     entries: list[Leased]
@@ -290,7 +290,7 @@ class Timers:
     def __init__(self) -> None:
         self._heap: list[tuple[int, int]] = []
         self._peak = 0
-        """The highest number of held items since the last `replace`."""
+        """The highest `count` passed to `needs_rebuild` since the last `replace`."""
 
     def add(self, due_ms: int, lsn: int) -> None:
         """Add a timer for a message. O(log n)."""
@@ -307,10 +307,10 @@ class Timers:
         return None
 
     def needs_rebuild(self, count: int) -> bool:
-        """Return whether most timers must be stale, so that `replace` is amortized O(1).
+        """Return whether so many timers are stale that the caller should call `replace`.
 
-        Each of the `count` held items needs at most two timers. While a large number of items is
-        shrinking, the rebuild is put off until few are left and it is quick.
+        `count` is the number of entries and batches, each of which needs at most two timers. While
+        a large count is falling, the rebuild is put off until few items are left and it is quick.
         """
         if count > self._peak:
             self._peak = count

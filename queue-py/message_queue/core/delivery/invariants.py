@@ -20,7 +20,9 @@ def check(queues: PartitionQueues) -> None:
         assert entry.state is not State.GONE
         # A delay or a lease has a timer that fires no later than its end.
         if entry.state in (State.DELAYED, State.LEASED):
-            assert timers.get(lsn, entry.due_ms + 1) <= entry.due_ms, "no timer"
+            assert timers.get(lsn, entry.due_ms + 1) <= entry.due_ms, (
+                "a delayed or leased message has no timer"
+            )
         # No receipt comes from a future epoch.
         assert 0 <= entry.epoch <= queues.epoch
         assert 0 <= entry.unseen <= entry.attempt
@@ -33,14 +35,18 @@ def check(queues: PartitionQueues) -> None:
     for batch in queues.in_flight:
         lsns = set(range(batch.first, batch.last + 1))
         # A message is in only one place.
-        assert not lsns & (in_batches | set(queues.entries)), "in a batch and elsewhere"
+        assert not lsns & (in_batches | set(queues.entries)), (
+            "a message is in a batch and also elsewhere"
+        )
         assert batch.first >> CHUNK_BITS == batch.last >> CHUNK_BITS
         assert len(batch.sizes) == batch.count > 0
         assert batch.body_bytes == sum(batch.sizes)
         assert batch.bodies is None or [len(body) for body in batch.bodies] == list(batch.sizes)
         assert 0 < batch.epoch <= queues.epoch
         if not batch.settling:
-            assert timers.get(batch.first, batch.due_ms + 1) <= batch.due_ms, "no timer for a batch"
+            assert timers.get(batch.first, batch.due_ms + 1) <= batch.due_ms, (
+                "a leased batch has no timer"
+            )
         in_batches |= lsns
     assert len(in_batches) == queues.in_flight.messages
     assert queues.in_flight.count == sum(1 for _ in queues.in_flight)
@@ -67,7 +73,7 @@ def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) 
         counted[entry.state] += 1
     for batch in batches:
         counted[batch.state] += batch.count
-    assert counted == queue.counts, f"{queue.name}: {queue.counts} counted {counted}"
+    assert counted == queue.counts, f"{queue.name}: counts are {queue.counts}, expected {counted}"
     sizes = [e.body_bytes for e in members] + [batch.body_bytes for batch in batches]
     assert queue.bytes == sum(sizes)
     assert len(waiting) == queue.backlog.count

@@ -33,7 +33,7 @@ from message_queue.core.operations import MAX_RESPONSE_BYTES
 SLICE_SIZE = 1000
 """The number of entries that one step of a purge or of expiry may process.
 
-It blocks the event loop for a few milliseconds.
+Processing this many blocks the event loop for a few milliseconds.
 """
 MIN_BATCH_LEASE = 16
 """Requests for at least this many messages lease whole batches from the backlog.
@@ -73,6 +73,7 @@ class LeasingQueues(QueueTable):
     def _take(
         self, queue: QueueState, limit: int, visibility_ms: int | None, prefetch: bool, now_ms: int
     ) -> list[Leased]:
+        """Lease messages in delivery order, as whole batches where possible."""
         lease_ms = queue.settings.visibility_ms if visibility_ms is None else visibility_ms
         if lease_ms < MIN_PREFETCH_LEASE_MS and prefetch and visibility_ms is None:
             lease_ms = MIN_PREFETCH_LEASE_MS
@@ -302,11 +303,13 @@ class LeasingQueues(QueueTable):
         if visibility_ms > remaining_ms:
             if not begun or remaining_ms <= 0:
                 return Verdict.TOO_LONG
-            # Otherwise work could never begin under a lease of the maximum length.
+            # Shorten the extension instead of rejecting it. Otherwise work could never begin under
+            # a lease that already has the maximum length.
             visibility_ms = remaining_ms
         if visibility_ms == 0:
             return self.nack(lsn, receipt, 0, now_ms)
         if entry.state is READY and entry.prefetched:
+            # The expired lease was counted as unseen. Undo that, because it is being resumed.
             entry.unseen -= 1
         if begun:
             entry.prefetched = False
@@ -339,5 +342,5 @@ class LeasingQueues(QueueTable):
         """
         if receipt is None:
             return False
-        # This leader knows every receipt that it issued, so a higher one must be invented.
+        # This leader knows every receipt that it issued, so a higher one is forged.
         return receipt < last or (receipt.epoch >= self.epoch and receipt != last)

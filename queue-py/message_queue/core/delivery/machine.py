@@ -11,7 +11,10 @@ A partition's leader creates one machine for each epoch. The machine performs no
 
 The caller passes a `token` with each operation that may need a commit. The response is either
 returned immediately or later appended to `finished` with that token. None in `finished` means that
-this node is no longer the leader and did nothing, so the caller can retry elsewhere.
+this node is no longer the leader and did nothing, so the caller can retry elsewhere. A token of 0
+means that no caller waits for a response.
+
+A change is batched until the node calls `take_batch`, and then proposed until it has committed.
 """
 
 from __future__ import annotations
@@ -72,6 +75,7 @@ from message_queue.core.replication import Draft, SetDraft
 
 SETTINGS_PREFIX = "queue/"
 NOTE_PREFIX = "note/"
+"""The key prefix of notes: settings that record an unfinished move of messages between queues."""
 MAX_PRODUCE_BATCH_BYTES = 64 * 1024
 """Produce requests are combined up to this size.
 
@@ -123,7 +127,7 @@ class PartitionMachine:
         self.batched = 0
         """The approximate number of operations that wait to be proposed.
 
-        It is 0 only if none does.
+        It is exact when it is 0.
         """
         self.batched_bytes = 0
         """The total body size of those operations."""
@@ -139,9 +143,9 @@ class PartitionMachine:
         self._storing: dict[str, int] = {}
         """The number of batched or proposed messages per queue, which count toward `max_length`."""
         self.partial_purges: set[int] = set()
-        """Tokens of purges with a committed slice.
+        """The tokens of purges that have committed at least one slice.
 
-        They must not be reported as having had no effect.
+        If such a purge is interrupted, its outcome must be reported as unknown.
         """
         self._committed_seq = 0
         self._leases_sent = 0
@@ -200,7 +204,8 @@ class PartitionMachine:
                 case MessageMeta():
                     self.queues.put(build_entry(lsn, meta, None, body_bytes), now_ms)
                 case DedupeMark(queue, dedupe_id, distance, until_ms, moved):
-                    # It expired during downtime, when no client could retry.
+                    # The mark expired while the partition was down and no client could retry, so
+                    # start a new window.
                     if until_ms <= now_ms:
                         until_ms = now_ms + DEDUPE_WINDOW_MS
                     self.window.add((queue, dedupe_id, moved), Mark(lsn - distance, lsn, until_ms))
@@ -355,6 +360,7 @@ class PartitionMachine:
         self._purge_slice(PurgeProgress(token, op, upto, self.window.keys()), now_ms)
 
     def _purge_slice(self, purging: PurgeProgress, now_ms: int) -> None:
+        """Batch the next slice of a purge. The last slice also carries the response."""
         token, queue, keys = purging.token, purging.op.queue, purging.keys
         spans, backlog, remaining = self.queues.purge(queue, purging.upto, SLICE_SIZE)
         purging.messages += sum([last + 1 - first for first, last in spans])
@@ -397,6 +403,7 @@ class PartitionMachine:
     def _add_removal(
         self, token: int, messages: LsnSpans, response: Response | None, expired: int = 0
     ) -> None:
+        """Add spans to the pending removal, or start one. `expired` counts expired messages."""
         item = self._batched[-1] if self._batched else None
         if type(item) is not RemovalBatch:
             item = RemovalBatch()
@@ -492,9 +499,8 @@ class PartitionMachine:
             seq += item.proposed(pack_lsn(self.epoch, seq)) if type(item) is ProduceBatch else 1
             self._proposed.append((seq - 1, item))
         self.last_seq = seq - 1
-        if (
-            self._proposed and self._proposed[0][0] <= self._committed_seq
-        ):  # Duplicates store nothing.
+        # A batch of duplicates stores nothing, so no commit may follow to complete it.
+        if self._proposed and self._proposed[0][0] <= self._committed_seq:
             self.committed(self._committed_seq, now_ms)
 
     def rejected(self, batched: list[Proposal], now_ms: int) -> None:
@@ -542,6 +548,7 @@ class PartitionMachine:
         self.collect()
 
     def _commit_produces(self, produce_batch: ProduceBatch, seq: int, now_ms: int) -> None:
+        """Enqueue a committed batch whose first sequence number is `seq`, and respond."""
         self._release_storing(produce_batch)
         first = lsn = pack_lsn(self.epoch, seq)
         for run in produce_batch.runs:
@@ -558,6 +565,7 @@ class PartitionMachine:
                 )
 
     def _release_storing(self, produce_batch: ProduceBatch) -> None:
+        """Stop counting a batch's messages as being stored."""
         self.storing_bytes -= produce_batch.body_bytes
         if remaining := self._storing.pop(produce_batch.queue, 0) - produce_batch.messages:
             self._storing[produce_batch.queue] = remaining

@@ -7,8 +7,8 @@
                           └────────────────────┘ nack with a delay
 ```
 
-A message skips BEHIND unless an earlier message of its group is still held, and skips DELAYED
-unless it has a delay. An ack, expiry or purge moves it to SETTLING from any earlier state. It
+A message starts in BEHIND if an earlier message of its group is still held. Otherwise it starts in
+DELAYED if it has a delay, and in READY if it has none. An ack, expiry or purge moves it to SETTLING from any earlier state. It
 becomes GONE when its removal commits, or returns to its previous state if the removal is rejected.
 `TRANSITIONS` lists every allowed change.
 
@@ -30,8 +30,7 @@ from message_queue.core.placement.ring import stable_hash
 MAX_LEASE_MS = 12 * 3600 * 1000
 """The maximum total length of a lease including its extensions, as in SQS."""
 MIN_PREFETCH_LEASE_MS = 100
-"""A prefetching client needs time to extend a lease, however short the queue's `visibility_ms` is.
-"""
+"""The shortest default lease for a prefetching client, which needs time to extend it."""
 DEFAULT_VISIBILITY_MS = 30_000
 DEFAULT_MAX_DELIVERIES = 5
 DEAD_SUFFIX = ".dead"
@@ -46,11 +45,15 @@ class State(IntEnum):
     BEHIND = 0
     """An earlier message of the same group is still held."""
     DELAYED = 1
+    """The message's delay, or the delay of a nack, has not ended yet."""
     READY = 2
+    """The message can be delivered."""
     LEASED = 3
+    """The message was delivered and is hidden from other consumers until its lease expires."""
     SETTLING = 4
     """The message was acked, expired, dead-lettered or purged, and its removal is being stored."""
     GONE = 5
+    """The message is not held. Lists that still refer to its entry skip it."""
 
 
 # In Python 3.11, looking up an enum member on its class costs as much as three calls.
@@ -138,8 +141,9 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     In READY, this means that the last delivery is counted in `unseen`.
     """
     suspect: bool = False
-    """Whether the last consumer vanished while working and one more failure would dead-letter the
-    message.
+    """Whether the last lease expired and one more failure would dead-letter the message.
+
+    Such a message may be what crashed its consumer, so a client processes it alone.
     """
     epoch: int = 0
     """The epoch of the last delivery. Together with `attempt`, it forms the receipt."""
@@ -198,6 +202,7 @@ class Verdict(StrEnum):
     OVERTAKEN = "overtaken"
     """The message was delivered again, so this receipt is no longer valid."""
     NOT_LEASED = "not leased"
+    """There is no lease to extend, for example because the consumer returned the message."""
     TOO_LONG = "too long"
     """The extension would make the lease longer than `MAX_LEASE_MS`."""
 
@@ -216,7 +221,7 @@ EXPIRED, EXHAUSTED = RemovalReason
 
 
 class Removal(msgspec.Struct, frozen=True, gc=False):
-    """A SETTLING message that the queues have decided to remove.
+    """A SETTLING message that expired or used up its deliveries, and must be removed.
 
     The caller makes the removal durable and then calls `PartitionQueues.remove_all`. An EXHAUSTED
     message is first stored in its dead letter queue.
@@ -303,7 +308,7 @@ def decode_meta(raw: bytes) -> Meta:
 
 
 def digest(raw: bytes) -> PlainMeta | bytes:
-    """Reduce a stored meta to what the index keeps in memory, which must scale to millions.
+    """Reduce a stored meta to the part that the index keeps in memory for each put.
 
     A plain message yields a `PlainMeta`. Any other put yields its encoded meta without headers and
     origin, which stay on disk with the body.

@@ -53,8 +53,9 @@ from message_queue.core.sequence_sets import SequenceSet
 MAX_IDLE_QUEUES = 1000
 """If a partition has more queues than this, it forgets a queue as soon as the queue is empty."""
 CHUNK_COST = 50
+"""The cost of purging a chunk of the backlog, relative to one entry."""
 SPAN_COST = 3
-"""The cost of purging a backlog chunk, and a span or in-flight batch, relative to one entry."""
+"""The cost of purging a span or an in-flight batch, relative to one entry."""
 
 
 class PartitionQueues(LeasingQueues):
@@ -110,7 +111,7 @@ class PartitionQueues(LeasingQueues):
     ) -> None:
         """Add committed messages that have consecutive LSNs and share a meta.
 
-        `keep` says whether their bodies fit into memory. Plain messages go to the backlog, where
+        `keep` is True if their bodies fit into memory. Plain messages go to the backlog, where
         many cost little more than one. A single message gets an entry instead if it is likely to be
         delivered next.
         """
@@ -325,7 +326,7 @@ class PartitionQueues(LeasingQueues):
                 bits |= level_bits
             self.purging.add_chunk(base, bits)
             body_bytes += self.waiting_batches.body_bytes(base, bits)
-            spans = (bits & ~(bits << 1)).bit_count()
+            spans = (bits & ~(bits << 1)).bit_count()  # Count the first bit of each span.
             budget -= (
                 CHUNK_COST + SPAN_COST * spans + self.waiting_batches.batches_in_chunk(base) // 2
             )
@@ -385,6 +386,7 @@ class PartitionQueues(LeasingQueues):
             self._serve(queue, now_ms)
 
     def _fire_timers(self, now_ms: int) -> None:
+        """Process the timers that are due, up to `SLICE_SIZE` messages."""
         budget = SLICE_SIZE
         while budget > 0 and (lsn := self.timers.pop(now_ms)) is not None:
             budget -= 1

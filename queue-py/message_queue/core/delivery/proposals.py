@@ -34,7 +34,7 @@ from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, 
 from message_queue.core.sequence_sets import SequenceSet, Spans
 
 META_SHARING_MS: Final = 5
-"""A message may share the meta, and thus the timestamp, of one enqueued this much earlier."""
+"""The maximum age of a meta, and thus of its timestamp, that a new message may share."""
 LsnSpans = Iterable[tuple[int, int]]
 """Ranges of consecutive packed LSNs, each as (first, last)."""
 
@@ -93,6 +93,7 @@ class ProduceRequest(Struct, frozen=True, gc=False):
     offset: int
     """The index of the request's first new message within the batch."""
     new: int
+    """The number of the request's messages that are not duplicates."""
     duplicates: dict[int, Mark]
     """The marks of the request's duplicate messages, by their index in the request."""
 

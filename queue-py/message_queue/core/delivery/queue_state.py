@@ -37,7 +37,7 @@ class Group:
         self.head: MessageEntry | None = None
         self.behind: deque[MessageEntry] = deque()
         self.gone = 0
-        """The number of entries in `behind` that were removed before their turn."""
+        """The number of entries in `behind` that were removed before they became the head."""
 
     def note_removal(self) -> None:
         """Count a removed entry in `behind`, and compact the deque in amortized O(1).
@@ -93,8 +93,9 @@ class QueueState:
         self.groups: dict[str, Group] = {}
         self.waiters: OrderedDict[int, Waiter] = OrderedDict()
         self.arrivals: deque[MessageEntry] = deque()
+        """Entries that were created when their message was stored, roughly in LSN order."""
         self.activated: deque[MessageEntry] = deque()
-        """Entries that came from the backlog. This and `arrivals` are roughly in LSN order."""
+        """Entries that were created from the backlog or a batch, roughly in LSN order."""
 
     @property
     def held(self) -> int:

@@ -52,6 +52,7 @@ QUEUE_BYTES = 3200
 """The measured memory overhead of a queue, in addition to its messages."""
 MIN_ACTIVATED = 64
 MAX_ACTIVATED = 256
+"""Backlog messages are activated in groups of `MIN_ACTIVATED` to `MAX_ACTIVATED`."""
 CHUNK_BITS = 10
 """A chunk has 1,024 LSNs. No batch crosses a chunk boundary."""
 
@@ -77,14 +78,15 @@ class QueueTable:
         self.delivered: dict[int, MessageEntry] = {}
         """Held entries that were delivered at least once.
 
-        A successor needs these and the batches.
+        Their leases and those of the in-flight batches are shared with the followers.
         """
         self.deliveries_changed = 0
         """A counter that increases whenever `delivered` or the batches change."""
         self.resident_bytes = 0
         """The total size of the active messages' bodies that are in memory."""
         self.paused = False
-        """Whether waiting consumers are not served, because the leader's lease is in doubt."""
+        """Whether delivery to waiting consumers is suspended because the leader lease is in doubt.
+        """
         self.purging = SequenceSet()
         """Purged backlog messages whose removal has not committed yet."""
         self.timers = Timers()
@@ -93,9 +95,9 @@ class QueueTable:
         self._needs_retention_timer: dict[str, deque[MessageEntry]] = {}
         """Maps a queue to the entries that have no timer for its new retention yet."""
         self._expiring: dict[str, QueueState] = {}
-        """Queues in which a consumer found a full slice of expired messages.
+        """Queues in which a consume stopped because it met `SLICE_SIZE` expired messages.
 
-        `tick` continues there.
+        The next `tick` serves their waiting consumers.
         """
         self._queue_by_token: dict[int, QueueState] = {}
         self.removals: list[Removal] = []

@@ -161,8 +161,9 @@ class Leadership:
 
     @property
     def in_place(self) -> bool:
-        """Whether the leader is serving and any joint quorum has ended with a committed
-        `LeaveJoint`.
+        """Whether the leader is serving and no move is unfinished.
+
+        A move is finished when its `LeaveJoint` entry has committed.
         """
         return (
             self.serving
