@@ -168,6 +168,7 @@ class SegmentLog(Generic[T]):
         self._slow_sync_fraction = 0.0
         """The moving average of how many inline syncs were slow."""
         self._rotate = False
+        """Whether the next batch must start a new segment, even if the current one has space."""
         self._closing = False
         self._halted = False
         # Reads have their own thread, so that a slow read never delays a commit.
@@ -543,8 +544,6 @@ class SegmentLog(Generic[T]):
 
 class _SyncError(Exception):
     """A failed fdatasync. Unlike a failed write, it must not be retried on the same file."""
-
-    pass
 
 
 # Disk space

@@ -43,6 +43,8 @@ A message that was stored on its own has a batch to itself.
 _BLOCK_BITS: Final = 10
 _BLOCK_SIZE: Final = 1 << _BLOCK_BITS
 _OFFSET_MASK: Final = _BLOCK_SIZE - 1
+_UNKNOWN_ENQUEUED_MS: Final = 1 << 62
+"""The enqueue time of an unreadable message. It is far in the future, so no retention applies."""
 _first = attrgetter("first")
 
 
@@ -565,7 +567,7 @@ class WaitingBatches:
         sizes = (
             index_view.sizes(first, count) if index_view is not None else array("I", [0]) * count
         )
-        enqueued_ms = info.enqueued_ms if info is not None else 1 << 62
+        enqueued_ms = info.enqueued_ms if info is not None else _UNKNOWN_ENQUEUED_MS
         if sum(sizes) > max_bytes:
             count = max(1, bisect_right(list(accumulate(sizes)), max_bytes))
             sizes = sizes[:count]
@@ -579,7 +581,7 @@ class WaitingBatches:
             if waiting is None:
                 # A message that was just found unreadable is missing from the index. The read of
                 # its body will report that.
-                info = self.on_disk(lsn) or IndexEntry(queue, priority, 0, 1 << 62)
+                info = self.on_disk(lsn) or IndexEntry(queue, priority, 0, _UNKNOWN_ENQUEUED_MS)
                 entries.append(
                     MessageEntry(
                         lsn, queue, None, info.body_bytes, info.enqueued_ms, priority=priority
