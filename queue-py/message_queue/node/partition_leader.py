@@ -184,7 +184,7 @@ class PartitionLeader:
         if type(op) is Produce:
             now_ms = node.cluster_ms()
             response = self._check_can_store()
-            if response is None or is_all_duplicates(op, machine.window, now_ms):
+            if response is None or is_all_duplicates(op, machine.dedupe_window, now_ms):
                 response = machine.produce(token, op, now_ms, node.wall_ms())
         elif type(op) is Settle or type(op) is SettleRuns:
             response = machine.settle(token, op)

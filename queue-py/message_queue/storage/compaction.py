@@ -184,27 +184,33 @@ class Compactor:
         frames = 0
         async with aiofiles.open(temp_path, "wb", buffering=0) as file:
             await file.write(MAGIC)
-            batched: list[bytes] = []
+            buffer: list[bytes] = []
             size = 0
             for part in self._snapshot_parts():
-                batched.append(encode(part))
-                size += len(batched[-1])
+                buffer.append(encode(part))
+                size += len(buffer[-1])
                 frames += 1
                 if size > _WRITE_BYTES:
-                    await file.write(b"".join(batched))
-                    batched, size = [], 0
+                    await file.write(b"".join(buffer))
+                    buffer, size = [], 0
                 else:
                     await asyncio.sleep(0)
             await self._barrier()
             await self._log.force_sync()
-            marks = tuple(m for m in self._log.segment_ends() if m.segment not in without)
+            segment_ends = tuple(
+                segment_end
+                for segment_end in self._log.segment_ends()
+                if segment_end.segment not in without
+            )
             clock = self._clock()
-            end = SnapshotEnd(frames, sys.byteorder, replay_from, marks, clock.cluster_ms, clock)
-            await file.write(b"".join([*batched, encode(end)]))
+            end = SnapshotEnd(
+                frames, sys.byteorder, replay_from, segment_ends, clock.cluster_ms, clock
+            )
+            await file.write(b"".join([*buffer, encode(end)]))
             await wrap(segments.sync_data)(file.fileno())
         await wrap(temp_path.replace)(self._path)
         await wrap(segments.sync_directory)(self._path.parent)
-        self._snapshot_segments = frozenset(mark.segment for mark in marks)
+        self._snapshot_segments = frozenset(segment_end.segment for segment_end in segment_ends)
         self._cost_at_snapshot, self._replay_from = cost, replay_from
         self.snapshots += 1
         return True
@@ -228,21 +234,23 @@ class Compactor:
         return min(live.bytes, self._log.sizes[segment]) if live is not None else 0
 
     def _is_compaction_due(self) -> bool:
-        closed = [s for s in self._log.sizes if s != self._log.segment]
-        needed = sum(self._live_bytes(s) for s in closed)
-        total = sum(self._log.sizes[s] for s in closed)
+        closed_segments = [s for s in self._log.sizes if s != self._log.segment]
+        live_bytes = sum(self._live_bytes(s) for s in closed_segments)
+        total_bytes = sum(self._log.sizes[s] for s in closed_segments)
         # Keep dead data below half of a large log. Also limit the number of segments, because every
         # restart leaves a small one.
-        too_many = len(closed) > MAX_EXTRA_SEGMENTS + 4 * needed // self._log.segment_bytes
-        wasted = total - needed
+        too_many = (
+            len(closed_segments) > MAX_EXTRA_SEGMENTS + 4 * live_bytes // self._log.segment_bytes
+        )
+        dead_bytes = total_bytes - live_bytes
         if self._log.block_reason is not None:
-            return wasted > total / 10
-        return too_many or wasted > max(self._log.segment_bytes, needed)
+            return dead_bytes > total_bytes / 10
+        return too_many or dead_bytes > max(self._log.segment_bytes, live_bytes)
 
     async def compact(self) -> None:
         """Run one round: checkpoint all partitions, then rewrite and delete closed segments."""
-        closed = [s for s in self._log.sizes if s != self._log.segment]
-        quarantined = self._quarantine & set(closed)
+        closed_segments = [s for s in self._log.sizes if s != self._log.segment]
+        quarantined = self._quarantine & set(closed_segments)
         for state in list(self._states.values()):
             # Take and append the checkpoint without yielding, so that its position in the log
             # matches the state that it describes.
@@ -250,13 +258,15 @@ class Compactor:
             await asyncio.sleep(0)
         await self._barrier()
         obsolete = []
-        for segment in closed:
+        for segment in closed_segments:
             live = self._index.live.get(segment)
             if live is not None:
                 size = self._log.sizes[segment]
-                small = size * 2 < self._log.segment_bytes
-                share = self._live_bytes(segment) / size
-                should_rewrite = share < MIN_LIVE_FRACTION or small or segment in quarantined
+                is_small = size * 2 < self._log.segment_bytes
+                live_fraction = self._live_bytes(segment) / size
+                should_rewrite = (
+                    live_fraction < MIN_LIVE_FRACTION or is_small or segment in quarantined
+                )
                 # On a full disk, the copies would use the space that acks need.
                 if should_rewrite and await self._log.has_space(live.bytes):
                     await self._rewrite(segment)
@@ -267,7 +277,7 @@ class Compactor:
             if self._snapshot_segments & set(obsolete):
                 await self.drop_snapshot()
         for segment in obsolete:
-            await self._remove(segment, keep=segment in quarantined)
+            await self._remove(segment, quarantine=segment in quarantined)
         self.compactions += 1
 
     async def _rewrite(self, segment: int) -> None:
@@ -309,15 +319,15 @@ class Compactor:
         copies: list[Copy] = []
         lost: list[int] = []
         for locator, lsns in page.items():
-            needed = [lsn for lsn in lsns if self._index.locator(partition, lsn) == locator]
-            if not needed:
+            live_lsns = [lsn for lsn in lsns if self._index.locator(partition, lsn) == locator]
+            if not live_lsns:
                 continue
             try:
-                bodies = RecordPuts(decode(payloads.get(locator, b"")))
+                puts = RecordPuts(decode(payloads.get(locator, b"")))
             except UnreadableRecordError:
-                lost += needed
+                lost += live_lsns
                 continue
-            copies += [Copy(*unpack_lsn(lsn), *bodies.find(lsn)) for lsn in needed]
+            copies += [Copy(*unpack_lsn(lsn), *puts.find(lsn)) for lsn in live_lsns]
         if lost:
             spans = tuple((epoch, seq, seq) for epoch, seq in map(unpack_lsn, sorted(lost)))
             self._on_damage(partition, spans)
@@ -325,9 +335,9 @@ class Compactor:
             self._append(Moved(partition, tuple(copies)))
             await self._barrier()
 
-    async def _remove(self, segment: int, keep: bool) -> None:
+    async def _remove(self, segment: int, quarantine: bool) -> None:
         """Delete a segment, or move it to `quarantine/` if it is damaged."""
-        if keep:
+        if quarantine:
             await wrap(_move_to_quarantine)(self._log.directory, segment)
             self._quarantine.discard(segment)
             log.warning("moved segment %d to quarantine/ because it has damaged records", segment)

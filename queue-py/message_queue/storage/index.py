@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from message_queue.core.delivery.backlog import IndexChunk, IndexEntry
-from message_queue.core.delivery.message import PRIORITY_BITS, PlainMeta, digest
+from message_queue.core.delivery.message import PRIORITY_BITS, PlainMeta, reduce_meta
 from message_queue.core.ids import SEQ_BITS, pack_lsn
 from message_queue.core.sequence_sets import Spans
 
@@ -57,10 +57,10 @@ class QueueNameTable:
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
         self._names: list[str] = [""]
-        self._uses: list[int] = [1]
+        self._reference_counts: list[int] = [1]
         self._free: list[int] = []
 
-    def acquire(self, name: str, times: int = 1) -> int:
+    def acquire(self, name: str, count: int = 1) -> int:
         """Add `count` references to a name and return its number, which is never 0."""
         number = self._numbers.get(name)
         if number is None:
@@ -70,15 +70,15 @@ class QueueNameTable:
             else:
                 number = len(self._names)
                 self._names.append(name)
-                self._uses.append(0)
+                self._reference_counts.append(0)
             self._numbers[name] = number
-        self._uses[number] += times
+        self._reference_counts[number] += count
         return number
 
-    def release(self, number: int, times: int = 1) -> None:
+    def release(self, number: int, count: int = 1) -> None:
         """Drop `count` references to a name, and free its number if none are left."""
-        self._uses[number] -= times
-        if not self._uses[number]:
+        self._reference_counts[number] -= count
+        if not self._reference_counts[number]:
             del self._numbers[self._names[number]]
             self._names[number] = ""
             self._free.append(number)
@@ -201,10 +201,10 @@ class Index:
         if block is None:
             block = blocks[lsn >> BLOCK_BITS] = Block()
         row = lsn & _ROW_MASK
-        summary = digest(meta)
-        if isinstance(summary, PlainMeta):
-            kind = self.names.acquire(summary.queue) << PRIORITY_BITS | summary.priority
-            enqueued_ms = summary.enqueued_ms
+        reduced_meta = reduce_meta(meta)
+        if isinstance(reduced_meta, PlainMeta):
+            kind = self.names.acquire(reduced_meta.queue) << PRIORITY_BITS | reduced_meta.priority
+            enqueued_ms = reduced_meta.enqueued_ms
         else:
             kind = enqueued_ms = 0
         frame, length = locator >> 32, locator & 0xFFFFFFFF
@@ -232,18 +232,18 @@ class Index:
                 block.sizes.insert(position, body_bytes)
                 block.kinds.insert(position, kind)
                 block.times.insert(position, enqueued_ms)
-        if not isinstance(summary, PlainMeta):
+        if not isinstance(reduced_meta, PlainMeta):
             if block.extras is None:
                 block.extras = {}
-            block.extras[row] = summary
-            self.extra_bytes += len(summary)
+            block.extras[row] = reduced_meta
+            self.extra_bytes += len(reduced_meta)
         block.live += 1
         self._count += 1
-        live = self.live.get(locator >> 64)
-        if live is None:
-            live = self.live[locator >> 64] = SegmentUsage()
-        live.puts += 1
-        live.bytes += body_bytes + FRAME_BYTES
+        usage = self.live.get(locator >> 64)
+        if usage is None:
+            usage = self.live[locator >> 64] = SegmentUsage()
+        usage.puts += 1
+        usage.bytes += body_bytes + FRAME_BYTES
 
     def put_run(
         self, partition: int, first: int, locator: int, meta: bytes, sizes: array[int]
@@ -252,8 +252,8 @@ class Index:
 
         If they are plain and follow all other LSNs, this costs little more than one `put`.
         """
-        summary = digest(meta) if len(sizes) > 1 else b""
-        if not isinstance(summary, PlainMeta):
+        reduced_meta = reduce_meta(meta) if len(sizes) > 1 else b""
+        if not isinstance(reduced_meta, PlainMeta):
             for offset, size in enumerate(sizes):
                 self.put(partition, first + offset, locator, meta, size)
             return
@@ -262,20 +262,23 @@ class Index:
         while lsn < end:
             key, row = lsn >> BLOCK_BITS, lsn & _ROW_MASK
             count = min(end - lsn, BLOCK_SIZE - row)
-            part = sizes[lsn - first : lsn - first + count]
+            block_sizes = sizes[lsn - first : lsn - first + count]
             block = blocks.get(key)
             if block is None:
                 block = blocks[key] = Block()
             if block.rows and block.rows[-1] >= row:
-                for offset, size in enumerate(part):
+                for offset, size in enumerate(block_sizes):
                     self.put(partition, lsn + offset, locator, meta, size)
             else:
-                kind = self.names.acquire(summary.queue, count) << PRIORITY_BITS | summary.priority
-                block.extend(row, count, locator, part, kind, summary.enqueued_ms)
+                kind = (
+                    self.names.acquire(reduced_meta.queue, count) << PRIORITY_BITS
+                    | reduced_meta.priority
+                )
+                block.extend(row, count, locator, block_sizes, kind, reduced_meta.enqueued_ms)
                 self._count += count
-                live = self.live.setdefault(locator >> 64, SegmentUsage())
-                live.puts += count
-                live.bytes += sum(part) + count * FRAME_BYTES
+                usage = self.live.setdefault(locator >> 64, SegmentUsage())
+                usage.puts += count
+                usage.bytes += sum(block_sizes) + count * FRAME_BYTES
             lsn += count
 
     def get(self, partition: int, lsn: int) -> Location | None:
@@ -371,26 +374,26 @@ class Index:
 
         Raise KeyError if a number is missing from `names`.
         """
-        renamed = {0: 0}
-        for kind, times in _count_values(block.kinds):
+        new_kinds = {0: 0}
+        for kind, count in _count_values(block.kinds):
             if kind:
-                number = self.names.acquire(names[kind >> PRIORITY_BITS], times)
-                renamed[kind] = number << PRIORITY_BITS | kind & _PRIORITY_MASK
-        if any(old != new for old, new in renamed.items()):
-            block.kinds = array("I", [renamed[kind] for kind in block.kinds])
+                number = self.names.acquire(names[kind >> PRIORITY_BITS], count)
+                new_kinds[kind] = number << PRIORITY_BITS | kind & _PRIORITY_MASK
+        if any(old != new for old, new in new_kinds.items()):
+            block.kinds = array("I", [new_kinds[kind] for kind in block.kinds])
         self._partitions.setdefault(partition, {})[key] = block
         self._count += block.live
         self.extra_bytes += sum(map(len, block.extras.values())) if block.extras else 0
         segments = {frame >> 32 for frame in set(block.frames)}
         if len(segments) == 1:
-            live = self.live.setdefault(segments.pop(), SegmentUsage())
-            live.puts += block.live
-            live.bytes += sum(block.sizes) + block.live * FRAME_BYTES
+            usage = self.live.setdefault(segments.pop(), SegmentUsage())
+            usage.puts += block.live
+            usage.bytes += sum(block.sizes) + block.live * FRAME_BYTES
             return
         for frame, size in zip(block.frames, block.sizes, strict=True):
-            live = self.live.setdefault(frame >> 32, SegmentUsage())
-            live.puts += 1
-            live.bytes += size + FRAME_BYTES
+            usage = self.live.setdefault(frame >> 32, SegmentUsage())
+            usage.puts += 1
+            usage.bytes += size + FRAME_BYTES
 
     def names_in(self, block: Block) -> dict[int, str]:
         """Return the queue names that a block refers to, by number."""
@@ -437,11 +440,11 @@ class Index:
         elif block.extras is not None:
             self.extra_bytes -= len(block.extras.pop(row))
         segment = block.frames[position] >> 32
-        live = self.live[segment]
-        live.puts -= 1
-        live.bytes -= block.sizes[position] + FRAME_BYTES
+        usage = self.live[segment]
+        usage.puts -= 1
+        usage.bytes -= block.sizes[position] + FRAME_BYTES
         block.sizes[position] = 0
-        if not live.puts:
+        if not usage.puts:
             del self.live[segment]
 
     def _clear_range(self, block: Block, start: int, end: int) -> None:
@@ -456,14 +459,14 @@ class Index:
                 self._clear(block, position, block.rows[position])
             return
         segment = segments.pop()
-        live = self.live[segment]
-        live.puts -= count
-        live.bytes -= sum(block.sizes[start:end]) + count * FRAME_BYTES
-        if not live.puts:
+        usage = self.live[segment]
+        usage.puts -= count
+        usage.bytes -= sum(block.sizes[start:end]) + count * FRAME_BYTES
+        if not usage.puts:
             del self.live[segment]
-        for kind, times in _count_values(kinds):
+        for kind, references in _count_values(kinds):
             if kind:
-                self.names.release(kind >> PRIORITY_BITS, times)
+                self.names.release(kind >> PRIORITY_BITS, references)
             elif block.extras is not None:
                 extras = map(block.extras.pop, block.rows[start:end], repeat(b""))
                 self.extra_bytes -= sum(map(len, extras))
@@ -537,8 +540,8 @@ class PartitionIndexView:
         if block is None:
             return IndexChunk(base, (), (), bits)
         kind = block.kinds[0]
-        whole = block.live == len(block.rows) and block.bits() == bits
-        if kind and whole and len(set(block.kinds)) == 1:
+        is_fully_held = block.live == len(block.rows) and block.bits() == bits
+        if kind and is_fully_held and len(set(block.kinds)) == 1:
             queue, priority = self._index.names[kind >> PRIORITY_BITS], kind & _PRIORITY_MASK
             return IndexChunk(base, ((queue, priority, bits, sum(block.sizes)),), (), 0)
         return self._describe_mixed_chunk(base, block, bits)

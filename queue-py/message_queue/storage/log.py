@@ -79,7 +79,7 @@ MAX_BATCH_BYTES = 8 * 1024 * 1024
 _INITIAL_RETRY_S = 0.02
 _MAX_RETRY_S = 1.0
 RESERVE_BYTES = 8 * 1024 * 1024
-STARTUP_BYTES = 256 * 1024
+STARTUP_WRITE_BYTES = 256 * 1024
 """The space that a node needs in order to start on a full disk."""
 _RESERVE_FILE = "reserve"
 
@@ -562,9 +562,9 @@ def free_space_for_startup(directory: Path) -> None:
     The node must be able to start, because only acks can free space.
     """
     with suppress(OSError):  # The reserve may not exist.
-        if segments.free_bytes(directory) < STARTUP_BYTES:
+        if segments.free_bytes(directory) < STARTUP_WRITE_BYTES:
             reserve = directory / _RESERVE_FILE
-            os.truncate(reserve, max(0, reserve.stat().st_size - STARTUP_BYTES))
+            os.truncate(reserve, max(0, reserve.stat().st_size - STARTUP_WRITE_BYTES))
 
 
 class DiskReserve:

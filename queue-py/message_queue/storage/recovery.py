@@ -99,8 +99,8 @@ def recover(directory: Path) -> RecoveryResult:
     except SnapshotUnreadableError as e:
         recovered.has_unusable_snapshot = True
         recovered.warnings.append(f"the index snapshot is damaged, the whole log is replayed: {e}")
-    ahead: dict[int, PartitionState] = {}
-    marks: dict[int, SegmentEnd] = {}
+    snapshot_states: dict[int, PartitionState] = {}
+    segment_ends: dict[int, SegmentEnd] = {}
     start = (0, 0)
     if stored_snapshot is not None:
         mismatched = _mismatched_segments(directory, stored_snapshot)
@@ -108,16 +108,22 @@ def recover(directory: Path) -> RecoveryResult:
             recovered.warnings.append(
                 f"the index snapshot is ahead of segments {mismatched}: the whole log is replayed"
             )
-            ahead = stored_snapshot.states
+            snapshot_states = stored_snapshot.states
             recovered.has_unusable_snapshot = True
         else:
             recovered.states, recovered.index = stored_snapshot.states, stored_snapshot.index
             recovered.clock = stored_snapshot.end.clock or ClockRecord(stored_snapshot.end.clock_ms)
             recovered.from_snapshot = recovered.index.count()
-            marks = {mark.segment: mark for mark in stored_snapshot.end.marks}
-            recovered.snapshot_segments = frozenset(marks)
-            recovered.sizes = {mark.segment: mark.size for mark in stored_snapshot.end.marks}
-            recovered.crcs = {mark.segment: mark.crc for mark in stored_snapshot.end.marks}
+            segment_ends = {
+                segment_end.segment: segment_end for segment_end in stored_snapshot.end.marks
+            }
+            recovered.snapshot_segments = frozenset(segment_ends)
+            recovered.sizes = {
+                segment_end.segment: segment_end.size for segment_end in stored_snapshot.end.marks
+            }
+            recovered.crcs = {
+                segment_end.segment: segment_end.crc for segment_end in stored_snapshot.end.marks
+            }
             start = stored_snapshot.end.replay_from
     checkpointed: set[int] = set()
     for number in numbers:
@@ -125,7 +131,7 @@ def recover(directory: Path) -> RecoveryResult:
             # Compaction had finished with this segment but was interrupted before deleting it.
             unlink(segment_path(directory, number))
     for number, data, crc in _load_segments(
-        directory, [n for n in numbers if n >= start[0]], marks
+        directory, [n for n in numbers if n >= start[0]], segment_ends
     ):
         offset = start[1] if number == start[0] else 0
         recovered.crcs[number] = crc
@@ -134,31 +140,35 @@ def recover(directory: Path) -> RecoveryResult:
         )
     _prune(recovered)
     _withdraw(recovered, checkpointed)
-    _withdraw_ahead(recovered, ahead)
+    _withdraw_ahead(recovered, snapshot_states)
     return recovered
 
 
 def _mismatched_segments(directory: Path, stored_snapshot: Snapshot) -> list[int]:
     """Return the segments whose contents differ from what the snapshot recorded."""
 
-    def differs(mark: SegmentEnd) -> bool:
+    def differs(segment_end: SegmentEnd) -> bool:
         try:
-            actual = segments.checksum(segment_path(directory, mark.segment), mark.size)
+            actual = segments.checksum(
+                segment_path(directory, segment_end.segment), segment_end.size
+            )
         except FileNotFoundError:
             return True
-        return actual != (mark.size, mark.crc)
+        return actual != (segment_end.size, segment_end.crc)
 
-    marks = stored_snapshot.end.marks
+    segment_ends = stored_snapshot.end.marks
     with ThreadPoolExecutor(min(4, os.cpu_count() or 1)) as pool:
         return [
-            m.segment
-            for m, is_different in zip(marks, pool.map(differs, marks), strict=True)
+            segment_end.segment
+            for segment_end, is_different in zip(
+                segment_ends, pool.map(differs, segment_ends), strict=True
+            )
             if is_different
         ]
 
 
 def _load_segments(
-    directory: Path, numbers: list[int], marks: dict[int, SegmentEnd]
+    directory: Path, numbers: list[int], segment_ends: dict[int, SegmentEnd]
 ) -> Iterator[tuple[int, bytes, int]]:
     """Yield (segment, data, CRC-32), reading the next segment while the caller replays one.
 
@@ -167,10 +177,10 @@ def _load_segments(
 
     def load(number: int) -> tuple[bytes, int]:
         data = segment_path(directory, number).read_bytes()
-        mark = marks.get(number)
-        if mark is None:
+        segment_end = segment_ends.get(number)
+        if segment_end is None:
             return data, crc32(data)
-        return data, crc32(memoryview(data)[mark.size :], mark.crc)
+        return data, crc32(memoryview(data)[segment_end.size :], segment_end.crc)
 
     with ThreadPoolExecutor(1, thread_name_prefix="log-loader") as loader:
         pending = [loader.submit(load, number) for number in numbers[:1]]
@@ -280,15 +290,15 @@ def _withdraw(recovered: RecoveryResult, checkpointed: set[int]) -> None:
             recovered.withdrawn.append(record)
 
 
-def _withdraw_ahead(recovered: RecoveryResult, ahead: dict[int, PartitionState]) -> None:
+def _withdraw_ahead(recovered: RecoveryResult, snapshot_states: dict[int, PartitionState]) -> None:
     """Withdraw the partitions for which the snapshot knew more than the segments contain.
 
     Everything in a snapshot was durable, so a missing vote, ack or put means lost data and not a
     torn write. A vote can be restored from the snapshot. The rest must be copied from peers.
     """
-    for partition, snapshot_state in sorted(ahead.items()):
+    for partition, snapshot_state in sorted(snapshot_states.items()):
         state = recovered.states.setdefault(partition, PartitionState(partition))
-        behind = state.sealed < snapshot_state.sealed or (
+        is_behind = state.sealed < snapshot_state.sealed or (
             state.sealed == snapshot_state.sealed
             and any(
                 state.records.context.within(span) != (span,)
@@ -302,8 +312,8 @@ def _withdraw_ahead(recovered: RecoveryResult, ahead: dict[int, PartitionState])
                     partition, snapshot_state.current_epoch, snapshot_state.ring, elected=True
                 )
             )
-            behind = True
-        if behind:
+            is_behind = True
+        if is_behind:
             records.append(WithdrawRecord(partition, ()))
         for record in records:
             state.apply(record)

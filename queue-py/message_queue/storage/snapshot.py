@@ -114,7 +114,7 @@ def pages(index: Index) -> Iterator[SnapshotPage]:
     for partition in index.partitions():
         keys = list(index.blocks(partition))
         for start in range(0, len(keys), PAGE_BLOCKS):
-            rows: list[SnapshotBlock] = []
+            blocks: list[SnapshotBlock] = []
             names: dict[int, str] = {}
             for key in keys[start : start + PAGE_BLOCKS]:
                 block = index.blocks(partition).get(key)
@@ -127,9 +127,9 @@ def pages(index: Index) -> Iterator[SnapshotPage]:
                 epoch, first = unpack_lsn(key << BLOCK_BITS)
                 number = first >> BLOCK_BITS
                 # There are always six columns.
-                rows.append(SnapshotBlock(partition, epoch, number, tuple(columns), extras))  # type: ignore[arg-type]
+                blocks.append(SnapshotBlock(partition, epoch, number, tuple(columns), extras))  # type: ignore[arg-type]
                 names |= index.names_in(block)
-            yield SnapshotPage(tuple(rows), names)
+            yield SnapshotPage(tuple(blocks), names)
 
 
 def read(path: Path) -> Snapshot | None:
@@ -163,10 +163,15 @@ def parse(data: bytes) -> Snapshot:
             match part:
                 case SnapshotState(checkpoint):
                     snapshot.states[checkpoint.partition] = _load_state(checkpoint)
-                case SnapshotPage(rows, names):
-                    for row in rows:
-                        key = pack_lsn(row.epoch, row.number << BLOCK_BITS) >> BLOCK_BITS
-                        snapshot.index.load_block(row.partition, key, _load_block(row), names)
+                case SnapshotPage(blocks, names):
+                    for stored_block in blocks:
+                        key = (
+                            pack_lsn(stored_block.epoch, stored_block.number << BLOCK_BITS)
+                            >> BLOCK_BITS
+                        )
+                        snapshot.index.load_block(
+                            stored_block.partition, key, _load_block(stored_block), names
+                        )
                 case SnapshotEnd():
                     if part.frames != frames or offset != len(data):
                         raise SnapshotUnreadableError(f"unexpected end frame after {frames} frames")
@@ -191,11 +196,11 @@ def _load_state(checkpoint: CheckpointRecord) -> PartitionState:
     return state
 
 
-def _load_block(row: SnapshotBlock) -> Block:
+def _load_block(stored_block: SnapshotBlock) -> Block:
     """Decode an index block. Raise ValueError if its columns are inconsistent."""
     block = Block()
     columns = []
-    for kind, raw in zip(_COLUMN_TYPECODES, row.columns, strict=True):
+    for kind, raw in zip(_COLUMN_TYPECODES, stored_block.columns, strict=True):
         column: array[int] = array(kind)
         column.frombytes(raw)
         columns.append(column)
@@ -213,8 +218,8 @@ def _load_block(row: SnapshotBlock) -> Block:
         if (0 in block.kinds)
         else set()
     )
-    if 0 in block.lengths or row.extras.keys() != rows_with_extras:
+    if 0 in block.lengths or stored_block.extras.keys() != rows_with_extras:
         raise ValueError("a row has no location, or its extra is inconsistent")
-    block.extras = row.extras or None
+    block.extras = stored_block.extras or None
     block.live = count
     return block

@@ -219,12 +219,12 @@ class Store:
             self.log.append(encode(record), _AppendToken(0 if remaining else batch, record))
 
     def _on_written(self, written: list[WrittenRecord[_AppendToken]]) -> None:
-        newest = 0
+        newest_batch = 0
         index_later: list[tuple[int, AppendRecord]] = []
         for item in written:
-            batch, record, waiting = item.token.batch, item.token.record, item.token.waiting
+            batch, record, waiter = item.token.batch, item.token.record, item.token.waiting
             if batch:
-                newest = batch
+                newest_batch = batch
             if type(record) is AppendRecord and self.position not in (
                 None,
                 leader_of(record.epoch),
@@ -234,10 +234,10 @@ class Store:
                 self._index_record(item.locator, record)
             elif type(record) is ClockRecord:
                 self._clock = record
-            if waiting is not None and not waiting.done():
-                waiting.set_result(None)
-        if newest:
-            self._on_durable(newest)
+            if waiter is not None and not waiter.done():
+                waiter.set_result(None)
+        if newest_batch:
+            self._on_durable(newest_batch)
         # These are indexed last because the leader is waiting for the acknowledgment. Nothing on a
         # follower reads the index before this method returns.
         for locator, record in index_later:
@@ -299,10 +299,10 @@ class Store:
         damaged: list[tuple[int, int]] = []
         moved: list[tuple[int, int]] = []
         for locator, frame_lsns in lsns_by_locator.items():
-            bodies = frames[locator]
-            if bodies is not None:
+            puts = frames[locator]
+            if puts is not None:
                 for epoch, seq in frame_lsns:
-                    meta, body = bodies.find(pack_lsn(epoch, seq))
+                    meta, body = puts.find(pack_lsn(epoch, seq))
                     found.append((epoch, seq, meta, body))
                 continue
             for lsn in frame_lsns:

@@ -242,9 +242,9 @@ class PeerTransport(Generic[M]):
             return _left_reason(hello.position)
         if hello.position not in self._urls and not self._may_be_new(hello.position):
             return f"it claims the unknown position {hello.position}"
-        bound = self._known_ids.setdefault(hello.position, hello.node_id)
-        if bound != hello.node_id:
-            return f"position {hello.position} is {bound!r}, not {hello.node_id!r}"
+        known_id = self._known_ids.setdefault(hello.position, hello.node_id)
+        if known_id != hello.node_id:
+            return f"position {hello.position} is {known_id!r}, not {hello.node_id!r}"
         return None
 
     def _handle_rejection(self, position: int, reason: str) -> None:

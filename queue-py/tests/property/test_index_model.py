@@ -15,8 +15,8 @@ from message_queue.core.delivery.message import (
     DedupeMark,
     MessageMeta,
     PlainMeta,
-    digest,
     encode_meta,
+    reduce_meta,
 )
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet
@@ -100,12 +100,14 @@ class IndexMachine(RuleBasedStateMachine):
             assert location is not None
             assert location.locator == locator == index.locator(7, lsn)
             assert location.body_bytes == size
-            index_entry = digest(meta)
+            index_entry = reduce_meta(meta)
             assert index_entry == (location.plain if location.plain is not None else location.meta)
             puts, total = live.get(segment_of(locator), (0, 0))
             live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES
         assert {s: (found.puts, found.bytes) for s, found in index.live.items()} == live
-        used = {c.queue for _, m, _ in self.model.values() if isinstance(c := digest(m), PlainMeta)}
+        used = {
+            c.queue for _, m, _ in self.model.values() if isinstance(c := reduce_meta(m), PlainMeta)
+        }
         assert len(index.names) == len(used), "unused queue names must be freed"
 
     @invariant()

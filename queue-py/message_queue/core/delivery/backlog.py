@@ -141,15 +141,15 @@ class ReadyList:
 
     def browse(self, limit: int) -> list[MessageEntry]:
         """Return up to `limit` entries in delivery order without removing them."""
-        found: dict[int, MessageEntry] = {}
+        entries: dict[int, MessageEntry] = {}
         for level in range(PRIORITIES - 1, -1, -1):
             fresh, returned = self._fresh[level] or (), _in_order(self._returned[level] or [])
             for _, entry in merge(((e.lsn, e) for e in fresh), returned):
-                if len(found) >= limit:
-                    return list(found.values())
+                if len(entries) >= limit:
+                    return list(entries.values())
                 if entry.state is READY:
-                    found[entry.lsn] = entry
-        return list(found.values())
+                    entries[entry.lsn] = entry
+        return list(entries.values())
 
     def trim(self, live: int) -> None:
         """Discard entries that are no longer READY, in amortized O(1).
@@ -413,20 +413,22 @@ class WaitingBatches:
 
     # Adding messages
 
-    def register(self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep: bool) -> bool:
+    def register(
+        self, first: int, meta: MessageMeta, bodies: Sequence[bytes], fits_in_memory: bool
+    ) -> bool:
         """Register newly committed plain messages, and cache their bodies if they fit in memory.
 
         Return False if they cannot wait in the backlog, because there is neither memory for the
         bodies nor an index.
         """
-        if keep:
+        if fits_in_memory:
             self.add(first, meta, bodies)
             return True
         self._evict_written()
         if self._index_view is None:
             return False
         last = first + len(bodies) - 1
-        if self.on_disk(last) is None:
+        if self.stored_entry(last) is None:
             # The followers committed the run before the local disk had it.
             self.add(first, meta, bodies)
             self._awaiting_disk.append((first, last))
@@ -441,7 +443,7 @@ class WaitingBatches:
         while self._awaiting_disk:
             first, last = self._awaiting_disk[0]
             if self.find(last) is not None:
-                if self.on_disk(last) is None:
+                if self.stored_entry(last) is None:
                     return
                 self.drop(SequenceSet([(*unpack_lsn(first), unpack_lsn(last)[1])]))
             self._awaiting_disk.popleft()
@@ -476,11 +478,11 @@ class WaitingBatches:
         batch = self.find(lsn)
         body = batch.bodies[lsn - batch.first] if batch is not None else None
         if batch is None or body is None:
-            return self.on_disk(lsn)
+            return self.stored_entry(lsn)
         meta = batch.meta
         return IndexEntry(meta.queue, meta.priority, len(body), meta.enqueued_ms)
 
-    def on_disk(self, lsn: int) -> IndexEntry | None:
+    def stored_entry(self, lsn: int) -> IndexEntry | None:
         """Return the index entry of a message, or None if it is not on the local disk."""
         return self._index_view.index_entry(lsn) if self._index_view is not None else None
 
@@ -524,7 +526,7 @@ class WaitingBatches:
             return sum(indexed_sizes)
         # The followers committed some of these before the local disk had them.
         entries = map(self.entry, compress(range(base, base + _BLOCK_SIZE), selectors))
-        return sum([info.body_bytes for info in entries if info is not None])
+        return sum([index_entry.body_bytes for index_entry in entries if index_entry is not None])
 
     def lsns(self) -> Iterator[int]:
         """Yield the LSN of every cached body."""
@@ -545,10 +547,10 @@ class WaitingBatches:
         `WaitingBatch`. Otherwise it takes as many uncached messages as fit into `max_bytes`, but at
         least one.
         """
-        waiting = self.find(first)
+        cached_batch = self.find(first)
         count = min(last + 1, self.range_end(first)) - first
-        if waiting is not None:
-            bodies, meta = self._take_run(waiting, first, count), waiting.meta
+        if cached_batch is not None:
+            bodies, meta = self._take_run(cached_batch, first, count), cached_batch.meta
             sizes = array("I", map(len, bodies))
             return InFlightBatch(
                 first,
@@ -561,13 +563,13 @@ class WaitingBatches:
                 meta=meta,
                 bodies=bodies,
             )
-        index_view, info = self._index_view, self.on_disk(first)
+        index_view, index_entry = self._index_view, self.stored_entry(first)
         # A message that was just found unreadable is missing from the index. The read of its body
         # will report that.
         sizes = (
             index_view.sizes(first, count) if index_view is not None else array("I", [0]) * count
         )
-        enqueued_ms = info.enqueued_ms if info is not None else _UNKNOWN_ENQUEUED_MS
+        enqueued_ms = index_entry.enqueued_ms if index_entry is not None else _UNKNOWN_ENQUEUED_MS
         if sum(sizes) > max_bytes:
             count = max(1, bisect_right(list(accumulate(sizes)), max_bytes))
             sizes = sizes[:count]
@@ -577,18 +579,25 @@ class WaitingBatches:
         """Build an entry for each message in a span that has just left the backlog."""
         entries: list[MessageEntry] = []
         while (lsn := first + len(entries)) <= last:
-            waiting = self.find(lsn)
-            if waiting is None:
+            cached_batch = self.find(lsn)
+            if cached_batch is None:
                 # A message that was just found unreadable is missing from the index. The read of
                 # its body will report that.
-                info = self.on_disk(lsn) or IndexEntry(queue, priority, 0, _UNKNOWN_ENQUEUED_MS)
+                index_entry = self.stored_entry(lsn) or IndexEntry(
+                    queue, priority, 0, _UNKNOWN_ENQUEUED_MS
+                )
                 entries.append(
                     MessageEntry(
-                        lsn, queue, None, info.body_bytes, info.enqueued_ms, priority=priority
+                        lsn,
+                        queue,
+                        None,
+                        index_entry.body_bytes,
+                        index_entry.enqueued_ms,
+                        priority=priority,
                     )
                 )
                 continue
-            meta, count = waiting.meta, min(last + 1, self.range_end(lsn)) - lsn
+            meta, count = cached_batch.meta, min(last + 1, self.range_end(lsn)) - lsn
             entries += [
                 MessageEntry(
                     message_lsn,
@@ -602,7 +611,7 @@ class WaitingBatches:
                     None,
                     priority,
                 )
-                for message_lsn, body in enumerate(self._take_run(waiting, lsn, count), lsn)
+                for message_lsn, body in enumerate(self._take_run(cached_batch, lsn, count), lsn)
             ]
         return entries
 

@@ -63,14 +63,14 @@ class DedupeWindow:
 
     def expire(self, now_ms: int) -> list[int]:
         """Forget expired IDs and return the LSNs of their marks, which the caller must ack."""
-        closed = []
+        mark_lsns = []
         while self._order and self._order[0][0] <= now_ms:
             until_ms, key = self._order.popleft()
             mark = self._marks.get(key)
             if mark is not None and mark.until_ms == until_ms:
                 del self._marks[key]
-                closed.append(mark.mark_lsn)
-        return closed
+                mark_lsns.append(mark.mark_lsn)
+        return mark_lsns
 
     def keys(self) -> list[DedupeKey]:
         """Return the keys of all marks, oldest first."""
@@ -94,16 +94,16 @@ class DedupeWindow:
 
 def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
     """Count the messages in a request that duplicate neither a stored message nor each other."""
-    used: set[DedupeKey] = set()
-    new = 0
+    seen_keys: set[DedupeKey] = set()
+    new_count = 0
     for message in op.messages:
         if message.dedupe_id is not None:
             key = (op.queue, message.dedupe_id, message.moved)
-            if key in used or window.find(key, now_ms) is not None:
+            if key in seen_keys or window.find(key, now_ms) is not None:
                 continue
-            used.add(key)
-        new += 1
-    return new
+            seen_keys.add(key)
+        new_count += 1
+    return new_count
 
 
 def is_all_duplicates(op: Produce, window: DedupeWindow, now_ms: int) -> bool:

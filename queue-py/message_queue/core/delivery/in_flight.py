@@ -136,9 +136,9 @@ def batch_entries(batch: InFlightBatch) -> list[MessageEntry]:
 def flatten_entries(leased: Iterable[Leased]) -> list[MessageEntry]:
     """Flatten leased items into one entry per message."""
     return [
-        e
+        entry
         for item in leased
-        for e in (batch_entries(item) if type(item) is InFlightBatch else (item,))
+        for entry in (batch_entries(item) if type(item) is InFlightBatch else (item,))
     ]
 
 
@@ -255,9 +255,20 @@ def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightB
         leases.append(
             (batch.first, batch.epoch, 1, due_ms, batch.leased_ms, 0, batch.count, batch.prefetched)
         )
-    for e in islice(delivered, max(0, MAX_LEASES - messages)):
-        due_ms = e.due_ms if e.state is LEASED else 0
-        leases.append((e.lsn, e.epoch, e.attempt, due_ms, e.leased_ms, e.unseen, 1, e.prefetched))
+    for entry in islice(delivered, max(0, MAX_LEASES - messages)):
+        due_ms = entry.due_ms if entry.state is LEASED else 0
+        leases.append(
+            (
+                entry.lsn,
+                entry.epoch,
+                entry.attempt,
+                due_ms,
+                entry.leased_ms,
+                entry.unseen,
+                1,
+                entry.prefetched,
+            )
+        )
     return _encoder.encode(leases)
 
 
@@ -272,8 +283,10 @@ def decode_leases(raw: bytes) -> list[Lease]:
         leases = _decoder.decode(raw)
     except msgspec.MsgspecError:
         return []
-    messages = accumulate([lease.count for lease in leases])
-    return [lease for lease, upto in zip(leases, messages, strict=True) if upto <= MAX_LEASES]
+    running_totals = accumulate([lease.count for lease in leases])
+    return [
+        lease for lease, total in zip(leases, running_totals, strict=True) if total <= MAX_LEASES
+    ]
 
 
 # Timers

@@ -66,19 +66,21 @@ def check(queues: PartitionQueues) -> None:
 
 
 def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) -> None:
-    members = [entry for entry in queues.entries.values() if entry.queue == queue.name]
+    entries = [entry for entry in queues.entries.values() if entry.queue == queue.name]
     batches = [batch for batch in queues.in_flight if batch.queue == queue.name]
-    counted = [0] * len(State)
-    for entry in members:
-        counted[entry.state] += 1
+    actual_counts = [0] * len(State)
+    for entry in entries:
+        actual_counts[entry.state] += 1
     for batch in batches:
-        counted[batch.state] += batch.count
-    assert counted == queue.counts, f"{queue.name}: counts are {queue.counts}, expected {counted}"
-    sizes = [e.body_bytes for e in members] + [batch.body_bytes for batch in batches]
+        actual_counts[batch.state] += batch.count
+    assert actual_counts == queue.counts, (
+        f"{queue.name}: counts are {queue.counts}, expected {actual_counts}"
+    )
+    sizes = [e.body_bytes for e in entries] + [batch.body_bytes for batch in batches]
     assert queue.bytes == sum(sizes)
     assert len(waiting) == queue.backlog.count
-    infos = [queues.waiting_batches.entry(lsn) for lsn in waiting]
-    sizes = [info.body_bytes for info in infos if info is not None]
+    index_entries = [queues.waiting_batches.entry(lsn) for lsn in waiting]
+    sizes = [index_entry.body_bytes for index_entry in index_entries if index_entry is not None]
     assert len(sizes) < len(waiting) or sum(sizes) == queue.backlog.bytes, "wrong backlog size"
     # No consumer waits while a message is available.
     ready = queue.ready.peek() is not None
@@ -87,12 +89,14 @@ def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) 
     assert suspended or not (available and queue.waiters), (
         "a consumer waits although a message is ready"
     )
-    assert ready == bool(counted[State.READY]), "the ready list disagrees with the READY count"
+    assert ready == bool(actual_counts[State.READY]), (
+        "the ready list disagrees with the READY count"
+    )
     # Only the first message of a group can be delivered.
     for name, group in queue.groups.items():
         if group.head is None:
             continue
-        group_entries = [entry for entry in members if entry.group == name]
+        group_entries = [entry for entry in entries if entry.group == name]
         assert group.head in group_entries
         assert group.head.lsn == min(e.lsn for e in group_entries), (
             "a group's head is not its first member"

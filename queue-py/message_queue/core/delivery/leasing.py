@@ -192,13 +192,13 @@ class LeasingQueues(QueueTable):
         lsn = first
         while lsn <= last:
             batch = self.in_flight.find(lsn) if lsn not in self.entries else None
-            upto = min(last, batch.last) if batch is not None else lsn
+            end = min(last, batch.last) if batch is not None else lsn
             if batch is None:
                 verdict = self.settle(lsn, receipt)
             else:
-                verdict = self._settle_batch(batch, lsn, upto, receipt)
-            verdicts.append((lsn, upto, verdict))
-            lsn = upto + 1
+                verdict = self._settle_batch(batch, lsn, end, receipt)
+            verdicts.append((lsn, end, verdict))
+            lsn = end + 1
         return verdicts
 
     def _settle_batch(
@@ -331,10 +331,12 @@ class LeasingQueues(QueueTable):
             return Verdict.SETTLING if self.purging.has(*unpack_lsn(lsn)) else Verdict.UNKNOWN
         if entry.state is SETTLING:
             return Verdict.SETTLING
-        stale = receipt is not None and self._is_stale(receipt, Receipt(entry.epoch, entry.attempt))
-        return Verdict.OVERTAKEN if stale else entry
+        is_stale = receipt is not None and self._is_stale(
+            receipt, Receipt(entry.epoch, entry.attempt)
+        )
+        return Verdict.OVERTAKEN if is_stale else entry
 
-    def _is_stale(self, receipt: Receipt | None, last: Receipt) -> bool:
+    def _is_stale(self, receipt: Receipt | None, latest: Receipt) -> bool:
         """Return whether a receipt was superseded by a later delivery or was never issued.
 
         A previous leader's receipt stays valid, even if its lease was not passed on, until the
@@ -343,4 +345,4 @@ class LeasingQueues(QueueTable):
         if receipt is None:
             return False
         # This leader knows every receipt that it issued, so a higher one is forged.
-        return receipt < last or (receipt.epoch >= self.epoch and receipt != last)
+        return receipt < latest or (receipt.epoch >= self.epoch and receipt != latest)

@@ -122,7 +122,7 @@ class PartitionMachine:
 
         The node stores them in their dead letter queue and then calls `remove`.
         """
-        self.window = DedupeWindow()
+        self.dedupe_window = DedupeWindow()
         """The dedupe IDs of messages that are stored or about to be stored."""
         self.batched = 0
         """The approximate number of operations that wait to be proposed.
@@ -208,7 +208,9 @@ class PartitionMachine:
                     # start a new window.
                     if until_ms <= now_ms:
                         until_ms = now_ms + DEDUPE_WINDOW_MS
-                    self.window.add((queue, dedupe_id, moved), Mark(lsn - distance, lsn, until_ms))
+                    self.dedupe_window.add(
+                        (queue, dedupe_id, moved), Mark(lsn - distance, lsn, until_ms)
+                    )
         return unreadable
 
     def restore_chunk(self, chunk: IndexChunk, now_ms: int) -> list[str]:
@@ -219,17 +221,17 @@ class PartitionMachine:
 
     def restore_leases(self, leases: bytes, now_ms: int) -> None:
         """Restore the previous leader's leases. Call this last."""
-        self.window.sort()
+        self.dedupe_window.sort()
         for lease in decode_leases(leases):
             self.queues.restore_lease(lease, now_ms)
         self.collect()
 
-    def exhaust(self, letters: Iterable[tuple[int, int]]) -> None:
+    def exhaust(self, dead_letters: Iterable[tuple[int, int]]) -> None:
         """Resume dead-lettering the (LSN, attempts) pairs that the previous leader was moving.
 
         The messages appear in `dead_letters` after the next `collect`.
         """
-        for lsn, attempts in letters:
+        for lsn, attempts in dead_letters:
             self.queues.exhaust(lsn, attempts)
 
     # Operations
@@ -239,12 +241,12 @@ class PartitionMachine:
         queue = op.queue
         limit = self.queues.settings(queue).max_length
         if limit is not None:
-            held = self.queues.length(queue) + self._storing.get(queue, 0)
-            new = len(op.messages)
-            if held + new > limit:
+            queue_length = self.queues.length(queue) + self._storing.get(queue, 0)
+            new_count = len(op.messages)
+            if queue_length + new_count > limit:
                 # Duplicates are already stored and need no extra space.
-                new = count_new(op, self.window, now_ms)
-            if new and held + new > limit:
+                new_count = count_new(op, self.dedupe_window, now_ms)
+            if new_count and queue_length + new_count > limit:
                 return error_response(429, "Queue is full", 1, queue=queue, max_length=limit)
         produce_batch = self._batched[-1] if self._batched else None
         if (
@@ -254,8 +256,10 @@ class PartitionMachine:
         ):
             produce_batch = ProduceBatch(queue)
             self._batched.append(produce_batch)
-        new, size = produce_batch.add(token, op, self.window, self._metas, now_ms, wall_ms)
-        self._storing[queue] = self._storing.get(queue, 0) + new
+        new_count, size = produce_batch.add(
+            token, op, self.dedupe_window, self._metas, now_ms, wall_ms
+        )
+        self._storing[queue] = self._storing.get(queue, 0) + new_count
         self.batched += 1
         self.batched_bytes += size
         self.storing_bytes += size
@@ -314,8 +318,8 @@ class PartitionMachine:
                         overtaken += range(low, high + 1)
                     case _:
                         unknown += [lsn for lsn in range(low, high + 1) if not self._covers(lsn)]
-        done = sum(run.count for run in op.runs) - len(overtaken) - len(unknown)
-        body = _msgpack.encode(SettledRuns(done, tuple(overtaken), tuple(unknown)))
+        acknowledged = sum(run.count for run in op.runs) - len(overtaken) - len(unknown)
+        body = _msgpack.encode(SettledRuns(acknowledged, tuple(overtaken), tuple(unknown)))
         return Response(200, body), settling
 
     def nack(self, op: Nack, now_ms: int) -> Response:
@@ -357,34 +361,34 @@ class PartitionMachine:
         """Start removing a queue's messages and dedupe IDs, and its settings if `op.delete`."""
         self.queues.begin_purge(op.queue)
         upto = pack_lsn(self.epoch, self._committed_seq)
-        self._purge_slice(PurgeProgress(token, op, upto, self.window.keys()), now_ms)
+        self._purge_slice(PurgeProgress(token, op, upto, self.dedupe_window.keys()), now_ms)
 
-    def _purge_slice(self, purging: PurgeProgress, now_ms: int) -> None:
+    def _purge_slice(self, progress: PurgeProgress, now_ms: int) -> None:
         """Batch the next slice of a purge. The last slice also carries the response."""
-        token, queue, keys = purging.token, purging.op.queue, purging.keys
-        spans, backlog, remaining = self.queues.purge(queue, purging.upto, SLICE_SIZE)
-        purging.messages += sum([last + 1 - first for first, last in spans])
-        purging.messages += backlog.messages if backlog is not None else 0
-        if remaining > 0:
-            key_range = slice(-MARKS_PER_ENTRY * remaining, None)
-            spans += single_spans(self.window.purge(keys[key_range], queue, purging.upto))
+        token, queue, keys = progress.token, progress.op.queue, progress.keys
+        spans, backlog, budget = self.queues.purge(queue, progress.upto, SLICE_SIZE)
+        progress.messages += sum([last + 1 - first for first, last in spans])
+        progress.messages += backlog.messages if backlog is not None else 0
+        if budget > 0:
+            key_range = slice(-MARKS_PER_ENTRY * budget, None)
+            spans += single_spans(self.dedupe_window.purge(keys[key_range], queue, progress.upto))
             del keys[key_range]
-        item = RemovalBatch(spans, purged=backlog)
-        self._add(item)
-        if remaining <= 0 or keys:
-            item.purging = purging
+        removal = RemovalBatch(spans, purged=backlog)
+        self._add(removal)
+        if budget <= 0 or keys:
+            removal.purging = progress
             return
         self.queues.end_purge(queue, now_ms)
-        status = "deleted" if purging.op.delete else "purged"
-        body = _json.encode({"status": status, "queue": queue, "messages": purging.messages})
-        if purging.op.delete:
+        status = "deleted" if progress.op.delete else "purged"
+        body = _json.encode({"status": status, "queue": queue, "messages": progress.messages})
+        if progress.op.delete:
             self._add(
                 SettingChange(
                     token, Response(200, body), SetDraft(SETTINGS_PREFIX + queue, b""), queue
                 )
             )
         else:
-            item.responses.append((token, Response(200, body)))
+            removal.responses.append((token, Response(200, body)))
 
     def remove(self, lsns: Sequence[int], note: str | None = None) -> None:
         """Remove messages that were moved to another queue, and the note about the move."""
@@ -426,9 +430,9 @@ class PartitionMachine:
         if sum([item.expired for item in pending if type(item) is RemovalBatch]) < SLICE_SIZE:
             self.queues.tick(now_ms)
         self.collect()
-        closed = [lsn for lsn in self.window.expire(now_ms) if lsn]
-        if closed:
-            self._add_removal(0, single_spans(closed), None)
+        expired_marks = [lsn for lsn in self.dedupe_window.expire(now_ms) if lsn]
+        if expired_marks:
+            self._add_removal(0, single_spans(expired_marks), None)
 
     def is_due(self, now_ms: int) -> bool:
         """Return whether `tick` has work to do. O(1)."""
@@ -437,7 +441,7 @@ class PartitionMachine:
 
     def next_due_ms(self) -> int | None:
         """Return the earliest time at which `tick` may have work to do, or None. O(1)."""
-        queues_ms, window_ms = self.queues.next_due_ms(), self.window.next_ms()
+        queues_ms, window_ms = self.queues.next_due_ms(), self.dedupe_window.next_ms()
         if queues_ms is None:
             return window_ms
         return queues_ms if window_ms is None else min(queues_ms, window_ms)
@@ -445,14 +449,14 @@ class PartitionMachine:
     def postpone(self, by_ms: int) -> None:
         """Postpone consumer leases and the dedupe window after a jump in cluster time."""
         self.queues.postpone(by_ms)
-        self.window.postpone(by_ms)
+        self.dedupe_window.postpone(by_ms)
 
     # Statistics
 
     @property
     def memory_bytes(self) -> int:
         """The approximate memory used by messages and dedupe IDs. O(1)."""
-        return self.queues.memory_bytes + MARK_BYTES * len(self.window)
+        return self.queues.memory_bytes + MARK_BYTES * len(self.dedupe_window)
 
     @property
     def last_lsn(self) -> int:
@@ -603,10 +607,12 @@ class PartitionMachine:
         if grants:
             self.grants += grants
         if removals:
-            expired = [e.entry.lsn for e in removals if e.reason is EXPIRED]
+            expired = [removal.entry.lsn for removal in removals if removal.reason is EXPIRED]
             if expired:
                 self._add_removal(0, single_spans(expired), None, len(expired))
-            self.dead_letters += [e.entry for e in removals if e.reason is EXHAUSTED]
+            self.dead_letters += [
+                removal.entry for removal in removals if removal.reason is EXHAUSTED
+            ]
 
 
 def _group_by_receipt(
@@ -635,21 +641,25 @@ def produce_response(
     `queue` is the JSON-encoded queue name. `batch_ids` holds the IDs of all messages in the
     request's `ProduceBatch`.
     """
-    new, tail = request.new, b""
-    if new == 1 and not (request.batch or request.duplicates):
-        return Response(201, _CREATED % (batch_ids[request.offset], queue, tail), 0, 1)
-    ids = batch_ids[request.offset : request.offset + new]
+    new_count, extra_fields = request.new, b""
+    if new_count == 1 and not (request.batch or request.duplicates):
+        return Response(201, _CREATED % (batch_ids[request.offset], queue, extra_fields), 0, 1)
+    ids = batch_ids[request.offset : request.offset + new_count]
     if request.duplicates:
         for position, mark in request.duplicates.items():
             ids.insert(position, id_bytes(partition, mark.message_lsn))
         if request.batch:
-            tail = b',"duplicates":' + _json.encode(list(request.duplicates))
-        tail += b',"duplicate":false' if new else b',"duplicate":true'
+            extra_fields = b',"duplicates":' + _json.encode(list(request.duplicates))
+        extra_fields += b',"duplicate":false' if new_count else b',"duplicate":true'
     if request.batch:
-        text = b'{"ids":["%b"],"queue":%b,"status":"created"%b}' % (b'","'.join(ids), queue, tail)
+        text = b'{"ids":["%b"],"queue":%b,"status":"created"%b}' % (
+            b'","'.join(ids),
+            queue,
+            extra_fields,
+        )
     else:
-        text = _CREATED % (ids[0], queue, tail)
-    return Response(201 if new else 200, text, 0, new)
+        text = _CREATED % (ids[0], queue, extra_fields)
+    return Response(201 if new_count else 200, text, 0, new_count)
 
 
 def verdict_response(partition: int, lsn: int, verdict: Verdict, status: str) -> Response:

@@ -307,17 +307,17 @@ def decode_meta(raw: bytes) -> Meta:
     return _decoder.decode(raw)
 
 
-def digest(raw: bytes) -> PlainMeta | bytes:
+def reduce_meta(raw: bytes) -> PlainMeta | bytes:
     """Reduce a stored meta to the part that the index keeps in memory for each put.
 
     A plain message yields a `PlainMeta`. Any other put yields its encoded meta without headers and
     origin, which stay on disk with the body.
     """
     # Plain messages that were stored together have identical metas, so the cache usually hits.
-    return _cached_digest(raw) if len(raw) <= MAX_CACHED_META_BYTES else _digest(raw)
+    return _cached_reduce_meta(raw) if len(raw) <= MAX_CACHED_META_BYTES else _reduce_meta(raw)
 
 
-def _digest(raw: bytes) -> PlainMeta | bytes:
+def _reduce_meta(raw: bytes) -> PlainMeta | bytes:
     try:
         meta = _decoder.decode(raw)
     except msgspec.MsgspecError:
@@ -331,7 +331,7 @@ def _digest(raw: bytes) -> PlainMeta | bytes:
     return _encoder.encode(msgspec.structs.replace(meta, headers=None, origin=None))
 
 
-_cached_digest = lru_cache(maxsize=256)(_digest)
+_cached_reduce_meta = lru_cache(maxsize=256)(_reduce_meta)
 
 
 def is_plain(meta: MessageMeta) -> bool:

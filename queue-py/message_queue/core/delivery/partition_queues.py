@@ -148,10 +148,10 @@ class PartitionQueues(LeasingQueues):
 
     def remove_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
         """Forget the messages in the (first, last) spans, whose removal has committed."""
-        touched: dict[str, QueueState] = {}
+        affected_queues: dict[str, QueueState] = {}
         for part in self._split_spans(spans):
             if type(part) is InFlightBatch:
-                queue = touched[part.queue] = self.by_name[part.queue]
+                queue = affected_queues[part.queue] = self.by_name[part.queue]
                 self._remove_batch(queue, part)
                 queue.counts[part.state] -= part.count
                 self.deliveries_changed += 1
@@ -159,7 +159,7 @@ class PartitionQueues(LeasingQueues):
             entry = self.entries.pop(part, None)
             if entry is None:
                 continue
-            queue = touched[entry.queue] = self.by_name[entry.queue]
+            queue = affected_queues[entry.queue] = self.by_name[entry.queue]
             queue.counts[entry.state] -= 1
             queue.bytes -= entry.body_bytes
             if self.delivered.pop(part, None) is not None:
@@ -170,7 +170,7 @@ class PartitionQueues(LeasingQueues):
             entry.state = GONE
             if entry.group is not None:
                 self._advance_group(queue, entry.group, entry, now_ms)
-        for queue in touched.values():
+        for queue in affected_queues.values():
             queue.compact()
             if not queue.held and len(self.by_name) > MAX_IDLE_QUEUES:
                 queue.used = False
@@ -183,7 +183,7 @@ class PartitionQueues(LeasingQueues):
         """Update a group after a message was removed. If it was the head, promote the next one."""
         group = queue.groups[name]
         if group.head is not removed:
-            group.note_removal()
+            group.record_removal()
             return
         while group.behind:
             head = group.behind.popleft()
@@ -234,23 +234,23 @@ class PartitionQueues(LeasingQueues):
         Return False if that is impossible.
         """
         first, last = lease.lsn, lease.lsn + lease.count - 1
-        waiting = self.waiting_batches.entry(first)
-        queue = self.by_name.get(waiting.queue) if waiting is not None else None
+        index_entry = self.waiting_batches.entry(first)
+        queue = self.by_name.get(index_entry.queue) if index_entry is not None else None
         if (
-            waiting is None
+            index_entry is None
             or queue is None
             or lease.attempt != 1
             or lease.unseen
             or lease.due_ms <= now_ms
             or queue.settings.retention_ms is not None
             or first >> CHUNK_BITS != last >> CHUNK_BITS
-            or not queue.backlog.take_span(waiting.priority, first, last)
+            or not queue.backlog.take_span(index_entry.priority, first, last)
         ):
             return False
         leased_ms = min(lease.leased_ms, now_ms)
         due_ms = min(lease.due_ms, leased_ms + MAX_LEASE_MS)
         while first <= last:
-            batch = self.waiting_batches.take_batch(queue.name, waiting.priority, first, last)
+            batch = self.waiting_batches.take_batch(queue.name, index_entry.priority, first, last)
             self._lease_batches(queue, [batch], leased_ms, due_ms, lease.prefetched)
             batch.epoch = lease.epoch
             first += batch.count

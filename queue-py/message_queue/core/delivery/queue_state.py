@@ -39,7 +39,7 @@ class Group:
         self.gone = 0
         """The number of entries in `behind` that were removed before they became the head."""
 
-    def note_removal(self) -> None:
+    def record_removal(self) -> None:
         """Count a removed entry in `behind`, and compact the deque in amortized O(1).
 
         Compaction is needed because a delayed head can block the group for months.

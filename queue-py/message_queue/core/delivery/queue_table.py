@@ -133,8 +133,8 @@ class QueueTable:
         times = [entries[0].enqueued_ms for entries in (queue.arrivals, queue.activated) if entries]
         times += [batch.enqueued_ms for batch in self.in_flight if batch.queue == queue_name]
         oldest = backlog.oldest()
-        if oldest is not None and (waiting := self.waiting_batches.entry(oldest)) is not None:
-            times.append(waiting.enqueued_ms)
+        if oldest is not None and (index_entry := self.waiting_batches.entry(oldest)) is not None:
+            times.append(index_entry.enqueued_ms)
         return Counts(
             ready=by_state[READY] + by_state[BEHIND] + backlog.count,
             in_flight=by_state[LEASED] + by_state[SETTLING] + backlog.purging,
@@ -227,12 +227,12 @@ class QueueTable:
         """
         retention_ms = queue.settings.retention_ms
         lsn = queue.backlog.oldest() if retention_ms is not None else None
-        waiting = self.waiting_batches.entry(lsn) if lsn is not None else None
-        if waiting is None or retention_ms is None:
+        index_entry = self.waiting_batches.entry(lsn) if lsn is not None else None
+        if index_entry is None or retention_ms is None:
             self._retention_due_ms.pop(queue.name, None)
         else:
-            self._retention_due_ms[queue.name] = waiting.enqueued_ms + retention_ms
-        return waiting
+            self._retention_due_ms[queue.name] = index_entry.enqueued_ms + retention_ms
+        return index_entry
 
     # Activating messages
 
@@ -256,15 +256,15 @@ class QueueTable:
         batch = self.in_flight.find(lsn)
         if batch is not None:
             return self._dissolve_batch(self._split_batch(batch, lsn, lsn))[0]
-        waiting = self.waiting_batches.entry(lsn)
-        queue = self.by_name.get(waiting.queue) if waiting is not None else None
+        index_entry = self.waiting_batches.entry(lsn)
+        queue = self.by_name.get(index_entry.queue) if index_entry is not None else None
         if (
-            waiting is None
+            index_entry is None
             or queue is None
-            or not queue.backlog.take_span(waiting.priority, lsn, lsn)
+            or not queue.backlog.take_span(index_entry.priority, lsn, lsn)
         ):
             return None
-        self._activate(queue, waiting.priority, lsn, lsn)
+        self._activate(queue, index_entry.priority, lsn, lsn)
         return self.entries[lsn]
 
     def _activate(self, queue: QueueState, priority: int, first: int, last: int) -> None:
@@ -301,10 +301,10 @@ class QueueTable:
         if queue is None:
             return []
         while True:
-            found = queue.ready.browse(limit)
+            entries = queue.ready.browse(limit)
             head = queue.backlog.head()
-            if head is None or (len(found) >= limit and precedes(found[-1], head)):
-                return found
+            if head is None or (len(entries) >= limit and precedes(entries[-1], head)):
+                return entries
             self._activate_first(queue, head[0], limit)
 
     def browse_held(self, queue_name: str, states: Collection[State], limit: int) -> list[Leased]:
@@ -314,15 +314,15 @@ class QueueTable:
         """
         queue = self.by_name.get(queue_name)
         held = (entry for entry in queue.entries() if entry.state in states) if queue else ()
-        found: list[Leased] = list(islice(held, limit))
-        messages = len(found)
+        items: list[Leased] = list(islice(held, limit))
+        messages = len(items)
         for batch in self.in_flight if LEASED in states else ():
             if messages >= limit:
                 break
             if batch.queue == queue_name:
-                found.append(batch)
+                items.append(batch)
                 messages += batch.count
-        return found
+        return items
 
     # In-flight batches
 
@@ -407,7 +407,7 @@ class QueueTable:
         entries = batch_entries(batch)
         self._remove_batch(queue, batch)
         for entry in entries:
-            stored = self.waiting_batches.on_disk(entry.lsn) if batch.meta is None else None
+            stored = self.waiting_batches.stored_entry(entry.lsn) if batch.meta is None else None
             if stored is not None:
                 entry.enqueued_ms = stored.enqueued_ms
             self._add_entry(queue, entry, queue.activated)
@@ -437,8 +437,8 @@ class QueueTable:
     def entries_to_read_ahead(self, queue_name: str) -> list[MessageEntry]:
         """Return the entries that will be delivered soon and whose bodies are only on disk."""
         queue = self.by_name.get(queue_name)
-        found = queue.ready.browse(MIN_ACTIVATED) if queue is not None else []
-        return [entry for entry in found if entry.body is None]
+        entries = queue.ready.browse(MIN_ACTIVATED) if queue is not None else []
+        return [entry for entry in entries if entry.body is None]
 
     def attach_body(self, entry: MessageEntry, body: bytes) -> None:
         """Attach a body that was read ahead, if its entry is still held."""

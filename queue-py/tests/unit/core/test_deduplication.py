@@ -88,13 +88,13 @@ def test_duplicates_do_not_count_toward_max_length() -> None:
 def test_is_all_duplicates() -> None:
     harness = Harness()
     op = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert not is_all_duplicates(op, harness.machine.window, NOW)
+    assert not is_all_duplicates(op, harness.machine.dedupe_window, NOW)
     harness.produce(1, "k")
-    assert is_all_duplicates(op, harness.machine.window, NOW)
+    assert is_all_duplicates(op, harness.machine.dedupe_window, NOW)
     assert not is_all_duplicates(
-        Produce("q", (*op.messages, NewMessage(b"2"))), harness.machine.window, NOW
+        Produce("q", (*op.messages, NewMessage(b"2"))), harness.machine.dedupe_window, NOW
     )
-    assert not is_all_duplicates(Produce("other", op.messages), harness.machine.window, NOW)
+    assert not is_all_duplicates(Produce("other", op.messages), harness.machine.dedupe_window, NOW)
 
 
 def test_purge_keeps_dedupe_ids_of_uncommitted_messages() -> None:
@@ -122,5 +122,9 @@ def test_time_jump_does_not_shorten_dedupe_window() -> None:
     jump_ms = 10 * DEDUPE_WINDOW_MS
     harness.machine.postpone(jump_ms)
     retry = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert is_all_duplicates(retry, harness.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS - 1)
-    assert not is_all_duplicates(retry, harness.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS)
+    assert is_all_duplicates(
+        retry, harness.machine.dedupe_window, NOW + jump_ms + DEDUPE_WINDOW_MS - 1
+    )
+    assert not is_all_duplicates(
+        retry, harness.machine.dedupe_window, NOW + jump_ms + DEDUPE_WINDOW_MS
+    )
