@@ -29,8 +29,9 @@ from mesi_cache.vendor.nodekit.http.routes import Handler, Route
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
 CLUSTER_SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - a header name
-MAX_READ_BYTES = 4 << 20  # Per /mread response. The last value may exceed it.
-FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256  # In keys. Value sizes are not known in advance.
+MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may exceed it.
+# Keys per chunk of a /mread. Value sizes are not known in advance.
+FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256
 PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
 _PLAIN_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
 _read_many = msgspec.json.Decoder(schemas.ReadMany)
@@ -71,7 +72,7 @@ class Handlers:
 
     def read(self, request: Request) -> None:
         """Handle `GET /read`."""
-        # Fast path: no decoding or validation needed.
+        # Fast path: a short key of safe characters needs no decoding or validation.
         plain = _PLAIN_READ.fullmatch(request.target)
         key = plain[1] if plain else check_key(convert(request.query(), schemas.KeyQuery).key)
         found = self._service.lookup(key)

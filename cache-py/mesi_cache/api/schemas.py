@@ -34,7 +34,7 @@ KeyOperation = tuple[str, records.Operation]
 T = TypeVar("T")
 _VISIBLE_ASCII = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 _DIGITS = bytes.maketrans(b"123456789", b"000000000")
-_LONG_RUN = b"0" * (MAX_DIGITS + 1)  # A cheap test that lets most values skip the regex.
+_LONG_RUN = b"0" * (MAX_DIGITS + 1)  # Searching for this first lets most values skip the regex.
 _LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_RUN))
 
 
@@ -231,6 +231,7 @@ def check_key(value: str, field: str = "key") -> str:
 
     The length limit is in bytes, whereas the schema's limit counts characters.
     """
+    # A character takes at most 4 bytes in UTF-8, so short keys need not be encoded.
     if len(value) > 64 and len(value.encode()) > MAX_KEY_BYTES:
         raise ApiError(400, "Invalid field", field=field, detail="Expected at most 256 bytes")
     if "\x00" in value:

@@ -45,8 +45,8 @@ class Service(MonitoredNode, Protocol):
     ) -> WriteResult | Unavailable:
         """Apply `operation` exactly once, and return within 5 s.
 
-        The write continues if the caller is canceled. A retry with the same idempotency key
-        (`name`) on any node returns the original result.
+        The write continues if the caller is canceled. A retry with the same `idempotency_key` on
+        any node returns the original result.
         """
 
     async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:

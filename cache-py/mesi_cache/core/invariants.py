@@ -86,7 +86,7 @@ def _check_entry(entry: DirectoryEntry) -> None:
     # The home waits only for members that hold a copy, and is busy only while it has a request.
     assert entry.waits.keys() <= entry.copies.keys(), f"{name}: waiting for a member without a copy"
     waiting = entry.state in (EntryState.BUSY_INV, EntryState.BUSY_FETCH)
-    assert bool(entry.waits) == waiting, f"{name}: waits does not match the state"
+    assert bool(entry.waits) == waiting, f"{name}: awaiting_ack does not match the state"
     assert (entry.current is not None) == (entry.state in BUSY), (
         f"{name}: current request does not match the state"
     )

@@ -2,12 +2,15 @@
 
 The network may lose, duplicate, delay and reorder any message. Three identifiers make that safe:
 
-* `number` is a sequence number that orders the decisions of one home (see `sequence.py`).
-* `request` identifies one attempt of a node to obtain a line.
+* `sequence` is a sequence number that orders the decisions of one home (see `sequence.py`).
+* `request_id` identifies one attempt of a node to obtain a line.
 * `operation_id` identifies one client write, which is applied once however often it is sent.
 
 Request and operation IDs increase per node, even across restarts. Every message is delivered with
 its sender's incarnation, a durable start counter that is also the sender's epoch as a home.
+
+Messages are encoded as tagged arrays. The tags and the order of the fields are part of the peer
+protocol, which is why some classes have a tag that differs from their name.
 """
 
 from typing import Literal
@@ -42,7 +45,7 @@ class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
     operation_id: int
     floor: int  # The sender is no longer waiting for any operation below this ID.
     operation: Operation
-    once: IdempotencyKey | None = None  # The client's idempotency key.
+    once: IdempotencyKey | None = None
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -69,15 +72,15 @@ class NoData(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Inv(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to sharer: drop any copy that was granted before `number`."""
+    """Home to sharer: drop any copy that was granted before `sequence`."""
 
     key: str
     number: int
-    origin: str  # The writer's node ID, for logging. Empty if the sharer's lease expired.
+    origin: str  # The writer's node ID, for logging. Empty after a lease expiry.
 
 
 class InvAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Sharer to home: no copy granted before `number` is held or will be installed."""
+    """Sharer to home: no copy granted before `sequence` is held or will be installed."""
 
     key: str
     number: int
@@ -96,7 +99,7 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class FetchAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Owner to home: ownership is released. If `kept`, a shared copy remains under `number`."""
+    """Owner to home: ownership is released. If `kept`, a shared copy remains under `sequence`."""
 
     key: str
     number: int
@@ -104,7 +107,7 @@ class FetchAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Cache to home: the copy granted under `number` was evicted (PutM, PutE or PutS)."""
+    """Cache to home: the copy granted under `sequence` was evicted (PutM, PutE or PutS)."""
 
     key: str
     number: int
@@ -112,14 +115,14 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class PutAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to cache: the `Put` for `number` has been processed."""
+    """Home to cache: the `Put` for `sequence` has been processed."""
 
     key: str
     number: int
 
 
 class Backup(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Owner to home: log this write to the line that was granted under `number`."""
+    """Owner to home: log this write to the line that was granted under `sequence`."""
 
     key: str
     number: int
@@ -143,7 +146,8 @@ class BackupAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
 class BackupRefused(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Home to owner: the write was not logged and must be resubmitted as a GetM.
 
-    Either the grant `number` has been revoked, or the home cannot log writes at the moment.
+    Either the grant with this `sequence` has been revoked, or the home cannot log writes at the
+    moment.
     """
 
     key: str
@@ -240,7 +244,7 @@ class PageResponse(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
     version: int
     after: str
     rows: bytes
-    next: str | None  # The cursor of the next page, or None after the last one.
+    next: str | None  # None after the last page.
 
 
 ToHome = GetS | GetM | InvAck | FetchAck | Put | Backup | Renew | Recalled

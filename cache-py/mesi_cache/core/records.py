@@ -95,8 +95,8 @@ class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
     def for_operation(cls, name: str, key: str, operation: Operation) -> "IdempotencyKey":
         """Create the idempotency key `name` for `operation` on `key`."""
         hashed: object = operation
-        # Fingerprints are stored, so operations that existed in the first release must keep the
-        # encoding that they had then.
+        # Fingerprints are stored on disk. Operations that already existed in the first release must
+        # therefore be hashed in that release's encoding.
         match operation:
             case Incr(by, ttl_ms=0):
                 hashed = ("Incr", by)

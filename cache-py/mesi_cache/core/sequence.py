@@ -19,10 +19,10 @@ def first_number(epoch: int) -> int:
 
 
 def epoch_of(number: int) -> int:
-    """Return the epoch in which `number` was assigned."""
+    """Return the epoch in which `sequence` was assigned."""
     return number >> EPOCH_SHIFT
 
 
 def counter_of(number: int) -> int:
-    """Return the position of `number` within its epoch."""
+    """Return the position of `sequence` within its epoch."""
     return number & ((1 << EPOCH_SHIFT) - 1)

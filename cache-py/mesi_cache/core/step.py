@@ -20,8 +20,8 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     operation_id: int = 0
     floor: int = 0
     outcome: Outcome | None = None
-    once: IdempotencyKey | None = None  # The client's idempotency key.
-    once_until_ms: int = 0  # Wall-clock time at which the idempotency key expires.
+    once: IdempotencyKey | None = None
+    once_until_ms: int = 0  # On the wall clock.
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ Response = Found | Missing | WriteResult | Unavailable
 class Transition(msgspec.Struct, frozen=True):
     """A change of a line's state, for logging.
 
-    `origin` is the ID of the node whose request caused the change, or empty if it was local.
+    `caused_by` is the ID of the node whose request caused the change, or empty if it was local.
     """
 
     key: str

@@ -326,7 +326,7 @@ class CacheNode:
     def held(self, key: str) -> Found | None:
         """Return the result of `read` if it is a local hit, or else None, without waiting."""
         node = self._member.node
-        if node is None or get_ident() != self._hit_path[4]:
+        if node is None or get_ident() != self._hit_path[4]:  # Not on the node's thread.
             return None
         return node.lookup(key)
 

@@ -74,7 +74,7 @@ class EmbeddedMember:
             raise RuntimeError("this node has already been started")
         self.host, self._was_started = HostLoop(), True
         several = len(self._slots) > 1
-        # Do not wait for slots that other nodes in this same process hold.
+        # Do not wait for slots that are held by other nodes in this process.
         local_urls = {
             member.config.url for member in running_members if isinstance(member, EmbeddedMember)
         }
@@ -108,7 +108,7 @@ class EmbeddedMember:
 
     async def _serve(self, resources: MemberResources) -> None:
         try:
-            # Keep line transitions out of the host program's INFO log.
+            # Log line transitions at DEBUG, to keep them out of the host program's INFO log.
             shared = self._config_for is not None
             member = await Member.start(
                 resources, self._halt, transition_log_level=logging.DEBUG, expect_replacement=shared

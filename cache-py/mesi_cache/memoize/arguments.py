@@ -176,7 +176,7 @@ def _normalize(value: Any) -> Any:
         return value
     shortest = value.normalize(decimal.Context(prec=decimal.MAX_PREC))
     exponent = shortest.as_tuple().exponent
-    if isinstance(exponent, int) and 0 < exponent <= 30:
+    if isinstance(exponent, int) and 0 < exponent <= 30:  # Write 100 instead of 1E+2.
         return shortest.quantize(decimal.Decimal(1), context=decimal.Context(prec=decimal.MAX_PREC))
     return shortest if shortest else decimal.Decimal(0)
 
@@ -240,6 +240,7 @@ def _to_base_type(value: Any) -> Any:
 
 def _from_numpy(value: Any) -> Any:
     """Convert a NumPy scalar to the equivalent Python number or string."""
+    # The kinds are boolean, signed and unsigned integer, float, bytes and string.
     if getattr(getattr(value, "dtype", None), "kind", "") in tuple("biufSU") and not value.ndim:
         plain = value.item()
         if type(plain) in (bool, int, float, str, bytes):

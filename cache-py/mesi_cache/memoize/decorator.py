@@ -183,6 +183,7 @@ def memoize(
 def _decode_stored(
     results: ResultCodec[Any], found: Found | None
 ) -> tuple[StoredResult[Any, Any], int]:
+    """Return the stored result and its version. An absent or undecodable one is unclaimed."""
     if found is None:
         return StoredResult(pending=""), 0
     try:
@@ -222,11 +223,11 @@ class _Computations(Generic[T]):
                     claim = self._claims.get(key)
                     if claim is not None:
                         # Another task in this process is claiming the key. Its result may be
-                        # invalidated before we wake up, so read the key again.
+                        # invalidated before this task resumes, so read the key again.
                         await asyncio.wait((claim,))
                         continue
-                    # If the token is ours but nothing is running, the claim was orphaned by an
-                    # outage and can be replaced.
+                    # A token of this process without a running computation was orphaned by an
+                    # outage, so it can be replaced.
                     if token and not token.startswith(self._token_prefix):
                         # Claimed by another process.
                         await self._node.changed(key, RECHECK_INTERVAL_S)

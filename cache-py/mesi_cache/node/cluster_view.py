@@ -93,7 +93,8 @@ class ClusterView:
         self._events = events
         self._members = members
         self._peers: Peers | None = None
-        self._active_buffers: tuple[ChangeBuffer, ...] = ()  # Those with a consumer.
+        # The buffers that a dashboard is reading.
+        self._active_buffers: tuple[ChangeBuffer, ...] = ()
         self._local_buffer = ChangeBuffer()  # Changes on all nodes, for local dashboards.
         self._idle_timer: asyncio.TimerHandle | None = None  # Fires when no dashboard is open.
         self._peer_stats: dict[str, NodeStats] = {}  # By member name.
@@ -212,7 +213,7 @@ class ClusterView:
             write_ms=sampler.latest("write"),
         )
 
-    # --- GET /copies ------------------------------------------------------------------------------
+    # --- GET /copies ---
 
     async def copies(self, search: str, after: str) -> dict[str, object]:
         """Return a page of cached keys in alphabetical order, with their copies on all nodes."""

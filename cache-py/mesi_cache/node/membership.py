@@ -87,7 +87,7 @@ class MembershipChanges:
         self._tasks: set[asyncio.Task[None]] = set()
         self._loads: set[asyncio.Task[None]] = set()
         self._replies = PendingReplies[MembershipResponse]()
-        self._joining_cluster = ""  # ID of the cluster that sent us a member list.
+        self._joining_cluster = ""  # ID of the cluster that this node is joining.
         self._disk_loss_task: asyncio.Task[None] | None = None
         # A data directory without known peers may replace a lost one. Grant nothing until every
         # peer has been dialed.

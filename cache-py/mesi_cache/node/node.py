@@ -65,15 +65,16 @@ from mesi_cache.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
 
-MAX_CALLS = 20_000
+MAX_CALLS = 20_000  # Client requests in flight.
 IDEMPOTENT_WRITE_TIMEOUT_S = 4.5
+# An idempotency key is claimed by writing a reserved key with this prefix.
 CLAIM_PREFIX = RESERVED_PREFIX + "once" + RESERVED_PREFIX
 CLAIM_TTL_MS = 3_600_000  # Idempotency keys are retained for one hour.
-CONFLICT_TTL_S = 2.0
+CONFLICT_TTL_S = 2.0  # A configuration conflict is cleared unless it is reported again.
 PEERS_MISMATCH = "Started with different --peers than"
 MAX_EVICTIONS_AT_STOP = 10_000
 HIT_SAMPLE_MASK = 7  # Time one hit in eight. Timing every hit would double its cost.
-STARTUP_GRACE_MS = 20
+STARTUP_GRACE_MS = 20  # Added to the wait for leases from before a restart.
 MIN_TICK_S = 0.005
 CLASSROOM_RESEND_MS = 3_000  # Longer than any round trip.
 CLASSROOM_CALL_TIMEOUT_MS = 12_000  # Longer than any lease.
@@ -214,7 +215,7 @@ class NodeDriver:
     async def change(
         self, key: str, operation: Operation, name: str | None = None
     ) -> WriteResult | Unavailable:
-        """Apply `operation` to `key`. `name` is an optional idempotency key."""
+        """Apply `operation` to `key`, at most once for each `idempotency_key`."""
         started_ms = now_ms()
         if name is None:
             response = await self._submit(key, operation)
@@ -429,7 +430,7 @@ class NodeDriver:
                 case LinesResponse():
                     self._cluster_view.on_response(message)
                 case GetS() | GetM() | Recalled() if unverified:
-                    pass  # Drop it. This peer may yet reveal that we have lost a disk.
+                    pass  # Drop it until this peer has reported whether this node lost its disk.
                 case MemberList(members):
                     self.membership.on_member_list(hello, members)
                     self.machine.receive(step, hello.name, hello.incarnation, message)
@@ -467,7 +468,7 @@ class NodeDriver:
         self.membership.on_moved(name, url)
 
     def on_conflict(self, reason: str) -> None:
-        """Stop serving while `reason` is reported, because our keys may have a second home."""
+        """Stop serving while `reason` is reported, because the local keys may have a second home."""
         self.conflicts[reason] = now_ms()
 
     def latest_epoch(self, name: str) -> int:
@@ -477,9 +478,9 @@ class NodeDriver:
     def on_cluster_mismatch(self, url: str) -> None:
         """Handle a node that was started with a different member list.
 
-        A node that has connected to its peers before keeps serving, because the other node must be
-        the misconfigured one. If neither node has, they cannot tell which list is right, and both
-        stop.
+        If this node has connected to its peers before, the other node must be the misconfigured
+        one, so this node keeps serving. Otherwise it cannot determine which list is correct, and it
+        stops serving.
         """
         if not self._require_peers().known_peers and len(self.machine.placement.members) > 1:
             self.on_conflict(f"{PEERS_MISMATCH} {url}")
@@ -532,7 +533,7 @@ class NodeDriver:
                 self.halt()
                 return
         else:
-            # It may reveal an earlier, uncommitted write.
+            # A step without log entries may still reveal an earlier, uncommitted write.
             position = self._commit_queue.last_position
         if position <= self._memory.committed:
             self._release(step)

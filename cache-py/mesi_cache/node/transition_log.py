@@ -49,7 +49,7 @@ class TransitionLogger:
         Args:
             publish: Publishes an event to `GET /events`.
             level: The log level of transitions.
-            name: Maps a member name to its node ID.
+            node_id_of: Maps a member name to its node ID.
         """
         self._publish = publish
         self._level = level

@@ -22,7 +22,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The owner of a data directory, recorded at the first start."""
 
     service: str
-    node_id: str  # "ID at URL", as of the first start.
+    node_id: str  # The ID and the URL at the first start, stored as "ID at URL".
     cluster: str  # Fingerprint of the initial member list.
 
     @property

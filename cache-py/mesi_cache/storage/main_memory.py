@@ -56,7 +56,7 @@ LOAD_CHUNK_SIZE = 64
 MAX_PENDING = 100_000
 READ_CACHE_BYTES = 16 << 20
 MIN_FREE_BYTES = 1 << 20
-YEAR_2020_S = 1_577_836_800
+YEAR_2020_S = 1_577_836_800  # Epochs count tenths of a second since this Unix time.
 
 
 class EpochRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -366,7 +366,7 @@ class MainMemory:
     @property
     def outage_reason(self) -> str:
         """The reason why the store is unavailable, or "" if it is available."""
-        # A full disk is reported by `warnings`.
+        # A full disk is not an outage. `warnings` reports it instead.
         save_error = "" if self._save_error == DISK_FULL or self._is_full else self._save_error
         return save_error or self._store.outage_reason
 
@@ -451,10 +451,9 @@ class MainMemory:
 
     async def _load(self, keys: Sequence[str]) -> None:
         records: Sequence[LoadResult]
-        # The versions of the loaded values could not be recorded.
         try:
             records = await self._store.load(keys)
-        except StoreUnavailableError as e:
+        except StoreUnavailableError as e:  # The store could not record the values' versions.
             records = [e] * len(keys)
         self._log_outage_change()
         for key, record in zip(keys, records, strict=True):

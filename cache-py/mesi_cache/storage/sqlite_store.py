@@ -50,6 +50,8 @@ T = TypeVar("T")
 MAX_ORIGIN_VERSIONS = 100_000
 _MAX_PARAMETERS = 500
 
+# The names of tables and columns are part of the file format. `owed.taken` and `owed.again_ms` hold
+# `accepted` and `retry_at_ms` of a `PendingWriteBack`, and `retries.print` holds a fingerprint.
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS main_memory (
     key TEXT PRIMARY KEY, value BLOB, version INTEGER NOT NULL, expires_ms INTEGER NOT NULL
@@ -106,7 +108,8 @@ class OriginVersion:
     expires_ms: int
 
 
-# A value's digest (b"" for a delete), and until when it may still arrive.
+# A write that was sent to the origin: the digest of its value (b"" for a delete), and the time
+# until which it may still take effect.
 SentWrite = tuple[bytes, int]
 
 
@@ -132,6 +135,8 @@ class PendingWriteBack:
 
 
 NEVER_MS = 1 << 62
+# The rows of an origin's file that may be garbage collected: reserved keys, and accepted writes that
+# have no further check scheduled.
 _COLLECTIBLE = (
     f"(key < '{chr(ord(RESERVED_PREFIX) + 1)}' OR "  # noqa: S608 - constants
     f"(SELECT again_ms FROM owed WHERE owed.key = main_memory.key) >= {NEVER_MS})"
@@ -170,7 +175,7 @@ class SqliteFile:
             self.pending_count = self._count(_COUNT_PENDING)  # Not accepted yet.
             self.next_retry_ms = self._query_next_retry_ms()
             self._base = int(about.get("versions_from", "0"))
-            self.is_registered = about.get("met") != "no"
+            self.is_registered = about.get("met") != "no"  # Registered with the origin.
             self.is_first_release = "met" not in about  # That release set no TTLs in Redis.
             self.marker = int(about.get("mark", "0"))  # The last marker sent to the origin.
             self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
@@ -283,7 +288,7 @@ class SqliteFile:
 
         Args:
             batch: Records that stay in this file permanently, and the deduplication state.
-            known: Keys that are now safely stored at the origin. Their local values are deleted.
+            origin_versions: Keys that are now safe at the origin. Their local values are deleted.
             pending: Writes that must be retried or checked later.
             removed: Expired keys that were deleted from the origin.
             marker: The marker that was sent to the origin, or 0.
@@ -342,7 +347,7 @@ class SqliteFile:
                 "expires_ms = excluded.expires_ms WHERE excluded.version > version",
                 rows,
             )
-            # Both statements read `main_memory`, so it goes last.
+            # Both statements read `main_memory`, so delete from that table last.
             for table in ("owed", "main_memory"):
                 self._writer.executemany(
                     f"DELETE FROM {table} WHERE key = ?1 AND "  # noqa: S608 - constants

@@ -20,7 +20,7 @@ from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.records import Outcome, Record
 
 T = TypeVar("T")
-AppliedRow = tuple[str, int, int, Outcome | None]
+AppliedRow = tuple[str, int, int, Outcome | None]  # Member, floor, operation ID, outcome.
 
 BUCKETS = 1 << 20
 MAX_TOMBSTONES = 10_000

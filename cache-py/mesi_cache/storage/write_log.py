@@ -1,9 +1,10 @@
 """The home's write log, which holds acknowledged writes until the store has them.
 
-The log consists of segment files. Each contains frames of the form `length (4 bytes) | crc32 (4
-bytes) | msgpack payload`. Frames are appended with a plain `write`, which survives a process crash.
-Only frames covered by `sync` survive a power failure. A segment is deleted once the store has all
-of its entries.
+The log consists of segment files, each of which is a sequence of frames. A frame has a 4-byte
+length, a 4-byte CRC-32 and a MessagePack payload.
+
+Frames are appended with a plain `write`, which survives a process crash. Only frames covered by
+`sync` survive a power failure. A segment is deleted once the store has all of its entries.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ REJECT_CLOCK_BEHIND = (
 PROTOCOL_VERSIONS = (1, 2)  # Versions of the peer protocol that this node supports.
 MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
 
-PeerLink = Link[str, "Hello", WireMessage]
+PeerLink = Link[str, "PeerHello", WireMessage]
 
 
 class Hello(msgspec.Struct):
@@ -120,7 +120,7 @@ class Peers:
     def connect(
         self, addresses: Mapping[str, str], proxied: Mapping[str, str], hints: Collection[str]
     ) -> None:
-        """Set the other members, connect to them, and reject connections from anyone else.
+        """Set the other members, connect to them, and reject connections from non-members.
 
         Args:
             addresses: The URL of each member, by name.
@@ -135,7 +135,7 @@ class Peers:
                 self._record_move(name, link.hello.at)
         self._hints = [url for url in dict.fromkeys(hints) if url not in addresses.values()]
         self._dial()
-        self._mark_tried("")
+        self._mark_tried("")  # Sets `all_dialed` if no member is left to dial.
 
     def _dial(self) -> None:
         self.links.connect(

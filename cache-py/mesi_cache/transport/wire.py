@@ -87,7 +87,7 @@ class NodeStats(msgspec.Struct, frozen=True):
 
 
 class Activity(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
-    """Recent line changes at the sender. `more` counts the changes that were omitted."""
+    """Recent line changes at the sender. `omitted` counts the changes that did not fit."""
 
     changes: tuple[LineChange, ...]
     more: int
@@ -105,7 +105,8 @@ class LinesRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskLines")
 class LinesResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellLines"):
     """The sender's first matching lines.
 
-    `at_home` counts the matching keys that have the sender as their home and are cached anywhere.
+    `home_key_count` is the number of matching keys that have the sender as their home and are
+    cached on any node.
     """
 
     request: int

@@ -59,8 +59,7 @@ class CacheController(Requester):
     ) -> int:
         """Start a read (if `operation` is None) or a write.
 
-        A write with an idempotency key (`once`) is always sent to the home, even by the line's
-        owner.
+        A write with an idempotency key is always sent to the home, even by the line's owner.
 
         Returns:
             The token that identifies the call's response in `Step.responses`.
@@ -134,7 +133,7 @@ class CacheController(Requester):
 
     def _classify_grant(self, step: Step, line: Line, request: HomeRequest, grant: Grant) -> Event:
         if grant.state == "I":
-            # A write that took effect without granting a copy makes any copy that we hold stale.
+            # If a write took effect without granting a copy, any local copy is now stale.
             done = grant.outcome is not None and grant.outcome.status == "done"
             return Event.DATA_DEAD if done else Event.DATA_NONE
         if grant.value is None or grant.number <= request.invalidated_number:
@@ -173,7 +172,7 @@ class CacheController(Requester):
         """Handle an invalidation."""
         line = self._line_or_placeholder(inv.key, home)
         if line.state in READABLE and line.number > inv.number:
-            step.send.append((home, InvAck(inv.key, inv.number)))  # Our copy is newer.
+            step.send.append((home, InvAck(inv.key, inv.number)))  # The local copy is newer.
             return
         self._handle_event(step, line, Event.INV, inv)
 
@@ -434,6 +433,7 @@ class CacheController(Requester):
             self.table.pop(line.key, None)
 
     def _serve_reads(self, step: Step, line: Line, waiting: list[ClientCall]) -> list[ClientCall]:
+        """Serve the reads among `waiting`, and return the writes."""
         remaining: list[ClientCall] = []
         for call in waiting:
             if call.operation is not None:

@@ -32,13 +32,13 @@ class ClientCall:
         deadline_ms: float,
         once: IdempotencyKey | None = None,
     ) -> None:
-        self.token = token
+        self.token = token  # Identifies the response. Tokens increase in order of submission.
         self.key = key
         self.operation = operation
         self.operation_id = operation_id
         self.submitted_ms = submitted_ms
         self.deadline_ms = deadline_ms
-        self.once = once  # Only the home can tell whether this write is a retry.
+        self.once = once  # If set, only the home can detect a retry.
         self.missed = False  # The call had to wait for a message, so it counts as a miss.
         self.sent = False  # The home may have received the write, so a timeout is not definite.
         self.done = False
@@ -90,7 +90,7 @@ class Session:
         self.epoch = epoch  # The home's epoch. A restart of the home starts a new session.
         self.until_ms = 0.0
         self.line_count = 0  # Number of cached lines that share this lease.
-        self.renewing: dict[int, float] = {}  # Renewals in flight: request ID -> send time.
+        self.renewing: dict[int, float] = {}  # Request ID -> send time.
         self.renew_sent_ms = -NEVER
         self.waiting: dict[str, None] = {}  # Keys whose calls are waiting for a renewal.
 
@@ -124,10 +124,10 @@ class Line:
         self.session = session
         self.state = State.I
         self.record = ABSENT  # Logged by the home, and therefore safe to serve.
-        self.number = 0  # Sequence number of the grant, or of the fetch that downgraded the line.
+        self.number = 0  # Of the grant, or of the fetch that downgraded the line.
         self.until_ms = 0.0  # End of the grant's lease. The session may extend it.
         self.ttl_deadline_ms = NEVER  # Slightly before the value expires.
-        self.put_until_ms = 0.0
+        self.put_until_ms = 0.0  # An evicted line resends its Put until this time.
         self.last_used = 0  # Value of `slots.next_use()` at the last access.
         self.frequency = 0  # Access count for S3-FIFO.
         # These queues are lists because an empty deque takes 760 bytes, which is more than the rest

@@ -99,6 +99,7 @@ class Requester:
                 step.responses.append((call.token, WriteResult(outcome)))
 
     def _fire(self, step: Step, line: Line, event: Event, message: Message | None) -> None:
+        """Apply the transition table's row for `event`: change the state and run the actions."""
         row = TABLE.get((line.state, event))
         if row is None:
             self._counts.ignored += 1
@@ -171,6 +172,7 @@ class Requester:
         )
 
     def _floor(self) -> int:
+        """Return the lowest operation ID that this node is still waiting for."""
         return next(iter(self._unresolved), self._next_operation)
 
     def _do_send_put(self, step: Step, line: Line, before: State, _: Message | None) -> None:

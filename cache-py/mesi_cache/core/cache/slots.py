@@ -20,7 +20,7 @@ from mesi_cache.core.cache.line import Line
 
 Policy = Literal["lru", "s3fifo"]
 SORT_CHUNK_SIZE = 1_000
-next_use = count().__next__
+next_use = count().__next__  # Returns an increasing timestamp for `Line.last_used`.
 
 
 class Lru(OrderedDict[str, Line]):

@@ -77,7 +77,7 @@ class Action(StrEnum):
     WRITE = "write"  # Store the logged value in the line.
 
 
-S, E, A = State, Event, Action
+S, E, A = State, Event, Action  # Abbreviations that keep each row on one line.
 Row = tuple[State, tuple[Action, ...]]
 
 _WAITING_FOR_READ: dict[Event, Row] = {

@@ -92,7 +92,7 @@ class Directory:
         self.grants_from_ms = grants_from_ms if self._possible_holders else 0.0
         self._recall_at_ms = 0.0
         self.entries: dict[str, DirectoryEntry] = {}
-        self._number = first_number(epoch)  # The latest sequence number.
+        self._number = first_number(epoch)
         self._session_until: dict[str, float] = {}  # Member -> end of its renewed lease.
         # Invalidations and fetches that each member has not acknowledged. They outlive their
         # transaction, because a renewal must deliver them before it extends the member's lease.
@@ -303,7 +303,7 @@ class Directory:
         """Stop waiting for a restarted member, which no longer holds any copies.
 
         Only entries that are waiting for the member are updated here. Its other copies are removed
-        lazily by `_purge`.
+        lazily by `_remove_restarted_holders`.
         """
         self.unacked.pop(source, None)
         for _, number, key in list(self._timers):

@@ -6,7 +6,7 @@ from mesi_cache.core.records import ABSENT, Outcome, Record
 
 
 class Copy:
-    """A copy granted to one member. The member holds no copy with a higher sequence number."""
+    """The home's record of the latest copy that it granted to one member."""
 
     __slots__ = ("incarnation", "number", "request", "state", "until_ms")
 
@@ -16,7 +16,7 @@ class Copy:
         self.number = number
         self.until_ms = until_ms  # End of the grant's lease. A renewal may extend it.
         self.incarnation = incarnation  # The holder's incarnation. A restart voids the copy.
-        self.request = request  # ID of the request that was granted.
+        self.request = request  # The request that was granted.
         self.state = state  # The granted state: S, E or M.
 
 
@@ -33,11 +33,14 @@ class QueuedRequest:
 
 
 class DirectoryEntry:
-    """The directory state of one key.
+    """The directory state of one key. `table.py` describes the states.
 
-    An entry has exactly one copy in state EM, at least one in S, and none in U. A busy entry has a
-    current request. `waits` lists only members that hold a copy, and `queue` has at most one
-    request per member.
+    These invariants hold:
+
+    * There is exactly one copy in state EM, at least one in S, and none in U.
+    * A busy entry has a `current` request.
+    * `awaiting_ack` lists only members that hold a copy.
+    * `queue` has at most one request per member.
     """
 
     __slots__ = ("copies", "current", "key", "number", "queue", "record", "state", "waits")
@@ -50,4 +53,5 @@ class DirectoryEntry:
         self.current: QueuedRequest | None = None
         self.queue: dict[str, QueuedRequest] = {}  # In order of arrival.
         self.number = 0  # Sequence number of the revocation in progress.
-        self.waits: dict[str, float] = {}  # Member being revoked -> end of its lease.
+        # Member that has not acknowledged the revocation -> end of its lease.
+        self.waits: dict[str, float] = {}

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from mesi_cache.core.records import IdempotencyKey, Outcome
 
-RETENTION_MS = 3_660_000  # One minute longer than the claim on the idempotency key.
+RETENTION_MS = 3_660_000  # One minute longer than the key's claim (`node.CLAIM_TTL_MS`).
 MAX_ENTRIES = 100_000
 REUSED = Outcome("reused", 0)
 FULL = Outcome("full", 0)

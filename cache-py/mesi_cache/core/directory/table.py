@@ -68,7 +68,7 @@ class Action(StrEnum):
     FORGET = "forget"  # Remove the owner's copy from the entry.
 
 
-S, E, A = State, Event, Action
+S, E, A = State, Event, Action  # Abbreviations that keep each row on one line.
 Row = tuple[State, tuple[Action, ...]]
 
 _ROWS: dict[State, dict[Event, Row]] = {

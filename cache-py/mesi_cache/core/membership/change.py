@@ -38,8 +38,9 @@ from mesi_cache.core.step import Step
 
 NEVER = float("inf")
 
-# The result of a join or leave request. "done": there is nothing to change. "busy": another change
-# is in progress. "elsewhere": another member decides. "last": the last member cannot leave.
+# The result of a join or leave request. "begun": the change has started. "done": there is nothing
+# to change. "busy": another change is in progress. "elsewhere": another member is the coordinator.
+# "last": the last member cannot leave.
 ChangeResult = Literal["begun", "done", "busy", "elsewhere", "last"]
 
 
@@ -68,7 +69,7 @@ class Membership:
         }
         self._storing: set[str] = set()  # Old homes whose page is being stored.
         self._fetching: dict[str, float] = {}  # Keys requested on demand -> time of the request.
-        # Members known to be done.
+        # Members that are known to have received all of their keys.
         self._complete = {self.me} if not self._cursors else set[str]()
 
     def join(self, step: Step, name: str, url: str) -> ChangeResult:
