@@ -16,7 +16,7 @@ import msgspec
 
 from mesi_cache.api import schemas
 from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
-from mesi_cache.api.schemas import check_key, convert, decode_json, idempotency_key
+from mesi_cache.api.schemas import check_key, convert, decode_json
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
 from mesi_cache.core.records import Operation
@@ -103,7 +103,7 @@ class Handlers:
         if self._offload_parsing and is_expensive_to_parse(request.body):
             return self._change_large(request, decode)
         key, operation = decode(request.body)
-        name = idempotency_key(request.headers) if request.headers else None
+        name = schemas.idempotency_key(request.headers) if request.headers else None
         if name is not None:
             return self._change_async(request, key, operation, name)
         self._service.begin(key, operation, _ResponseWriter(request, key, operation, self._metrics))
@@ -113,7 +113,7 @@ class Handlers:
         self, request: Request, decode: Callable[[bytes], schemas.KeyOperation]
     ) -> None:
         key, operation = await run_offloaded(decode, request.body)
-        await self._change_async(request, key, operation, idempotency_key(request.headers))
+        await self._change_async(request, key, operation, schemas.idempotency_key(request.headers))
 
     async def _change_async(
         self, request: Request, key: str, operation: Operation, name: str | None

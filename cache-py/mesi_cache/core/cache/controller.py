@@ -34,6 +34,7 @@ from mesi_cache.core.records import Cas, Claim, IdempotencyKey, Incr, Operation,
 from mesi_cache.core.step import Found, Step, Unavailable
 
 HOME_UNRESPONSIVE = "The key's home is not responding"
+MAX_RENEWALS_IN_FLIGHT = 8  # Per home. Responses to older renewals are ignored.
 
 
 class CacheController(Requester):
@@ -206,7 +207,7 @@ class CacheController(Requester):
         if call is not None and call.key == ack.key:
             self._resolve(step, call, ack.outcome)
         if line is not None:
-            if line.request is not None and line.request.call is call is not None:
+            if call is not None and line.request is not None and line.request.call is call:
                 # The write was resubmitted as a GetM, but the original Backup succeeded after all.
                 # The home may still send a grant, which is no longer needed.
                 self._fire(step, line, Event.GIVE_UP, None)
@@ -385,7 +386,7 @@ class CacheController(Requester):
     def _renew(self, step: Step, home: str, session: Session) -> None:
         session.renew_sent_ms = step.now_ms
         session.renewing[self._next_request] = step.now_ms
-        while len(session.renewing) > 8:
+        while len(session.renewing) > MAX_RENEWALS_IN_FLIGHT:
             del session.renewing[next(iter(session.renewing))]
         step.send.append((home, Renew(self._next_request)))
         self._next_request += 1
