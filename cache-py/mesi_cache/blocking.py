@@ -153,8 +153,8 @@ class Memoized(Generic[P, T]):
 
     def __init__(self, cache: CacheNode, function: Callable[P, T], how: dict[str, Any]) -> None:
         decorated: Any = function
-        self._kind = type(decorated)
-        if self._kind in (classmethod, staticmethod):
+        self._function_type = type(decorated)
+        if self._function_type in (classmethod, staticmethod):
             function = decorated.__func__
         functools.update_wrapper(self, function)
         self._cache = cache
@@ -177,8 +177,8 @@ class Memoized(Generic[P, T]):
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind a method, so that `key` and `invalidate` also receive the instance."""
-        receiver: Any = owner if self._kind is classmethod else instance
-        if receiver is None or self._kind is staticmethod:
+        receiver: Any = owner if self._function_type is classmethod else instance
+        if receiver is None or self._function_type is staticmethod:
             return self
         bound: Any = partial(self, receiver)
         bound.key, bound.invalidate = (
@@ -222,8 +222,8 @@ class _Caller:
         """Run jobs in the calling thread until `future` is done, and return its result."""
         future.add_done_callback(lambda _: self._jobs.put(None))
         try:
-            while (compute := self._jobs.get()) is not None:
-                compute()
+            while (job := self._jobs.get()) is not None:
+                job()
             return future.result()
         finally:
             future.cancel()  # Has no effect if it is done.
@@ -237,8 +237,8 @@ class _Caller:
         """
         with suppress(Empty):
             while True:
-                if (compute := self._jobs.get_nowait()) is not None:
-                    compute()
+                if (job := self._jobs.get_nowait()) is not None:
+                    job()
 
     def _compute(self, function: Callable[[], T], result: Future[T]) -> None:
         if not result.set_running_or_notify_cancel():

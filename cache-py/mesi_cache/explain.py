@@ -40,29 +40,31 @@ _REASONS = {
 }
 
 
-def letter(state: str) -> str:
+def mesi_letter(state: str) -> str:
     """Return the MESI letter for a stable or transient state."""
     return _STABLE_STATE.get(state, state)
 
 
-def transition(change: Transition) -> str | None:
+def describe_transition(transition: Transition) -> str | None:
     """Explain a transition, or return None if the MESI letter did not change.
 
     An example is `nama-kota: S -> I, nodeA writes`.
     """
-    before, after = letter(change.before), letter(change.after)
+    before, after = mesi_letter(transition.before), mesi_letter(transition.after)
     if before == after:
         return None
-    verb = "reads" if change.event == "fetch_keep" else "writes"
-    remote_cause = f"{change.origin} {verb}" if change.origin else "revoked by the home"
-    reason = _REASONS.get(change.event, remote_cause)
-    return f"{change.key}: {before} -> {after}, {reason}"
+    verb = "reads" if transition.event == "fetch_keep" else "writes"
+    remote_cause = (
+        f"{transition.caused_by} {verb}" if transition.caused_by else "revoked by the home"
+    )
+    reason = _REASONS.get(transition.event, remote_cause)
+    return f"{transition.key}: {before} -> {after}, {reason}"
 
 
-def message(recipient: str, outgoing: Message, name: NameLookup) -> str | None:
+def describe_message(recipient: str, message: Message, node_id_of: NameLookup) -> str | None:
     """Explain an outgoing message, or return None if it does not concern a key."""
-    peer = name(recipient)
-    match outgoing:
+    peer = node_id_of(recipient)
+    match message:
         case GetS(key):
             return f"{key}: requests a readable copy from its home {peer} (GetS)"
         case GetM(key):
@@ -72,14 +74,14 @@ def message(recipient: str, outgoing: Message, name: NameLookup) -> str | None:
                 f"{key}: the lease of {peer} expired without a response, so its copy is "
                 "invalid (Inv)"
             )
-        case Inv(key, _, origin):
-            return f"{key}: {origin} writes, so {peer} must drop its copy (Inv)"
+        case Inv(key, _, caused_by):
+            return f"{key}: {caused_by} writes, so {peer} must drop its copy (Inv)"
         case InvAck(key):
             return f"{key}: confirms the invalidation to its home {peer} (InvAck)"
-        case Fetch(key, _, keep, origin):
+        case Fetch(key, _, keep, caused_by):
             effect = "keeps a shared copy" if keep else "drops its copy"
             verb = "reads" if keep else "writes"
-            return f"{key}: {origin or 'a node'} {verb}, so its owner {peer} {effect} (Fetch)"
+            return f"{key}: {caused_by or 'a node'} {verb}, so its owner {peer} {effect} (Fetch)"
         case FetchAck(key):
             return f"{key}: returns ownership to its home {peer} (FetchAck)"
         case Grant(key, _, _, state):

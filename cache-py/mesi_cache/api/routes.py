@@ -33,10 +33,10 @@ MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may 
 # Keys per chunk of a /mread. Value sizes are not known in advance.
 FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256
 PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
-_PLAIN_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
-_read_many = msgspec.json.Decoder(schemas.ReadMany)
-_join = msgspec.json.Decoder(schemas.Join)
-_leave = msgspec.json.Decoder(schemas.Leave)
+_SIMPLE_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
+_read_many_decoder = msgspec.json.Decoder(schemas.ReadMany)
+_join_decoder = msgspec.json.Decoder(schemas.Join)
+_leave_decoder = msgspec.json.Decoder(schemas.Leave)
 _encode = msgspec.json.Encoder().encode
 
 MaybeCoroutine = Coroutine[Any, Any, None] | None  # None if the handler did not need to await.
@@ -73,8 +73,12 @@ class Handlers:
     def read(self, request: Request) -> None:
         """Handle `GET /read`."""
         # Fast path: a short key of safe characters needs no decoding or validation.
-        plain = _PLAIN_READ.fullmatch(request.target)
-        key = plain[1] if plain else check_key(convert(request.query(), schemas.KeyQuery).key)
+        simple_read = _SIMPLE_READ.fullmatch(request.target)
+        key = (
+            simple_read[1]
+            if simple_read
+            else check_key(convert(request.query(), schemas.KeyQuery).key)
+        )
         found = self._service.lookup(key)
         if found is not None:
             request.respond(_encode(read_body(key, found)))
@@ -103,9 +107,9 @@ class Handlers:
         if self._offload_parsing and is_expensive_to_parse(request.body):
             return self._change_large(request, decode)
         key, operation = decode(request.body)
-        name = schemas.idempotency_key(request.headers) if request.headers else None
-        if name is not None:
-            return self._change_async(request, key, operation, name)
+        idempotency_key = schemas.idempotency_key(request.headers) if request.headers else None
+        if idempotency_key is not None:
+            return self._change_async(request, key, operation, idempotency_key)
         self._service.begin(key, operation, _ResponseWriter(request, key, operation, self._metrics))
         return None
 
@@ -116,16 +120,16 @@ class Handlers:
         await self._change_async(request, key, operation, schemas.idempotency_key(request.headers))
 
     async def _change_async(
-        self, request: Request, key: str, operation: Operation, name: str | None
+        self, request: Request, key: str, operation: Operation, idempotency_key: str | None
     ) -> None:
-        response = await self._service.change(key, operation, name)
+        response = await self._service.change(key, operation, idempotency_key)
         request.respond(_encode(response_body(key, operation, response)))
 
     # --- Batches ---
 
     async def mread(self, request: Request) -> None:
         """Handle `POST /mread`. Read in chunks until the response reaches its size limit."""
-        requested = decode_json(request.body, _read_many).keys
+        requested = decode_json(request.body, _read_many_decoder).keys
         keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(requested)]
         results: list[object] = []
         size, chunk_size = 0, FIRST_READ_CHUNK
@@ -166,7 +170,9 @@ class Handlers:
         """Handle `GET /lines`."""
         # Ignore unknown parameters, for compatibility with the first release.
         query = {
-            name: value for name, value in request.query().items() if name in ("most", "after")
+            parameter: value
+            for parameter, value in request.query().items()
+            if parameter in ("most", "after")
         }
         params = convert(query, schemas.LinesQuery)
         request.respond(await self._service.lines(params.most, params.after))
@@ -201,12 +207,12 @@ class Handlers:
 
     async def join(self, request: Request) -> None:
         """Handle `POST /admin/join`."""
-        addr = decode_json(request.body, _join).addr
+        addr = decode_json(request.body, _join_decoder).addr
         await self._change_members(request, "join", addr, lost=False)
 
     async def leave(self, request: Request) -> None:
         """Handle `POST /admin/leave`."""
-        body = decode_json(request.body, _leave)
+        body = decode_json(request.body, _leave_decoder)
         await self._change_members(request, "leave", body.addr, lost=body.lost)
 
     async def _change_members(
@@ -228,7 +234,7 @@ class Handlers:
     async def peer_join(self, request: Request) -> None:
         """Handle the join request of a node that was started with `--join`."""
         check_secret(request, self._secret)
-        addr = decode_json(request.body, _join).addr
+        addr = decode_json(request.body, _join_decoder).addr
         status, body = await self._service.change_members("join", addr, lost=False)
         request.respond(_encode(body), status)
 

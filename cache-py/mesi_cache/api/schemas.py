@@ -33,9 +33,11 @@ Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 KeyOperation = tuple[str, records.Operation]
 T = TypeVar("T")
 _VISIBLE_ASCII = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
-_DIGITS = bytes.maketrans(b"123456789", b"000000000")
-_LONG_RUN = b"0" * (MAX_DIGITS + 1)  # Searching for this first lets most values skip the regex.
-_LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_RUN))
+_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
+_LONG_DIGIT_RUN = b"0" * (
+    MAX_DIGITS + 1
+)  # Searching for this first lets most values skip the regex.
+_LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_DIGIT_RUN))
 
 
 class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -153,7 +155,7 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
         raise ApiError(400, "Invalid JSON", field=field, detail=str(e)) from None
     if (
         len(compacted) > MAX_DIGITS
-        and _LONG_RUN in compacted.translate(_DIGITS)
+        and _LONG_DIGIT_RUN in compacted.translate(_DIGITS_TO_ZERO)
         and _LONG_INTEGER.search(json_body.strip_strings(compacted))
     ):
         detail = f"An integer has more than {MAX_DIGITS} digits"
@@ -161,16 +163,16 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     return compacted
 
 
-_write = msgspec.json.Decoder(Write)
-_cas = msgspec.json.Decoder(Cas)
-_delete = msgspec.json.Decoder(Delete)
-_write_many = msgspec.json.Decoder(WriteMany)
-_incr = msgspec.json.Decoder(Incr)
+_write_decoder = msgspec.json.Decoder(Write)
+_cas_decoder = msgspec.json.Decoder(Cas)
+_delete_decoder = msgspec.json.Decoder(Delete)
+_write_many_decoder = msgspec.json.Decoder(WriteMany)
+_incr_decoder = msgspec.json.Decoder(Incr)
 
 
 def decode_write(body: bytes) -> KeyOperation:
     """Decode the body of `POST /write`."""
-    write = decode_json(body, _write)
+    write = decode_json(body, _write_decoder)
     return check_key(write.key), records.Write(compact(write.value), write.ttl_ms or 0)
 
 
@@ -181,25 +183,25 @@ def decode_write_many(body: bytes) -> list[KeyOperation]:
             check_key(item.key, f"items[{i}].key"),
             records.Write(compact(item.value, f"items[{i}].value"), item.ttl_ms or 0),
         )
-        for i, item in enumerate(decode_json(body, _write_many).items)
+        for i, item in enumerate(decode_json(body, _write_many_decoder).items)
     ]
 
 
 def decode_cas(body: bytes) -> KeyOperation:
     """Decode the body of `POST /cas`."""
-    cas = decode_json(body, _cas)
+    cas = decode_json(body, _cas_decoder)
     ttl_ms = records.KEEP_TTL if cas.ttl_ms is None else cas.ttl_ms
     return check_key(cas.key), records.Cas(cas.expected_version, compact(cas.value), ttl_ms)
 
 
 def decode_delete(body: bytes) -> KeyOperation:
     """Decode the body of `POST /delete`."""
-    return check_key(decode_json(body, _delete).key), records.Delete()
+    return check_key(decode_json(body, _delete_decoder).key), records.Delete()
 
 
 def decode_incr(body: bytes) -> KeyOperation:
     """Decode the body of `POST /incr`."""
-    incr = decode_json(body, _incr)
+    incr = decode_json(body, _incr_decoder)
     return check_key(incr.key), records.Incr(incr.by, incr.ttl_ms or 0)
 
 

@@ -41,7 +41,7 @@ class Service(MonitoredNode, Protocol):
         """Read `key` from this cache or from its home, within 5 s."""
 
     async def change(
-        self, key: str, operation: Operation, name: str | None = None
+        self, key: str, operation: Operation, idempotency_key: str | None = None
     ) -> WriteResult | Unavailable:
         """Apply `operation` exactly once, and return within 5 s.
 

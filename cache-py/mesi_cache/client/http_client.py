@@ -190,7 +190,7 @@ class CacheClient:
         """
         unresolved = dict.fromkeys(map(check_key, keys))
         rows: dict[str, Row] = {}
-        order, failures = list(unresolved), []
+        requested_keys, failures = list(unresolved), []
         for url in self._urls:
             to_request = dict(unresolved)
             while to_request:
@@ -209,10 +209,10 @@ class CacheClient:
             if not unresolved:
                 self._prefer(url)
                 break
-        for key in order:
+        for key in requested_keys:
             if key not in rows:
                 raise CacheUnavailable(Unavailable(True, "; ".join(failures)), key)
-        return {key: rows[key] for key in order}
+        return {key: rows[key] for key in requested_keys}
 
     # --- Writing ---
 
@@ -359,7 +359,9 @@ class CacheClient:
 
     # --- Transport ---
 
-    async def _post(self, url: str, path: str, body: object, name: str | None = None) -> Row:
+    async def _post(
+        self, url: str, path: str, body: object, idempotency_key: str | None = None
+    ) -> Row:
         """Send one request, and return a row for a success, a 409 or an unavailable node.
 
         Any other response raises an exception.
@@ -379,7 +381,7 @@ class CacheClient:
                 data=_encode(body),
                 ssl=self._tls or True,
                 allow_redirects=False,
-                headers=None if name is None else {"Idempotency-Key": name},
+                headers=None if idempotency_key is None else {"Idempotency-Key": idempotency_key},
             ) as response:
                 status, text = response.status, await response.read()
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as e:
@@ -396,7 +398,7 @@ class CacheClient:
         if status in (200, 409) and (result.key or result.results):
             return result
         if status == 422:
-            raise KeyReused(f"{name!r} was already used for a different write")
+            raise KeyReused(f"{idempotency_key!r} was already used for a different write")
         message = ": ".join(filter(None, (result.error, result.field, result.detail)))
         raise (ValueError if status in (400, 413) else CacheError)(
             message or f"{url} returned HTTP {status}, which is not a response of the cache"

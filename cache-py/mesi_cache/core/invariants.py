@@ -35,8 +35,8 @@ def check_machine(machine: Machine) -> None:
     assert total_bytes <= max_bytes or len(cache.lines) == 1, "the values exceed capacity_bytes"
     # A line occupies a slot if and only if it is readable.
     for key, line in cache.table.items():
-        holds = cache.lines.get(key) is line
-        assert holds == (line.state in READABLE), f"{key}: {line.state}, slot {holds}"
+        has_slot = cache.lines.get(key) is line
+        assert has_slot == (line.state in READABLE), f"{key}: {line.state}, slot {has_slot}"
         _check_line(line)
     assert all(key in cache.table for key in cache.lines), (
         "a cached line is missing from the line table"
@@ -50,51 +50,53 @@ def check_machine(machine: Machine) -> None:
 
 
 def _check_line(line: Line) -> None:
-    name = f"{line.key} in {line.state}"
+    label = f"{line.key} in {line.state}"
     # A request is in flight if and only if the line is waiting for data.
     assert (line.request is not None) == (line.state in REQUESTING), (
-        f"{name}: request does not match the state"
+        f"{label}: request does not match the state"
     )
     # Only an owner has pending writes, and their versions are consecutive.
     assert not line.pending_writes or line.state in OWNING, (
-        f"{name}: pending writes without ownership"
+        f"{label}: pending writes without ownership"
     )
     for offset, write in enumerate(line.pending_writes, 1):
-        assert write.record.version == line.record.version + offset, f"{name}: version gap"
+        assert write.record.version == line.record.version + offset, f"{label}: version gap"
     # A line has a value if and only if it is readable.
     assert (line.record.value is not None) == (line.state in READABLE), (
-        f"{name}: value does not match the state"
+        f"{label}: value does not match the state"
     )
     # No call waits on an idle line, where nothing would ever serve it.
     idle = line.state is LineState.I
-    assert not (idle and any(not call.done for call in line.waiting)), f"{name}: a call is stuck"
+    assert not (idle and any(not call.done for call in line.waiting)), f"{label}: a call is stuck"
 
 
 def _check_entry(entry: DirectoryEntry) -> None:
-    name = f"{entry.key} in {entry.state} at home"
+    label = f"{entry.key} in {entry.state} at home"
     copies = len(entry.copies)
     match entry.state:
         case EntryState.U | EntryState.N | EntryState.BUSY_LOAD:
-            assert copies == 0, f"{name}: {copies} copies"
+            assert copies == 0, f"{label}: {copies} copies"
         case EntryState.EM | EntryState.BUSY_FETCH:
-            assert copies == 1, f"{name}: {copies} copies"
+            assert copies == 1, f"{label}: {copies} copies"
         case EntryState.S | EntryState.BUSY_INV:
-            assert copies >= 1, f"{name}: no copy"
+            assert copies >= 1, f"{label}: no copy"
             assert all(c.state == "S" for c in entry.copies.values()), (
-                f"{name}: a copy is not shared"
+                f"{label}: a copy is not shared"
             )
     # The home waits only for members that hold a copy, and is busy only while it has a request.
-    assert entry.waits.keys() <= entry.copies.keys(), f"{name}: waiting for a member without a copy"
+    assert entry.awaiting_ack.keys() <= entry.copies.keys(), (
+        f"{label}: waiting for a member without a copy"
+    )
     waiting = entry.state in (EntryState.BUSY_INV, EntryState.BUSY_FETCH)
-    assert bool(entry.waits) == waiting, f"{name}: awaiting_ack does not match the state"
+    assert bool(entry.awaiting_ack) == waiting, f"{label}: awaiting_ack does not match the state"
     assert (entry.current is not None) == (entry.state in BUSY), (
-        f"{name}: current request does not match the state"
+        f"{label}: current request does not match the state"
     )
     # Only an existing value can be shared.
     if copies and entry.state in (EntryState.S, EntryState.BUSY_INV):
-        assert entry.record.value is not None, f"{name}: copies of an absent value"
+        assert entry.record.value is not None, f"{label}: copies of an absent value"
     # Requests are queued only behind a transaction in progress.
-    assert not entry.queue or entry.state in BUSY, f"{name}: queued requests on an idle entry"
+    assert not entry.queue or entry.state in BUSY, f"{label}: queued requests on an idle entry"
 
 
 def check_cluster(views: Sequence[View]) -> None:
@@ -109,7 +111,7 @@ def check_cluster(views: Sequence[View]) -> None:
         # Single writer or multiple readers: if there is an owner, it has the only valid copy.
         owners = [machine for machine, line in copies if line.state in OWNING]
         assert not owners or len(copies) == 1, (
-            f"{key}: {[(m.settings.me, str(line.state), line.number) for m, line in copies]}"
+            f"{key}: {[(m.settings.me, str(line.state), line.sequence) for m, line in copies]}"
         )
         # All valid copies have the same version and value.
         records = {(line.record.version, line.record.value) for _, line in copies}
@@ -121,27 +123,29 @@ def check_cluster(views: Sequence[View]) -> None:
 
 
 def _check_tracked_by_home(home: Machine, home_ms: float, machine: Machine, line: Line) -> None:
-    name = f"{line.key} on {machine.settings.me} ({line.state}, {line.number})"
-    if epoch_of(line.number) != home.epoch:
+    label = f"{line.key} on {machine.settings.me} ({line.state}, {line.sequence})"
+    if epoch_of(line.sequence) != home.epoch:
         # A copy from an earlier epoch is valid only while the home is not granting yet.
-        assert home_ms < home.directory.grants_from_ms, f"{name}: outlived its home's epoch"
+        assert home_ms < home.directory.grants_from_ms, f"{label}: outlived its home's epoch"
         return
     # The directory tracks every valid copy.
     entry = home.directory.entries.get(line.key)
     copy = entry.copies.get(machine.settings.me) if entry is not None else None
-    assert entry is not None, f"{name}: the home has no entry"
-    assert copy is not None, f"{name}: the home does not track this copy"
-    assert copy.incarnation == machine.epoch, f"{name}: granted to another incarnation"
+    assert entry is not None, f"{label}: the home has no entry"
+    assert copy is not None, f"{label}: the home does not track this copy"
+    assert copy.incarnation == machine.epoch, f"{label}: granted to another incarnation"
     # A fetch that leaves a shared copy renumbers it before the home receives the FetchAck.
-    known = max(copy.number, entry.number) if entry.waits else copy.number
-    assert known >= line.number, f"{name}: the home's sequence number is only {known}"
+    home_sequence = max(copy.sequence, entry.sequence) if entry.awaiting_ack else copy.sequence
+    assert home_sequence >= line.sequence, (
+        f"{label}: the home's sequence number is only {home_sequence}"
+    )
     # A shared copy matches the home's log. An owner's copy may lag while a BackupAck is in flight,
     # which is safe because no other node can read the key in the meantime.
     if line.state in OWNING or copy.state != "S":
-        assert line.record.version <= entry.record.version, f"{name}: ahead of its home"
+        assert line.record.version <= entry.record.version, f"{label}: ahead of its home"
     else:
         assert line.record.version == entry.record.version, (
-            f"{name}: version differs from the home's"
+            f"{label}: version differs from the home's"
         )
 
 

@@ -121,10 +121,10 @@ class Machine:
 
     def receive(self, step: Step, source: str, incarnation: int, message: Message) -> None:
         """Handle a message that member `source` sent in the given incarnation."""
-        known = self.incarnations.get(source, 0)
-        if incarnation < known:
+        known_incarnation = self.incarnations.get(source, 0)
+        if incarnation < known_incarnation:
             return  # The message predates the sender's latest restart.
-        if incarnation > known:
+        if incarnation > known_incarnation:
             self.incarnations[source] = incarnation
             self.directory.member_restarted(step, source)
             self.cache.home_restarted(step, source, incarnation)
@@ -224,9 +224,15 @@ class Machine:
                     step.log.append(LogEntry("", None, member, operation_id, floor, outcome))
                 for name, fingerprint, until_ms, outcome in message.idempotency_rows:
                     self.directory.idempotency.restore(name, fingerprint, until_ms, outcome)
-                    once = IdempotencyKey(name, fingerprint)
+                    idempotency_key = IdempotencyKey(name, fingerprint)
                     step.log.append(
-                        LogEntry("", None, outcome=outcome, once=once, once_until_ms=until_ms)
+                        LogEntry(
+                            "",
+                            None,
+                            outcome=outcome,
+                            idempotency_key=idempotency_key,
+                            idempotency_expires_ms=until_ms,
+                        )
                     )
             case RecordResponse(_, key, record) if self.membership.complete_fetch(message):
                 self.directory.loaded(step, key, record)
@@ -271,18 +277,18 @@ class Machine:
         The list and `epoch` must already be durable. `epoch` must be new if `needs_new_epoch` is
         true.
         """
-        old, resets = self.membership.members, self.needs_new_epoch(members)
+        old_members, needs_reset = self.membership.members, self.needs_new_epoch(members)
         self.membership.adopt(step, members)
-        if not resets:
+        if not needs_reset:
             return
         self.placement = Placement(list(members.names))
         self.epoch = self.incarnations[self.settings.me] = epoch
-        was_home = self.settings.me in old.names
+        was_home = self.settings.me in old_members.names
         until_ms = max(
             self.directory.grants_from_ms,
             step.now_ms + self.settings.lease_ms if was_home or members.lost else 0.0,
         )
-        possible_holders = {*self._other_members(old), *self._other_members(members)}
+        possible_holders = {*self._other_members(old_members), *self._other_members(members)}
         self.directory.reset(epoch, until_ms, sorted(possible_holders))
         self.cache.reset(step, self.placement)
 

@@ -25,7 +25,7 @@ class GetS(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Cache to home: request a copy for reading."""
 
     key: str
-    request: int
+    request_id: int
 
 
 class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -40,20 +40,20 @@ class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """
 
     key: str
-    request: int
+    request_id: int
     epoch: int
     operation_id: int
     floor: int  # The sender is no longer waiting for any operation below this ID.
     operation: Operation
-    once: IdempotencyKey | None = None
+    idempotency_key: IdempotencyKey | None = None
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Home to cache: the response to a GetS or GetM. State I means that no copy is granted."""
 
     key: str
-    request: int
-    number: int
+    request_id: int
+    sequence: int
     state: Literal["S", "E", "M", "I"]
     value: bytes | None
     version: int
@@ -67,7 +67,7 @@ class NoData(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Home to cache: main memory failed, and the request was discarded."""
 
     key: str
-    request: int
+    request_id: int
     reason: str
 
 
@@ -75,15 +75,15 @@ class Inv(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Home to sharer: drop any copy that was granted before `sequence`."""
 
     key: str
-    number: int
-    origin: str  # The writer's node ID, for logging. Empty after a lease expiry.
+    sequence: int
+    caused_by: str  # The writer's node ID, for logging. Empty after a lease expiry.
 
 
 class InvAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Sharer to home: no copy granted before `sequence` is held or will be installed."""
 
     key: str
-    number: int
+    sequence: int
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -93,16 +93,16 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """
 
     key: str
-    number: int
+    sequence: int
     keep: bool
-    origin: str
+    caused_by: str
 
 
 class FetchAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Owner to home: ownership is released. If `kept`, a shared copy remains under `sequence`."""
 
     key: str
-    number: int
+    sequence: int
     kept: bool
 
 
@@ -110,7 +110,7 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Cache to home: the copy granted under `sequence` was evicted (PutM, PutE or PutS)."""
 
     key: str
-    number: int
+    sequence: int
     state: Literal["M", "E", "S"]
 
 
@@ -118,14 +118,14 @@ class PutAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Home to cache: the `Put` for `sequence` has been processed."""
 
     key: str
-    number: int
+    sequence: int
 
 
 class Backup(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Owner to home: log this write to the line that was granted under `sequence`."""
 
     key: str
-    number: int
+    sequence: int
     operation_id: int
     floor: int
     value: bytes | None  # None for a delete.
@@ -138,7 +138,7 @@ class BackupAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Home to owner: the write has been logged. A duplicate gets the original outcome."""
 
     key: str
-    number: int
+    sequence: int
     operation_id: int
     outcome: Outcome
 
@@ -151,14 +151,14 @@ class BackupRefused(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """
 
     key: str
-    number: int
+    sequence: int
     operation_id: int
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Cache to home: extend the lease of all copies from this home."""
 
-    request: int
+    request_id: int
 
 
 class RenewAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -167,7 +167,7 @@ class RenewAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
     If `complete` is False, `pending` was truncated and the cache must renew again.
     """
 
-    request: int
+    request_id: int
     lease_ms: int
     pending: tuple[Inv | Fetch, ...]
     complete: bool
@@ -244,7 +244,7 @@ class PageResponse(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
     version: int
     after: str
     rows: bytes
-    next: str | None  # None after the last page.
+    next_cursor: str | None  # None after the last page.
 
 
 ToHome = GetS | GetM | InvAck | FetchAck | Put | Backup | Renew | Recalled

@@ -13,16 +13,16 @@ earlier numbers. This fails if its clock is behind, in which case its peers reje
 EPOCH_SHIFT = 29
 
 
-def first_number(epoch: int) -> int:
+def first_sequence(epoch: int) -> int:
     """Return the sequence number that precedes every transaction of `epoch`."""
     return epoch << EPOCH_SHIFT
 
 
-def epoch_of(number: int) -> int:
+def epoch_of(sequence: int) -> int:
     """Return the epoch in which `sequence` was assigned."""
-    return number >> EPOCH_SHIFT
+    return sequence >> EPOCH_SHIFT
 
 
-def counter_of(number: int) -> int:
+def counter_of(sequence: int) -> int:
     """Return the position of `sequence` within its epoch."""
-    return number & ((1 << EPOCH_SHIFT) - 1)
+    return sequence & ((1 << EPOCH_SHIFT) - 1)

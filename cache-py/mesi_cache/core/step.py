@@ -20,8 +20,8 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     operation_id: int = 0
     floor: int = 0
     outcome: Outcome | None = None
-    once: IdempotencyKey | None = None
-    once_until_ms: int = 0  # On the wall clock.
+    idempotency_key: IdempotencyKey | None = None
+    idempotency_expires_ms: int = 0  # On the wall clock.
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -67,7 +67,7 @@ class Transition(msgspec.Struct, frozen=True):
     before: str
     after: str
     event: str
-    origin: str
+    caused_by: str
 
 
 class Step:

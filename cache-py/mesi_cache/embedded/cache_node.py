@@ -29,7 +29,7 @@ from typing import Any, ParamSpec, Self, TypeVar, overload
 
 import msgspec
 
-from mesi_cache import config as configuration
+from mesi_cache import config as config_module
 from mesi_cache.clock import seconds
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.cache.line import Line
@@ -110,17 +110,17 @@ class CacheNode:
             ConfigError: The configuration is invalid. `start` can raise this too.
         """
         addrs = [addr] if isinstance(addr, str) else list(addr)
-        others = [peers] if isinstance(peers, str) else list(peers)
-        urls = [f"{'https' if flags.get('tls_cert') else 'http'}://{each}" for each in addrs]
+        peer_urls = [peers] if isinstance(peers, str) else list(peers)
+        urls = [f"{'https' if flags.get('tls_cert') else 'http'}://{address}" for address in addrs]
         if not addrs:
             raise ConfigError("addr: expected at least one address")
 
         def config_for(addr: str) -> Config:
-            return configuration.parse(
+            return config_module.parse(
                 _argv(
                     {
                         "addr": addr,
-                        "peers": ",".join(dict.fromkeys((*urls, *others))),
+                        "peers": ",".join(dict.fromkeys((*urls, *peer_urls))),
                         "id": id or addr.translate(_TO_DIRECTORY_NAME),
                         "data_dir": data_dir,
                         **flags,
@@ -128,12 +128,12 @@ class CacheNode:
                 )
             )
 
-        slots = [config_for(each) for each in addrs]
+        slots = [config_for(address) for address in addrs]
         if len(addrs) > 1 and (id is not None or data_dir is not None):
             raise ConfigError("id and data_dir cannot be used with several addresses: omit them")
         self.memoized = Shared()
-        shared = None if isinstance(addr, str) else config_for
-        self._member = EmbeddedMember(slots, shared, self._update_hit_path)
+        shared_config_for = None if isinstance(addr, str) else config_for
+        self._member = EmbeddedMember(slots, shared_config_for, self._update_hit_path)
         self._hit_path: _HitPath = _NO_HIT_PATH
         self._next_sample_ms = 0.0
 
@@ -286,14 +286,14 @@ class CacheNode:
         Returns:
             The decoded values by key. Absent keys are omitted.
         """
-        names = [check_key(key) for key in dict.fromkeys(keys)]
+        unique_keys = [check_key(key) for key in dict.fromkeys(keys)]
         node = self._member.node_if_ready()
         if node is None:
             if not self._member.is_current():
-                return await self._member.call(self.get_many, names)
+                return await self._member.call(self.get_many, unique_keys)
             node = await self._member.wait_for_node()
         values: dict[str, Any] = {}
-        for key, response in zip(names, await node.read_many(names), strict=True):
+        for key, response in zip(unique_keys, await node.read_many(unique_keys), strict=True):
             match response:
                 case Found(value):
                     values[key] = decode(value)
@@ -536,7 +536,7 @@ def _argv(flags: Mapping[str, object]) -> list[str]:
     argv: list[str] = []
     for name, value in flags.items():
         if isinstance(value, list | tuple):  # A repeatable flag, such as `dial`.
-            argv += [f"--{name}={each}" for each in value]
+            argv += [f"--{name}={item}" for item in value]
         elif value is True:
             argv.append(f"--{name}")
         elif value is not None and value is not False:

@@ -73,17 +73,23 @@ class EmbeddedMember:
         if self.host is not None:
             raise RuntimeError("this node has already been started")
         self.host, self._was_started = HostLoop(), True
-        several = len(self._slots) > 1
+        has_several_slots = len(self._slots) > 1
         # Do not wait for slots that are held by other nodes in this process.
         local_urls = {
             member.config.url for member in running_members if isinstance(member, EmbeddedMember)
         }
-        all_local = local_urls.issuperset(slot.url for slot in self._slots)
-        timeout_s = 0.0 if all_local else SLOT_TIMEOUT_S if several else SINGLE_SLOT_TIMEOUT_S
+        all_held_locally = local_urls.issuperset(slot.url for slot in self._slots)
+        timeout_s = (
+            0.0
+            if all_held_locally
+            else SLOT_TIMEOUT_S
+            if has_several_slots
+            else SINGLE_SLOT_TIMEOUT_S
+        )
         try:
             await self._serve(await claim_slot(self._slots, timeout_s))
         except SlotInUseError:
-            if all_local or not several:
+            if all_held_locally or not has_several_slots:
                 self.host = None
                 raise
             self._not_running_reason = "no address is free: list one address for each process"
@@ -109,9 +115,12 @@ class EmbeddedMember:
     async def _serve(self, resources: MemberResources) -> None:
         try:
             # Log line transitions at DEBUG, to keep them out of the host program's INFO log.
-            shared = self._config_for is not None
+            shares_addresses = self._config_for is not None
             member = await Member.start(
-                resources, self._halt, transition_log_level=logging.DEBUG, expect_replacement=shared
+                resources,
+                self._halt,
+                transition_log_level=logging.DEBUG,
+                expect_replacement=shares_addresses,
             )
         except BaseException:
             await asyncio.to_thread(resources.close)

@@ -102,8 +102,8 @@ def are_plain(values: Iterable[Any]) -> bool:
 
 def expects_plain_json(expected: ExpectedTypes) -> bool:
     """Return whether plain values at this position are written as untagged JSON."""
-    current = (expected.text, expected.number, expected.array)
-    return current == (str, int, list) and all(
+    json_types = (expected.text, expected.number, expected.array)
+    return json_types == (str, int, list) and all(
         expects_plain_json(expected_types(item)) for item in expected.item_types
     )
 
@@ -205,12 +205,20 @@ def _mapping_text(value: Mapping[Any, Any], expected: ExpectedTypes) -> str:
     """
     is_annotated = expected.object is dict and len(expected.item_types) == 2
     key_type, value_type = expected.item_types if is_annotated else (Any, Any)
-    keys, values = expected_types(key_type), expected_types(value_type)
-    plain_key = keys.text if keys.text is not str else keys.number if key_type is int else str
-    if any(type(key) is not plain_key for key in value):
+    expected_key, expected_value = expected_types(key_type), expected_types(value_type)
+    untagged_key_type = (
+        expected_key.text
+        if expected_key.text is not str
+        else expected_key.number
+        if key_type is int
+        else str
+    )
+    if any(type(key) is not untagged_key_type for key in value):
         pairs = sorted((canonical_text(key), canonical_text(item)) for key, item in value.items())
         return f"dict([{','.join(f'[{key},{item}]' for key, item in pairs)}])"
-    items = sorted((_key_text(key), canonical_text(item, values)) for key, item in value.items())
+    items = sorted(
+        (_key_text(key), canonical_text(item, expected_value)) for key, item in value.items()
+    )
     return _tagged(dict, f"{{{','.join(f'{key}:{item}' for key, item in items)}}}", expected.object)
 
 
@@ -266,10 +274,10 @@ def _fields_text(value: Any, expected: ExpectedTypes) -> str:
             for name, item in zip(names, value, strict=True)
         ]
         return _tagged(cls, f"[{','.join(texts)}]", expected.array)
-    untagged = cls is expected.object and _is_plain(cls)
+    untagged = cls is expected.object and _encodes_as_plain_object(cls)
     texts = [
-        f"{_json(n)}:{canonical_text(getattr(value, n), expectations.get(n, UNANNOTATED))}"
-        for n in names
+        f"{_json(name)}:{canonical_text(getattr(value, name), expectations.get(name, UNANNOTATED))}"
+        for name in names
     ]
     return _tagged(cls, f"{{{','.join(texts)}}}", cls if untagged else object)
 
@@ -294,12 +302,12 @@ def _has_fields(cls: Any) -> bool:
 
 
 @cache
-def _is_plain(cls: Any) -> bool:
+def _encodes_as_plain_object(cls: Any) -> bool:
     """Return whether `cls` encodes as a JSON object with exactly its comparison fields."""
     if issubclass(cls, msgspec.Struct):
         config = cls.__struct_config__
-        same = cls.__struct_encode_fields__ == cls.__struct_fields__
-        return same and not (config.array_like or config.tag or config.omit_defaults)
+        keeps_field_names = cls.__struct_encode_fields__ == cls.__struct_fields__
+        return keeps_field_names and not (config.array_like or config.tag or config.omit_defaults)
     all_fields: Sized = getattr(cls, "__dataclass_fields__", getattr(cls, "__attrs_attrs__", ()))
     names = field_names(cls) or ()
     return len(all_fields) == len(names) and not any(name.startswith("_") for name in names)

@@ -69,12 +69,12 @@ class CallKeys:
         self._key_function = key_function
         self._signature = inspect.signature(function)
         self.is_method = is_method(function)
-        kinds = [each.kind for each in self._signature.parameters.values()]
-        plain = inspect.Parameter.POSITIONAL_OR_KEYWORD
-        self._all_plain = all(kind is plain for kind in kinds)
+        kinds = [parameter.kind for parameter in self._signature.parameters.values()]
+        regular = inspect.Parameter.POSITIONAL_OR_KEYWORD
+        self._has_only_regular_parameters = all(kind is regular for kind in kinds)
         # Only with this signature could keyword arguments be confused with a trailing positional
         # dict.
-        self._ambiguous = (
+        self._kwargs_are_ambiguous = (
             inspect.Parameter.VAR_POSITIONAL in kinds
             and inspect.Parameter.VAR_KEYWORD in kinds
             and inspect.Parameter.KEYWORD_ONLY not in kinds
@@ -128,7 +128,7 @@ class CallKeys:
         hints = resolve_annotations(inspect.unwrap(self._function))
         names = self._signature.parameters
         expectations = {name: expected_types(hints.get(name, Any)) for name in names}
-        if self._all_plain:
+        if self._has_only_regular_parameters:
             self._expected_positional = tuple(expectations.values())
             if all(map(expects_plain_json, self._expected_positional)):
                 self._fast_path_arity = len(self._expected_positional)
@@ -152,7 +152,7 @@ class CallKeys:
                     named[name] = canonical_text(value, expected)
                 case _:
                     positional.append(canonical_text(value, expected))
-        if named or (self._ambiguous and positional and positional[-1].startswith("{")):
+        if named or (self._kwargs_are_ambiguous and positional and positional[-1].startswith("{")):
             texts = (f"{_encode(name).decode()}:{named[name]}" for name in sorted(named))
             positional.append(f"{{{','.join(texts)}}}")
         return f"[{','.join(positional)}]"
@@ -217,14 +217,20 @@ def _method_name(cls: type, function: Callable[..., Any]) -> str:
 
 def _attributes_text(holder: Any) -> str:
     """Return the text of the public attributes of `holder` that have immutable values."""
-    own = getattr(holder, "__dict__", {}).items()
-    public = [(n, v) for n, v in own if not n.startswith("_") and not inspect.isfunction(v)]
+    attributes = getattr(holder, "__dict__", {}).items()
+    public = [
+        (name, value)
+        for name, value in attributes
+        if not name.startswith("_") and not inspect.isfunction(value)
+    ]
     return _variables_text(public)
 
 
 def _variables_text(variables: Iterable[tuple[str, Any]]) -> str:
-    known = sorted({(name, text) for name, value in variables if (text := _immutable_text(value))})
-    return f"{{{','.join(f'{name}={text}' for name, text in known)}}}" if known else ""
+    entries = sorted(
+        {(name, text) for name, value in variables if (text := _immutable_text(value))}
+    )
+    return f"{{{','.join(f'{name}={text}' for name, text in entries)}}}" if entries else ""
 
 
 def _captured_variables(

@@ -82,21 +82,21 @@ class CircuitBreaker:
 
     async def _probe_until_healthy(self, home: str) -> None:
         """Probe `home` and its failed keys until all of them respond."""
-        names = (f"memoize:is-it-back:{number}" for number in count())
-        probe = next(name for name in names if self._cache.home(name) == home)
-        while failed := [key for key, key_home in self._open_keys.items() if key_home == home]:
+        candidates = (f"memoize:is-it-back:{number}" for number in count())
+        probe_key = next(name for name in candidates if self._cache.home(name) == home)
+        while failed_keys := [key for key, key_home in self._open_keys.items() if key_home == home]:
             if home not in self._open_homes:  # The home is healthy, so probe the keys.
-                results = await asyncio.gather(*map(self._responds, failed))
-                for key, succeeded in zip(failed, results, strict=True):
+                results = await asyncio.gather(*map(self._responds, failed_keys))
+                for key, succeeded in zip(failed_keys, results, strict=True):
                     if succeeded:
                         del self._open_keys[key]
                 if not all(results):
                     await asyncio.sleep(PROBE_INTERVAL_S)
-            elif await self._responds(probe, REQUEST_TIMEOUT_S):
+            elif await self._responds(probe_key, REQUEST_TIMEOUT_S):
                 self._open_homes.discard(home)
             else:  # The home is down, so close all of its circuits when it is back.
                 while True:
-                    if await self._responds(probe):
+                    if await self._responds(probe_key):
                         return
                     await asyncio.sleep(PROBE_INTERVAL_S)
 

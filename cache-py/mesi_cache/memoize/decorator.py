@@ -151,8 +151,8 @@ def memoize(
         key_of = CallKeys(function, prefix, key)
         results: ResultCodec[T] = ResultCodec(function, type)
         # Tasks belong to one event loop, so each loop has its own state.
-        calls: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Computations[T]]
-        calls = weakref.WeakKeyDictionary()
+        computations_by_loop: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Computations[T]]
+        computations_by_loop = weakref.WeakKeyDictionary()
 
         @functools.wraps(function)
         async def memoized(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -163,10 +163,12 @@ def memoize(
                 if value is not UNSET:
                     return value  # type: ignore[no-any-return]  # decoded from a T
             loop = asyncio.get_running_loop()
-            loop_calls = calls.get(loop)
-            if loop_calls is None:
-                loop_calls = calls[loop] = _Computations(cache, ttl_ms, results)
-            return await loop_calls.result(cache_key, functools.partial(function, *args, **kwargs))
+            computations = computations_by_loop.get(loop)
+            if computations is None:
+                computations = computations_by_loop[loop] = _Computations(cache, ttl_ms, results)
+            return await computations.result(
+                cache_key, functools.partial(function, *args, **kwargs)
+            )
 
         async def invalidate(*args: P.args, **kwargs: P.kwargs) -> bool:
             return await cache.delete(key_of(*args, **kwargs))
@@ -201,7 +203,7 @@ class _Computations(Generic[T]):
 
     def __init__(self, cache: Cache, ttl_ms: int, results: ResultCodec[T]) -> None:
         self._node = cache
-        self._cache = cache.memoized.breaker(cache)
+        self._breaker = cache.memoized.breaker(cache)
         self._ttl_ms = ttl_ms
         self._results = results
         self._token_prefix = secrets.token_hex(8)
@@ -213,7 +215,7 @@ class _Computations(Generic[T]):
         """Return the cached result for `key`, or else claim the key and call `compute`."""
         try:
             while True:
-                stored, version = _decode_stored(self._results, await self._cache.read(key))
+                stored, version = _decode_stored(self._results, await self._breaker.read(key))
                 value = stored.result()
                 if value is not UNSET:
                     return cast("T", value)
@@ -297,7 +299,7 @@ class _Computations(Generic[T]):
 
     async def _replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
         """Compare-and-set `key`. Return the new version, or 0 if `version` is outdated."""
-        outcome = await self._cache.change(key, Cas(version, value, round(ttl * 1000)))
+        outcome = await self._breaker.change(key, Cas(version, value, round(ttl * 1000)))
         return outcome.version if outcome.status == "done" else 0
 
 

@@ -64,14 +64,14 @@ class ChangeBuffer:
         """Add the changes that another node has reported."""
         for change in activity.changes:
             self.add(change.node, change.key, change.before, change.after, change.by)
-        self._omitted += activity.more
+        self._omitted += activity.omitted
 
     def drain(self) -> tuple[tuple[LineChange, ...], int]:
         """Return the changes and the number of omitted ones, and empty the buffer."""
-        changes, more = tuple(self._changes.values()), self._omitted
+        changes, omitted = tuple(self._changes.values()), self._omitted
         self._changes.clear()
         self._omitted = 0
-        return changes, more
+        return changes, omitted
 
 
 class ClusterView:
@@ -84,7 +84,7 @@ class ClusterView:
         self,
         node_id: str,
         machine: Machine,
-        counters: Metrics,
+        metrics: Metrics,
         events: EventHub,
         members: Callable[[], dict[str, object]],
     ) -> None:
@@ -101,8 +101,8 @@ class ClusterView:
         self._remote_buffer = ChangeBuffer()  # Local changes, for other nodes.
         self._watchers: dict[str, float] = {}  # Member -> when its Watch expires.
         self._report_number = 0
-        self._local_sampler = _LatencySampler(counters)
-        self._remote_sampler = _LatencySampler(counters)
+        self._local_sampler = _LatencySampler(metrics)
+        self._remote_sampler = _LatencySampler(metrics)
         self._replies = PendingReplies[LinesResponse]()
         self._reply_tasks: set[asyncio.Task[None]] = set()
 
@@ -121,7 +121,7 @@ class ClusterView:
         for change in changes:
             before, after = _LETTERS.get(change.before, "I"), _LETTERS.get(change.after, "I")
             if before != after and not change.key.startswith(RESERVED_PREFIX):
-                by = change.origin if after == "I" else ""
+                by = change.caused_by if after == "I" else ""
                 for buffer in self._active_buffers:
                     buffer.add(self._id, change.key, before, after, by)
 
@@ -138,11 +138,11 @@ class ClusterView:
             2 * REPORT_INTERVAL_S, self._on_idle
         )
         self._select_buffers()
-        changes, more = self._local_buffer.drain()
-        if not changes and not more:
+        changes, omitted = self._local_buffer.drain()
+        if not changes and not omitted:
             return {}
-        homes = {change.key: self._home(change.key) for change in changes}
-        return {"changes": changes, "homes": homes, "more": more}
+        homes = {change.key: self._home_id(change.key) for change in changes}
+        return {"changes": changes, "homes": homes, "more": omitted}
 
     def _on_idle(self) -> None:
         self._idle_timer = None
@@ -165,8 +165,8 @@ class ClusterView:
     def on_activity(self, member: str, activity: Activity) -> None:
         """Record a report from another node."""
         self._local_buffer.merge(activity)
-        if activity.figures is not None:
-            self._peer_stats[member] = activity.figures
+        if activity.stats is not None:
+            self._peer_stats[member] = activity.stats
 
     # --- Dashboards on other nodes ---
 
@@ -181,7 +181,7 @@ class ClusterView:
 
     def _send_reports(self) -> None:
         loop, peers = asyncio.get_running_loop(), self._require_peers()
-        for member in [m for m, until in self._watchers.items() if until < loop.time()]:
+        for member in [watcher for watcher, until in self._watchers.items() if until < loop.time()]:
             del self._watchers[member]
         if not self._watchers:
             self._select_buffers()
@@ -191,9 +191,9 @@ class ClusterView:
             STATS_INTERVAL_S / REPORT_INTERVAL_S
         )
         stats = None if self._report_number else self._collect_stats(self._remote_sampler)
-        changes, more = self._remote_buffer.drain()
-        if changes or more or stats is not None:
-            activity = Activity(changes, more, stats)
+        changes, omitted = self._remote_buffer.drain()
+        if changes or omitted or stats is not None:
+            activity = Activity(changes, omitted, stats)
             for member in self._watchers:
                 peers.send(member, activity)
 
@@ -234,7 +234,7 @@ class ClusterView:
         rows = [
             {
                 "key": key,
-                "home": self._home(key),
+                "home": self._home_id(key),
                 "copies": {
                     names.get(member, member): reply.lines[key]
                     for member, reply in responses.items()
@@ -246,7 +246,7 @@ class ClusterView:
         return {
             "keys": rows,
             "next": keys[MAX_KEYS - 1] if len(keys) > MAX_KEYS else None,
-            "total": sum(reply.at_home for reply in responses.values()),
+            "total": sum(reply.home_key_count for reply in responses.values()),
             "answered": sorted(names.get(member, member) for member in responses),
         }
 
@@ -262,7 +262,7 @@ class ClusterView:
 
     def on_response(self, response: LinesResponse) -> None:
         """Deliver a peer's reply to the waiting `copies` call."""
-        self._replies.resolve(response.request, response)
+        self._replies.resolve(response.request_id, response)
 
     async def _lines(self, request: LinesRequest) -> LinesResponse:
         search = request.search.lower()
@@ -275,15 +275,15 @@ class ClusterView:
             )
 
         lines = self._machine.cache.lines
-        at_home, first = 0, list[str]()
+        home_key_count, first_keys = 0, list[str]()
         async for entries in in_chunks(list(self._machine.directory.entries.values())):
-            at_home += sum(1 for entry in entries if entry.copies and matches(entry.key))
+            home_key_count += sum(1 for entry in entries if entry.copies and matches(entry.key))
         async for keys in in_chunks(list(dict.keys(lines))):  # Faster than iterating in LRU order.
-            first = nsmallest(MAX_KEYS + 1, [*first, *filter(matches, keys)])
-        states = {key: MESI_LETTER.get(lines[key].state, "I") for key in first if key in lines}
-        return LinesResponse(request.request, states, at_home)
+            first_keys = nsmallest(MAX_KEYS + 1, [*first_keys, *filter(matches, keys)])
+        states = {key: MESI_LETTER.get(lines[key].state, "I") for key in first_keys if key in lines}
+        return LinesResponse(request.request_id, states, home_key_count)
 
-    def _home(self, key: str) -> str:
+    def _home_id(self, key: str) -> str:
         member = self._machine.placement.home(key)
         return self._machine.names.get(member, member)
 
@@ -296,19 +296,19 @@ class ClusterView:
 class _LatencySampler:
     """A reader of the latencies that were recorded since its previous call."""
 
-    def __init__(self, counters: Metrics) -> None:
+    def __init__(self, metrics: Metrics) -> None:
         self._kinds: dict[str, Latency] = {
-            "hit": counters.hit_ms,
-            "miss": counters.miss_ms,
-            "write": counters.write_ms,
+            "hit": metrics.hit_ms,
+            "miss": metrics.miss_ms,
+            "write": metrics.write_ms,
         }
         self._seen = dict.fromkeys(self._kinds, 0)
 
     def latest(self, kind: str) -> Percentiles | None:
         """Return percentiles of the samples since the previous call, or None if there are none."""
         latency = self._kinds[kind]
-        new, self._seen[kind] = latency.count - self._seen[kind], latency.count
-        if not new:
+        new_count, self._seen[kind] = latency.count - self._seen[kind], latency.count
+        if not new_count:
             return None
-        percentiles = latency.recent_percentiles(new)
+        percentiles = latency.recent_percentiles(new_count)
         return Percentiles(percentiles["p50"], percentiles["p99"])

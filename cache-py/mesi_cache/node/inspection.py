@@ -37,13 +37,13 @@ class Inspection:
         config: Config,
         machine: Machine,
         memory: MainMemory,
-        counters: Metrics,
+        node_metrics: Metrics,
         send: Callable[[str, WireMessage], None],
     ) -> None:
         self._config = config
         self._machine = machine
         self._memory = memory
-        self._metrics = counters
+        self._metrics = node_metrics
         self._send = send
         self._replies = PendingReplies[bytes]()
         self._reply_tasks: set[asyncio.Task[None]] = set()
@@ -141,13 +141,13 @@ class Inspection:
 
     def on_response(self, response: EntryResponse) -> None:
         """Deliver a home's reply to the waiting `directory` call."""
-        self._replies.resolve(response.request, response.entry)
+        self._replies.resolve(response.request_id, response.entry)
 
     async def _reply(self, source: str, request: EntryRequest) -> None:
         entry = await self._entry(request.key)
         if isinstance(entry, Unavailable):
             entry = {"unavailable": entry.reason}
-        self._send(source, EntryResponse(request.request, msgspec.json.encode(entry)))
+        self._send(source, EntryResponse(request.request_id, msgspec.json.encode(entry)))
 
     async def _entry(self, key: str) -> dict[str, object] | Unavailable:
         """Describe `key` from its directory entry, or from main memory if it is not loaded.
@@ -163,11 +163,11 @@ class Inspection:
         else:
             record = entry.record
         return _describe_entry(
-            key, self._name(self._machine.settings.me), entry, record, self._name
+            key, self._node_id(self._machine.settings.me), entry, record, self._node_id
         )
 
-    def _name(self, url: str) -> str:
-        return self._machine.names.get(url, url)
+    def _node_id(self, member: str) -> str:
+        return self._machine.names.get(member, member)
 
 
 def _describe_entry(
@@ -175,7 +175,7 @@ def _describe_entry(
     home: str,
     entry: DirectoryEntry | None,
     record: Record | None,
-    name: Callable[[str], str],
+    node_id_of: Callable[[str], str],
 ) -> dict[str, object]:
     body: dict[str, object] = {
         "key": key,
@@ -188,18 +188,18 @@ def _describe_entry(
     }
     if entry is None:
         return body
-    copies = {name(url): copy.state for url, copy in entry.copies.items()}
+    copies = {node_id_of(member): copy.state for member, copy in entry.copies.items()}
     body["state"] = "U" if entry.state == "N" else str(entry.state)
     body["owner"] = next((node_id for node_id, state in copies.items() if state != "S"), None)
     body["sharers"] = [node_id for node_id, state in copies.items() if state == "S"]
     current = entry.current
     if current is not None:
         body["transaction"] = {
-            "by": name(current.source),
+            "by": node_id_of(current.source),
             "request": type(current.message).__name__,
-            "epoch": epoch_of(entry.number),
-            "number": counter_of(entry.number),
-            "waits_for": [name(url) for url in entry.waits],
+            "epoch": epoch_of(entry.sequence),
+            "number": counter_of(entry.sequence),
+            "waits_for": [node_id_of(member) for member in entry.awaiting_ack],
             "queued": len(entry.queue),
         }
     return body

@@ -21,7 +21,7 @@ from mesi_cache.node import NodeDriver
 from mesi_cache.storage.data_dir import DataDir, DirectoryInUseError, Identity, open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import fingerprint
-from mesi_cache.transport.peers import LINK_PATH, Hello, Peers
+from mesi_cache.transport.peers import LINK_PATH, PeerHello, Peers
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health
 from mesi_cache.vendor.nodekit.http.application import Api
@@ -119,20 +119,20 @@ class Member:
         config, memory = resources.config, resources.memory
         if len(memory.members_file.members.names) > 1:
             await memory.wait_for_epoch()
-        counters, hub = Metrics(), EventHub()
+        metrics, hub = Metrics(), EventHub()
         tls = TlsContexts(config.tls) if config.tls else None
         node = NodeDriver(
-            config, memory, counters, hub, on_halt, transition_log_level=transition_log_level
+            config, memory, metrics, hub, on_halt, transition_log_level=transition_log_level
         )
         state = memory.members_file.state
-        me = Hello(state.me, config.node_id, state.cluster, memory.epoch, config.url)
+        hello = PeerHello(state.me, config.node_id, state.cluster, memory.epoch, config.url)
         client_ssl = tls.client if tls else None
-        peers = Peers(me, node, config.cluster_secret, client_ssl, slow_motion=config.classroom)
+        peers = Peers(hello, node, config.cluster_secret, client_ssl, slow_motion=config.classroom)
         if expect_replacement:
             peers.on_unreachable = _delay_unreachable(peers, config.addr.host)
         server = HttpServer(SERVER_NAME, max_connections)
         handlers = Handlers(
-            node, counters, config.scheme, config.cluster_secret, offload_parsing=offload_parsing
+            node, metrics, config.scheme, config.cluster_secret, offload_parsing=offload_parsing
         )
         all_routes = (*handlers.routes(), *routes)
         server.serve(
@@ -148,7 +148,7 @@ class Member:
                     ),
                     Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),
                 ),
-                counters,
+                metrics,
                 origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
                 tokens=Tokens.load(config.tokens_file, SERVER_NAME) if config.tokens_file else None,
                 max_body_bytes=config.max_body_bytes,

@@ -34,7 +34,7 @@ from mesi_cache.node.queries import PendingReplies
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import StoredMembership, is_initial_member
 from mesi_cache.storage.store import StoreUnavailableError
-from mesi_cache.transport.peers import Hello, Peers
+from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, WireMessage
 
 log = logging.getLogger(__name__)
@@ -122,8 +122,8 @@ class MembershipChanges:
         peers, state = self._require_peers(), self._memory.members_file.state
         others = sorted({*members.names, *members.participants, *extra_names} - {self._me})
         peers.me.cluster = self._cluster
-        known = state.addresses | peers.addresses  # Includes members that are leaving.
-        addresses = {name: known.get(name, name) for name in others}
+        known_addresses = state.addresses | peers.addresses  # Includes members that are leaving.
+        addresses = {name: known_addresses.get(name, name) for name in others}
         peers.connect(addresses, self._config.dial, self._config.peers)
 
     def rejection_reason(self) -> str | None:
@@ -135,7 +135,7 @@ class MembershipChanges:
             return f"Waiting to join through {', '.join(self._config.join)}"
         return "This node has left the cluster"
 
-    def on_up(self, hello: Hello) -> None:
+    def on_up(self, hello: PeerHello) -> None:
         """Send the member list to a newly connected peer, and check for a lost disk."""
         self._require_peers().send(hello.name, MemberList(self._machine.membership.members))
         if hello.known and self.may_reveal_disk_loss(hello.name):
@@ -153,14 +153,20 @@ class MembershipChanges:
         """
         return name not in self._require_peers().known_peers and is_initial_member(self._me)
 
-    async def _record_peer_after(self, loss: asyncio.Task[None], hello: Hello) -> None:
-        await loss  # Store the version floor first, because known peers are not checked again.
+    async def _record_peer_after(
+        self, disk_loss_task: asyncio.Task[None], hello: PeerHello
+    ) -> None:
+        await (
+            disk_loss_task
+        )  # Store the version floor first, because known peers are not checked again.
         self._record_peer(hello)
 
-    def _record_peer(self, hello: Hello) -> None:
-        first = {hello.name: hello.incarnation}
-        self._require_peers().known_peers |= first
-        self._store_later(lambda state: replace(state, known_peers={**first, **state.known_peers}))
+    def _record_peer(self, hello: PeerHello) -> None:
+        first_incarnation = {hello.name: hello.incarnation}
+        self._require_peers().known_peers |= first_incarnation
+        self._store_later(
+            lambda state: replace(state, known_peers={**first_incarnation, **state.known_peers})
+        )
 
     def _store_later(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
         self._spawn(self._try_store(update))
@@ -190,7 +196,7 @@ class MembershipChanges:
         )
         self._driver.execute(step)
 
-    async def _recover_from_disk_loss(self, hello: Hello) -> None:
+    async def _recover_from_disk_loss(self, hello: PeerHello) -> None:
         log.warning(
             "this data directory is new, but %s knows this node: the values that it was the home "
             "of are lost, unless --store is external",
@@ -218,8 +224,8 @@ class MembershipChanges:
         """Store the member list durably, and then switch to it."""
         memory, machine = self._memory, self._machine
         old = machine.membership.members
-        resets = machine.needs_new_epoch(members)
-        if resets and self._me in old.names:
+        needs_reset = machine.needs_new_epoch(members)
+        if needs_reset and self._me in old.names:
             # Delete leftovers from earlier lists. They are stale, and those keys may now return.
             old_placement = Placement(list(old.names))
             await memory.keep_only(lambda key: old_placement.home(key) == self._me)
@@ -227,11 +233,11 @@ class MembershipChanges:
             await memory.set_version_floor(int(time.time() * 1000))
         cluster = self._cluster or self._joining_cluster
         await memory.update_membership(lambda state: state.with_members(members, cluster))
-        epoch = await memory.next_epoch() if resets else memory.epoch
+        epoch = await memory.next_epoch() if needs_reset else memory.epoch
         # There is no await below, so the switch is atomic.
         self._adopting, self._cluster = None, cluster
         step = self._driver.step()
-        if resets:
+        if needs_reset:
             for task in self._loads:
                 task.cancel()
             memory.cancel_loads()
@@ -244,12 +250,12 @@ class MembershipChanges:
         if not members.previous:
             self._spawn(self._clean_up(members))
 
-    def on_member_list(self, hello: Hello, members: Members) -> None:
+    def on_member_list(self, hello: PeerHello, members: Members) -> None:
         """Note the sender's cluster while joining, and detect conflicting member lists."""
         if not self._cluster:
             self._joining_cluster = hello.cluster
-        ours = self._machine.membership.members
-        if members.version == ours.version and members.previous != ours.previous:
+        local_members = self._machine.membership.members
+        if members.version == local_members.version and members.previous != local_members.previous:
             self._driver.on_conflict(
                 "Several nodes accepted writes before --peers was corrected: stop all nodes, and "
                 "empty all data directories except one"
@@ -286,7 +292,7 @@ class MembershipChanges:
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
         await self._memory.import_page(page.rows)
-        if page.next is None:
+        if page.next_cursor is None:
             await self._memory.update_membership(
                 lambda state: replace(state, received_from=[*state.received_from, source])
             )
@@ -326,12 +332,16 @@ class MembershipChanges:
         if members.previous:
             change = {
                 "joining": [
-                    addresses.get(n, n) for n in members.names if n not in members.previous
+                    addresses.get(name, name)
+                    for name in members.names
+                    if name not in members.previous
                 ],
                 "leaving": [
-                    addresses.get(n, n) for n in members.previous if n not in members.names
+                    addresses.get(name, name)
+                    for name in members.previous
+                    if name not in members.names
                 ],
-                "waits_for": [addresses.get(n, n) for n in membership.pending_sources],
+                "waits_for": [addresses.get(name, name) for name in membership.pending_sources],
             }
         return {
             "version": members.version,
@@ -375,11 +385,11 @@ class MembershipChanges:
 
     def on_response(self, response: MembershipResponse) -> None:
         """Deliver the coordinator's reply to the waiting `request_change` call."""
-        self._replies.resolve(response.request, response)
+        self._replies.resolve(response.request_id, response)
 
     async def _reply(self, source: str, request: MembershipRequest) -> None:
         status, body = await self._decide(request.kind, request.url, lost=request.lost)
-        response = MembershipResponse(request.request, status, msgspec.json.encode(body))
+        response = MembershipResponse(request.request_id, status, msgspec.json.encode(body))
         await self._send_when_connected(source, response)
 
     async def _send_when_connected(self, name: str, message: WireMessage) -> None:
@@ -406,9 +416,9 @@ class MembershipChanges:
     async def _decide(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> HttpResult:
         membership = self._machine.membership
         names = self._resolve_all(url)
-        addr = {"addr": url}
+        addr_field = {"addr": url}
         if not names and kind == "leave":
-            return 404, {"error": "No such member", **addr}
+            return 404, {"error": "No such member", **addr_field}
         if kind == "join":
             try:
                 new_name = await self._fetch_name(url)
@@ -416,16 +426,20 @@ class MembershipChanges:
                 return HTTP_CONFLICT, {
                     "error": "Nobody there wants to join",
                     "detail": str(e),
-                    **addr,
+                    **addr_field,
                 }
             if new_name in (*names, self._me):
-                return HTTP_OK, {"status": "joined", **addr, "version": membership.members.version}
+                return HTTP_OK, {
+                    "status": "joined",
+                    **addr_field,
+                    "version": membership.members.version,
+                }
             if names:
                 detail = "Remove that member first, with lost=true if its data is gone"
                 return HTTP_CONFLICT, {
                     "error": "A member has that address",
                     "detail": detail,
-                    **addr,
+                    **addr_field,
                 }
             names = [new_name]
         absent = [
@@ -457,13 +471,13 @@ class MembershipChanges:
                 status = {"join": "joining", "leave": "leaving"}[kind]
                 return HTTP_ACCEPTED if result == "begun" else HTTP_OK, {
                     "status": status,
-                    **addr,
+                    **addr_field,
                     "version": version,
                 }
             case "last":
-                return HTTP_CONFLICT, {"error": "The last member cannot leave", **addr}
+                return HTTP_CONFLICT, {"error": "The last member cannot leave", **addr_field}
             case _:
-                return HTTP_CONFLICT, {"error": "Another change is in progress", **addr}
+                return HTTP_CONFLICT, {"error": "Another change is in progress", **addr_field}
 
     async def _fetch_name(self, url: str) -> str:
         """Request the member name of the node at `url`."""

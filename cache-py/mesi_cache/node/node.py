@@ -48,7 +48,7 @@ from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
-from mesi_cache.transport.peers import Hello, Peers
+from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.transport.wire import (
     Activity,
     EntryRequest,
@@ -91,7 +91,7 @@ class NodeDriver:
         self,
         config: Config,
         memory: MainMemory,
-        counters: Metrics,
+        node_metrics: Metrics,
         events: EventHub,
         on_halt: Callable[[], None],
         *,
@@ -99,7 +99,7 @@ class NodeDriver:
     ) -> None:
         self._config = config
         self._memory = memory
-        self._metrics = counters
+        self._metrics = node_metrics
         self._events = events
         self._on_halt = on_halt
         wait_ms, self._me = memory.lease_wait_ms, memory.members_file.state.me
@@ -134,22 +134,22 @@ class NodeDriver:
         self._draining_loopback = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_ms = float("inf")
-        self._ids = self.machine.names
-        self._ids[self._me] = config.node_id
+        self._node_ids = self.machine.names
+        self._node_ids[self._me] = config.node_id
         self.conflicts: dict[str, float] = {}  # Reason not to serve -> when it was last seen.
         self._watchers: dict[str, list[asyncio.Future[None]]] = {}
         self._stopping = False
-        self._transition_log = TransitionLogger(events.publish, transition_log_level, self._name)
+        self._transition_log = TransitionLogger(events.publish, transition_log_level, self._node_id)
         self._inspection = Inspection(
             config,
             self.machine,
             memory,
-            counters,
-            lambda url, m: self._require_peers().send(url, m),
+            node_metrics,
+            lambda member, message: self._require_peers().send(member, message),
         )
         self.membership = MembershipChanges(config, self.machine, memory, self)
         self._cluster_view = ClusterView(
-            config.node_id, self.machine, counters, events, self.membership.describe
+            config.node_id, self.machine, node_metrics, events, self.membership.describe
         )
 
     def start(self, peers: Peers) -> None:
@@ -213,38 +213,40 @@ class NodeDriver:
         return _as_read(response)
 
     async def change(
-        self, key: str, operation: Operation, name: str | None = None
+        self, key: str, operation: Operation, idempotency_key: str | None = None
     ) -> WriteResult | Unavailable:
         """Apply `operation` to `key`, at most once for each `idempotency_key`."""
         started_ms = now_ms()
-        if name is None:
+        if idempotency_key is None:
             response = await self._submit(key, operation)
         else:
             try:
                 async with asyncio.timeout(IDEMPOTENT_WRITE_TIMEOUT_S):
                     response = await self._write_idempotently(
-                        key, operation, IdempotencyKey.for_operation(name, key, operation)
+                        key,
+                        operation,
+                        IdempotencyKey.for_operation(idempotency_key, key, operation),
                     )
             except TimeoutError:
                 response = Unavailable(False, "The key's home is not responding")
         self._metrics.write_ms.observe(now_ms() - started_ms)
-        return _as_change(response)
+        return _as_write_response(response)
 
     async def _write_idempotently(
-        self, key: str, operation: Operation, once: IdempotencyKey
+        self, key: str, operation: Operation, idempotency_key: IdempotencyKey
     ) -> Response:
         """Claim the idempotency key at its own home, and then apply the write.
 
         The claim ensures that the idempotency key identifies only one write. The cache key's home
         ensures that this write is applied only once.
         """
-        claim = Claim(once.fingerprint.encode(), CLAIM_TTL_MS)
-        (response,) = await self._submit_many(((CLAIM_PREFIX + once.name, claim),))
+        claim = Claim(idempotency_key.fingerprint.encode(), CLAIM_TTL_MS)
+        (response,) = await self._submit_many(((CLAIM_PREFIX + idempotency_key.name, claim),))
         if not isinstance(response, WriteResult):
             return Unavailable(True, "The home of the Idempotency-Key is not responding")
         if response.outcome.value != claim.value:
             return WriteResult(REUSED)
-        (response,) = await self._submit_many(((key, operation),), once)
+        (response,) = await self._submit_many(((key, operation),), idempotency_key)
         if isinstance(response, WriteResult) and response.outcome == FULL:
             return Unavailable(True, "The key's home has too many Idempotency-Keys")
         return response
@@ -265,7 +267,7 @@ class NodeDriver:
         started_ms = now_ms()
         responses = await self._submit_many(changes)
         self._metrics.write_ms.observe(now_ms() - started_ms)
-        return [_as_change(response) for response in responses]
+        return [_as_write_response(response) for response in responses]
 
     async def _submit(self, key: str, operation: Operation | None) -> Response:
         future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
@@ -273,7 +275,9 @@ class NodeDriver:
         return await future
 
     async def _submit_many(
-        self, requests: Sequence[tuple[str, Operation | None]], once: IdempotencyKey | None = None
+        self,
+        requests: Sequence[tuple[str, Operation | None]],
+        idempotency_key: IdempotencyKey | None = None,
     ) -> list[Response]:
         """Submit all requests in one step, so that each home receives them in one frame."""
         reason = self._rejection_reason(len(requests))
@@ -286,7 +290,7 @@ class NodeDriver:
             if blocked := self._write_block_reason(key, operation):
                 future.set_result(Unavailable(True, blocked))
             else:
-                self._calls[self._cache.submit(step, key, operation, once)] = future
+                self._calls[self._cache.submit(step, key, operation, idempotency_key)] = future
             futures.append(future)
         self.execute(step)
         return [await future for future in futures]
@@ -309,10 +313,10 @@ class NodeDriver:
             if not watchers:
                 del self._watchers[key]
 
-    def _rejection_reason(self, calls: int) -> str | None:
+    def _rejection_reason(self, new_calls: int) -> str | None:
         if self._stopping:
             return "This node is stopping"
-        if len(self._calls) + calls > MAX_CALLS:
+        if len(self._calls) + new_calls > MAX_CALLS:
             return "Too many requests in flight"
         return self.membership.rejection_reason() or self._conflict_reason()
 
@@ -336,12 +340,12 @@ class NodeDriver:
 
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
-        links, counters = self._require_peers().links, self._metrics
-        counters.peer_frames_sent, counters.peer_messages_sent = (
+        links, node_metrics = self._require_peers().links, self._metrics
+        node_metrics.peer_frames_sent, node_metrics.peer_messages_sent = (
             links.frames_sent,
             links.messages_sent,
         )
-        counters.peer_messages_dropped, counters.peers_connected = (
+        node_metrics.peer_messages_dropped, node_metrics.peers_connected = (
             links.dropped,
             len(links.outgoing),
         )
@@ -404,10 +408,10 @@ class NodeDriver:
 
     # --- Peer callbacks ---
 
-    def on_batch(self, hello: Hello, messages: Sequence[WireMessage]) -> None:
+    def on_batch(self, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
         """Dispatch a batch of messages from one peer, and execute the resulting step."""
-        self._ids[hello.name] = hello.node_id
-        step, unverified = self.step(), self.membership.may_reveal_disk_loss(hello.name)
+        self._node_ids[hello.name] = hello.node_id
+        step, may_reveal_disk_loss = self.step(), self.membership.may_reveal_disk_loss(hello.name)
         self.machine.directory.write_block_reason = self._memory.write_block_reason
         for message in messages:
             match message:
@@ -429,7 +433,7 @@ class NodeDriver:
                     self._cluster_view.on_request(hello.name, message)
                 case LinesResponse():
                     self._cluster_view.on_response(message)
-                case GetS() | GetM() | Recalled() if unverified:
+                case GetS() | GetM() | Recalled() if may_reveal_disk_loss:
                     pass  # Drop it until this peer has reported whether this node lost its disk.
                 case MemberList(members):
                     self.membership.on_member_list(hello, members)
@@ -438,9 +442,9 @@ class NodeDriver:
                     self.machine.receive(step, hello.name, hello.incarnation, message)
         self.execute(step)
 
-    def on_up(self, hello: Hello) -> None:
+    def on_up(self, hello: PeerHello) -> None:
         """Handle a new connection to a peer."""
-        self._ids[hello.name] = hello.node_id
+        self._node_ids[hello.name] = hello.node_id
         self.conflicts.clear()
         self._events.publish("peer_up", url=hello.at, id=hello.node_id)
         step = self.step()
@@ -453,10 +457,10 @@ class NodeDriver:
         """Publish the loss of a connection."""
         self._events.publish("peer_down", url=self._require_peers().addresses.get(name, name))
 
-    def on_unreachable(self, url: str, reason: str) -> None:
+    def on_unreachable(self, name: str, reason: str) -> None:
         """Fail the calls that need an unreachable member."""
         step = self.step()
-        self._cache.mark_home_unreachable(step, url, reason)
+        self._cache.mark_home_unreachable(step, name, reason)
         self.execute(step)
 
     def on_reachable(self, name: str) -> None:
@@ -699,8 +703,8 @@ class NodeDriver:
         self._timer_at_ms = float("-inf")
         await self.membership.stop()
 
-    def _name(self, url: str) -> str:
-        return self._ids.get(url, url)
+    def _node_id(self, member: str) -> str:
+        return self._node_ids.get(member, member)
 
     def _require_peers(self) -> Peers:
         if self._peers is None:
@@ -714,7 +718,7 @@ def _as_read(response: Response) -> Found | Missing | Unavailable:
     return response
 
 
-def _as_change(response: Response) -> WriteResult | Unavailable:
+def _as_write_response(response: Response) -> WriteResult | Unavailable:
     if isinstance(response, Found | Missing):
         raise TypeError("received a read result for a write")
     return response

@@ -42,7 +42,7 @@ class TransitionLogger:
         self,
         publish: Callable[..., None],
         level: int = logging.INFO,
-        name: Callable[[str], str] = str,
+        node_id_of: Callable[[str], str] = str,
     ) -> None:
         """Initialize the logger.
 
@@ -53,11 +53,11 @@ class TransitionLogger:
         """
         self._publish = publish
         self._level = level
-        self._name = name
+        self._node_id_of = node_id_of
         self._log = logging.getLogger("mesi_cache.transitions")
         self._explainer = Explainer(self._log, publish)
         self.explains = self._explainer.enabled
-        self._window_s = 0.0
+        self._window_start_s = 0.0
         self._remaining = 0
         self._skipped = 0
 
@@ -76,29 +76,29 @@ class TransitionLogger:
             after=transition.after,
         )
         if self.explains:
-            if (text := explain.transition(transition)) is not None:
+            if (text := explain.describe_transition(transition)) is not None:
                 self._explainer.step(f"{text} ({label})")
         elif self._may_log():
-            origin = f" from={transition.origin}" if transition.origin else ""
-            before = explain.letter(transition.before)
-            after = "M" if label == "UPGRADE" else explain.letter(transition.after)
+            source_text = f" from={transition.caused_by}" if transition.caused_by else ""
+            before = explain.mesi_letter(transition.before)
+            after = "M" if label == "UPGRADE" else explain.mesi_letter(transition.after)
             self._log.log(
-                self._level, "%s key=%s %s->%s%s", label, transition.key, before, after, origin
+                self._level, "%s key=%s %s->%s%s", label, transition.key, before, after, source_text
             )
 
     def log_message(self, member: str, message: Message) -> None:
         """Explain an outgoing message. This is used only at the `lecture` log level."""
-        if (text := explain.message(member, message, self._name)) is not None:
+        if (text := explain.describe_message(member, message, self._node_id_of)) is not None:
             self._explainer.step(text)
 
     def _may_log(self) -> bool:
         if not self._log.isEnabledFor(self._level):
             return False
         now_s = time.monotonic()
-        if now_s >= self._window_s + 1:
+        if now_s >= self._window_start_s + 1:
             if self._skipped:
                 self._log.log(self._level, "… and %d more transitions", self._skipped)
-            self._window_s, self._remaining, self._skipped = now_s, TRANSITIONS_PER_S, 0
+            self._window_start_s, self._remaining, self._skipped = now_s, TRANSITIONS_PER_S, 0
         if self._remaining <= 0:
             self._skipped += 1
             return False

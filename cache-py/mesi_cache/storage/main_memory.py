@@ -49,11 +49,11 @@ from mesi_cache.vendor.nodekit.system.files import write_durably
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-CHECKPOINT_S = 1.0
+CHECKPOINT_INTERVAL_S = 1.0
 CHECKPOINT_BYTES = 8 << 20
 MAX_CONCURRENT_LOADS = 8
 LOAD_CHUNK_SIZE = 64
-MAX_PENDING = 100_000
+MAX_UNSAVED_KEYS = 100_000
 READ_CACHE_BYTES = 16 << 20
 MIN_FREE_BYTES = 1 << 20
 YEAR_2020_S = 1_577_836_800  # Epochs count tenths of a second since this Unix time.
@@ -78,13 +78,13 @@ class MainMemory:
         store: Store,
         write_log: WriteLog | None,
         logged: list[LogEntry],
-        started: EpochRecord,
+        epoch_record: EpochRecord,
         lease_wait_ms: int,
         members_file: MembersFile,
         reader: ThreadPoolExecutor,
         writer: ThreadPoolExecutor,
     ) -> None:
-        self.epoch = started.epoch
+        self.epoch = epoch_record.epoch
         self.members_file = members_file
         self.lease_wait_ms = lease_wait_ms  # How long leases from before the restart may last.
         self._save_error = ""  # Why the last save failed.
@@ -99,7 +99,7 @@ class MainMemory:
         self._sync_every_write = self._write_through or (
             self._uses_log and config.fsync == "always"
         )
-        self._flush_s = config.flush_ms / 1000
+        self._flush_interval_s = config.flush_ms / 1000
         self._pending: dict[str, Record] = {
             entry.key: entry.record for entry in logged if entry.record is not None
         }
@@ -108,7 +108,7 @@ class MainMemory:
             row for entry in logged if (row := _idempotency_row(entry))
         ]
         self._lease_ms = config.lease_ms
-        self._epoch_record, self._epoch_path = started, config.data_dir / "started.json"
+        self._epoch_record, self._epoch_path = epoch_record, config.data_dir / "started.json"
         stored = store.restored()
         self.restored = RestoredState(
             [
@@ -150,7 +150,7 @@ class MainMemory:
         directory = config.data_dir
         previous = _read_epoch_record(directory / "started.json")
         longest_ms = max(config.lease_ms, previous.longest_lease_ms if previous else 0)
-        started = EpochRecord(_next_epoch(previous.epoch if previous else 0), longest_ms)
+        epoch_record = EpochRecord(_next_epoch(previous.epoch if previous else 0), longest_ms)
         reader = ThreadPoolExecutor(1, "store-reader")
         writer = ThreadPoolExecutor(1, "store-writer")
         write_log, logged = None, list[LogEntry]()
@@ -161,18 +161,22 @@ class MainMemory:
                 write_log, logged = WriteLog.recover(directory, strict=config.fsync == "always")
             me = own_name(config)
             store = _open_store(config, me, reader, writer, logged)
-            sources = {row[0] for row in store.restored().applied} | {x.source for x in logged}
+            sources = {row[0] for row in store.restored().applied} | {
+                entry.source for entry in logged
+            }
             members_file = MembersFile.open(config, me, sources - {""})
             # This must be durable before the first grant. It keeps the longest earlier lease until
             # `reset_longest_lease` is called, because such a lease may still be valid.
-            write_durably(directory / "started.json", msgspec.json.encode(started))
+            write_durably(directory / "started.json", msgspec.json.encode(epoch_record))
             reserve.allocate()
             if write_log is not None:
                 write_log.reserve.allocate(MIN_FREE_BYTES)
         except OSError as e:
             raise ConfigError(f"{directory}: {e.strerror or e}") from e
         wait_ms = previous.longest_lease_ms if previous else 0
-        return cls(config, store, write_log, logged, started, wait_ms, members_file, reader, writer)
+        return cls(
+            config, store, write_log, logged, epoch_record, wait_ms, members_file, reader, writer
+        )
 
     async def reset_longest_lease(self, lease_ms: int | None = None) -> None:
         """Record that all leases from before the restart have expired.
@@ -183,7 +187,7 @@ class MainMemory:
         if self._epoch_record.longest_lease_ms != longest_ms:
             try:
                 await self._update_epoch_record(
-                    lambda started: EpochRecord(started.epoch, longest_ms)
+                    lambda epoch_record: EpochRecord(epoch_record.epoch, longest_ms)
                 )
             except OSError as e:  # Harmless: the next start only waits longer.
                 log.warning("%s: %s", self._epoch_path, e.strerror or e)
@@ -208,9 +212,11 @@ class MainMemory:
 
     async def _update_epoch_record(self, update: Callable[[EpochRecord], EpochRecord]) -> None:
         async with self._epoch_lock:  # A concurrent update could otherwise restore an old epoch.
-            started = update(self._epoch_record)
-            await self._in_writer(write_durably, self._epoch_path, msgspec.json.encode(started))
-            self._epoch_record, self.epoch = started, started.epoch
+            epoch_record = update(self._epoch_record)
+            await self._in_writer(
+                write_durably, self._epoch_path, msgspec.json.encode(epoch_record)
+            )
+            self._epoch_record, self.epoch = epoch_record, epoch_record.epoch
 
     async def _in_writer(self, function: Callable[..., T], *args: object) -> T:
         loop = asyncio.get_running_loop()
@@ -257,7 +263,7 @@ class MainMemory:
         for entry in entries:
             if entry.record is not None:
                 self._pending[entry.key] = entry.record
-            if entry.once is not None and (row := _idempotency_row(entry)):
+            if entry.idempotency_key is not None and (row := _idempotency_row(entry)):
                 self._new_idempotency_rows.append(row)
         self._appended += 1
         if self._sync_every_write and self._log is not None:
@@ -275,7 +281,7 @@ class MainMemory:
             return
         loop = asyncio.get_running_loop()
         while True:
-            await _wait_and_clear(self._sync_now, self._flush_s)
+            await _wait_and_clear(self._sync_now, self._flush_interval_s)
             if write_log.has_backlog:
                 if not write_log.flush_backlog():
                     continue
@@ -302,12 +308,14 @@ class MainMemory:
                     await loop.run_in_executor(
                         self._writer, self._log.reserve.allocate, MIN_FREE_BYTES
                     )
-                checkpoint_at = loop.time() + CHECKPOINT_S
+                checkpoint_at = loop.time() + CHECKPOINT_INTERVAL_S
             elif self._write_through and self._appended > self.committed:
                 await self._save()
             elif self._log is not None and self._log.size > CHECKPOINT_BYTES:
                 await self._checkpoint()
-            await _wait_and_clear(self._store_now, min(self._flush_s, CHECKPOINT_S))
+            await _wait_and_clear(
+                self._store_now, min(self._flush_interval_s, CHECKPOINT_INTERVAL_S)
+            )
 
     async def _checkpoint(self) -> None:
         """Save all logged records to the store, and then delete their log segments."""
@@ -398,7 +406,7 @@ class MainMemory:
         """The reason why new writes must be rejected, or "" if they can be accepted."""
         if self._is_full:
             return f"{DISK_FULL} at the key's home"
-        if self._unsaved_count + self._store.pending_count < MAX_PENDING:
+        if self._unsaved_count + self._store.pending_count < MAX_UNSAVED_KEYS:
             return ""
         reason = self.outage_reason or (self._store.pending_count and "it is rejecting some writes")
         return f"The store has been unavailable for too long: {reason}" if reason else ""
@@ -461,7 +469,10 @@ class MainMemory:
                 self._read_cache.put(key, record)
         # A record that was logged in the meantime is newer than the one that was read.
         self._on_loaded(
-            [(key, self._pending.get(key) or r) for key, r in zip(keys, records, strict=True)]
+            [
+                (key, self._pending.get(key) or record)
+                for key, record in zip(keys, records, strict=True)
+            ]
         )
 
     # --- Membership changes ---
@@ -600,10 +611,10 @@ async def _wait_and_clear(event: asyncio.Event, timeout_s: float) -> None:
 
 
 def _idempotency_row(entry: LogEntry) -> IdempotencyRow | None:
-    once, outcome = entry.once, entry.outcome
-    if once is None or outcome is None:
+    idempotency_key, outcome = entry.idempotency_key, entry.outcome
+    if idempotency_key is None or outcome is None:
         return None
-    return once.name, once.fingerprint, entry.once_until_ms, outcome
+    return idempotency_key.name, idempotency_key.fingerprint, entry.idempotency_expires_ms, outcome
 
 
 def _ignore(_: object) -> None:

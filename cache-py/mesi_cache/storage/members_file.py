@@ -175,8 +175,8 @@ def _initial_state(config: Config, me: str, known_members: set[str]) -> StoredMe
     names = {me, *config.peers}
     is_new = not (config.data_dir / "started.json").exists()
     if config.join:
-        alone = {me: config.url}
-        return StoredMembership(me, "", 0, alone, alone)
+        own_address = {me: config.url}
+        return StoredMembership(me, "", 0, own_address, own_address)
     if not is_new and identity is not None and identity.cluster != fingerprint(names):
         # The first release stored only a fingerprint of the list, and the members may have moved
         # since. Try the names that appear in main memory.

@@ -95,7 +95,7 @@ class OriginStore(FileStore):
         self._registered = False
         self._register_lock = asyncio.Lock()
         self._fail_fast_until_s = 0.0  # Set after a slow failure.
-        self._checked = False
+        self._has_probed = False
         self._rollback_count = 0  # Times that the origin has reverted to older data.
         self._rejection_warning = ""
         self._last_write_error = ""
@@ -135,7 +135,7 @@ class OriginStore(FileStore):
         """Whether the origin must be probed or a pending write is due."""
         return (
             bool(self.outage_reason)
-            or not self._checked
+            or not self._has_probed
             or self._file.next_retry_ms <= time.time() * 1000
         )
 
@@ -164,12 +164,12 @@ class OriginStore(FileStore):
         if self._rollback_count != rollback_count:
             return await self.load(keys)
         # Read the floors after the origin, because registering with it can raise them.
-        known, floors = await self._read(self._read_versions, keys)
+        origin_versions, floors = await self._read(self._read_versions, keys)
         found: dict[str, LoadResult] = {key: Record(None, floor) for key, floor in floors.items()}
         found |= {key: record for key, record in local.items() if key in authoritative}
         new_versions: list[tuple[str, OriginVersion]] = []
         for key, origin_value in values.items():
-            previous = known.get(key) or OriginVersion(floors.get(key, 0), None, 0)
+            previous = origin_versions.get(key) or OriginVersion(floors.get(key, 0), None, 0)
             write = pending.get(key)
             if isinstance(origin_value, StoreUnavailableError):
                 found[key] = origin_value
@@ -218,8 +218,10 @@ class OriginStore(FileStore):
             self._fail_fast_until_s = time.monotonic() + SLOW_FAILURE_S
         if self._file.is_first_release:  # A missing TTL at the origin does not rule out an expiry.
             values = [
-                OriginValue(v.value, v.ttl_ms or None) if isinstance(v, OriginValue) else v
-                for v in values
+                OriginValue(value.value, value.ttl_ms or None)
+                if isinstance(value, OriginValue)
+                else value
+                for value in values
             ]
         return dict(zip(keys, values, strict=True))
 
@@ -248,10 +250,16 @@ class OriginStore(FileStore):
     async def save(self, batch: SaveBatch) -> None:
         """Send `batch` and any due retries to the origin, and record the result locally."""
         now_ms = int(batch.wall_ms)
-        reserved = [(key, r) for key, r in batch.records if key.startswith(RESERVED_PREFIX)]
-        client_records = {key: r for key, r in batch.records if not key.startswith(RESERVED_PREFIX)}
+        reserved = [
+            (key, record) for key, record in batch.records if key.startswith(RESERVED_PREFIX)
+        ]
+        client_records = {
+            key: record for key, record in batch.records if not key.startswith(RESERVED_PREFIX)
+        }
         unavailable = await self._is_unavailable()
-        due, known, expired = await self._read(self._read_due, batch.wall_ms, client_records)
+        due, origin_versions, expired = await self._read(
+            self._read_due, batch.wall_ms, client_records
+        )
         writes = dict(due)
         for key, record in client_records.items():
             previous = due.get(key)
@@ -269,13 +277,13 @@ class OriginStore(FileStore):
             result.pending = [(key, _with_backoff(write, now_ms)) for key, write in writes.items()]
         else:
             to_send = await self._verify_accepted(writes, result, now_ms)
-            await self._put(to_send, known, result, now_ms)
+            await self._put(to_send, origin_versions, result, now_ms)
             removed = await self._delete_expired(expired, now_ms)
         local_batch = SaveBatch(result.local, batch.applied, batch.idempotency_rows, batch.wall_ms)
         await self._write(
             self._file.save_with_origin,
             local_batch,
-            result.known,
+            result.origin_versions,
             result.pending,
             removed,
             result.marker,
@@ -287,8 +295,8 @@ class OriginStore(FileStore):
     async def _is_unavailable(self) -> bool:
         try:
             await self._register()
-            if self.outage_reason or not self._checked:
-                self._checked = True
+            if self.outage_reason or not self._has_probed:
+                self._has_probed = True
                 await self._origin.check()
                 self.outage_reason = ""
             await self._detect_rollback()
@@ -308,10 +316,16 @@ class OriginStore(FileStore):
         """
         file = self._file
         due = file.due_writes(wall_ms, PUT_CHUNK_SIZE) | file.pending_writes(list(changed))
-        records = {key: each.record for key, each in due.items()} | dict(changed)
-        known = file.origin_versions([key for key, record in records.items() if _is_expiry(record)])
+        records = {key: item.record for key, item in due.items()} | dict(changed)
+        origin_versions = file.origin_versions(
+            [key for key, record in records.items() if _is_expiry(record)]
+        )
         expired = file.expired_at_origin(wall_ms)
-        return due, known, {key: each for key, each in expired.items() if key not in changed}
+        return (
+            due,
+            origin_versions,
+            {key: item for key, item in expired.items() if key not in changed},
+        )
 
     async def _verify_accepted(
         self, writes: Mapping[str, PendingWriteBack], result: _SaveResult, now_ms: int
@@ -325,7 +339,9 @@ class OriginStore(FileStore):
                 result.pending.append((key, _with_backoff(pending, now_ms)))
             elif not self._is_own_value(pending, origin_value):  # Keep another application's write.
                 previous = OriginVersion(pending.record.version, digest(pending.record.value), 0)
-                result.known.append((key, _reconcile(previous, origin_value)[1] or previous))
+                result.origin_versions.append(
+                    (key, _reconcile(previous, origin_value)[1] or previous)
+                )
             elif digest(origin_value.value if origin_value else None) != digest(
                 pending.record.value
             ):
@@ -338,12 +354,12 @@ class OriginStore(FileStore):
     async def _put(
         self,
         writes: Mapping[str, PendingWriteBack],
-        known: Mapping[str, OriginVersion],
+        origin_versions: Mapping[str, OriginVersion],
         result: _SaveResult,
         now_ms: int,
     ) -> None:
         changes = [
-            self._to_origin_write(key, write, known.get(key), now_ms)
+            self._to_origin_write(key, write, origin_versions.get(key), now_ms)
             for key, write in writes.items()
         ]
         for key, write in writes.items():
@@ -382,10 +398,10 @@ class OriginStore(FileStore):
             retain_ms = 0.0  # The value was just verified after the loss window.
         if not sent and not retain_ms:
             value_digest = digest(record.value)
-            known = OriginVersion(
+            origin_version = OriginVersion(
                 record.version, value_digest, record.expires_ms if value_digest else 0
             )
-            result.known.append((key, known))
+            result.origin_versions.append((key, origin_version))
             return
         tries = write.tries + 1 if write.accepted else 0
         retry_at_ms = now_ms + _backoff_ms(tries) if sent else NEVER_MS + (result.marker or now_ms)
@@ -394,42 +410,46 @@ class OriginStore(FileStore):
         result.pending.append((key, PendingWriteBack(record, True, tries, retry_at_ms, sent)))
 
     def _to_origin_write(
-        self, key: str, write: PendingWriteBack, known: OriginVersion | None, now_ms: int
+        self, key: str, write: PendingWriteBack, origin_version: OriginVersion | None, now_ms: int
     ) -> OriginWrite:
         record = write.record
         if _is_expiry(record):
-            return self._conditional_delete(key, known, write.sent, now_ms)
+            return self._conditional_delete(key, origin_version, write.sent, now_ms)
         ttl_ms = max(1, record.expires_ms - now_ms) if record.expires_ms else 0
         return OriginWrite(key, record.value, ttl_ms)
 
     def _conditional_delete(
-        self, key: str, known: OriginVersion | None, sent: Sequence[SentWrite], now_ms: int
+        self, key: str, origin_version: OriginVersion | None, sent: Sequence[SentWrite], now_ms: int
     ) -> OriginWrite:
         """Build the delete for an expired value, sparing any write by another application.
 
         Such a write has a different value, or the same value with a later expiry time.
         """
         own_digests, ttl_ms = {value_digest for value_digest, _ in sent}, 0
-        if known is not None and known.digest is not None:
-            own_digests.add(known.digest)
-            if known.expires_ms and not sent and not self._file.is_first_release:
-                ttl_ms = max(0, known.expires_ms - now_ms) + int(MAX_LAG_S * 1000)
+        if origin_version is not None and origin_version.digest is not None:
+            own_digests.add(origin_version.digest)
+            if origin_version.expires_ms and not sent and not self._file.is_first_release:
+                ttl_ms = max(0, origin_version.expires_ms - now_ms) + int(MAX_LAG_S * 1000)
         return OriginWrite(key, None, ttl_ms, frozenset(own_digests - {ABSENT_DIGEST}))
 
     async def _delete_expired(self, expired: Mapping[str, OriginVersion], now_ms: int) -> list[str]:
         """Delete expired values from the origin. Return the keys that need no further work."""
         changes = [
-            self._conditional_delete(key, known, (), now_ms)
-            for key, known in expired.items()
-            if known.digest is not None
+            self._conditional_delete(key, origin_version, (), now_ms)
+            for key, origin_version in expired.items()
+            if origin_version.digest is not None
         ]
         results = await self._origin.put(changes) if changes else []
-        failed = {c.key for c, error in zip(changes, results, strict=True) if error is not None}
+        failed = {
+            change.key for change, error in zip(changes, results, strict=True) if error is not None
+        }
         return [key for key in expired if key not in failed]
 
     def _update_recently_pending(self, keys: Iterable[str], result: _SaveResult) -> None:
         unaccepted = {key for key, write in result.pending if not write.accepted}
-        accepted = {key for key, _ in (*result.local, *result.pending, *result.known)} - unaccepted
+        accepted = {
+            key for key, _ in (*result.local, *result.pending, *result.origin_versions)
+        } - unaccepted
         now_s = time.monotonic()
         self._recently_pending = {
             key: since_s for key, since_s in self._recently_pending.items() if key not in accepted
@@ -491,7 +511,7 @@ class _SaveResult:
 
     local: list[tuple[str, Record]]
     pending: list[tuple[str, PendingWriteBack]] = field(default_factory=list)
-    known: list[tuple[str, OriginVersion]] = field(default_factory=list)
+    origin_versions: list[tuple[str, OriginVersion]] = field(default_factory=list)
     marker: int = 0  # The marker that was sent after these writes.
 
 

@@ -46,17 +46,17 @@ class RedisOrigin:
         self.warnings: Sequence[str] = ()
         self.loss_window_ms = INFINITE
         self._max_bytes = max_bytes
-        self._failures = (self._errors.RedisError, OSError, TimeoutError)
+        self._failure_types = (self._errors.RedisError, OSError, TimeoutError)
         parts = urlsplit(url)
         query = dict(parse_qsl(parts.query, keep_blank_values=True))
         self._prefix = query.pop("prefix", DEFAULT_PREFIX)
         self._description = f"redis at {parts.hostname}:{parts.port or 6379}"
         if query:
             raise ConfigError(f"--store: a Redis URL accepts only ?prefix=, not {', '.join(query)}")
-        plain = urlunsplit(parts._replace(query=urlencode(query)))
+        url_without_prefix = urlunsplit(parts._replace(query=urlencode(query)))
         try:
             self._client = self._redis.Redis.from_url(
-                plain,
+                url_without_prefix,
                 socket_timeout=TIMEOUT_S,
                 socket_connect_timeout=TIMEOUT_S,
                 protocol=2,  # Supported by every Redis version.
@@ -72,7 +72,7 @@ class RedisOrigin:
                     pipe.get(self._prefix + key)
                     pipe.pttl(self._prefix + key)
                 replies = await pipe.execute(raise_on_error=False)
-        except self._failures as e:
+        except self._failure_types as e:
             return [self._unavailable(e)] * len(keys)
         return [self._to_value(*pair) for pair in zip(replies[::2], replies[1::2], strict=True)]
 
@@ -97,7 +97,7 @@ class RedisOrigin:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 return await self._put(changes)
-        except self._failures as e:
+        except self._failure_types as e:
             return [self._unavailable(e)] * len(changes)
 
     async def _put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
@@ -127,12 +127,12 @@ class RedisOrigin:
         for index in writable:
             digests = changes[index].only_digests
             if digests is not None:
-                await self._remove(
+                await self._delete_if_unchanged(
                     self._prefix + changes[index].key, digests, changes[index].ttl_ms
                 )
         return results
 
-    async def _remove(self, name: str, digests: frozenset[bytes], ttl_ms: int) -> None:
+    async def _delete_if_unchanged(self, name: str, digests: frozenset[bytes], ttl_ms: int) -> None:
         """Delete `name` if its digest matches and it expires within `ttl_ms` (0: any TTL)."""
         async with self._client.pipeline() as pipe:
             await pipe.watch(name)
@@ -156,7 +156,7 @@ class RedisOrigin:
                     return not await self._client.hsetnx(self._prefix + HOMES_KEY, home, 1)
                 except self._errors.ResponseError:  # The Redis user is read-only.
                     return False
-        except self._failures as e:
+        except self._failure_types as e:
             raise self._unavailable(e) from None
 
     async def get_marker(self, home: str) -> int:
@@ -186,7 +186,7 @@ class RedisOrigin:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 return await command
-        except self._failures as e:
+        except self._failure_types as e:
             raise self._unavailable(e) from None
 
     async def stop(self) -> None:

@@ -91,7 +91,7 @@ _RAISE_FLOOR = (
     "SET version = max(version, excluded.version)"
 )
 _COUNT_TOMBSTONES = "SELECT count(*) FROM main_memory WHERE value IS NULL"
-_COUNT_KNOWN = "SELECT count(*) FROM known"
+_COUNT_ORIGIN_VERSIONS = "SELECT count(*) FROM known"
 _COUNT_PENDING = "SELECT count(*) FROM owed WHERE taken = 0"
 _SELECT_PENDING = (
     "SELECT key, taken, tries, again_ms, sent, value, version, expires_ms "
@@ -166,27 +166,29 @@ class SqliteFile:
             self._writer.execute("PRAGMA synchronous=FULL")
             self._writer.execute("PRAGMA fullfsync=ON")  # On macOS, fsync alone is not durable.
             self._writer.executescript(_SCHEMA)
-            about = dict(self._writer.execute("SELECT name, value FROM about"))
-            if not about:
-                about = {"owner": owner, "store": store, "met": "no"}
-                self._writer.executemany("INSERT INTO about VALUES (?, ?)", about.items())
+            metadata = dict(self._writer.execute("SELECT name, value FROM about"))
+            if not metadata:
+                metadata = {"owner": owner, "store": store, "met": "no"}
+                self._writer.executemany("INSERT INTO about VALUES (?, ?)", metadata.items())
             self._tombstone_count = self._count(_COUNT_TOMBSTONES)
-            self._known_count = self._count(_COUNT_KNOWN)
+            self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
             self.pending_count = self._count(_COUNT_PENDING)  # Not accepted yet.
             self.next_retry_ms = self._query_next_retry_ms()
-            self._base = int(about.get("versions_from", "0"))
-            self.is_registered = about.get("met") != "no"  # Registered with the origin.
-            self.is_first_release = "met" not in about  # That release set no TTLs in Redis.
-            self.marker = int(about.get("mark", "0"))  # The last marker sent to the origin.
+            self._version_floor = int(metadata.get("versions_from", "0"))
+            self.is_registered = metadata.get("met") != "no"  # Registered with the origin.
+            self.is_first_release = "met" not in metadata  # That release set no TTLs in Redis.
+            self.marker = int(metadata.get("mark", "0"))  # The last marker sent to the origin.
             self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
-        if about["owner"] != owner:
+        if metadata["owner"] != owner:
             self.close()
-            raise ConfigError(f"--store: {path} belongs to {about['owner']}, not to {owner}")
-        if about["store"] != store:
+            raise ConfigError(f"--store: {path} belongs to {metadata['owner']}, not to {owner}")
+        if metadata["store"] != store:
             self.close()
-            raise ConfigError(f"--store: {path} was created for {about['store']}, not for {store}")
+            raise ConfigError(
+                f"--store: {path} was created for {metadata['store']}, not for {store}"
+            )
 
     # --- Reading ---
 
@@ -214,7 +216,10 @@ class SqliteFile:
         buckets = {key: bucket(key) for key in keys}
         rows = self._select("SELECT * FROM floors WHERE bucket IN", list(buckets.values()))
         floors: dict[int, int] = dict(rows)
-        found = {key: max(self._base, floors.get(b, 0)) for key, b in buckets.items()}
+        found = {
+            key: max(self._version_floor, floors.get(key_bucket, 0))
+            for key, key_bucket in buckets.items()
+        }
         return {key: floor for key, floor in found.items() if floor}
 
     def origin_versions(self, keys: Sequence[str]) -> dict[str, OriginVersion]:
@@ -247,19 +252,19 @@ class SqliteFile:
     def restored(self) -> RestoredState:
         """Return the saved deduplication state."""
         rows = self._writer.execute("SELECT source, floor, operation_id, outcome FROM applied")
-        optional_outcome = msgspec.msgpack.Decoder(Outcome | None)
+        applied_decoder = msgspec.msgpack.Decoder(Outcome | None)
         applied = [
-            (source, floor, operation_id, optional_outcome.decode(blob))
+            (source, floor, operation_id, applied_decoder.decode(blob))
             for source, floor, operation_id, blob in rows
         ]
         rows = self._writer.execute(
             "SELECT name, print, until_ms, outcome FROM retries ORDER BY until_ms"
         )
-        outcome = msgspec.msgpack.Decoder(Outcome)
+        outcome_decoder = msgspec.msgpack.Decoder(Outcome)
         return RestoredState(
             applied,
             [
-                (name, fingerprint, until, outcome.decode(blob))
+                (name, fingerprint, until, outcome_decoder.decode(blob))
                 for name, fingerprint, until, blob in rows
             ],
         )
@@ -279,7 +284,7 @@ class SqliteFile:
     def save_with_origin(
         self,
         batch: SaveBatch,
-        known: Iterable[tuple[str, OriginVersion]],
+        origin_versions: Iterable[tuple[str, OriginVersion]],
         pending: Sequence[tuple[str, PendingWriteBack]],
         removed: Sequence[str],
         marker: int,
@@ -298,7 +303,7 @@ class SqliteFile:
             self._writer.executemany(
                 "DELETE FROM owed WHERE key = ?", [(key,) for key, _ in batch.records]
             )
-            self._save_origin_versions(known)
+            self._save_origin_versions(origin_versions)
             self._save_pending(pending)
             if pending or self.pending_count or self.next_retry_ms < NEVER_MS:
                 self.pending_count = self._count(_COUNT_PENDING)
@@ -306,12 +311,14 @@ class SqliteFile:
             for start in range(0, len(removed), _MAX_PARAMETERS):
                 chunk = removed[start : start + _MAX_PARAMETERS]
                 self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
-            if self._known_count > MAX_ORIGIN_VERSIONS:
+            if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # The estimate also counts overwritten rows.
-                self._known_count = self._count(_COUNT_KNOWN)
-            if self._known_count > MAX_ORIGIN_VERSIONS:  # Remove the least recently written rows.
+                self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
+            if (
+                self._origin_version_count > MAX_ORIGIN_VERSIONS
+            ):  # Remove the least recently written rows.
                 oldest = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
-                self._known_count -= self._remove_rows(
+                self._origin_version_count -= self._remove_rows(
                     "known", f"key IN ({oldest})", (SWEEP_BATCH_SIZE,)
                 )
             self._collect_garbage(batch.wall_ms, collect_all=False)
@@ -333,13 +340,15 @@ class SqliteFile:
     def _set_marker(self, marker: int) -> None:
         self._writer.execute("REPLACE INTO about VALUES ('mark', ?)", (str(marker),))
 
-    def record_origin_versions(self, known: Sequence[tuple[str, OriginVersion]]) -> None:
+    def record_origin_versions(self, versions: Sequence[tuple[str, OriginVersion]]) -> None:
         """Durably record the versions of values that were found at the origin.
 
         This must complete before a client sees those versions. Newer records from a concurrent save
         take precedence.
         """
-        rows = [(key, k.version, k.digest, k.expires_ms) for key, k in known]
+        rows = [
+            (key, version.version, version.digest, version.expires_ms) for key, version in versions
+        ]
         with self._transaction():
             self._writer.executemany(
                 "INSERT INTO known VALUES (?, ?, ?, ?) ON CONFLICT (key) DO UPDATE "
@@ -354,7 +363,7 @@ class SqliteFile:
                     "(SELECT version FROM main_memory WHERE key = ?1) < ?2",
                     [row[:2] for row in rows],
                 )
-        self._known_count += len(rows)
+        self._origin_version_count += len(rows)
 
     def mark_registered(self, versions_from: int) -> None:
         """Record that this home has registered with the origin.
@@ -378,7 +387,9 @@ class SqliteFile:
         table, _, last = after.partition(":")
         if not table:
             floors = self._reader.execute("SELECT bucket, version FROM floors").fetchall()
-            return msgspec.msgpack.encode(("floors", [(-1, self._base), *floors])), f"{_TABLES[0]}:"
+            return msgspec.msgpack.encode(
+                ("floors", [(-1, self._version_floor), *floors])
+            ), f"{_TABLES[0]}:"
         query = f"SELECT * FROM {table} WHERE key > ? ORDER BY key"  # noqa: S608 - checked
         with closing(self._reader.execute(query, (last,))) as cursor:
             scanned, more = take_page(cursor, lambda row: row[1])
@@ -421,10 +432,12 @@ class SqliteFile:
                 if not keys:
                     break
                 last = keys[-1][0]
-                others = [row for row in keys if not should_keep(row[0])]
-                if others:
+                rows_to_delete = [row for row in keys if not should_keep(row[0])]
+                if rows_to_delete:
                     with self._transaction():
-                        self._writer.executemany(f"DELETE FROM {table} WHERE key = ?", others)  # noqa: S608 - constants
+                        self._writer.executemany(
+                            f"DELETE FROM {table} WHERE key = ?", rows_to_delete
+                        )  # noqa: S608 - constants
         self._recount()
 
     def set_version_floor(self, version: int) -> None:
@@ -433,12 +446,14 @@ class SqliteFile:
             self._set_version_floor(version)
 
     def _set_version_floor(self, version: int) -> None:
-        self._base = max(version, self._base)
-        self._writer.execute("REPLACE INTO about VALUES ('versions_from', ?)", (str(self._base),))
+        self._version_floor = max(version, self._version_floor)
+        self._writer.execute(
+            "REPLACE INTO about VALUES ('versions_from', ?)", (str(self._version_floor),)
+        )
 
     def _recount(self) -> None:
         self._tombstone_count = self._count(_COUNT_TOMBSTONES)
-        self._known_count = self._count(_COUNT_KNOWN)
+        self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
         self.pending_count, self.next_retry_ms = (
             self._count(_COUNT_PENDING),
             self._query_next_retry_ms(),
@@ -447,8 +462,13 @@ class SqliteFile:
     def _save_rows(self, batch: SaveBatch) -> None:
         encode = msgspec.msgpack.Encoder().encode
         rows = [
-            (key, r.value, r.version, r.expires_ms if r.value is not None else 0)
-            for key, r in batch.records
+            (
+                key,
+                record.value,
+                record.version,
+                record.expires_ms if record.value is not None else 0,
+            )
+            for key, record in batch.records
         ]
         self._writer.executemany("REPLACE INTO main_memory VALUES (?, ?, ?, ?)", rows)
         self._tombstone_count += sum(row[1] is None for row in rows)
@@ -456,32 +476,34 @@ class SqliteFile:
         self._writer.executemany(
             "INSERT INTO applied VALUES (?, ?, ?, ?)",
             [
-                (source, floor, operation_id, encode(o))
-                for source, floor, operation_id, o in batch.applied
+                (source, floor, operation_id, encode(outcome))
+                for source, floor, operation_id, outcome in batch.applied
             ],
         )
         self._writer.executemany(
             "REPLACE INTO retries VALUES (?, ?, ?, ?)",
             [
-                (name, fingerprint, until_ms, encode(o))
-                for name, fingerprint, until_ms, o in batch.idempotency_rows
+                (name, fingerprint, until_ms, encode(outcome))
+                for name, fingerprint, until_ms, outcome in batch.idempotency_rows
             ],
         )
         self._writer.execute("DELETE FROM retries WHERE until_ms < ?", (int(batch.wall_ms),))
 
-    def _save_origin_versions(self, known: Iterable[tuple[str, OriginVersion]]) -> None:
-        rows = [(key, k.version, k.digest, k.expires_ms) for key, k in known]
+    def _save_origin_versions(self, versions: Iterable[tuple[str, OriginVersion]]) -> None:
+        rows = [
+            (key, version.version, version.digest, version.expires_ms) for key, version in versions
+        ]
         self._writer.executemany("REPLACE INTO known VALUES (?, ?, ?, ?)", rows)
         for table in ("main_memory", "owed"):
             self._writer.executemany(
                 f"DELETE FROM {table} WHERE key = ?",  # noqa: S608 - constants
                 [row[:1] for row in rows],
             )
-        self._known_count += len(rows)
+        self._origin_version_count += len(rows)
 
     def _save_pending(self, pending: Sequence[tuple[str, PendingWriteBack]]) -> None:
         records = [(key, write.record) for key, write in pending]
-        rows = [(key, r.value, r.version, r.expires_ms) for key, r in records]
+        rows = [(key, record.value, record.version, record.expires_ms) for key, record in records]
         self._writer.executemany("REPLACE INTO main_memory VALUES (?, ?, ?, ?)", rows)
         self._tombstone_count += sum(row[1] is None for row in rows)
         encode = msgspec.msgpack.Encoder().encode

@@ -39,13 +39,13 @@ def bucket(key: str) -> int:
     return crc32(key.encode()) & (BUCKETS - 1)
 
 
-def take_page(rows: Iterable[T], value: Callable[[T], object]) -> tuple[list[T], bool]:
+def take_page(rows: Iterable[T], value_of: Callable[[T], object]) -> tuple[list[T], bool]:
     """Return the first page of `rows`, and whether more rows may follow."""
     page: list[T] = []
     size = 0
     for row in rows:
         page.append(row)
-        size += len(content) if isinstance(content := value(row), bytes) else 0
+        size += len(content) if isinstance(content := value_of(row), bytes) else 0
         if len(page) >= PAGE_SIZE or size >= PAGE_BYTES:
             return page, True
     return page, False
@@ -160,15 +160,15 @@ class MemoryStore:
 
     def __init__(self) -> None:
         self._records: dict[str, Record] = {}
-        self._base = 0
+        self._version_floor = 0
         self._floors: dict[int, int] = {}
         self._tombstones: dict[str, None] = {}
-        self._deadlines: list[tuple[int, str]] = []
+        self._expiry_heap: list[tuple[int, str]] = []
 
     def get(self, key: str) -> Record | None:
         """Return the record of `key` synchronously."""
         record = self._records.get(key)
-        if record is None and (floor := max(self._base, self._floors.get(bucket(key), 0))):
+        if record is None and (floor := max(self._version_floor, self._floors.get(bucket(key), 0))):
             return Record(None, floor)
         return record
 
@@ -184,10 +184,10 @@ class MemoryStore:
             if record.value is None:
                 self._tombstones[key] = None
             elif record.expires_ms:
-                heapq.heappush(self._deadlines, (record.expires_ms, key))
+                heapq.heappush(self._expiry_heap, (record.expires_ms, key))
         before_ms = batch.wall_ms - EXPIRY_GRACE_MS
-        while self._deadlines and self._deadlines[0][0] < before_ms:
-            expires_ms, key = heapq.heappop(self._deadlines)
+        while self._expiry_heap and self._expiry_heap[0][0] < before_ms:
+            expires_ms, key = heapq.heappop(self._expiry_heap)
             found = self._records.get(key)
             if found is not None and found.expires_ms == expires_ms:
                 self._remove(key)
@@ -204,17 +204,17 @@ class MemoryStore:
         """Export the page of rows that follows the cursor `after`."""
         keys = sorted(key for key in self._records if key > after and should_include(key))
         rows, more = take_page(((k, self._records[k]) for k in keys), lambda row: row[1].value)
-        content = msgspec.msgpack.encode((self._base, self._floors, rows))
+        content = msgspec.msgpack.encode((self._version_floor, self._floors, rows))
         return content, rows[-1][0] if more else None
 
     async def import_page(self, rows: bytes) -> None:
         """Store an exported page, skipping keys that already have a record."""
-        base, floors, records = _page_decoder.decode(rows)
-        self._base = max(self._base, base)
+        version_floor, floors, records = _page_decoder.decode(rows)
+        self._version_floor = max(self._version_floor, version_floor)
         for bucket_number, version in floors.items():
             self._floors[bucket_number] = max(version, self._floors.get(bucket_number, 0))
-        new = [(key, record) for key, record in records if key not in self._records]
-        await self.save(SaveBatch(new, [], [], 0))
+        new_records = [(key, record) for key, record in records if key not in self._records]
+        await self.save(SaveBatch(new_records, [], [], 0))
 
     async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
         """Delete every key for which `should_keep` returns False."""
@@ -224,7 +224,7 @@ class MemoryStore:
 
     async def set_version_floor(self, version: int) -> None:
         """Make keys without a record start above `version`."""
-        self._base = version
+        self._version_floor = version
 
     def _remove(self, key: str) -> None:
         version = self._records.pop(key).version

@@ -36,14 +36,14 @@ class WriteLog:
     thread.
     """
 
-    def __init__(self, directory: Path, number: int) -> None:
+    def __init__(self, directory: Path, segment_number: int) -> None:
         self._directory = directory
         self.reserve = DiskReserve.for_writes(directory)
-        self._number = number
-        self._file = self._create(number)
-        self._next: FileIO | None = None
+        self._segment_number = segment_number
+        self._file = self._create(segment_number)
+        self._next_file: FileIO | None = None
         self._unsynced: list[FileIO] = []  # Rotated segments that still need a final sync.
-        self._unwritten = bytearray()  # Data that did not fit on the full disk.
+        self._backlog = bytearray()  # Data that did not fit on the full disk.
         self.size = 0  # Size of the current segment.
 
     @classmethod
@@ -87,8 +87,8 @@ class WriteLog:
             frames += zlib.crc32(payload).to_bytes(4, "little")
             frames += payload
         self.size += len(frames)
-        if self._unwritten:
-            self._unwritten += frames
+        if self._backlog:
+            self._backlog += frames
         else:
             self._write(frames)
 
@@ -101,20 +101,20 @@ class WriteLog:
                 if e.errno not in NO_SPACE_ERRNOS:
                     raise
                 if not self.reserve.release():
-                    self._unwritten = bytearray(view)
+                    self._backlog = bytearray(view)
                     return
                 log.warning("%s: rejecting writes until space is available", DISK_FULL)
 
     @property
     def has_backlog(self) -> bool:
         """Whether some entries could not be written because the disk is full."""
-        return bool(self._unwritten)
+        return bool(self._backlog)
 
     def flush_backlog(self) -> bool:
         """Try to write the buffered entries. Return False if the disk is still full."""
-        unwritten, self._unwritten = self._unwritten, bytearray()
-        self._write(unwritten)
-        return not self._unwritten
+        backlog, self._backlog = self._backlog, bytearray()
+        self._write(backlog)
+        return not self._backlog
 
     def sync(self) -> None:
         """Make everything that was appended so far durable, in all segments."""
@@ -128,21 +128,21 @@ class WriteLog:
 
     def prepare(self) -> None:
         """Create the next segment, so that `rotate` does not have to wait for the disk."""
-        if self._next is None:
-            self._next = self._create(self._number + 1)
+        if self._next_file is None:
+            self._next_file = self._create(self._segment_number + 1)
 
     @property
     def previous_segment(self) -> int:
         """The number of the segment that precedes the current one."""
-        return self._number - 1
+        return self._segment_number - 1
 
     def rotate(self) -> None:
         """Switch to the segment that `prepare` created."""
-        if self._next is None:
+        if self._next_file is None:
             raise ValueError("call prepare() before rotate()")
         self._unsynced.append(self._file)
-        self._file, self._next = self._next, None
-        self._number += 1
+        self._file, self._next_file = self._next_file, None
+        self._segment_number += 1
         self.size = 0
 
     def drop(self, last_segment: int) -> None:
@@ -159,11 +159,11 @@ class WriteLog:
         """Close all segment files."""
         for file in (*self._unsynced, self._file):
             file.close()
-        if self._next is not None:
-            self._next.close()
+        if self._next_file is not None:
+            self._next_file.close()
 
-    def _create(self, number: int) -> FileIO:
-        path = self._directory / f"log-{number:010d}.bin"
+    def _create(self, segment_number: int) -> FileIO:
+        path = self._directory / f"log-{segment_number:010d}.bin"
         file = path.open("xb", buffering=0)
         try:
             files.sync_directory(self._directory)

@@ -30,7 +30,7 @@ MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages
 PeerLink = Link[str, "PeerHello", WireMessage]
 
 
-class Hello(msgspec.Struct):
+class PeerHello(msgspec.Struct):
     """The identity that a node presents in the handshake.
 
     The node's own instance is updated in place, so each new connection gets the current values.
@@ -47,10 +47,10 @@ class Hello(msgspec.Struct):
 class PeerListener(Protocol):
     """The callbacks through which `Peers` reports to the node."""
 
-    def on_batch(self, hello: Hello, messages: Sequence[WireMessage]) -> None:
+    def on_batch(self, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
         """Handle messages from a peer."""
 
-    def on_up(self, hello: Hello) -> None:
+    def on_up(self, hello: PeerHello) -> None:
         """Handle a new outgoing connection."""
 
     def on_down(self, name: str) -> None:
@@ -80,7 +80,7 @@ class Peers:
 
     def __init__(
         self,
-        me: Hello,
+        me: PeerHello,
         listener: PeerListener,
         secret: bytes | None,
         client_ssl: ssl.SSLContext | None,
@@ -94,7 +94,7 @@ class Peers:
         self.addresses: dict[str, str] = {}
         self.all_dialed = asyncio.Event()  # Set once every member has been dialed.
         self.on_unreachable: Callable[[str, str], None] = listener.on_unreachable
-        self.links: PeerLinks[str, Hello, WireMessage] = PeerLinks(
+        self.links: PeerLinks[str, PeerHello, WireMessage] = PeerLinks(
             "mesi-cache",
             me,
             path=LINK_PATH,
@@ -176,7 +176,7 @@ class Peers:
 
     # --- Admission ---
 
-    def _rejection_reason(self, hello: Hello) -> str | None:
+    def _rejection_reason(self, hello: PeerHello) -> str | None:
         """Return the reason to reject `hello`, or None. Also set `me.known` for the response."""
         self.me.known = self.known_peers.get(hello.name, hello.incarnation) < hello.incarnation
         if not self.me.cluster and hello.cluster:

@@ -13,13 +13,13 @@ class EntryRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskEntry")
     """A `GET /directory` request, forwarded to the key's home."""
 
     key: str
-    request: int
+    request_id: int
 
 
 class EntryResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellEntry"):
     """The home's directory entry as JSON."""
 
-    request: int
+    request_id: int
     entry: bytes
 
 
@@ -35,13 +35,13 @@ class MembershipRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskCh
     kind: Literal["join", "leave"]
     url: str
     lost: bool
-    request: int
+    request_id: int
 
 
 class MembershipResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellChange"):
     """The coordinator's HTTP status and body."""
 
-    request: int
+    request_id: int
     status: int
     body: bytes
 
@@ -90,8 +90,8 @@ class Activity(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
     """Recent line changes at the sender. `omitted` counts the changes that did not fit."""
 
     changes: tuple[LineChange, ...]
-    more: int
-    figures: NodeStats | None
+    omitted: int
+    stats: NodeStats | None
 
 
 class LinesRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskLines"):
@@ -99,7 +99,7 @@ class LinesRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskLines")
 
     search: str
     after: str
-    request: int
+    request_id: int
 
 
 class LinesResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellLines"):
@@ -109,9 +109,9 @@ class LinesResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellLines
     cached on any node.
     """
 
-    request: int
+    request_id: int
     lines: dict[str, str]  # key -> M, E or S
-    at_home: int
+    home_key_count: int
 
 
 WireMessage = (

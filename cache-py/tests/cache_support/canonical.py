@@ -104,7 +104,7 @@ class Flattener:
             record.value,
             record.version,
             record.expires_ms,
-            self._tag(_NUMBER, line.home, line.number),
+            self._tag(_NUMBER, line.home, line.sequence),
             self._time_left(line.until_ms),
             self._time_left(line.ttl_deadline_ms),
             self._time_left(line.put_until_ms),
@@ -136,7 +136,7 @@ class Flattener:
             self._tag(_REQUEST, me, request.id),
             self._offset(request.first_sent_ms),
             self._tag(_TOKEN, me, request.first_token),
-            self._tag(_NUMBER, home, request.invalidated_number),
+            self._tag(_NUMBER, home, request.invalidated_sequence),
             self._tag(_TOKEN, me, request.cutoff_token),
         ]
         if request.call is not None:
@@ -154,7 +154,7 @@ class Flattener:
             call.missed,
             call.sent,
             call.done,
-            repr(call.once),
+            repr(call.idempotency_key),
         ]
 
     def _session(self, me: str, home: str, session: Session) -> None:
@@ -165,7 +165,7 @@ class Flattener:
             self._time_left(session.until_ms),
         ]
         self.out += [self._offset(session.renew_sent_ms), "renewing"]
-        for request, sent_ms in session.renewing.items():
+        for request, sent_ms in session.renewals_in_flight.items():
             self.out += [self._tag(_REQUEST, me, request), self._offset(sent_ms)]
         self.out += ["waiting", *session.waiting]
 
@@ -191,7 +191,7 @@ class Flattener:
         self.out.append("timers")
         for at_ms, number, key in sorted(home._timers):
             entry = home.entries.get(key)
-            if entry is not None and entry.number == number:
+            if entry is not None and entry.sequence == number:
                 self.out += [self._time_left(at_ms), key]
         self._applied(home.applied)
         self.out.append("retries")
@@ -206,7 +206,7 @@ class Flattener:
             record.value,
             record.version,
             record.expires_ms,
-            self._tag(_NUMBER, me, entry.number),
+            self._tag(_NUMBER, me, entry.sequence),
             "copies",
         ]
         for source in sorted(entry.copies, key=self._renaming.__getitem__):
@@ -218,17 +218,17 @@ class Flattener:
         for request in entry.queue.values():
             self._queued_request(request)
         self.out.append("waits")
-        for source in sorted(entry.waits, key=self._renaming.__getitem__):
-            self.out += [self._renaming[source], self._time_left(entry.waits[source])]
+        for source in sorted(entry.awaiting_ack, key=self._renaming.__getitem__):
+            self.out += [self._renaming[source], self._time_left(entry.awaiting_ack[source])]
         self._unknown_fields(entry, _ENTRY)
 
     def _copy(self, me: str, source: str, copy: Copy) -> None:
         self.out += [
             self._renaming[source],
-            self._tag(_NUMBER, me, copy.number),
+            self._tag(_NUMBER, me, copy.sequence),
             self._time_left(copy.until_ms),
             copy.incarnation,
-            self._tag(_REQUEST, source, copy.request),
+            self._tag(_REQUEST, source, copy.request_id),
             copy.state,
         ]
         self._unknown_fields(copy, _COPY)
@@ -298,7 +298,7 @@ def _timer_is_live(line: Line, event: Event, message_id: int) -> bool:
         case Event.LOAD:
             return line.request is not None and line.request.id == message_id
         case Event.EVICT:
-            return line.state in PUTTING and line.number == message_id
+            return line.state in PUTTING and line.sequence == message_id
         case _:
             return bool(line.pending_writes)
 

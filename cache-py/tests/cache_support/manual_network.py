@@ -43,7 +43,12 @@ class ManualNetwork:
         """Start a new incarnation of `name`, restoring the outcomes from its log."""
         rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in self.log[name] if x.source]
         idempotency_rows = [
-            (x.once.name, x.once.fingerprint, x.once_until_ms, x.outcome)
+            (
+                x.idempotency_key.name,
+                x.idempotency_key.fingerprint,
+                x.idempotency_expires_ms,
+                x.outcome,
+            )
             for x in self.log[name]
             if x.once is not None and x.outcome is not None
         ]

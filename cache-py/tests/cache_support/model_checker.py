@@ -166,7 +166,12 @@ class World:
         log = self.logs[name]
         rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in log if x.source]
         idempotency_rows = [
-            (x.once.name, x.once.fingerprint, x.once_until_ms, x.outcome)
+            (
+                x.idempotency_key.name,
+                x.idempotency_key.fingerprint,
+                x.idempotency_expires_ms,
+                x.outcome,
+            )
             for x in log
             if x.once is not None and x.outcome is not None
         ]
@@ -310,9 +315,11 @@ class World:
     def _execute(self, name: str, step: Step) -> None:
         machine = self.machines[name]
         for logged in step.log:
-            if logged.record is not None and logged.once is not None:
-                done = [x.once.name for x in self.logs[name] if x.record and x.once]
-                assert logged.once.name not in done, f"{logged.once.name} was applied twice"
+            if logged.record is not None and logged.idempotency_key is not None:
+                done = [x.idempotency_key.name for x in self.logs[name] if x.record and x.once]
+                assert logged.idempotency_key.name not in done, (
+                    f"{logged.idempotency_key.name} was applied twice"
+                )
             self.logs[name].append(logged)
             if logged.record is not None:
                 self.memory[name][logged.key] = logged.record
@@ -378,7 +385,7 @@ class World:
     def _take_over(self, name: str, source: str, page: PageResponse) -> None:
         for key, record in pickle.loads(page.rows):  # noqa: S301 - trusted data
             self.memory[name].setdefault(key, record)  # A local record is newer.
-        if page.next is None:
+        if page.next_cursor is None:
             self.received_from[name] = (*self.received_from[name], source)
         step = self._step()
         self.machines[name].page_stored(step, source, page)

@@ -73,7 +73,7 @@ class RecordedPlayer(runner.Player):
         for node, transitions in net.transitions.items():
             for transition in transitions:
                 renamed = msgspec.structs.replace(transition, key=self.key_labels[transition.key])
-                if line := explain.transition(renamed):
+                if line := explain.describe_transition(renamed):
                     self.recording.note(f"{node}: {line}")
             transitions.clear()
         for call, handle in self._calls.items():

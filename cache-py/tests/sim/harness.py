@@ -114,7 +114,7 @@ class SimNode:
             if logged.once is not None and logged.outcome is not None:
                 once = logged.once
                 idempotency_rows.append(
-                    (once.name, once.fingerprint, logged.once_until_ms, logged.outcome)
+                    (once.name, once.fingerprint, logged.idempotency_expires_ms, logged.outcome)
                 )
         disk.truncate(sum(1 for line in disk.log() if not isinstance(line, Damaged)))
         placement = Placement(list(members.names))
@@ -312,7 +312,7 @@ class SimNode:
                 self._memory[key] = record
                 self.host.disk.append(LogEntry(key, record))
                 self.host.cover("handed_over")
-        if page.next is None:
+        if page.next_cursor is None:
             self.host.disk.put("taken", (*self.host.disk.get("taken", ()), source))
         self.host.disk.flush()
         step = self._step()

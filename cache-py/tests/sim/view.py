@@ -32,7 +32,7 @@ def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
     if line is None:
         return (Box("I"),)
     state = str(line.state)
-    letter = explain.letter(state)
+    letter = explain.mesi_letter(state)
     boxes = [Box(letter, TONES[letter])]
     if letter != "I":
         boxes.append(Box(_value(line.record.value)))
@@ -54,8 +54,8 @@ def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
                 f"{'shared' if shared else 'owned'} by {holders}" if holders else "no copies"
             )
             parts = [f"{label} = {_value(entry.record.value)}", holders_text]
-            if entry.waits:
-                parts.append(f"waiting for {' '.join(entry.waits)}")
+            if entry.awaiting_ack:
+                parts.append(f"waiting for {' '.join(entry.awaiting_ack)}")
             if entry.queue:
                 parts.append(f"next: {' '.join(entry.queue)}")
             directory.append(", ".join(parts))

@@ -17,7 +17,9 @@ from mesi_cache.vendor.nodekit.observability.logs import LECTURE
 def explanations(net: ManualNetwork, name: str) -> list[str]:
     transitions, net.transitions[name] = net.transitions[name], []
     return [
-        text for transition in transitions if (text := explain.transition(transition)) is not None
+        text
+        for transition in transitions
+        if (text := explain.describe_transition(transition)) is not None
     ]
 
 
@@ -62,7 +64,7 @@ def test_lease_expiry_is_explained() -> None:
     net.submit("nodeA", key, Write(b"2"))
     net.advance(LEASE_MS + 100)
     last = net.in_flight["nodeA", "nodeB"][-1]
-    sentence = explain.message("nodeB", last, str)
+    sentence = explain.describe_message("nodeB", last, str)
     assert (
         sentence
         == f"{key}: the lease of nodeB expired without a response, so its copy is invalid (Inv)"

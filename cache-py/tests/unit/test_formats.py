@@ -33,7 +33,7 @@ from mesi_cache.api.schemas import decode_cas, decode_incr
 from mesi_cache.config import Config
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import IdempotencyKey, Record
-from mesi_cache.core.sequence import first_number
+from mesi_cache.core.sequence import first_sequence
 from mesi_cache.node.member import identity
 from mesi_cache.storage import main_memory
 from mesi_cache.storage.data_dir import open_directory
@@ -141,7 +141,7 @@ async def test_cluster_data_is_recovered(stored: Path) -> None:
         me, placement = _members(settings)
         own_keys = [key for key in (*expected["keys"], *names) if placement.home(key) == me]
         memory, found = await _records(settings, own_keys)
-        assert first_number(memory.epoch) > 3 << 40  # Above all old sequence numbers.
+        assert first_sequence(memory.epoch) > 3 << 40  # Above all old sequence numbers.
         assert memory.lease_wait_ms == 2000
         outcomes |= {
             name: (fingerprint, outcome)

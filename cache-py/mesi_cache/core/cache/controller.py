@@ -56,7 +56,11 @@ class CacheController(Requester):
         return line
 
     def submit(
-        self, step: Step, key: str, operation: Operation | None, once: IdempotencyKey | None = None
+        self,
+        step: Step,
+        key: str,
+        operation: Operation | None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> int:
         """Start a read (if `operation` is None) or a write.
 
@@ -69,14 +73,14 @@ class CacheController(Requester):
         self._next_token += 1
         operation_id = 0
         if operation is not None:
-            operation_id = self._next_operation
-            self._next_operation += 1
+            operation_id = self._next_operation_id
+            self._next_operation_id += 1
             self._counts.writes += not isinstance(operation, Claim)
         else:
             self._counts.reads += 1
         now_ms = step.now_ms
         deadline_ms = now_ms + self._settings.call_timeout_ms
-        call = ClientCall(token, key, operation, operation_id, now_ms, deadline_ms, once)
+        call = ClientCall(token, key, operation, operation_id, now_ms, deadline_ms, idempotency_key)
         line = self.table.get(key)
         if self._unreachable:
             reason = self._unreachable.get(line.home if line else self._placement.home(key))
@@ -125,7 +129,7 @@ class CacheController(Requester):
         if line is None or line.home != home or line.request is None:
             return  # No request is pending for this key.
         request = line.request
-        if request.id != grant.request:
+        if request.id != grant.request_id:
             return  # This grant belongs to an earlier request.
         if request.call is not None and grant.outcome is not None:
             self._resolve(step, request.call, grant.outcome)
@@ -135,9 +139,9 @@ class CacheController(Requester):
     def _classify_grant(self, step: Step, line: Line, request: HomeRequest, grant: Grant) -> Event:
         if grant.state == "I":
             # If a write took effect without granting a copy, any local copy is now stale.
-            done = grant.outcome is not None and grant.outcome.status == "done"
-            return Event.DATA_DEAD if done else Event.DATA_NONE
-        if grant.value is None or grant.number <= request.invalidated_number:
+            took_effect = grant.outcome is not None and grant.outcome.status == "done"
+            return Event.DATA_DEAD if took_effect else Event.DATA_NONE
+        if grant.value is None or grant.sequence <= request.invalidated_sequence:
             return Event.DATA_DEAD
         until_ms = request.first_sent_ms + usable_ms(grant.lease_ms)
         if grant.ttl_left_ms:
@@ -162,29 +166,29 @@ class CacheController(Requester):
         if line is None or line.home != home or line.request is None:
             return
         request = line.request
-        if request.id != no_data.request:
+        if request.id != no_data.request_id:
             return
-        since_ms = step.now_ms - self._settings.store_timeout_ms
+        cutoff_ms = step.now_ms - self._settings.store_timeout_ms
         for call in [*line.waiting, *([request.call] if request.call else [])]:
-            if call.submitted_ms <= since_ms:
+            if call.submitted_ms <= cutoff_ms:
                 self._expire(step, call, no_data.reason)
 
     def on_inv(self, step: Step, home: str, inv: Inv) -> None:
         """Handle an invalidation."""
         line = self._line_or_placeholder(inv.key, home)
-        if line.state in READABLE and line.number > inv.number:
-            step.send.append((home, InvAck(inv.key, inv.number)))  # The local copy is newer.
+        if line.state in READABLE and line.sequence > inv.sequence:
+            step.send.append((home, InvAck(inv.key, inv.sequence)))  # The local copy is newer.
             return
         self._handle_event(step, line, Event.INV, inv)
 
     def on_fetch(self, step: Step, home: str, fetch: Fetch) -> None:
         """Handle the home's request to give up ownership."""
         line = self._line_or_placeholder(fetch.key, home)
-        kept = line.number == fetch.number and fetch.keep
-        if line.state in READABLE and (line.number > fetch.number or kept):
+        kept = line.sequence == fetch.sequence and fetch.keep
+        if line.state in READABLE and (line.sequence > fetch.sequence or kept):
             # The fetch is late or a duplicate. Report a kept copy only if it is the one that this
             # fetch left behind.
-            step.send.append((home, FetchAck(fetch.key, fetch.number, kept)))
+            step.send.append((home, FetchAck(fetch.key, fetch.sequence, kept)))
             return
         # A pending write may still be logged, which would make a shared copy stale.
         keep = fetch.keep and not line.pending_writes
@@ -193,15 +197,15 @@ class CacheController(Requester):
     def on_put_ack(self, step: Step, home: str, ack: PutAck) -> None:
         """Handle the acknowledgment of an eviction."""
         line = self.table.get(ack.key)
-        if line is not None and line.state in PUTTING and line.number == ack.number:
+        if line is not None and line.state in PUTTING and line.number == ack.sequence:
             self._handle_event(step, line, Event.PUT_ACK, ack)
 
     def on_backup_ack(self, step: Step, home: str, ack: BackupAck) -> None:
         """Commit the pending writes that the home has logged."""
         line = self.table.get(ack.key)
-        if line is not None and line.state in OWNING and line.number == ack.number:
+        if line is not None and line.state in OWNING and line.number == ack.sequence:
             # The home logs writes in order, so an acknowledgment also covers all earlier ones.
-            while any(c.call.operation_id == ack.operation_id for c in line.pending_writes):
+            while any(write.call.operation_id == ack.operation_id for write in line.pending_writes):
                 self._commit(step, line)
         call = self._unresolved.get(ack.operation_id)
         if call is not None and call.key == ack.key:
@@ -227,7 +231,7 @@ class CacheController(Requester):
     def on_backup_refused(self, step: Step, home: str, refused: BackupRefused) -> None:
         """Drop the line and resubmit its pending writes, which the home did not log."""
         line = self.table.get(refused.key)
-        if line is None or line.state not in OWNING or line.number != refused.number:
+        if line is None or line.state not in OWNING or line.number != refused.sequence:
             return
         if any(write.call.operation_id == refused.operation_id for write in line.pending_writes):
             self._handle_event(step, line, Event.REFUSED, refused)
@@ -235,7 +239,7 @@ class CacheController(Requester):
     def on_renew_ack(self, step: Step, home: str, epoch: int, ack: RenewAck) -> None:
         """Apply the invalidations that the response lists, and then extend the lease."""
         session = self._session(home)
-        sent_ms = session.renewing.pop(ack.request, None)
+        sent_ms = session.renewals_in_flight.pop(ack.request_id, None)
         if sent_ms is None or session.epoch != epoch:
             return
         # Apply lost invalidations before extending the lease. Otherwise a partition that drops only
@@ -244,11 +248,11 @@ class CacheController(Requester):
             match message:
                 case Inv():
                     self.on_inv(step, home, message)
-                case Fetch(key, number):
+                case Fetch(key, sequence):
                     # The home may have stopped waiting for this fetch, in which case it does not
                     # track a remaining shared copy. Drop the line, so that this renewal cannot
                     # extend it.
-                    self.on_fetch(step, home, Fetch(key, number, False, ""))
+                    self.on_fetch(step, home, Fetch(key, sequence, False, ""))
         if not ack.complete:
             self._renew(step, home, session)
             return
@@ -261,8 +265,8 @@ class CacheController(Requester):
 
     def home_restarted(self, step: Step, home: str, epoch: int) -> None:
         """Drop all copies that `home` granted before it started `epoch`."""
-        old = self._session(home)
-        if old.epoch == epoch:
+        old_session = self._session(home)
+        if old_session.epoch == epoch:
             return
         self.sessions[home] = Session(epoch)
         for line in [line for line in self.table.values() if line.home == home]:
@@ -359,7 +363,7 @@ class CacheController(Requester):
             case Event.LOAD if line.request is not None and line.request.id == message_id:
                 self._send_request(step, line)
                 self._schedule_resend(step, line, Event.LOAD, message_id)
-            case Event.EVICT if line.state in PUTTING and line.number == message_id:
+            case Event.EVICT if line.state in PUTTING and line.sequence == message_id:
                 if step.now_ms >= line.put_until_ms:
                     self._handle_event(step, line, Event.GIVE_UP, None)  # The lease has expired.
                 else:
@@ -385,11 +389,11 @@ class CacheController(Requester):
 
     def _renew(self, step: Step, home: str, session: Session) -> None:
         session.renew_sent_ms = step.now_ms
-        session.renewing[self._next_request] = step.now_ms
-        while len(session.renewing) > MAX_RENEWALS_IN_FLIGHT:
-            del session.renewing[next(iter(session.renewing))]
-        step.send.append((home, Renew(self._next_request)))
-        self._next_request += 1
+        session.renewals_in_flight[self._next_request_id] = step.now_ms
+        while len(session.renewals_in_flight) > MAX_RENEWALS_IN_FLIGHT:
+            del session.renewals_in_flight[next(iter(session.renewals_in_flight))]
+        step.send.append((home, Renew(self._next_request_id)))
+        self._next_request_id += 1
 
     def _process_waiting(self, step: Step, line: Line) -> None:
         """Serve the calls that the line's state allows, and start a request for the rest."""
@@ -409,7 +413,7 @@ class CacheController(Requester):
                 if line.pending_writes:
                     break  # Wait for the pending writes first.
                 self._fire(step, line, Event.TTL_REACHED, None)
-            elif call.once is not None and line.state in OWNING:
+            elif call.idempotency_key is not None and line.state in OWNING:
                 if line.pending_writes:
                     break  # Wait for the pending writes first.
                 self._fire(step, line, Event.ASK_HOME, None)

@@ -12,9 +12,9 @@ class ClientCall:
     __slots__ = (
         "deadline_ms",
         "done",
+        "idempotency_key",
         "key",
         "missed",
-        "once",
         "operation",
         "operation_id",
         "sent",
@@ -30,7 +30,7 @@ class ClientCall:
         operation_id: int,
         submitted_ms: float,
         deadline_ms: float,
-        once: IdempotencyKey | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> None:
         self.token = token  # Identifies the response. Tokens increase in order of submission.
         self.key = key
@@ -38,7 +38,7 @@ class ClientCall:
         self.operation_id = operation_id
         self.submitted_ms = submitted_ms
         self.deadline_ms = deadline_ms
-        self.once = once  # If set, only the home can detect a retry.
+        self.idempotency_key = idempotency_key  # If set, only the home can detect a retry.
         self.missed = False  # The call had to wait for a message, so it counts as a miss.
         self.sent = False  # The home may have received the write, so a timeout is not definite.
         self.done = False
@@ -47,7 +47,14 @@ class ClientCall:
 class HomeRequest:
     """A GetS or GetM that is in flight. A line has at most one."""
 
-    __slots__ = ("call", "cutoff_token", "first_sent_ms", "first_token", "id", "invalidated_number")
+    __slots__ = (
+        "call",
+        "cutoff_token",
+        "first_sent_ms",
+        "first_token",
+        "id",
+        "invalidated_sequence",
+    )
 
     def __init__(
         self, id: int, call: ClientCall | None, first_sent_ms: float, first_token: int
@@ -56,7 +63,7 @@ class HomeRequest:
         self.call = call  # The write that a GetM carries.
         self.first_sent_ms = first_sent_ms  # The lease starts here, even if the request is resent.
         self.first_token = first_token  # Calls with lower tokens predate the request.
-        self.invalidated_number = 0  # Grants at or below this sequence number are dead.
+        self.invalidated_sequence = 0  # Grants at or below this sequence number are dead.
         self.cutoff_token: float = NEVER  # Calls from this token on arrived after an Inv.
 
 
@@ -84,13 +91,20 @@ class PendingWrite:
 class Session:
     """The lease shared by all copies from one home. A single `Renew` message extends it."""
 
-    __slots__ = ("epoch", "line_count", "renew_sent_ms", "renewing", "until_ms", "waiting")
+    __slots__ = (
+        "epoch",
+        "line_count",
+        "renew_sent_ms",
+        "renewals_in_flight",
+        "until_ms",
+        "waiting",
+    )
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch  # The home's epoch. A restart of the home starts a new session.
         self.until_ms = 0.0
         self.line_count = 0  # Number of cached lines that share this lease.
-        self.renewing: dict[int, float] = {}  # Request ID -> send time.
+        self.renewals_in_flight: dict[int, float] = {}  # Request ID -> send time.
         self.renew_sent_ms = -NEVER
         self.waiting: dict[str, None] = {}  # Keys whose calls are waiting for a renewal.
 
@@ -106,11 +120,11 @@ class Line:
         "home",
         "key",
         "last_used",
-        "number",
         "pending_writes",
         "put_until_ms",
         "record",
         "request",
+        "sequence",
         "session",
         "state",
         "ttl_deadline_ms",
@@ -124,7 +138,7 @@ class Line:
         self.session = session
         self.state = State.I
         self.record = ABSENT  # Logged by the home, and therefore safe to serve.
-        self.number = 0  # Of the grant, or of the fetch that downgraded the line.
+        self.sequence = 0  # Of the grant, or of the fetch that downgraded the line.
         self.until_ms = 0.0  # End of the grant's lease. The session may extend it.
         self.ttl_deadline_ms = NEVER  # Slightly before the value expires.
         self.put_until_ms = 0.0  # An evicted line resends its Put until this time.

@@ -24,7 +24,7 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import ABSENT, Outcome, Record
-from mesi_cache.core.sequence import first_number
+from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Missing, Step, Transition, Unavailable, WriteResult
 
@@ -70,8 +70,8 @@ class Requester:
         self._unresolved: OrderedDict[int, ClientCall] = OrderedDict()
         self._next_token = 1
         # Both counters start from the durable epoch, so they keep increasing across restarts.
-        self._next_request = first_number(epoch) + 1
-        self._next_operation = first_number(epoch) + 1
+        self._next_request_id = first_sequence(epoch) + 1
+        self._next_operation_id = first_sequence(epoch) + 1
         # All entries use the same interval, so appending keeps these queues sorted by time.
         self._deadlines: deque[ClientCall] = deque()
         self._resends: deque[tuple[float, str, Event, int]] = deque()
@@ -114,8 +114,8 @@ class Requester:
         for action in actions:
             _ACTION_HANDLERS[action](self, step, line, before, message)
         if line.state is not before:
-            origin = message.origin if isinstance(message, Inv | Fetch) else ""
-            step.transitions.append(Transition(line.key, before, line.state, event, origin))
+            caused_by = message.caused_by if isinstance(message, Inv | Fetch) else ""
+            step.transitions.append(Transition(line.key, before, line.state, event, caused_by))
 
     def _do_send_request(self, step: Step, line: Line, before: State, _: Message | None) -> None:
         call = None
@@ -124,8 +124,8 @@ class Requester:
             call.sent = True
             if before is State.S:
                 self._counts.upgrades += 1
-        line.request = HomeRequest(self._next_request, call, step.now_ms, self._next_token)
-        self._next_request += 1
+        line.request = HomeRequest(self._next_request_id, call, step.now_ms, self._next_token)
+        self._next_request_id += 1
         self._send_request(step, line)
         self._schedule_resend(step, line, Event.LOAD, line.request.id)
 
@@ -144,9 +144,9 @@ class Requester:
                 request.id,
                 self._incarnations.get(line.home, 0),
                 call.operation_id,
-                self._floor(),
+                self._operation_floor(),
                 call.operation,
-                call.once,
+                call.idempotency_key,
             )
         step.send.append((line.home, message))
 
@@ -160,9 +160,9 @@ class Requester:
                 line.home,
                 Backup(
                     line.key,
-                    line.number,
+                    line.sequence,
                     write.call.operation_id,
-                    self._floor(),
+                    self._operation_floor(),
                     record.value,
                     record.version,
                     record.expires_ms,
@@ -171,9 +171,9 @@ class Requester:
             )
         )
 
-    def _floor(self) -> int:
+    def _operation_floor(self) -> int:
         """Return the lowest operation ID that this node is still waiting for."""
-        return next(iter(self._unresolved), self._next_operation)
+        return next(iter(self._unresolved), self._next_operation_id)
 
     def _do_send_put(self, step: Step, line: Line, before: State, _: Message | None) -> None:
         if before is State.M:
@@ -182,14 +182,16 @@ class Requester:
 
     def _send_put_again(self, step: Step, line: Line) -> None:
         kind = {State.MI_A: "M", State.EI_A: "E"}.get(line.state, "S")
-        step.send.append((line.home, Put(line.key, line.number, kind)))  # type: ignore[arg-type]  # M, E or S
-        self._schedule_resend(step, line, Event.EVICT, line.number)
+        step.send.append((line.home, Put(line.key, line.sequence, kind)))  # type: ignore[arg-type]  # M, E or S
+        self._schedule_resend(step, line, Event.EVICT, line.sequence)
 
     def _do_record_invalidation(
         self, step: Step, line: Line, before: State, message: Message | None
     ) -> None:
         if line.request is not None and isinstance(message, Inv | Fetch):
-            line.request.invalidated_number = max(line.request.invalidated_number, message.number)
+            line.request.invalidated_sequence = max(
+                line.request.invalidated_sequence, message.sequence
+            )
             line.request.cutoff_token = min(line.request.cutoff_token, self._next_token)
 
     def _do_drop(self, step: Step, line: Line, before: State, message: Message | None) -> None:
@@ -217,18 +219,18 @@ class Requester:
 
     def _do_ack_inv(self, step: Step, line: Line, before: State, message: Message | None) -> None:
         if isinstance(message, Inv):
-            step.send.append((line.home, InvAck(line.key, message.number)))
+            step.send.append((line.home, InvAck(line.key, message.sequence)))
 
     def _do_ack_gone(self, step: Step, line: Line, before: State, message: Message | None) -> None:
         if isinstance(message, Fetch):
-            step.send.append((line.home, FetchAck(line.key, message.number, False)))
+            step.send.append((line.home, FetchAck(line.key, message.sequence, False)))
 
     def _do_ack_kept(self, step: Step, line: Line, before: State, message: Message | None) -> None:
         if isinstance(message, Fetch):
             if before is State.M:
                 self._counts.writebacks += 1
-            line.number = message.number
-            step.send.append((line.home, FetchAck(line.key, message.number, True)))
+            line.sequence = message.sequence
+            step.send.append((line.home, FetchAck(line.key, message.sequence, True)))
 
     def _do_install(self, step: Step, line: Line, before: State, message: Message | None) -> None:
         # `_classify_grant` checked the grant against earlier invalidations in this same step, so no
@@ -248,7 +250,7 @@ class Requester:
                 line.session.renew_sent_ms = max(line.session.renew_sent_ms, request.first_sent_ms)
             line.session.line_count += 1
         self._set_record(line, Record(message.value, message.version, message.expires_ms))
-        line.number = message.number
+        line.sequence = message.sequence
         line.until_ms = request.first_sent_ms + usable_ms(message.lease_ms)
         line.ttl_deadline_ms = NEVER
         if message.ttl_left_ms:

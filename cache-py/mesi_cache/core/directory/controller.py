@@ -38,7 +38,7 @@ from mesi_cache.core.messages import (
     RenewAck,
 )
 from mesi_cache.core.records import ABSENT, Claim, Outcome, Record, evaluate, expired
-from mesi_cache.core.sequence import first_number
+from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import LogEntry, Step
 
@@ -92,7 +92,7 @@ class Directory:
         self.grants_from_ms = grants_from_ms if self._possible_holders else 0.0
         self._recall_at_ms = 0.0
         self.entries: dict[str, DirectoryEntry] = {}
-        self._number = first_number(epoch)
+        self._last_sequence = first_sequence(epoch)
         self._session_until: dict[str, float] = {}  # Member -> end of its renewed lease.
         # Invalidations and fetches that each member has not acknowledged. They outlive their
         # transaction, because a renewal must deliver them before it extends the member's lease.
@@ -129,7 +129,7 @@ class Directory:
         request = QueuedRequest(source, incarnation, message)
         if step.now_ms < self.grants_from_ms:
             deferred = self._deferred.get((source, message.key))
-            if deferred is not None and deferred.message.request > message.request:
+            if deferred is not None and deferred.message.request > message.request_id:
                 return  # A delayed message that a newer request has superseded.
             if len(self._deferred) < self._settings.max_deferred or deferred is not None:
                 self._deferred[source, message.key] = request  # Replaces any older request.
@@ -147,14 +147,14 @@ class Directory:
             entry = self.entries[message.key] = DirectoryEntry(message.key)
         copy = entry.copies.get(source)
         if copy is not None and copy.incarnation == request.incarnation:
-            if message.request < copy.request:
+            if message.request_id < copy.request:
                 return  # A delayed message: a newer request has already been granted.
-            if message.request == copy.request:
+            if message.request_id == copy.request:
                 self._resend_grant(step, entry, request, copy)
                 return
         for other in (entry.current, entry.queue.get(source)):
             same_source = other is not None and other.source == source
-            if other is not None and same_source and other.message.request >= message.request:
+            if other is not None and same_source and other.message.request >= message.request_id:
                 return
         entry.queue[source] = request
         self._advance(step, entry)
@@ -181,8 +181,10 @@ class Directory:
                 return
             if self.applied.is_below_floor(request.source, message.operation_id):
                 return
-            if message.once is not None:
-                outcome = self.idempotency.outcome(message.once, step.now_ms, step.wall_ms)
+            if message.idempotency_key is not None:
+                outcome = self.idempotency.outcome(
+                    message.idempotency_key, step.now_ms, step.wall_ms
+                )
                 if outcome is not None:
                     self.applied.add(request.source, message.operation_id, outcome)
                     request.result = (outcome, None)
@@ -197,7 +199,7 @@ class Directory:
                 request.result = (outcome, None)
                 self._respond_without_copy(step, entry, request)
                 return
-        self._purge(step, entry)
+        self._remove_restarted_holders(step, entry)
         self._fire(step, entry, self._classify(step, entry, request))
 
     def _classify(self, step: Step, entry: DirectoryEntry, request: QueuedRequest) -> Event:
@@ -227,16 +229,16 @@ class Directory:
 
     def on_inv_ack(self, step: Step, source: str, ack: InvAck) -> None:
         """Handle a sharer's acknowledgment of an invalidation."""
-        self._mark_acknowledged(source, ack.key, ack.number)
+        self._mark_acknowledged(source, ack.key, ack.sequence)
         entry = self.entries.get(ack.key)
-        if entry is not None and entry.state is State.BUSY_INV and ack.number == entry.number:
+        if entry is not None and entry.state is State.BUSY_INV and ack.sequence == entry.number:
             self._stop_waiting_for(step, entry, source, kept=False)
 
     def on_fetch_ack(self, step: Step, source: str, ack: FetchAck) -> None:
         """Handle an owner's acknowledgment of a fetch."""
-        self._mark_acknowledged(source, ack.key, ack.number)
+        self._mark_acknowledged(source, ack.key, ack.sequence)
         entry = self.entries.get(ack.key)
-        if entry is not None and entry.state is State.BUSY_FETCH and ack.number == entry.number:
+        if entry is not None and entry.state is State.BUSY_FETCH and ack.sequence == entry.number:
             self._stop_waiting_for(step, entry, source, kept=ack.kept)
 
     def on_put(self, step: Step, source: str, put: Put) -> None:
@@ -244,22 +246,22 @@ class Directory:
         entry = self.entries.get(put.key)
         copy = entry.copies.get(source) if entry is not None else None
         # Ignore a Put for an older copy: the member's next request has overtaken it.
-        if entry is not None and copy is not None and put.number >= copy.number:
-            if entry.state in BUSY and source in entry.waits:
+        if entry is not None and copy is not None and put.sequence >= copy.number:
+            if entry.state in BUSY and source in entry.awaiting_ack:
                 self._mark_acknowledged(source, put.key, entry.number)
                 self._stop_waiting_for(step, entry, source, kept=False)
             else:
-                self._remove(step, entry, source)
+                self._remove_copy(step, entry, source)
                 self._discard_if_idle(entry)
-        step.send.append((source, PutAck(put.key, put.number)))
+        step.send.append((source, PutAck(put.key, put.sequence)))
 
     def on_backup(self, step: Step, source: str, backup: Backup) -> None:
         """Log an owner's write if its grant is current and its version is the next one."""
         self.applied.raise_floor(source, backup.floor)
-        key, number, operation_id = backup.key, backup.number, backup.operation_id
+        key, sequence, operation_id = backup.key, backup.sequence, backup.operation_id
         outcome = self.applied.outcome(source, operation_id)
         if outcome is not None:
-            step.send.append((source, BackupAck(key, number, operation_id, outcome)))
+            step.send.append((source, BackupAck(key, sequence, operation_id, outcome)))
             return
         entry = self.entries.get(key)
         copy = entry.copies.get(source) if entry is not None else None
@@ -268,12 +270,12 @@ class Directory:
             entry is None
             or not owns
             or copy is None
-            or copy.number != number
+            or copy.number != sequence
             or self.applied.is_below_floor(source, operation_id)
             or backup.version <= entry.record.version
             or self.write_block_reason
         ):
-            step.send.append((source, BackupRefused(key, number, operation_id)))
+            step.send.append((source, BackupRefused(key, sequence, operation_id)))
             return
         if backup.version != entry.record.version + 1:
             return  # An earlier write is still in flight, or was lost and will be resent.
@@ -282,14 +284,14 @@ class Directory:
         step.log.append(
             LogEntry(key, entry.record, source, operation_id, backup.floor, backup.outcome)
         )
-        step.send.append((source, BackupAck(key, number, operation_id, backup.outcome)))
+        step.send.append((source, BackupAck(key, sequence, operation_id, backup.outcome)))
 
     def on_renew(self, step: Step, source: str, renew: Renew) -> None:
         """Extend the lease of `source`, and list the revocations that it must apply first."""
         pending = list(self.unacked.get(source, {}).values())
         lease_ms, limit = self._settings.lease_ms, self._settings.max_pending
         self._session_until[source] = step.now_ms + lease_ms
-        ack = RenewAck(renew.request, lease_ms, tuple(pending[:limit]), len(pending) <= limit)
+        ack = RenewAck(renew.request_id, lease_ms, tuple(pending[:limit]), len(pending) <= limit)
         step.send.append((source, ack))
 
     def on_recalled(self, step: Step, source: str, recalled: Recalled) -> None:
@@ -306,9 +308,9 @@ class Directory:
         lazily by `_remove_restarted_holders`.
         """
         self.unacked.pop(source, None)
-        for _, number, key in list(self._timers):
+        for _, sequence, key in list(self._timers):
             entry = self.entries.get(key)
-            if entry is not None and entry.number == number and source in entry.waits:
+            if entry is not None and entry.number == sequence and source in entry.awaiting_ack:
                 self._stop_waiting_for(step, entry, source, kept=False)
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
@@ -349,9 +351,9 @@ class Directory:
             for request in deferred.values():
                 self._enqueue(step, request)
         while self._timers and self._timers[0][0] <= step.now_ms:
-            _, number, key = heapq.heappop(self._timers)
+            _, sequence, key = heapq.heappop(self._timers)
             entry = self.entries.get(key)
-            if entry is not None and entry.state in BUSY and entry.number == number:
+            if entry is not None and entry.state in BUSY and entry.number == sequence:
                 self._on_timer(step, entry)
 
     def next_tick_ms(self) -> float:
@@ -364,8 +366,8 @@ class Directory:
 
     def _on_timer(self, step: Step, entry: DirectoryEntry) -> None:
         """Resend revocations, and stop waiting for members whose lease has expired."""
-        number = entry.number
-        for source, until_ms in list(entry.waits.items()):
+        sequence = entry.sequence
+        for source, until_ms in list(entry.awaiting_ack.items()):
             if step.now_ms < until_ms:
                 message = self.unacked.get(source, {}).get(entry.key)
                 if message is not None:
@@ -375,14 +377,14 @@ class Directory:
             # not revive it. Record an Inv, which also replaces a Fetch that would allow a shared
             # copy.
             self._counts.lease_waits += 1
-            self._send_revocation(step, entry, source, Inv(entry.key, self._next_number(), ""))
+            self._send_revocation(step, entry, source, Inv(entry.key, self._next_sequence(), ""))
             self._stop_waiting_for(step, entry, source, kept=False)
-        if entry.waits and entry.number == number:
+        if entry.awaiting_ack and entry.sequence == sequence:
             self._schedule_timer(step, entry)
 
     def _schedule_timer(self, step: Step, entry: DirectoryEntry) -> None:
-        at_ms = min(step.now_ms + self._settings.resend_ms, min(entry.waits.values()))
-        heapq.heappush(self._timers, (at_ms, entry.number, entry.key))
+        at_ms = min(step.now_ms + self._settings.resend_ms, min(entry.awaiting_ack.values()))
+        heapq.heappush(self._timers, (at_ms, entry.sequence, entry.key))
 
     # --- Transitions ---
 
@@ -438,11 +440,15 @@ class Directory:
             return
         outcome, record = request.result
         self.applied.add(request.source, message.operation_id, outcome)
-        if record is None and message.once is None:
+        if record is None and message.idempotency_key is None:
             return
         entry.record = record or entry.record
-        once = message.once
-        until_ms = self.idempotency.add(once, step.now_ms, step.wall_ms, outcome) if once else 0
+        idempotency_key = message.idempotency_key
+        until_ms = (
+            self.idempotency.add(idempotency_key, step.now_ms, step.wall_ms, outcome)
+            if idempotency_key
+            else 0
+        )
         step.log.append(
             LogEntry(
                 entry.key,
@@ -451,7 +457,7 @@ class Directory:
                 message.operation_id,
                 message.floor,
                 outcome,
-                message.once,
+                message.idempotency_key,
                 until_ms,
             )
         )
@@ -459,7 +465,7 @@ class Directory:
     def _grant(self, step: Step, entry: DirectoryEntry, request: QueuedRequest, state: str) -> None:
         until_ms = step.now_ms + self._settings.lease_ms
         copy = Copy(
-            self._next_number(), until_ms, request.incarnation, request.message.request, state
+            self._next_sequence(), until_ms, request.incarnation, request.message.request_id, state
         )
         entry.copies[request.source] = copy
         self._send_grant(step, entry, request, copy)
@@ -489,8 +495,8 @@ class Directory:
                 request.source,
                 Grant(
                     entry.key,
-                    request.message.request,
-                    copy.number,
+                    request.message.request_id,
+                    copy.sequence,
                     copy.state,  # type: ignore[arg-type]  # M, E or S
                     record.value,
                     record.version,
@@ -511,8 +517,8 @@ class Directory:
                 request.source,
                 Grant(
                     entry.key,
-                    request.message.request,
-                    self._number,
+                    request.message.request_id,
+                    self._last_sequence,
                     "I",
                     None,
                     0,
@@ -529,7 +535,7 @@ class Directory:
 
         A delete or an expiry leaves no copy, so it invalidates the requester too.
         """
-        entry.number = self._next_number()
+        entry.sequence = self._next_sequence()
         deletes = (
             request.result is None or request.result[1] is None or request.result[1].value is None
         )
@@ -538,14 +544,17 @@ class Directory:
                 self._counts.invalidations_sent += 1
                 self._wait_for(step, entry, source, copy)
                 self._send_revocation(
-                    step, entry, source, Inv(entry.key, entry.number, self._name(request.source))
+                    step,
+                    entry,
+                    source,
+                    Inv(entry.key, entry.sequence, self._node_id(request.source)),
                 )
         self._schedule_timer(step, entry)
 
     def _fetch(
         self, step: Step, entry: DirectoryEntry, request: QueuedRequest, *, keep: bool
     ) -> None:
-        entry.number = self._next_number()
+        entry.sequence = self._next_sequence()
         for source, copy in entry.copies.items():
             self._counts.invalidations_sent += not keep
             self._wait_for(step, entry, source, copy)
@@ -553,12 +562,12 @@ class Directory:
                 step,
                 entry,
                 source,
-                Fetch(entry.key, entry.number, keep, self._name(request.source)),
+                Fetch(entry.key, entry.sequence, keep, self._node_id(request.source)),
             )
         self._schedule_timer(step, entry)
 
     def _wait_for(self, step: Step, entry: DirectoryEntry, source: str, copy: Copy) -> None:
-        entry.waits[source] = max(copy.until_ms, self._session_until.get(source, 0.0))
+        entry.awaiting_ack[source] = max(copy.until_ms, self._session_until.get(source, 0.0))
 
     def _send_revocation(
         self, step: Step, entry: DirectoryEntry, source: str, message: Inv | Fetch
@@ -566,35 +575,35 @@ class Directory:
         self.unacked.setdefault(source, {})[entry.key] = message
         step.send.append((source, message))
 
-    def _mark_acknowledged(self, source: str, key: str, number: int) -> None:
+    def _mark_acknowledged(self, source: str, key: str, sequence: int) -> None:
         unacked = self.unacked.get(source)
         message = unacked.get(key) if unacked else None
-        if unacked and message is not None and message.number <= number:
+        if unacked and message is not None and message.number <= sequence:
             del unacked[key]
 
     def _stop_waiting_for(
         self, step: Step, entry: DirectoryEntry, source: str, *, kept: bool
     ) -> None:
         """Record that `source` has released its copy, and resume the transaction if it was last."""
-        if source not in entry.waits:
+        if source not in entry.awaiting_ack:
             return
-        del entry.waits[source]
+        del entry.awaiting_ack[source]
         if kept:
-            entry.copies[source].number = entry.number
+            entry.copies[source].number = entry.sequence
             entry.copies[source].state = "S"
         else:
             entry.copies.pop(source, None)
-        if not entry.waits:
+        if not entry.awaiting_ack:
             self._fire(step, entry, Event.SHARED if entry.copies else Event.FREE)
             self._advance(step, entry)
 
-    def _purge(self, step: Step, entry: DirectoryEntry) -> None:
+    def _remove_restarted_holders(self, step: Step, entry: DirectoryEntry) -> None:
         """Remove the copies of members that have restarted since the grant."""
         for source, copy in list(entry.copies.items()):
             if copy.incarnation != self._incarnations.get(source):
-                self._remove(step, entry, source)
+                self._remove_copy(step, entry, source)
 
-    def _remove(self, step: Step, entry: DirectoryEntry, source: str) -> None:
+    def _remove_copy(self, step: Step, entry: DirectoryEntry, source: str) -> None:
         entry.copies.pop(source, None)
         if not entry.copies and entry.state in STABLE and entry.state is not State.U:
             self._fire(step, entry, Event.GONE)
@@ -604,9 +613,9 @@ class Directory:
         if entry.state in (State.U, State.N) and not entry.queue:
             self.entries.pop(entry.key, None)
 
-    def _name(self, member: str) -> str:
+    def _node_id(self, member: str) -> str:
         return self._names.get(member, member)
 
-    def _next_number(self) -> int:
-        self._number += 1
-        return self._number
+    def _next_sequence(self) -> int:
+        self._last_sequence += 1
+        return self._last_sequence

@@ -8,15 +8,15 @@ from mesi_cache.core.records import ABSENT, Outcome, Record
 class Copy:
     """The home's record of the latest copy that it granted to one member."""
 
-    __slots__ = ("incarnation", "number", "request", "state", "until_ms")
+    __slots__ = ("incarnation", "request_id", "sequence", "state", "until_ms")
 
     def __init__(
-        self, number: int, until_ms: float, incarnation: int, request: int, state: str
+        self, sequence: int, until_ms: float, incarnation: int, request_id: int, state: str
     ) -> None:
-        self.number = number
+        self.sequence = sequence
         self.until_ms = until_ms  # End of the grant's lease. A renewal may extend it.
         self.incarnation = incarnation  # The holder's incarnation. A restart voids the copy.
-        self.request = request  # The request that was granted.
+        self.request_id = request_id  # The request that was granted.
         self.state = state  # The granted state: S, E or M.
 
 
@@ -43,7 +43,7 @@ class DirectoryEntry:
     * `queue` has at most one request per member.
     """
 
-    __slots__ = ("copies", "current", "key", "number", "queue", "record", "state", "waits")
+    __slots__ = ("awaiting_ack", "copies", "current", "key", "queue", "record", "sequence", "state")
 
     def __init__(self, key: str) -> None:
         self.key = key
@@ -52,6 +52,6 @@ class DirectoryEntry:
         self.copies: dict[str, Copy] = {}
         self.current: QueuedRequest | None = None
         self.queue: dict[str, QueuedRequest] = {}  # In order of arrival.
-        self.number = 0  # Sequence number of the revocation in progress.
+        self.sequence = 0  # Sequence number of the revocation in progress.
         # Member that has not acknowledged the revocation -> end of its lease.
-        self.waits: dict[str, float] = {}
+        self.awaiting_ack: dict[str, float] = {}

@@ -48,7 +48,7 @@ class IdempotencyTable:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def outcome(self, once: IdempotencyKey, now_ms: float, wall_ms: float) -> Outcome | None:
+    def outcome(self, key: IdempotencyKey, now_ms: float, wall_ms: float) -> Outcome | None:
         """Look up an idempotency key, after discarding expired entries.
 
         Returns:
@@ -58,20 +58,20 @@ class IdempotencyTable:
         if self._restored_ms is None:
             self._restored_ms = now_ms
         while self._entries:  # Entries are approximately sorted by time.
-            name, (_, until_ms, _, done_ms) = next(iter(self._entries.items()))
-            if done_ms is None and until_ms > wall_ms:
-                done_ms = self._restored_ms  # An upper bound that ignores the wall clock.
-            if done_ms is not None and now_ms < done_ms + RETENTION_MS:
+            name, (_, until_ms, _, written_ms) = next(iter(self._entries.items()))
+            if written_ms is None and until_ms > wall_ms:
+                written_ms = self._restored_ms  # An upper bound that ignores the wall clock.
+            if written_ms is not None and now_ms < written_ms + RETENTION_MS:
                 break
             del self._entries[name]
-        entry = self._entries.get(once.name)
+        entry = self._entries.get(key.name)
         if entry is None:
             return FULL if len(self._entries) >= self._max_entries else None
         fingerprint, _, outcome, _ = entry
-        return outcome if fingerprint == once.fingerprint else REUSED
+        return outcome if fingerprint == key.fingerprint else REUSED
 
-    def add(self, once: IdempotencyKey, now_ms: float, wall_ms: float, outcome: Outcome) -> int:
+    def add(self, key: IdempotencyKey, now_ms: float, wall_ms: float, outcome: Outcome) -> int:
         """Record the outcome of a write, and return the entry's wall-clock expiry time."""
         until_ms = int(wall_ms) + RETENTION_MS
-        self._entries[once.name] = (once.fingerprint, until_ms, outcome, now_ms)
+        self._entries[key.name] = (key.fingerprint, until_ms, outcome, now_ms)
         return until_ms

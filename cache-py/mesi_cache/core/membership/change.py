@@ -171,8 +171,8 @@ class Membership:
         if page.version != self.members.version or source not in self._cursors:
             return
         self._storing.discard(source)
-        if page.next is not None:
-            self._cursors[source] = page.next
+        if page.next_cursor is not None:
+            self._cursors[source] = page.next_cursor
             self._request_next(step, source)
             return
         del self._cursors[source]

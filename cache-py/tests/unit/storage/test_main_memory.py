@@ -174,7 +174,7 @@ async def test_fsync_always_commits_only_after_sync(tmp_path: Path) -> None:
 async def test_fsync_always_syncs_rotated_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(main_memory, "CHECKPOINT_S", 0.0)  # Rotate constantly.
+    monkeypatch.setattr(main_memory, "CHECKPOINT_INTERVAL_S", 0.0)  # Rotate constantly.
     running = RunningMemory(_config(tmp_path, "--fsync=always", "--flush_ms=1"))
     memory, log = running.memory, running.memory._log
     assert log is not None
@@ -374,7 +374,7 @@ class SmallDisk:
 async def test_full_disk_finishes_pending_writes_and_blocks_new_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str
 ) -> None:
-    monkeypatch.setattr(main_memory, "CHECKPOINT_S", 3600)
+    monkeypatch.setattr(main_memory, "CHECKPOINT_INTERVAL_S", 3600)
     node = RunningMemory(_config(tmp_path, flag, "--flush_ms=5"))
     memory = node.memory
     await asyncio.sleep(0)  # Let the initial checkpoint run.
