@@ -220,7 +220,7 @@ def _flag_name(option: Field) -> str:
 
 
 def _snake_case(name: str) -> str:
-    """Insert underscores between words: `dataDir` becomes `data_Dir`."""
+    """Insert an underscore at each word boundary of a camel-case name, keeping the case."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name)
 
 

@@ -95,7 +95,9 @@ class PeerProxy:
     async def forward(self, request: Request, url: str) -> None:
         """Forward a request to `url` and relay the response to the client.
 
-        A redirect becomes status 503, because a dashboard cannot follow it to another node.
+        A redirect becomes status 503, because a dashboard cannot follow it to another node. Both
+        `error` strings below are released and must not change. "The node that decides" is the
+        leader or owner that the request is forwarded to.
         """
         try:
             status, body, content_type = await self._send(

@@ -21,9 +21,8 @@ from collections.abc import Callable
 import msgspec
 
 from lock_manager.core import raft
-from message_queue.core import messages as m
 from message_queue.core import replication
-from message_queue.core.messages import put_entry
+from message_queue.core.messages import Ack, Frame, LogEntry, PeerMessage, frame_decoder, put_entry
 from message_queue.core.replication.state import RecordSet
 
 META = b"m" * 24
@@ -58,11 +57,11 @@ class QueueReplication:
 
     def apply_effects(self, n: int, effects: replication.Effects) -> None:
         """Queue node `n`'s messages, record its commits and confirm its writes immediately."""
-        frames: dict[int, list[m.PeerMessage]] = {}
+        frames: dict[int, list[PeerMessage]] = {}
         for recipient, message in effects.send:
             frames.setdefault(recipient, []).append(message)
         for recipient, batch in frames.items():
-            self.inbox.append((recipient, encode(m.Frame(n, 1, tuple(batch)))))
+            self.inbox.append((recipient, encode(Frame(n, 1, tuple(batch)))))
         for commit in effects.committed:
             self.committed = commit.upto
         if effects.batch:
@@ -74,7 +73,7 @@ class QueueReplication:
         """Deliver messages until none are left."""
         while self.inbox:
             recipient, raw = self.inbox.popleft()
-            frame = m.frame_decoder.decode(raw)
+            frame = frame_decoder.decode(raw)
             node = self.nodes[recipient]
             self.apply_effects(
                 recipient,
@@ -118,7 +117,7 @@ class Raft:
         }
         self.machines = {n: RecordSet() for n in self.nodes}
         self.decoder = msgspec.msgpack.Decoder(tuple[raft.Message, ...])
-        self._records_decoder = msgspec.msgpack.Decoder(tuple[m.LogEntry, ...])
+        self._records_decoder = msgspec.msgpack.Decoder(tuple[LogEntry, ...])
         self.seq = 0
         self.nodes[1].campaign(self.now_ms)
         self.flush(1)
@@ -172,7 +171,7 @@ class Raft:
     def ack(self, seqs: range) -> None:
         """Acknowledge messages."""
         self.seq += 1
-        self.propose(encode((m.Ack(self.seq, tuple((self.epoch, s, s) for s in seqs)),)))
+        self.propose(encode((Ack(self.seq, tuple((self.epoch, s, s) for s in seqs)),)))
 
 
 def measure_cpu_us(

@@ -202,7 +202,7 @@ async def wait_for_port(port: int, process: subprocess.Popen[bytes]) -> None:
             if probe.connect_ex(("127.0.0.1", port)) == 0:
                 return
         if process.poll() is not None or time.monotonic() > deadline:
-            raise RuntimeError(f"{process.args} is not listening on port {port}")
+            raise RuntimeError(f"{process.args!r} is not listening on port {port}")
         await asyncio.sleep(0.01)
 
 
@@ -415,10 +415,10 @@ class _HttpSession(Session):
         self.client.close()
 
 
-def _get(address: str, path: str) -> dict[str, object] | None:
+def _get(address: str, path: str) -> dict[str, Any] | None:
     try:
         with urllib.request.urlopen(f"http://{address}{path}", timeout=2) as response:
-            body: dict[str, object] = json.load(response)
+            body: dict[str, Any] = json.load(response)
             return body
     except OSError:
         return None
