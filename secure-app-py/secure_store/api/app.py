@@ -159,7 +159,7 @@ class SecureApi(Api):
         if isinstance(result, ApiError) and context.dialect is not None:
             result = context.dialect.format_error(context, result)
         if isinstance(result, Response):
-            request.respond(result.to_json, result.status, result.headers, result.content_type)
+            request.respond(result.body, result.status, result.headers, result.content_type)
         else:
             request.reject(result)
         self._service.metrics.request_ms.observe((time.perf_counter_ns() - started_ns) / 1e6)

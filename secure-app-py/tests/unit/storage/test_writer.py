@@ -362,7 +362,7 @@ def test_unsynced_apply_is_atomic_after_power_failure(tmp_path: Path) -> None:
     tokens = database.load_tokens()
     with database.transaction(fsync=False):
         database.apply_records(records, tokens, 0)
-    assert database.db.execute("synchronous must be FULL again").fetchone() == (2,), "FULL again"
+    assert database.db.execute("PRAGMA synchronous").fetchone() == (2,), "expected FULL"
     wal = (tmp_path / "store.db-wal").read_bytes()
     database_file = (tmp_path / "store.db").read_bytes()
     database.db.close()
