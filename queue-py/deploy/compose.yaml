@@ -1,8 +1,12 @@
-# A cluster on one machine:  export CLUSTER_SECRET=$(openssl rand -hex 32); docker compose up --build
-# Its clients:  export MESSAGE_QUEUE_URL=http://127.0.0.1:8000,http://127.0.0.1:8001,http://127.0.0.1:8002
-# Only this machine reaches them, without a token. Before you publish more, replace --insecure by --tokens_file.
-# The nodes share one network, as in a pod, so 127.0.0.1:800x is the same node inside and on this
-# machine: redirects and every address in an answer work for clients, too.
+# A three-node cluster on one machine.
+# Start it:  export CLUSTER_SECRET=$(openssl rand -hex 32); docker compose up --build
+# Configure clients:  export MESSAGE_QUEUE_URL=http://127.0.0.1:8000,http://127.0.0.1:8001,http://127.0.0.1:8002
+#
+# The ports are published on loopback only and need no token. Before you publish them on another
+# address, replace --insecure with --tokens_file.
+#
+# The nodes share one network namespace, as in a pod. 127.0.0.1:800x is therefore the same node in
+# the containers and on the host, so redirects and addresses in responses also work for clients.
 name: message-queue
 x-node: &node
   build:
@@ -11,7 +15,7 @@ x-node: &node
   image: message-queue
   network_mode: service:network
   environment:
-    CLUSTER_SECRET: "${CLUSTER_SECRET:?a long random text}"
+    CLUSTER_SECRET: "${CLUSTER_SECRET:?set it to a long random string}"
   restart: on-failure:5
 services:
   network:

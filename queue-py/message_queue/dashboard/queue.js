@@ -1,101 +1,104 @@
-// The queue's page: the ring, all queues, and one queue laid open (its name stands behind the # of the address).
+// The queue's dashboard. It shows the ring and the list of queues, or the details of the queue named in the URL fragment.
 
-import { FIRST, Frame, Live, Loader, Spark, Table, askFirst, attempt, bytes, count, draw, focus, html, lasting, many, moment, redraw, typed } from "./kit.js";
-import { Ring, colourOf } from "./ring.js";
+import {
+  Frame, Live, Loader, MAX_ROWS, Spark, Table, confirmDialog, describePeerError, draw, focus, formatBytes,
+  formatDuration, formatNumber, formatTimestamp, html, parseUserValue, pluralize, redraw, runAction,
+} from "./kit.js";
+import { Ring, colorOf } from "./ring.js";
 
-const HISTORY = 60; // depths kept of a queue
-const PEEKED = 20;
-const SHORT = 100; // letters of a body that stand in one line
-const LONG = 2000; // and that are shown until somebody asks for all
-const LOOK_ANEW = 20; // figures, until the ring is looked at though nothing was heard of it
+const HISTORY_LENGTH = 60; // number of depth samples kept per queue
+const INITIAL_PEEK_LIMIT = 20; // number of messages shown initially
+const MAX_INLINE_CHARS = 100; // longer JSON bodies are pretty-printed
+const MAX_PREVIEW_CHARS = 2000; // longer bodies are truncated until the user expands them
+const RING_REFRESH_EVENTS = 20; // reload the ring after this many metrics events, even without a change
 
-let nodes = []; // what each says of itself
+let nodes = []; // the status that each node reports
 let ring = null;
 let queues = { queues: [], matching: 0, messages: 0, at: 0 };
-let wanted = { search: "", by: "depth" };
-let depths = new Map(); // queue -> its last depths
-let lit = null; // the node that is pointed at
-let noted = "";
-let heard = 0;
-let changes = ""; // what the nodes had counted when the queues were last asked for
+let listQuery = { search: "", by: "depth" };
+let depths = new Map(); // queue name -> recent depth samples
+let highlighted = null; // address of the node under the mouse pointer
+let lastReplication = "";
+let eventCount = 0;
+let changes = ""; // the nodes' change counters when the queues were last loaded
 
-let name = "";
-let one = null; // the opened queue's figures
-let missing = ""; // why there are none
+let name = ""; // name of the open queue, or "" in the list view
+let detail = null; // statistics of the open queue
+let detailError = ""; // why the statistics could not be loaded
 let state = "ready";
 let messages = [];
-let most = PEEKED;
-let whole = null; // the id of the message whose body is not cut short
+let peekLimit = INITIAL_PEEK_LIMIT;
+let expandedId = null; // ID of the message whose body is shown in full
 
 const live = new Live({
   kinds: ["figures", "ring_change", "peer_up", "peer_down"],
   async begin() {
     changes = "";
-    await Promise.all([ringNow.now(), nodesNow.now()]);
+    await Promise.all([ringLoader.now(), nodesLoader.now()]);
   },
   event(kind, data) {
-    const notes = JSON.stringify(data.replication);
-    if (kind !== "figures" || notes !== noted || ++heard % LOOK_ANEW === 0) ringNow.soon();
-    if (kind === "figures") noted = notes;
-    nodesNow.soon();
+    const replication = JSON.stringify(data.replication);
+    if (kind !== "figures" || replication !== lastReplication || ++eventCount % RING_REFRESH_EVENTS === 0) ringLoader.soon();
+    if (kind === "figures") lastReplication = replication;
+    nodesLoader.soon();
     redraw();
   },
   changed: redraw,
 });
 
-const ringNow = new Loader(async () => {
-  ring = await live.ask("ring");
+const ringLoader = new Loader(async () => {
+  ring = await live.request("ring");
   return 450;
 });
 
-/** Queues are asked for only when some node says that something has happened to its own. */
-const nodesNow = new Loader(async () => {
-  ({ nodes } = await live.ask("nodes"));
-  const counted = nodes.map(({ status }) => [status?.incarnation, status?.owned_partitions, status?.changes]).join();
-  const shown = name ? oneNow : queuesNow;
-  if (!changes) await shown.now();
-  else if (counted !== changes) shown.soon();
-  changes = counted;
-  const rows = name ? (one ? [one] : []) : queues.queues;
-  depths = new Map(rows.map((queue) => [queue.queue, lately(queue).slice(-HISTORY)]));
+/** Reloads the nodes' status. The queues are reloaded only if a node reports that its queues have changed. */
+const nodesLoader = new Loader(async () => {
+  ({ nodes } = await live.request("nodes"));
+  const counters = nodes.map(({ status }) => [status?.incarnation, status?.owned_partitions, status?.changes]).join();
+  const activeLoader = name ? detailLoader : queuesLoader;
+  if (!changes) await activeLoader.now();
+  else if (counters !== changes) activeLoader.soon();
+  changes = counters;
+  const rows = name ? (detail ? [detail] : []) : queues.queues;
+  depths = new Map(rows.map((queue) => [queue.queue, depthHistory(queue).slice(-HISTORY_LENGTH)]));
   return queues.cpu_ms > 10 && !name ? 2900 : 900;
 });
 
-const queuesNow = new Loader(async (isWanted) => {
+const queuesLoader = new Loader(async (isCurrent) => {
   const idle = ring?.nodes.filter((node) => !node.owned).map((node) => node.id ?? node.addr) ?? [];
-  const found = await live.ask(`overview?${new URLSearchParams(wanted)}`);
-  if (isWanted()) {
-    for (const node of idle) delete found.missing?.[node]; // who leads nothing has no queues to miss
-    queues = { ...found, at: performance.now() };
-    // A rate falls, and a slow node answers, without any news.
-    if (found.queues.some((queue) => queue.stored_per_s) || Object.keys(found.missing).length) queuesNow.soon();
+  const response = await live.request(`overview?${new URLSearchParams(listQuery)}`);
+  if (isCurrent()) {
+    for (const node of idle) delete response.missing?.[node]; // A node that leads no partition has no queues.
+    queues = { ...response, at: performance.now() };
+    // Keep polling, because no event reports that a rate has dropped or that a slow node has recovered.
+    if (response.queues.some((queue) => queue.stored_per_s) || Object.keys(response.missing).length) queuesLoader.soon();
   }
-  return Math.max(900, 300 * found.cpu_ms); // 0.3 % of a core: the rest is for sending it, and for the nodes
+  return Math.max(900, 300 * response.cpu_ms); // Use 0.3% of a core, which leaves some of the 1% budget for I/O and node status.
 });
 
-const oneNow = new Loader(async (isWanted) => {
-  if (!name) return 0; // it was closed since
+const detailLoader = new Loader(async (isCurrent) => {
+  if (!name) return 0; // The user has closed the queue in the meantime.
   try {
-    const found = await live.ask(path(name));
-    const peek = state === "dead" ? path(found.settings.dead_letter, `/peek?max=${most}`) : path(name, `/peek?max=${most}&state=${state}`);
-    const seen = await live.ask(peek, { verbatim: "body" });
-    if (isWanted()) {
-      one = { ...found, at: performance.now() };
-      messages = seen.messages.map((message) => ({ ...message, body: readable(message.body) }));
+    const response = await live.request(path(name));
+    const peek = state === "dead" ? path(response.settings.dead_letter, `/peek?max=${peekLimit}`) : path(name, `/peek?max=${peekLimit}&state=${state}`);
+    const peeked = await live.request(peek, { verbatim: "body" });
+    if (isCurrent()) {
+      detail = { ...response, at: performance.now() };
+      messages = peeked.messages.map((message) => ({ ...message, body: formatBody(message.body) }));
     }
   } catch (error) {
     if (!error.status) throw error;
-    if (error.status === 503) oneNow.soon(); // its partition changes hands
-    // (Browsers take "." and ".." out of a path, however they are written.)
-    if (isWanted()) [one, messages, missing] = [null, [], /^\.\.?$/.test(name) ? "A browser cannot ask for a queue of this name" : error.message];
+    if (error.status === 503) detailLoader.soon(); // The partition is changing leaders.
+    // Browsers remove "." and ".." from a URL path, even when they are percent-encoded.
+    if (isCurrent()) [detail, messages, detailError] = [null, [], /^\.\.?$/.test(name) ? "A browser cannot open a queue with this name" : error.message];
   }
-  return Math.max(450, messages.reduce((sum, { body }) => sum + body.length, 0) / 200); // large bodies seldom
+  return Math.max(450, messages.reduce((sum, { body }) => sum + body.length, 0) / 200); // Poll less often when bodies are large.
 });
 
 const path = (queue, rest = "") => `queues/${encodeURIComponent(queue)}${rest}`;
 const depth = (queue) => queue.ready + queue.in_flight + queue.delayed;
-const lately = (queue) => [...(depths.get(queue.queue) ?? []), depth(queue)];
-const age = (queue, at) => (queue.oldest_age_ms === null ? "" : lasting(queue.oldest_age_ms + performance.now() - at));
+const depthHistory = (queue) => [...(depths.get(queue.queue) ?? []), depth(queue)];
+const age = (queue, at) => (queue.oldest_age_ms === null ? "" : formatDuration(queue.oldest_age_ms + performance.now() - at));
 const nameOf = (addr) => ring?.nodes.find((node) => node.addr === addr)?.id ?? addr;
 
 function open() {
@@ -103,23 +106,23 @@ function open() {
   try {
     name = decodeURIComponent(name);
   } catch {
-    // typed by hand, as in #50%
+    // The fragment is not percent-encoded, for example "#50%". Use it as it is.
   }
-  [one, missing, state, messages, most] = [null, "", "ready", [], PEEKED];
-  if (live.state === "live") (name ? oneNow : queuesNow).now();
+  [detail, detailError, state, messages, peekLimit] = [null, "", "ready", [], INITIAL_PEEK_LIMIT];
+  if (live.state === "live") (name ? detailLoader : queuesLoader).now();
   scrollTo(0, 0);
   redraw();
 }
 addEventListener("hashchange", open);
 
-// --- the ring ----------------------------------------------------------------------------------------
+// --- Ring --------------------------------------------------------------------------------------------
 
 function RingAndNodes() {
   if (!ring) return null;
   const status = new Map(nodes.map((node) => [node.id, node]));
-  const says = (node) => {
+  const stateCell = (node) => {
     const { error } = status.get(node.id ?? node.addr) ?? {};
-    if (error) return html`<span class="tag bad">Away</span> <span class="bad">${error}</span>`;
+    if (error) return html`<span class="tag bad">Unreachable</span> <span class="bad">${describePeerError(error)}</span>`;
     return html`<span class="tag soft">${{ member: "Member", joining: "Joining", leaving: "Leaving" }[node.state]}</span>`;
   };
   const { change } = ring;
@@ -130,165 +133,165 @@ function RingAndNodes() {
       <div class="head"><h2 id="ring">Ring</h2>
         <span role="status" class=${orphans ? "bad" : "soft"}>
           ${change
-            ? `${nameOf(change.addr)} ${change.kind === "join" ? "joins" : "leaves"}: ${change.moved} of ${change.partitions} partitions have moved`
-            : orphans ? `${orphans} partitions have no leader: their queues wait` : `${copies} ${copies === 1 ? "copy" : "copies"} of each partition`}
+            ? `${nameOf(change.addr)} ${change.kind === "join" ? "is joining" : "is leaving"}: ${change.moved} of ${change.partitions} partitions have moved`
+            : orphans ? `${orphans} partitions have no leader, so their queues are unavailable` : `${copies} ${copies === 1 ? "replica" : "replicas"} of each partition`}
         </span>
       </div>
       <div class="ring-and-nodes">
-        <${Ring} ring=${ring} lit=${lit} />
+        <${Ring} ring=${ring} highlighted=${highlighted} />
         <${Table} label="nodes" rows=${ring.nodes} keyOf=${(node) => node.addr} columns=${[
           { title: "Node", cell: (node) => html`
-            <span onMouseEnter=${() => { lit = node.addr; redraw(); }} onMouseLeave=${() => { lit = null; redraw(); }}>
-              <span class="swatch" style=${{ background: colourOf(node.position) }}></span><a href="${location.protocol}//${node.addr}/">${node.id ?? node.addr}</a>
+            <span onMouseEnter=${() => { highlighted = node.addr; redraw(); }} onMouseLeave=${() => { highlighted = null; redraw(); }}>
+              <span class="swatch" style=${{ background: colorOf(node.position) }}></span><a href="${location.protocol}//${node.addr}/">${node.id ?? node.addr}</a>
             </span>` },
-          { title: "Leads", cell: (node) => many(node.owned, "partition") },
-          { title: "State", cell: says },
+          { title: "Leads", cell: (node) => pluralize(node.owned, "partition") },
+          { title: "State", cell: stateCell },
         ]} />
       </div>
     </section>`;
 }
 
-// --- all queues --------------------------------------------------------------------------------------
+// --- Queue list --------------------------------------------------------------------------------------
 
-const by = (order, title, more) => ({
-  title, sorted: wanted.by === order, ...more,
-  sort: () => { wanted = { ...wanted, by: order }; queuesNow.now(); },
+const sortableColumn = (order, title, options) => ({
+  title, sorted: listQuery.by === order, ...options,
+  sort: () => { listQuery = { ...listQuery, by: order }; queuesLoader.now(); },
 });
 
 const Queues = () => html`
   <section aria-labelledby="queues">
     <div class="head"><h2 id="queues">Queues</h2>
-      <span class="soft">${many(queues.messages, "message")} in ${many(queues.matching, "queue")}</span>
+      <span class="soft">${pluralize(queues.messages, "message")} in ${pluralize(queues.matching, "queue")}</span>
       <span class="right"><button onClick=${() => send("")}>Send a message…</button></span>
     </div>
-    ${Object.entries(queues.missing ?? {}).map(([node, why]) => html`<p class="warn">The queues of ${node} are missing: ${why}</p>`)}
-    <${Table} label="queues" rows=${queues.queues} keyOf=${(queue) => queue.queue} total=${queues.matching} empty="There is no queue yet: the first message makes one."
-      search=${(search) => { wanted = { ...wanted, search }; queuesNow.now(); }} columns=${[
-        by("name", "Queue", { name: true, cell: ({ queue }) => html`<a href="#${encodeURIComponent(queue)}">${queue}</a>${queue.endsWith(".dead") && html` <span class="tag warn">dead letters</span>`}` }),
-        by("depth", "Messages", { number: true, cell: (queue) => count(depth(queue)) }),
-        { title: "Ready", number: true, spare: true, cell: (queue) => count(queue.ready) },
-        { title: "In flight", number: true, spare: true, cell: (queue) => count(queue.in_flight) },
-        { title: "Delayed", number: true, spare: true, cell: (queue) => count(queue.delayed) },
-        by("age", "Oldest", { number: true, cell: (queue) => age(queue, queues.at) }),
-        by("rate", "Stored a second", { number: true, cell: (queue) => (queue.stored_per_s === null ? "" : count(queue.stored_per_s)) }),
-        { title: "Lately", spare: true, cell: (queue) => html`<${Spark} values=${lately(queue)} what="Messages in ${queue.queue}" />` },
+    ${Object.entries(queues.missing ?? {}).map(([node, reason]) => html`<p class="warn">Cannot list the queues of ${node}: ${describePeerError(reason)}</p>`)}
+    <${Table} label="queues" rows=${queues.queues} keyOf=${(queue) => queue.queue} total=${queues.matching} empty="No queues yet. Sending a message creates one."
+      search=${(search) => { listQuery = { ...listQuery, search }; queuesLoader.now(); }} columns=${[
+        sortableColumn("name", "Queue", { name: true, cell: ({ queue }) => html`<a href="#${encodeURIComponent(queue)}">${queue}</a>${queue.endsWith(".dead") && html` <span class="tag warn">dead letters</span>`}` }),
+        sortableColumn("depth", "Messages", { number: true, cell: (queue) => formatNumber(depth(queue)) }),
+        { title: "Ready", number: true, secondary: true, cell: (queue) => formatNumber(queue.ready) },
+        { title: "In flight", number: true, secondary: true, cell: (queue) => formatNumber(queue.in_flight) },
+        { title: "Delayed", number: true, secondary: true, cell: (queue) => formatNumber(queue.delayed) },
+        sortableColumn("age", "Oldest", { number: true, cell: (queue) => age(queue, queues.at) }),
+        sortableColumn("rate", "Writes/s", { number: true, cell: (queue) => (queue.stored_per_s === null ? "" : formatNumber(queue.stored_per_s)) }),
+        { title: "Trend", secondary: true, cell: (queue) => html`<${Spark} values=${depthHistory(queue)} label="Messages in ${queue.queue}" />` },
       ]} />
   </section>`;
 
-// --- one queue ---------------------------------------------------------------------------------------
+// --- Queue details -----------------------------------------------------------------------------------
 
 async function send(queue) {
-  const given = await askFirst({
+  const form = await confirmDialog({
     title: queue ? `Send a message to ${queue}` : "Send a message",
     fields: [
       ...(queue ? [] : [{ name: "queue", label: "Queue", required: true }]),
-      { name: "body", label: "Body", lines: true, required: true, hint: "JSON; anything else is sent as text." },
-      { name: "delay", label: "Deliver it after so many seconds", type: "number", value: "0" },
+      { name: "body", label: "Body", lines: true, required: true, hint: "Input that is not valid JSON is sent as a string." },
+      { name: "delay", label: "Delay in seconds", type: "number", value: "0" },
     ],
     action: "Send",
   });
-  if (!given) return;
-  const body = { queue: queue || given.queue, body: typed(given.body), delay_ms: Math.round(1000 * given.delay) };
-  await attempt(() => live.ask("produce", { method: "POST", body }), ({ id }) => `Stored in ${body.queue} as ${id}`);
-  (name ? oneNow : queuesNow).now();
+  if (!form) return;
+  const body = { queue: queue || form.queue, body: parseUserValue(form.body), delay_ms: Math.round(1000 * form.delay) };
+  await runAction(() => live.request("produce", { method: "POST", body }), ({ id }) => `Stored in ${body.queue} as ${id}`);
+  (name ? detailLoader : queuesLoader).now();
 }
 
 async function purge() {
-  const sure = await askFirst({
+  const confirmed = await confirmDialog({
     title: `Purge ${name}?`,
-    text: `All its messages end, ${count(depth(one))} at the moment: also those that consumers work on, and those that are delayed.`,
-    action: "Purge it",
+    text: `This removes all messages (currently ${formatNumber(depth(detail))}), including in-flight and delayed ones.`,
+    action: "Purge queue",
     danger: true,
   });
-  if (!sure) return;
-  await attempt(() => live.ask(path(name, "/messages"), { method: "DELETE" }), ({ messages: ended }) => `${many(ended, "message")} of ${name} ended`);
-  oneNow.now();
+  if (!confirmed) return;
+  await runAction(() => live.request(path(name, "/messages"), { method: "DELETE" }), ({ messages: removed }) => `Removed ${pluralize(removed, "message")} from ${name}`);
+  detailLoader.now();
 }
 
-/** Whether dead letters lie here: those of other queues. */
-const isGrave = () => messages.some((message) => message.source_id);
+/** Return whether the messages on display are dead letters. */
+const showsDeadLetters = () => messages.some((message) => message.source_id);
 
 async function redrive() {
-  const there = isGrave() && state !== "dead" ? "where they came from" : `to ${name}`;
-  const sure = await askFirst({
-    title: `Send the dead letters back ${there}?`,
-    text: `${many(one.dead || one.ready, "message")} will be delivered anew, with all their attempts. What killed them should be mended.`,
-    action: "Send them back",
+  const destination = showsDeadLetters() && state !== "dead" ? "to their source queues" : `to ${name}`;
+  const confirmed = await confirmDialog({
+    title: `Move the dead letters back ${destination}?`,
+    text: `${pluralize(detail.dead || detail.ready, "message")} will be delivered again, with the attempt count reset. Fix the cause of the failures first.`,
+    action: "Move messages",
   });
-  if (!sure) return;
-  await attempt(
-    () => live.ask(path(name, "/redrive"), { method: "POST" }),
-    ({ messages: back, remaining }) => `${many(back, "dead letter")} went back ${there}${remaining ? `; ${count(remaining)} follow` : ""}`,
+  if (!confirmed) return;
+  await runAction(
+    () => live.request(path(name, "/redrive"), { method: "POST" }),
+    ({ messages: moved, remaining }) => `Moved ${pluralize(moved, "dead letter")} back ${destination}${remaining ? `; ${formatNumber(remaining)} still moving` : ""}`,
   );
-  oneNow.now();
+  detailLoader.now();
 }
 
-const Figure = ({ label, children }) => html`<div><dt>${label}</dt><dd class="figure">${children}</dd></div>`;
+const Metric = ({ label, children }) => html`<div><dt>${label}</dt><dd class="figure">${children}</dd></div>`;
 
-function One() {
-  const copies = one?.replicas.filter((addr) => addr !== one.owner).map(nameOf).join(", ");
+function QueueDetail() {
+  const copies = detail?.replicas.filter((addr) => addr !== detail.owner).map(nameOf).join(", ");
   const head = html`
     <p><a href="#">All queues</a></p>
-    <div class="head one"><h2 tabindex="-1" ref=${focus}>${name}</h2>
-      <span class="soft">${one && `partition ${one.partition}, led by ${nameOf(one.owner)}; ${copies ? `copies at ${copies}` : "no other copy"}`}</span>
+    <div class="head detail"><h2 tabindex="-1" ref=${focus}>${name}</h2>
+      <span class="soft">${detail && `partition ${detail.partition}, led by ${nameOf(detail.owner)}; ${copies ? `replicas on ${copies}` : "no other replica"}`}</span>
       <span class="right">
         <button onClick=${() => send(name)}>Send…</button>
-        <button disabled=${!one?.dead && !isGrave()} onClick=${redrive}>Redrive…</button>
-        <button disabled=${!one || !depth(one)} onClick=${purge}>Purge…</button>
+        <button disabled=${!detail?.dead && !showsDeadLetters()} onClick=${redrive}>Redrive…</button>
+        <button disabled=${!detail || !depth(detail)} onClick=${purge}>Purge…</button>
       </span>
     </div>`;
-  if (!one) return html`<section>${head}${missing && html`<p class="bad" role="alert">${missing}</p>`}</section>`;
-  const states = { ready: ["Ready", one.ready], in_flight: ["In flight", one.in_flight], delayed: ["Delayed", one.delayed] };
-  if (one.settings.dead_letter) states.dead = ["Dead letters", one.dead];
-  const choose = (each) => { [state, messages, most] = [each, [], PEEKED]; oneNow.now(); redraw(); };
+  if (!detail) return html`<section>${head}${detailError && html`<p class="bad" role="alert">${detailError}</p>`}</section>`;
+  const states = { ready: ["Ready", detail.ready], in_flight: ["In flight", detail.in_flight], delayed: ["Delayed", detail.delayed] };
+  if (detail.settings.dead_letter) states.dead = ["Dead letters", detail.dead];
+  const choose = (each) => { [state, messages, peekLimit] = [each, [], INITIAL_PEEK_LIMIT]; detailLoader.now(); redraw(); };
   return html`
     <section>${head}
       <dl class="figures">
-        <${Figure} label="Oldest">${age(one, one.at) || "none"}<//>
-        <${Figure} label="Size">${bytes(one.bytes)}<//>
-        <${Figure} label="Consumers that wait">${count(one.waiting_consumers)}<//>
-        <div><dt>Messages lately</dt><dd><${Spark} values=${lately(one)} what="Messages in ${name}" /></dd></div>
+        <${Metric} label="Oldest">${age(detail, detail.at) || "none"}<//>
+        <${Metric} label="Size">${formatBytes(detail.bytes)}<//>
+        <${Metric} label="Waiting consumers">${formatNumber(detail.waiting_consumers)}<//>
+        <div><dt>Depth trend</dt><dd><${Spark} values=${depthHistory(detail)} label="Messages in ${name}" /></dd></div>
       </dl>
       <div class="states" role="group" aria-label="Messages by state">
-        ${Object.entries(states).map(([each, [title, held]]) => html`
-          <button aria-pressed=${String(each === state)} onClick=${() => choose(each)}>${title} <strong>${count(held)}</strong></button>`)}
+        ${Object.entries(states).map(([each, [title, total]]) => html`
+          <button aria-pressed=${String(each === state)} onClick=${() => choose(each)}>${title} <strong>${formatNumber(total)}</strong></button>`)}
       </div>
-      <${Messages} held=${states[state][1]} />
+      <${Messages} total=${states[state][1]} />
     </section>`;
 }
 
-function readable(body) {
+function formatBody(body) {
   if (typeof body === "string") return body;
   const text = JSON.stringify(body);
-  return text.length <= SHORT ? text : JSON.stringify(body, null, 2);
+  return text.length <= MAX_INLINE_CHARS ? text : JSON.stringify(body, null, 2);
 }
 
 function Body({ message: { id, body } }) {
-  const isCut = body.length > LONG && id !== whole;
+  const isTruncated = body.length > MAX_PREVIEW_CHARS && id !== expandedId;
   return html`
-    <pre class="body">${isCut ? `${body.slice(0, LONG)}…` : body}</pre>
-    ${body.length > LONG && html`<button class="plain" onClick=${() => { whole = isCut ? id : null; redraw(); }}>${isCut ? "Show all of it" : "Show less"}</button>`}`;
+    <pre class="body">${isTruncated ? `${body.slice(0, MAX_PREVIEW_CHARS)}…` : body}</pre>
+    ${body.length > MAX_PREVIEW_CHARS && html`<button class="plain" onClick=${() => { expandedId = isTruncated ? id : null; redraw(); }}>${isTruncated ? "Show all" : "Show less"}</button>`}`;
 }
 
 function Reason({ message: { reason, deliveries } }) {
-  const often = deliveries === 1 ? "once" : `${count(deliveries)} times`;
-  return reason === "max_deliveries" ? `Delivered ${often}, never acknowledged` : `${reason}; delivered ${often}`;
+  const times = deliveries === 1 ? "once" : `${formatNumber(deliveries)} times`;
+  return reason === "max_deliveries" ? `Delivered ${times}, never acknowledged` : `${reason}; delivered ${times}`;
 }
 
-const Messages = ({ held }) => html`
-  <${Table} label="messages" rows=${messages} keyOf=${(message) => message.id} textOf=${({ body, ...rest }) => body + JSON.stringify(rest)} empty="No such message." columns=${[
+const Messages = ({ total }) => html`
+  <${Table} label="messages" rows=${messages} keyOf=${(message) => message.id} textOf=${({ body, ...rest }) => body + JSON.stringify(rest)} empty="No messages." columns=${[
     { title: "Body", name: true, cell: (message) => html`<${Body} message=${message} />` },
-    ...(isGrave() ? [{ title: "Why it died", name: true, cell: (message) => html`<${Reason} message=${message} />` }] : []),
-    { title: "Headers", spare: true, cell: ({ headers }) => Object.entries(headers).map(([key, value]) => html`<div>${key}: ${value}</div>`) },
-    { title: "Attempts", number: true, spare: true, cell: (message) => message.attempt },
-    { title: "Stored", cell: (message) => moment(Date.parse(message.enqueued_at)) },
-    { title: "Id", spare: true, cell: (message) => html`<code>${message.id}</code>` },
+    ...(showsDeadLetters() ? [{ title: "Reason", name: true, cell: (message) => html`<${Reason} message=${message} />` }] : []),
+    { title: "Headers", secondary: true, cell: ({ headers }) => Object.entries(headers).map(([key, value]) => html`<div>${key}: ${value}</div>`) },
+    { title: "Attempts", number: true, secondary: true, cell: (message) => message.attempt },
+    { title: "Enqueued", cell: (message) => formatTimestamp(Date.parse(message.enqueued_at)) },
+    { title: "ID", secondary: true, cell: (message) => html`<code>${message.id}</code>` },
   ]} />
-  ${held > messages.length && messages.length === most && html`
-    <p class="more">The first ${messages.length} of ${count(held)}. ${most < FIRST && html`<button class="plain" onClick=${() => { most = FIRST; oneNow.now(); }}>Show more</button>`}</p>`}`;
+  ${total > messages.length && messages.length === peekLimit && html`
+    <p class="more">The first ${messages.length} of ${formatNumber(total)}. ${peekLimit < MAX_ROWS && html`<button class="plain" onClick=${() => { peekLimit = MAX_ROWS; detailLoader.now(); }}>Show more</button>`}</p>`}`;
 
 open();
 draw(() => html`
   <${Frame} name="Message queue" node=${nodes[0]?.id} live=${live}>
-    ${name ? html`<${One} />` : html`<${RingAndNodes} /><${Queues} />`}
+    ${name ? html`<${QueueDetail} />` : html`<${RingAndNodes} /><${Queues} />`}
   <//>`);
