@@ -353,7 +353,7 @@ class SegmentLog(Generic[T]):
         )
 
     async def _write_loop(self) -> None:
-        """Run the writer task: sleep until a batch needs more than `_flush` can do, and write it."""
+        """Run the writer task, which handles the batches that `_flush` cannot write itself."""
         while not self._halted:
             if self._thread_busy or not self._waiting or not self._needs_writer_task():
                 if self._closing and not self._thread_busy:

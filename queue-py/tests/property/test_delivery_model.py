@@ -52,8 +52,9 @@ class ModelMessage:
     expires: int
     state: str = "ready"
     due: int = 0
-    """When the lease or delay ends, or when the last lease ended. 0 means that the consumer
-    returned the message and cannot resume the lease.
+    """When the current lease or delay ends, or when the last lease ended.
+
+    0 means that the consumer returned the message and cannot resume the lease.
     """
     acked: bool = False
     attempt: int = 0
@@ -63,6 +64,8 @@ class ModelMessage:
 
 @dataclass
 class Model:
+    """The reference implementation: a plain list of messages, searched on every operation."""
+
     messages: list[ModelMessage] = field(default_factory=list)
     max_deliveries: dict[str, int | None] = field(default_factory=lambda: dict.fromkeys(QUEUES, 5))
     ended: list[tuple[int, RemovalReason]] = field(default_factory=list)
@@ -133,6 +136,8 @@ class FakeIndex:
 
 
 class DeliveryMachine(RuleBasedStateMachine):
+    """Random operations, applied to both the real queues and the model."""
+
     def __init__(self) -> None:
         super().__init__()
         self.now = 1_000

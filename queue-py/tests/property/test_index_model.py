@@ -42,6 +42,8 @@ METAS = st.sampled_from(
 
 
 class IndexMachine(RuleBasedStateMachine):
+    """Random operations, applied to both the index and a dict of (locator, meta, size) by LSN."""
+
     def __init__(self) -> None:
         super().__init__()
         self.index = Index()

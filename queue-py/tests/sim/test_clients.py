@@ -1,7 +1,9 @@
 """Tests of `QueueClient` against real nodes in virtual time (see `client_world.py`).
 
-However a consumer ends, and whatever its handler does to the event loop, each message must be
-processed once or returned to the queue immediately.
+Each message must be processed once or returned to the queue immediately. This must hold however the
+consumer ends, and even if its handler blocks the event loop.
+
+`world.counts` returns the number of (ready, in flight, dead-lettered) messages.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ def test_time_passes_while_cluster_is_stopped(
 
         await world.request("PUT", "/queues/kept", {"retention_ms": 3 * HOUR_S * 1000})
         await world.request("POST", "/produce", {"queue": "kept", "body": 1})
-        await produce("ended", ttl_ms=2 * HOUR_S * 1000)
+        await produce("expired", ttl_ms=2 * HOUR_S * 1000)
         await produce("alive", ttl_ms=9 * HOUR_S * 1000)
         await produce("due", delay_ms=2 * HOUR_S * 1000)
         await produce("later", delay_ms=9 * HOUR_S * 1000)

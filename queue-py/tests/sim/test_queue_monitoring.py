@@ -89,7 +89,7 @@ def test_trace_context_reaches_the_consumer(tmp_path: Path) -> None:
     )
     cases: list[tuple[dict[str, str], dict[str, str]]] = [
         (both, both),
-        ({"Traceparent": TRACEPARENT, "X-Unusual": "so that aiohttp reads it"}, parent),
+        ({"Traceparent": TRACEPARENT, "X-Unusual": "makes aiohttp parse the request"}, parent),
         (parent | {"tracestate": "a=" + "1" * 600}, parent),
         ({"traceparent": TRACEPARENT.replace("a1", "00")}, {}),
         ({"traceparent": '"}', "tracestate": "a=1"}, {}),

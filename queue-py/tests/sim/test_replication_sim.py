@@ -25,6 +25,7 @@ def test_calm_cluster_loses_nothing() -> None:
 
 def test_faults_lose_no_message_and_undo_no_ack() -> None:
     coverage = run_many(FAULTS, seeds(24))
+    # The minimums are for 120 seeds, and are scaled to the number of seeds that ran.
     for name, times in {
         "owner_elected": 150,
         "owner_lost": 20,
@@ -67,6 +68,7 @@ def test_same_seed_gives_same_run() -> None:
 
 def test_delivery_machine_under_faults() -> None:
     coverage = run_many(DELIVERY, seeds(12))
+    # The minimums are for 12 seeds, and are scaled to the number of seeds that ran.
     for name, times in {
         "acked": 200,
         "redelivered": 50,
@@ -86,6 +88,7 @@ def test_nodes_join_and_leave_while_serving() -> None:
 
 def test_ring_changes_under_faults_lose_nothing() -> None:
     coverage = run_many(MOVES, seeds(6))
+    # The minimums are for 140 seeds, and are scaled to the number of seeds that ran.
     for name, times in {
         "join_finished": 200,
         "leave_finished": 120,

@@ -61,5 +61,6 @@ def test_documented_functions_are_called_in_order(
     documented = re.findall(r"^\d+\. `(\S+)` `(\S+)` ", section, re.MULTILINE)
     assert len(documented) == len(section.strip().splitlines()) > 0
     for request in calls[title]:
+        # `in` advances the iterator, so each step is found only after the previous one.
         remaining = iter(request)
         assert [step for step in documented if step not in remaining] == []

@@ -8,9 +8,11 @@
 ```
 
 A message starts in BEHIND if an earlier message of its group is still held. Otherwise it starts in
-DELAYED if it has a delay, and in READY if it has none. An ack, expiry or purge moves it to SETTLING from any earlier state. It
-becomes GONE when its removal commits, or returns to its previous state if the removal is rejected.
-`TRANSITIONS` lists every allowed change.
+DELAYED if it has a delay, and in READY if it has none.
+
+An ack, expiry or purge moves a message to SETTLING from any earlier state. It becomes GONE when its
+removal commits, or returns to its previous state if the removal is rejected. `TRANSITIONS` lists
+every allowed change.
 
 Replication stores a message as a put with a body and a small `meta`. It treats both as opaque.
 """

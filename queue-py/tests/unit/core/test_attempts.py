@@ -100,7 +100,7 @@ def test_nack_clears_suspect_flag() -> None:
 
 def test_resumed_lease_can_be_released_or_expire() -> None:
     harness = Harness()
-    for ending in ("release", "lapse"):
+    for ending in ("release", "expire"):
         entry = harness.take()
         receipt = Receipt(entry.epoch, entry.attempt)
         harness.expire_lease()

@@ -35,12 +35,14 @@ def store(
     ready_at_ms: int = 0,
     keep: bool = True,
 ) -> None:
+    """Store a run of messages with consecutive LSNs from `first`."""
     meta = MessageMeta("q", 0, 7, ready_at_ms=ready_at_ms)
     queues.put_run(first, meta, [body(lsn) for lsn in range(first, first + count)], keep, 0)
     check(queues)
 
 
 def take(queues: PartitionQueues, limit: int, now: int = 0) -> list[int]:
+    """Lease up to `limit` messages, check their bodies and return their LSNs."""
     taken = flatten_entries(queues.take("q", limit, 100, now))
     check(queues)
     assert [entry.body for entry in taken] == [body(entry.lsn) for entry in taken]
@@ -181,10 +183,10 @@ def test_combined_produces_each_get_their_own_ids() -> None:
         messages = tuple(NewMessage(b"1", dedupe_id=name) for name in names)
         assert machine.produce(token, Produce("q", messages, batch=True), 0, 0) is None
     drafts, batched = machine.take_batch(1 << 20)
-    assert len(drafts) == 1 + 5, "one run, and its marks"
+    assert len(drafts) == 1 + 5, "expected one run and five dedupe marks"
     machine.proposed(batched, 1, 0)
     machine.committed(9, 0)
-    assert not machine.finished, "the last mark is not stored"
+    assert not machine.finished, "the last dedupe mark has not committed yet"
     machine.committed(10, 0)
     a, b, c, d, e = (message_id(1, pack_lsn(1, seq)) for seq in range(1, 6))
     bodies = {

@@ -37,6 +37,7 @@ class Harness:
         self.machine.proposed(batched, first, NOW)
 
     def store(self) -> dict[int, Response | None]:
+        """Propose and commit one batch, and return the responses by token."""
         self.propose()
         self.machine.committed(self.issued, NOW)
         finished, self.machine.finished = self.machine.finished, []
@@ -107,7 +108,7 @@ def test_purge_keeps_dedupe_ids_of_uncommitted_messages() -> None:
     harness.machine.purge(4, Purge("q", delete=False), NOW)
     responses = harness.store()
     assert [status(responses[token]) for token in (2, 3, 4)] == [201, 201, 200]
-    assert harness.acked == 2, "the first message and its mark"
+    assert harness.acked == 2, "only the first message and its dedupe mark are removed"
     assert harness.machine.queues.length("q") == 2
     for token, name in ((5, "proposed"), (6, "batched"), (7, "early")):
         harness.produce(token, name)

@@ -38,6 +38,7 @@ def take(queues: PartitionQueues, limit: int = 10, lease: int = 100, now: int = 
 
 
 def granted(queues: PartitionQueues) -> dict[int, list[int]]:
+    """Return the LSNs granted to each waiting consumer, by token."""
     grants, removals = queues.drain()
     assert not removals
     check(queues)

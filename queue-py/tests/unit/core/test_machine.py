@@ -62,6 +62,7 @@ class Harness:
         return 0 < lsn <= pack_lsn(EPOCH, self.issued)
 
     def propose(self) -> None:
+        """Apply the next batch to the fake replicated state, without committing it."""
         drafts, batched = self.machine.take_batch(1 << 20)
         first = self.issued + 1 if drafts else 0
         for draft in expand_runs(drafts):
@@ -96,6 +97,7 @@ class Harness:
         self.machine.finished.clear()
 
     def produce(self, queue: str, *messages: NewMessage, batch: bool = False) -> int:
+        """Start a produce and return its token."""
         self.token += 1
         op = Produce(queue, messages, batch)
         response = self.machine.produce(self.token, op, self.now, 1_700_000_000_000)
@@ -104,6 +106,7 @@ class Harness:
         return self.token
 
     def settle(self, *lsns: int, receipt: str | None = None) -> int:
+        """Start an ack and return its token."""
         self.token += 1
         op = Settle(PARTITION, lsns, tuple(receipt for _ in lsns))
         response = self.machine.settle(self.token, op)
@@ -117,11 +120,13 @@ class Harness:
         return ack_statuses_decoder.decode(response.body).statuses
 
     def body(self, token: int) -> dict[str, Any]:
+        """Return a response's JSON body, with the HTTP status added under "http"."""
         response = self.responses[token]
         assert response is not None
         return {"http": response.status, **msgspec.json.decode(response.body)}
 
     def lsn(self, token: int) -> int:
+        """Return the LSN of the message that a produce stored."""
         name = parse_id(self.body(token)["id"])
         assert name is not None
         assert name.partition == PARTITION
@@ -400,7 +405,7 @@ def test_purge_removes_messages_and_dedupe_ids() -> None:
 
 LARGE_COUNT = 5 * SLICE_SIZE
 KINDS: dict[str, Callable[[int], dict[str, Any]]] = {
-    "mortal": lambda _: {"ttl_ms": 10**6},
+    "expiring": lambda _: {"ttl_ms": 10**6},
     "delayed": lambda _: {"delay_ms": 10**6},
     "grouped": lambda n: {"group_id": f"g{n % 7}"},
     "backlog": lambda n: {"priority": n // 2 % 3},
@@ -409,6 +414,7 @@ KINDS: dict[str, Callable[[int], dict[str, Any]]] = {
 
 
 def filled_harness(kind: str) -> Harness:
+    """Return a harness whose queue holds several slices of messages of the given kind."""
     harness = Harness()
     harness.produce(
         "q", *[message("old", **KINDS[kind](n)) for n in range(LARGE_COUNT)], batch=True
@@ -441,7 +447,7 @@ def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
     assert harness.machine.queues.counts("q").bytes == len(message("new").body)
 
 
-@pytest.mark.parametrize("kind", ["mortal", "backlog"])
+@pytest.mark.parametrize("kind", ["expiring", "backlog"])
 @pytest.mark.parametrize("stored", [0, 1])
 def test_purge_rejected_midway_has_unknown_outcome(kind: str, stored: int) -> None:
     harness = filled_harness(kind)
@@ -456,7 +462,7 @@ def test_purge_rejected_midway_has_unknown_outcome(kind: str, stored: int) -> No
     assert sorted(entry.lsn for entry in harness.take("q", LARGE_COUNT)) == list(harness.held) != []
 
 
-@pytest.mark.parametrize("kind", ["mortal", "delayed", "grouped", "backlog"])
+@pytest.mark.parametrize("kind", ["expiring", "delayed", "grouped", "backlog"])
 def test_new_retention_expires_in_slices_without_delivering(kind: str) -> None:
     harness = filled_harness(kind)
     queues = harness.machine.queues
@@ -485,7 +491,7 @@ def test_successor_honors_shared_leases() -> None:
     [entry] = harness.take("q", visibility_ms=500)
     leases = harness.machine.leases()
     assert leases is not None
-    assert harness.machine.leases() is None, "nothing changed since"
+    assert harness.machine.leases() is None, "the leases have not changed"
     successor = harness.fail_over(leases)
     assert [e.body for e in successor.take("q", 10)] == [None]
     assert successor.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
@@ -526,7 +532,7 @@ def test_exhausted_message_is_kept_until_dead_lettered() -> None:
     harness.advance_ms(20)
     assert harness.machine.dead_letters == [entry]
     harness.store()
-    assert len(harness.held) == 1, "not removed before it is stored elsewhere"
+    assert len(harness.held) == 1, "the message must stay until the dead letter queue has it"
     harness.machine.remove([entry.lsn])
     harness.store()
     assert harness.held == {}

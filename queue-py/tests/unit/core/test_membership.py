@@ -30,6 +30,7 @@ THREE_NODES = initial_ring(("a:1", "b:1", "c:1"), 128, 3)
 
 
 def accepted(ring: Membership | ChangeRejected) -> Membership:
+    """Assert that a transition was accepted and produced a valid ring, and return the ring."""
     assert isinstance(ring, Membership), ring
     assert is_valid_ring(ring)
     return ring

@@ -1,4 +1,4 @@
-"""Tests for receipts: each identifies one delivery, and invented ones are rejected."""
+"""Tests for receipts: each identifies one delivery, and forged ones are rejected."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_receipt_of_released_delivery_is_not_reused() -> None:
     second, second_attempt = take(queues)
     assert (attempt, second_attempt) == (1, 1), "a released delivery is not an attempt"
     assert first < second
-    # The first client retries its release after a lost response, or uses the receipt otherwise.
+    # The first consumer's receipt is now stale for every operation, including a retried release.
     assert queues.release(1, first, 0) is Verdict.OVERTAKEN
     assert queues.nack(1, first, 0, 0) is Verdict.OVERTAKEN
     assert queues.extend(1, first, 100, 0) is Verdict.OVERTAKEN

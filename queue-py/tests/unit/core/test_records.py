@@ -1,4 +1,4 @@
-"""Examples for `RecordSet`. `tests/property/test_sequence_sets.py` checks its general laws."""
+"""Example-based tests for `RecordSet`. See also `tests/property/test_sequence_sets.py`."""
 
 from __future__ import annotations
 

@@ -109,6 +109,7 @@ class Harness:
         return effects
 
     def sync(self) -> Effects:
+        """Report every persisted batch as durable."""
         return self.record(self.core.durable(self.core._step.batch, self.now_ms))
 
     def advance(self, ms: int) -> Effects:
@@ -116,6 +117,7 @@ class Harness:
         return self.record(self.core.tick(self.now_ms))
 
     def sent(self, kind: type[PeerMessage], to: int | None = None) -> list[PeerMessage]:
+        """Return the messages of a type that the last step sent, optionally to only one peer."""
         return [m for t, m in self.last.send if isinstance(m, kind) and to in (None, t)]
 
     def wait_for_pre_vote(self) -> int:
@@ -180,7 +182,9 @@ def test_heartbeat_without_the_partition_ends_the_lease() -> None:
 def test_new_peer_gets_an_immediate_heartbeat() -> None:
     harness = Harness(voter_state())
     harness.record(harness.core.peer_connected(0, harness.now_ms))
-    assert [b.peer_incarnation for b in harness.sent(Heartbeat, 0)] == [0], "not known yet"
+    assert [b.peer_incarnation for b in harness.sent(Heartbeat, 0)] == [0], (
+        "the peer's incarnation is not known yet"
+    )
     assert not harness.sent(Heartbeat, 2)
     harness.receive(0, Heartbeat(1, 9, 0, (), ()), incarnation=5)
     assert [b.peer_incarnation for b in harness.sent(Heartbeat, 0)] == [5], (

@@ -1,4 +1,4 @@
-"""Examples for the index. `tests/property/test_index_model.py` compares it with a dict."""
+"""Example-based tests for the index. See also `tests/property/test_index_model.py`."""
 
 from __future__ import annotations
 

@@ -113,7 +113,7 @@ async def test_fast_disk_is_written_in_next_loop_iteration(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("sync_times_ms", "is_slow"),
     [([0.2], False), ([0.2, 0.2, 9], False), ([1], True), ([0.2, 0.2, 50], True)],
-    ids=["quick", "busy processors", "slow", "stalls"],
+    ids=["fast disk", "busy CPU", "slow disk", "stalling disk"],
 )
 async def test_thread_takes_over_when_disk_is_slow(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync_times_ms: list[float], is_slow: bool
@@ -322,7 +322,7 @@ async def test_failed_sync_moves_batch_to_new_segment(
     await harness.wait_written(2)
     assert segment_of(harness.durable[1].locator) > first
     await harness.log.close()
-    # The old file is truncated to its last synced byte.
+    # The old file is truncated to its last synced byte. A frame adds 10 bytes to its payload.
     assert segment_path(tmp_path, first).stat().st_size == len(HEADER) + len(b"one") + 10
     assert on_disk(tmp_path) == [b"one", b"two"]
     assert harness.halts == []

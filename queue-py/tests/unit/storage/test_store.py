@@ -134,6 +134,7 @@ async def test_read_during_compaction_finds_moved_puts(tmp_path: Path) -> None:
 
 
 async def write_log(directory: Path) -> bytes:
+    """Write a short log with a vote, a seal, puts and an ack, and return its only segment."""
     harness = await StoreHarness(directory).open()
     harness.persist(EpochRecord(1, EPOCH, 1), seal(1))
     harness.persist(puts(1, 1, 3, size=5))

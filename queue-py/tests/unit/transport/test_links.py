@@ -47,7 +47,7 @@ class Endpoint:
             on_batch=lambda p, i, messages: self.frames.append((p, i, list(messages))),
             on_up=lambda hello: self.up.append(hello.addr),
             on_down=self.down.append,
-            secret=secret,  # type: ignore[arg-type]  # It comes from **changes.
+            secret=secret,  # type: ignore[arg-type]  # It comes from **overrides.
             client_ssl=None,
             on_left=self.left_notices.append,
             has_left=self.departed.__contains__,
@@ -76,7 +76,11 @@ class Endpoint:
 
 @asynccontextmanager
 async def pair(**changes: object) -> AsyncIterator[tuple[Endpoint, Endpoint]]:
-    """Start two nodes. `changes` overrides the second node's identity or secret."""
+    """Start two nodes.
+
+    `first_secret` sets the first node's secret. Other keywords override the second node's identity
+    or secret.
+    """
     ports = [free_port(), free_port()]
     sides = (
         Endpoint(0, ports, secret=changes.pop("first_secret", None)),
