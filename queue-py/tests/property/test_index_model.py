@@ -38,7 +38,7 @@ METAS = st.sampled_from(
         MessageMeta("c", 9, 10, expires_ms=77),
         DedupeMark("a", "id", 1, 99),
     ]
-).map(encode_meta) | st.just(b"none of ours")
+).map(encode_meta) | st.just(b"not a valid meta")
 
 
 class IndexMachine(RuleBasedStateMachine):
@@ -146,7 +146,9 @@ TestIndex.settings = settings(
 )
 
 STEPS = st.lists(
-    st.tuples(st.sampled_from(["add", "first", "name", "purge"]), st.integers(0, 9), LSNS),
+    st.tuples(
+        st.sampled_from(["add", "take_first", "take_by_lsn", "purge"]), st.integers(0, 9), LSNS
+    ),
     max_size=60,
 )
 
@@ -161,14 +163,14 @@ def test_backlog_is_ordered_by_priority_and_lsn(
         if action == "add" and all(lsn != other for _, other in model):
             backlog.add_run(lsn, 1, priority, 3)
             model.add((-priority, lsn))
-        elif action == "first" and model:
+        elif action == "take_first" and model:
             head = backlog.head()
             assert head is not None
             assert (-head[0], head[1]) == min(model)
             assert backlog.take_first(head[0], 1, None) == [(head[1], head[1])]
             backlog.bytes -= 3
             model.remove(min(model))
-        elif action == "name":
+        elif action == "take_by_lsn":
             assert backlog.has(lsn, priority) == ((-priority, lsn) in model)
             removed = backlog.take_span(priority, lsn, lsn)
             assert removed == ((-priority, lsn) in model)

@@ -18,7 +18,7 @@ from message_queue.core.sequence_sets import (
 EPOCHS = st.sampled_from([65, 130])
 SPANS = st.lists(
     st.tuples(EPOCHS, st.integers(1, 3000), st.integers(0, 1500)).map(
-        lambda t: (t[0], t[1], t[1] + t[2])
+        lambda drawn: (drawn[0], drawn[1], drawn[1] + drawn[2])  # (epoch, first, first + width)
     ),
     max_size=8,
 )

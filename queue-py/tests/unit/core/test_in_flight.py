@@ -25,6 +25,7 @@ from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
 
 EPOCH = 3
+"""The leader's epoch. The receipt "3.1" therefore identifies a first delivery."""
 COUNT = 20
 DONE, SETTLING, OVERTAKEN = Verdict.DONE, Verdict.SETTLING, Verdict.OVERTAKEN
 
@@ -227,7 +228,8 @@ def test_shared_leases_are_limited() -> None:
     ]
     leases = decode_leases(encode_leases([], batches))
     assert sum(lease.count for lease in leases) == MAX_LEASES
-    assert decode_leases(b"\x91\x97\x01\x03\x01\x09\x00\x00\xcd\x04\x01") == [], "a lease of 1,025"
+    lease_of_1025_messages = b"\x91\x97\x01\x03\x01\x09\x00\x00\xcd\x04\x01"
+    assert decode_leases(lease_of_1025_messages) == []
 
 
 def test_late_or_duplicate_read_ahead_is_not_cached() -> None:

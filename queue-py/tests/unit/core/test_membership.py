@@ -85,7 +85,7 @@ def test_address_is_bound_to_node_id() -> None:
 
 
 def test_join_is_rejected_when_positions_run_out() -> None:
-    exhausted = THREE_NODES.__class__(
+    exhausted = Membership(
         THREE_NODES.version, 3, 128, 3, THREE_NODES.members, next_position=MAX_NODES
     )
     assert admit(exhausted, "d:1") == ChangeRejected(409, "The ring has no position left")

@@ -50,7 +50,8 @@ from message_queue.core.replication import (
 from message_queue.core.sequence_sets import SequenceSet
 
 PARTITION = 0
-EPOCH_A, EPOCH_B, EPOCH_C = MAX_NODES, MAX_NODES + 1, MAX_NODES + 2
+EPOCH_A, EPOCH_C = MAX_NODES, MAX_NODES + 2
+"""Epochs that belong to nodes 0 and 2. The node under test is node 1."""
 ORIGIN = 77
 
 
@@ -283,9 +284,8 @@ def test_leader_serves_only_while_its_lease_is_valid() -> None:
     harness = Harness(voter_state())
     harness.become_leader()
     assert harness.core.may_serve(PARTITION, harness.now_ms)
-    assert not harness.core.may_serve(PARTITION, harness.now_ms + 541), (
-        "leases end early at the leader"
-    )
+    # The leader stops 60 ms before the end of its 600 ms lease, to allow for clock drift.
+    assert not harness.core.may_serve(PARTITION, harness.now_ms + 541)
     assert isinstance(
         harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms + 541), NotLeader
     )
@@ -516,9 +516,8 @@ def test_invalid_messages_change_nothing() -> None:
         Append(PARTITION, EPOCH_C, ()),
         Append(PARTITION, EPOCH_C, (Ack(1, ((EPOCH_C, 5, 3),)),)),
         Append(PARTITION, EPOCH_C, (Ack(2, ((huge, 1, 1),)),)),
-        Seal(
-            PARTITION, EPOCH_C, 1, summary(EPOCH_C, (), ((EPOCH_A, 1, 1),))
-        ),  # Held but not covered.
+        # The seals below hold puts that their context does not cover, or are malformed.
+        Seal(PARTITION, EPOCH_C, 1, summary(EPOCH_C, (), ((EPOCH_A, 1, 1),))),
         Seal(PARTITION, EPOCH_C, 1, Summary(EPOCH_C, ORIGIN, (), ((EPOCH_A, 2**43, b"\1"),), ())),
         Seal(
             PARTITION,
@@ -559,7 +558,7 @@ def test_peer_knowing_a_later_incarnation_is_reported_once() -> None:
     harness = Harness(fresh=True)
     effects = harness.receive(0, Heartbeat(1, 99, 0, (), ()))
     assert [event.name for event in effects.events] == ["outlived"]
-    assert not harness.receive(0, Heartbeat(2, 99, 0, (), ())).events, "once"
+    assert not harness.receive(0, Heartbeat(2, 99, 0, (), ())).events
 
 
 def test_unknown_ring_version_does_not_block_elections() -> None:

@@ -178,7 +178,7 @@ async def test_failing_callback_halts_the_node(tmp_path: Path) -> None:
     harness.log._on_durable = failing_callback
     harness.log.append(b"stored", 0)
     await harness.until(lambda: bool(harness.halts))
-    harness.log.append(b"after that nothing is", 1)
+    harness.log.append(b"not stored", 1)
     await asyncio.sleep(0.01)
     await harness.log.close()
     assert len(harness.halts) == 1
@@ -198,7 +198,7 @@ async def test_unexpected_write_error_halts_the_node(
         raise ValueError(descriptor)
 
     monkeypatch.setattr(segments, "write_all", write_all)
-    harness.log.append(b"never there", 0)
+    harness.log.append(b"not stored", 0)
     await harness.until(lambda: bool(harness.halts))
     await harness.log.close()
     assert (len(harness.halts), harness.durable) == (1, [])
@@ -233,7 +233,7 @@ async def test_oversized_record_gets_its_own_segment(tmp_path: Path) -> None:
 async def test_corrupt_record_is_not_returned(tmp_path: Path) -> None:
     harness = Harness(tmp_path)
     await harness.log.start({}, {})
-    harness.log.append(b"precious", 0)
+    harness.log.append(b"payload", 0)
     await harness.wait_written(1)
     path = segment_path(tmp_path, harness.log.segment)
     data = bytearray(path.read_bytes())
