@@ -34,6 +34,8 @@ MODULES = {
     "secure_store.trust": "Trust",
     "testkit.fixtures.clusters": "LiveCluster",
 }
+# Only the library creates these objects, so their constructors are not public.
+INTERNAL_CONSTRUCTORS = ("Message", "LiveCluster")
 PROJECT = ("lock_manager", "message_queue", "mesi_cache", "secure_store", "testkit")
 
 
@@ -62,6 +64,8 @@ def members(cls):
         for name in names:
             if not name.startswith("_") or name == "__init__":
                 found[name] = parameters(getattr(cls, name, None))
+    if cls.__name__ in INTERNAL_CONSTRUCTORS:
+        del found["__init__"]
     return found
 
 
