@@ -271,13 +271,13 @@ class Flattener:
         for name in message.__struct_fields__:
             value = getattr(message, name)
             match name:
-                case "number":
+                case "sequence":
                     self.out.append(self._tag(_NUMBER, home, value))
-                case "request":
+                case "request_id":
                     self.out.append(self._tag(_REQUEST, cache, value))
                 case "operation_id" | "floor":
                     self.out.append(self._tag(_OPERATION, cache, value))
-                case "origin":
+                case "caused_by":
                     pass  # Used only for logging.
                 case "pending":
                     for pending in value:

@@ -50,7 +50,7 @@ class ManualNetwork:
                 x.outcome,
             )
             for x in self.log[name]
-            if x.once is not None and x.outcome is not None
+            if x.idempotency_key is not None and x.outcome is not None
         ]
         machine = Machine(
             Settings(

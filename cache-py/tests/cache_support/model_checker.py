@@ -173,7 +173,7 @@ class World:
                 x.outcome,
             )
             for x in log
-            if x.once is not None and x.outcome is not None
+            if x.idempotency_key is not None and x.outcome is not None
         ]
         return Machine(
             _settings(name, self.case.capacity),
@@ -316,7 +316,11 @@ class World:
         machine = self.machines[name]
         for logged in step.log:
             if logged.record is not None and logged.idempotency_key is not None:
-                done = [x.idempotency_key.name for x in self.logs[name] if x.record and x.once]
+                done = [
+                    x.idempotency_key.name
+                    for x in self.logs[name]
+                    if x.record and x.idempotency_key
+                ]
                 assert logged.idempotency_key.name not in done, (
                     f"{logged.idempotency_key.name} was applied twice"
                 )

@@ -111,8 +111,8 @@ class SimNode:
             if logged.source:
                 row = (logged.source, logged.floor, logged.operation_id, logged.outcome)
                 applied.append(row)
-            if logged.once is not None and logged.outcome is not None:
-                once = logged.once
+            if logged.idempotency_key is not None and logged.outcome is not None:
+                once = logged.idempotency_key
                 idempotency_rows.append(
                     (once.name, once.fingerprint, logged.idempotency_expires_ms, logged.outcome)
                 )

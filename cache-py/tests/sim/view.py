@@ -83,7 +83,7 @@ def described(source: str, target: str, sent: Any, keys: Mapping[str, str]) -> M
         case Fetch():
             detail = f"{key}, keep {'a shared copy' if sent.keep else 'no copy'}"
         case _:
-            detail = key or format_fields(sent, "request")
+            detail = key or format_fields(sent, "request_id")
     routine = isinstance(sent, Hello | Renew) or (isinstance(sent, RenewAck) and not sent.pending)
     return Message(source, target, type(sent).__name__, detail, routine)
 

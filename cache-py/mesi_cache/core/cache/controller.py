@@ -197,13 +197,13 @@ class CacheController(Requester):
     def on_put_ack(self, step: Step, home: str, ack: PutAck) -> None:
         """Handle the acknowledgment of an eviction."""
         line = self.table.get(ack.key)
-        if line is not None and line.state in PUTTING and line.number == ack.sequence:
+        if line is not None and line.state in PUTTING and line.sequence == ack.sequence:
             self._handle_event(step, line, Event.PUT_ACK, ack)
 
     def on_backup_ack(self, step: Step, home: str, ack: BackupAck) -> None:
         """Commit the pending writes that the home has logged."""
         line = self.table.get(ack.key)
-        if line is not None and line.state in OWNING and line.number == ack.sequence:
+        if line is not None and line.state in OWNING and line.sequence == ack.sequence:
             # The home logs writes in order, so an acknowledgment also covers all earlier ones.
             while any(write.call.operation_id == ack.operation_id for write in line.pending_writes):
                 self._commit(step, line)
@@ -231,7 +231,7 @@ class CacheController(Requester):
     def on_backup_refused(self, step: Step, home: str, refused: BackupRefused) -> None:
         """Drop the line and resubmit its pending writes, which the home did not log."""
         line = self.table.get(refused.key)
-        if line is None or line.state not in OWNING or line.number != refused.sequence:
+        if line is None or line.state not in OWNING or line.sequence != refused.sequence:
             return
         if any(write.call.operation_id == refused.operation_id for write in line.pending_writes):
             self._handle_event(step, line, Event.REFUSED, refused)

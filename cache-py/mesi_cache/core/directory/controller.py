@@ -129,7 +129,7 @@ class Directory:
         request = QueuedRequest(source, incarnation, message)
         if step.now_ms < self.grants_from_ms:
             deferred = self._deferred.get((source, message.key))
-            if deferred is not None and deferred.message.request > message.request_id:
+            if deferred is not None and deferred.message.request_id > message.request_id:
                 return  # A delayed message that a newer request has superseded.
             if len(self._deferred) < self._settings.max_deferred or deferred is not None:
                 self._deferred[source, message.key] = request  # Replaces any older request.
@@ -147,14 +147,14 @@ class Directory:
             entry = self.entries[message.key] = DirectoryEntry(message.key)
         copy = entry.copies.get(source)
         if copy is not None and copy.incarnation == request.incarnation:
-            if message.request_id < copy.request:
+            if message.request_id < copy.request_id:
                 return  # A delayed message: a newer request has already been granted.
-            if message.request_id == copy.request:
+            if message.request_id == copy.request_id:
                 self._resend_grant(step, entry, request, copy)
                 return
         for other in (entry.current, entry.queue.get(source)):
             same_source = other is not None and other.source == source
-            if other is not None and same_source and other.message.request >= message.request_id:
+            if other is not None and same_source and other.message.request_id >= message.request_id:
                 return
         entry.queue[source] = request
         self._advance(step, entry)
@@ -231,14 +231,14 @@ class Directory:
         """Handle a sharer's acknowledgment of an invalidation."""
         self._mark_acknowledged(source, ack.key, ack.sequence)
         entry = self.entries.get(ack.key)
-        if entry is not None and entry.state is State.BUSY_INV and ack.sequence == entry.number:
+        if entry is not None and entry.state is State.BUSY_INV and ack.sequence == entry.sequence:
             self._stop_waiting_for(step, entry, source, kept=False)
 
     def on_fetch_ack(self, step: Step, source: str, ack: FetchAck) -> None:
         """Handle an owner's acknowledgment of a fetch."""
         self._mark_acknowledged(source, ack.key, ack.sequence)
         entry = self.entries.get(ack.key)
-        if entry is not None and entry.state is State.BUSY_FETCH and ack.sequence == entry.number:
+        if entry is not None and entry.state is State.BUSY_FETCH and ack.sequence == entry.sequence:
             self._stop_waiting_for(step, entry, source, kept=ack.kept)
 
     def on_put(self, step: Step, source: str, put: Put) -> None:
@@ -246,9 +246,9 @@ class Directory:
         entry = self.entries.get(put.key)
         copy = entry.copies.get(source) if entry is not None else None
         # Ignore a Put for an older copy: the member's next request has overtaken it.
-        if entry is not None and copy is not None and put.sequence >= copy.number:
+        if entry is not None and copy is not None and put.sequence >= copy.sequence:
             if entry.state in BUSY and source in entry.awaiting_ack:
-                self._mark_acknowledged(source, put.key, entry.number)
+                self._mark_acknowledged(source, put.key, entry.sequence)
                 self._stop_waiting_for(step, entry, source, kept=False)
             else:
                 self._remove_copy(step, entry, source)
@@ -270,7 +270,7 @@ class Directory:
             entry is None
             or not owns
             or copy is None
-            or copy.number != sequence
+            or copy.sequence != sequence
             or self.applied.is_below_floor(source, operation_id)
             or backup.version <= entry.record.version
             or self.write_block_reason
@@ -310,7 +310,7 @@ class Directory:
         self.unacked.pop(source, None)
         for _, sequence, key in list(self._timers):
             entry = self.entries.get(key)
-            if entry is not None and entry.number == sequence and source in entry.awaiting_ack:
+            if entry is not None and entry.sequence == sequence and source in entry.awaiting_ack:
                 self._stop_waiting_for(step, entry, source, kept=False)
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
@@ -331,7 +331,9 @@ class Directory:
         if entry is not None and entry.state is State.BUSY_LOAD:
             for request in (entry.current, *entry.queue.values()):
                 if request is not None:
-                    step.send.append((request.source, NoData(key, request.message.request, reason)))
+                    step.send.append(
+                        (request.source, NoData(key, request.message.request_id, reason))
+                    )
             entry.current = None
             entry.queue.clear()
             self._fire(step, entry, Event.LOAD_FAILED)
@@ -353,7 +355,7 @@ class Directory:
         while self._timers and self._timers[0][0] <= step.now_ms:
             _, sequence, key = heapq.heappop(self._timers)
             entry = self.entries.get(key)
-            if entry is not None and entry.state in BUSY and entry.number == sequence:
+            if entry is not None and entry.state in BUSY and entry.sequence == sequence:
                 self._on_timer(step, entry)
 
     def next_tick_ms(self) -> float:
@@ -578,7 +580,7 @@ class Directory:
     def _mark_acknowledged(self, source: str, key: str, sequence: int) -> None:
         unacked = self.unacked.get(source)
         message = unacked.get(key) if unacked else None
-        if unacked and message is not None and message.number <= sequence:
+        if unacked and message is not None and message.sequence <= sequence:
             del unacked[key]
 
     def _stop_waiting_for(
@@ -589,7 +591,7 @@ class Directory:
             return
         del entry.awaiting_ack[source]
         if kept:
-            entry.copies[source].number = entry.sequence
+            entry.copies[source].sequence = entry.sequence
             entry.copies[source].state = "S"
         else:
             entry.copies.pop(source, None)
