@@ -472,7 +472,7 @@ class NodeDriver:
         self.membership.on_moved(name, url)
 
     def on_conflict(self, reason: str) -> None:
-        """Stop serving while `reason` is reported, because the local keys may have a second home."""
+        """Stop serving while `reason` is reported, because local keys may have a second home."""
         self.conflicts[reason] = now_ms()
 
     def latest_epoch(self, name: str) -> int:

@@ -16,7 +16,7 @@ from testkit.cluster.http import Outcome
 
 KEYS = 10  # Enough for every node to be the home of some.
 CLIENTS = 6
-MAX_UNKNOWN = 5  # Unknown outcomes per key. Each doubles the checker's work.
+MAX_UNKNOWN = 5  # Limit on unknown outcomes per key. Each one doubles the checker's work.
 LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 8.0, 0.3  # Most clients use the short one.
 FAULT_DURATION_S = LEASE_MS / 1000 + 0.2  # Long enough for a lease to expire.
 START_TIMEOUT_S = 120.0  # Generous, because the machine may be busy.
@@ -25,7 +25,7 @@ START_TIMEOUT_S = 120.0  # Generous, because the machine may be busy.
 async def post(
     http: HttpClient, path: str, body: object, name: str | None, timeout_s: float
 ) -> Outcome:
-    """Send a POST request, with `name` as its idempotency key if it is given."""
+    """Send a POST request, with an Idempotency-Key header if `idempotency_key` is given."""
     return await http.request(
         "POST",
         path,

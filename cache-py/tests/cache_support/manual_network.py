@@ -79,7 +79,7 @@ class ManualNetwork:
                 machine.incarnations[name] = other.epoch
 
     def key_with_home(self, home: str, number: int = 0) -> str:
-        """Return the key at index `number` among those whose home is `home`."""
+        """Return the key at position `index` among those whose home is `home`."""
         placement = self.machines[self.names[0]].placement
         keys = (f"k{i}" for i in range(10_000))
         return [key for key in (next(keys) for _ in range(200)) if placement.home(key) == home][

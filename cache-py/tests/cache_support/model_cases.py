@@ -18,6 +18,7 @@ def _key(home: str, *names: str) -> str:
     return next(k for k in (f"k{i}" for i in range(100)) if placement.home(k) == home)
 
 
+# Keys for two and for three nodes. The home of X2 and X3 is a, and the home of Y2 and Y3 is b.
 X2, Y2 = (_key(home, "a", "b") for home in "ab")
 X3, Y3 = (_key(home, "a", "b", "c") for home in "ab")
 ONE, TWO, READ = Write(b"1"), Write(b"2"), None

@@ -508,6 +508,8 @@ copyreg.pickle(Settings, lambda s: (_settings, (s.me, s.capacity)))
 
 @dataclass
 class SearchResult:
+    """Statistics of one search. `complete` is false if it stopped at the limit on worlds."""
+
     worlds: int = 0
     moves: int = 0
     terminal: int = 0
@@ -523,7 +525,7 @@ class SearchResult:
         )
 
 
-Path = tuple[Any, ...] | None
+Path = tuple[Any, ...] | None  # A linked list: (description of the last move, earlier moves).
 
 
 def explore(case: Case, *, max_worlds: int) -> SearchResult:

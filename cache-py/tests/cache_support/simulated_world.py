@@ -94,6 +94,7 @@ class World:
         process.resume()
 
     async def _close(self, number: int) -> None:
+        """Stop a node gracefully and start it again in the same process."""
         worker = self._running[number]
         await worker.call(worker.cache.stop())
         await asyncio.sleep(self.rng.choice((0, 0.5)))
@@ -108,6 +109,7 @@ class World:
         self._loop.net.break_chance = 0
 
     async def _silence(self, number: int) -> None:
+        """Silently hold all traffic to a node for a while."""
         address = ("127.0.0.1", number + 1)
         self._loop.net.silent.add(address)
         await asyncio.sleep(self.rng.uniform(0.1, 3))

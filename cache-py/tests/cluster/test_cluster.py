@@ -163,7 +163,7 @@ async def test_paused_sharer_delays_write_by_one_lease(cluster: Cluster) -> None
 
 
 class LatencyMonitor:
-    """Tracks the slowest request, and the latency of a trivial one as a measure of load."""
+    """A monitor of the slowest request, which uses `/healthz` latency to measure machine load."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster

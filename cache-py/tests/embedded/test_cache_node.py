@@ -244,7 +244,6 @@ async def test_reads_fail_after_home_stops_and_lease_expires(
         started = asyncio.get_running_loop().time()
 
         async def reads() -> None:
-            # Raises once the lease expires.
             while asyncio.get_running_loop().time() < started + 10:
                 assert await a.get(key) == 1
                 await asyncio.sleep(0.01)

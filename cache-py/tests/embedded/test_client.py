@@ -118,6 +118,7 @@ class ScriptedClient(CacheClient):
 async def test_write_fails_over_only_when_safe(
     responses: tuple[Row, ...], once: str | None, contacted: str, outcome: int | bool
 ) -> None:
+    """`outcome` is the new version, or the `definite` attribute of the expected exception."""
     cache = ScriptedClient(*responses)
     try:
         assert await cache.set("k", 1, once=once) == outcome

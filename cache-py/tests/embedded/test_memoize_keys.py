@@ -249,7 +249,7 @@ class DatetimeSubclass(dt.datetime): ...
         ({"a": 1, "b": {"c": 1, "d": 2}}, {"b": {"d": 2, "c": 1}, "a": 1}),
         ({1: "a", 2: "b"}, {2: "b", 1: "a"}),
         (Counter("ab"), Counter("ba")),
-        (Noted(1, "here"), Noted(1, "there")),
+        (Noted(1, "one note"), Noted(1, "another note")),
         (Decimal("1.50"), Decimal("1.5")),
         (Decimal("1E+2"), Decimal(100)),
         (0.0, -0.0),

@@ -28,7 +28,7 @@ KEYS = "abc"
 
 
 def versioned_clients(world: World, history: History) -> Callable[[CacheNode, str], Any]:
-    """Return a client that writes, compares-and-sets, deletes and reads with versions."""
+    """Return a client that runs writes, compare-and-sets, deletes and reads with versions."""
 
     async def read(cache: CacheNode, key: str) -> Any:
         entry = await cache.entry(key)

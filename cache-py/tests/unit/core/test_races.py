@@ -407,7 +407,7 @@ def test_home_logs_expiry_before_reporting_missing() -> None:
     net.deliver_all()
     net.advance(480)
     net.deliver_all()
-    # Copies stop being served early.
+    # A cache stops serving its copy slightly before the value expires.
     assert net.machines["b"].cache.lookup(key, net.now_ms) is None
     net.advance(100)
     net.deliver_all()

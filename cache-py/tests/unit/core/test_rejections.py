@@ -75,7 +75,7 @@ def test_store_error_is_reported_after_retries() -> None:
         net.advance(100)
         net.deliver_all()
     assert net.responses[early] == Unavailable(True, "wrong password")
-    # Definite, because it was never sent.
+    # The failure is definite, because the write was queued behind the read and never sent.
     assert net.responses[write] == Unavailable(True, "wrong password")
     sent = net.submit("b", net.key_with_home("a", 1), Incr(1))
     while sent not in net.responses:
