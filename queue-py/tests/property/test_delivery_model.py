@@ -68,7 +68,7 @@ class Model:
 
     messages: list[ModelMessage] = field(default_factory=list)
     max_deliveries: dict[str, int | None] = field(default_factory=lambda: dict.fromkeys(QUEUES, 5))
-    ended: list[tuple[int, RemovalReason]] = field(default_factory=list)
+    expected_removals: list[tuple[int, RemovalReason]] = field(default_factory=list)
 
     def is_blocked(self, message: ModelMessage) -> bool:
         return message.group is not None and any(
@@ -86,13 +86,13 @@ class Model:
                 message.state, message.due = "ready", 0
             if message.state in ("ready", "delayed") and message.expires and message.expires <= now:
                 message.state = "settling"
-                self.ended.append((message.lsn, RemovalReason.EXPIRED))
+                self.expected_removals.append((message.lsn, RemovalReason.EXPIRED))
 
     def requeue(self, message: ModelMessage, now: int, delay: int = 0) -> None:
         limit = self.max_deliveries[message.queue]
         if limit is not None and message.attempt >= limit:
             message.state = "settling"
-            self.ended.append((message.lsn, RemovalReason.EXHAUSTED))
+            self.expected_removals.append((message.lsn, RemovalReason.EXHAUSTED))
         else:
             message.state, message.due = (
                 ("delayed", now + delay) if delay else ("ready", message.due)
@@ -103,7 +103,7 @@ class Model:
         """Expire a ready message immediately, without waiting for the next tick."""
         if message.state == "ready" and message.expires and message.expires <= now:
             message.state = "settling"
-            self.ended.append((message.lsn, RemovalReason.EXPIRED))
+            self.expected_removals.append((message.lsn, RemovalReason.EXPIRED))
 
     def delivery_order(self, queue: str) -> list[ModelMessage]:
         ready = [
@@ -153,12 +153,12 @@ class DeliveryMachine(RuleBasedStateMachine):
     def check_removals(self) -> None:
         grants, removals = self.queues.drain()
         assert not grants
-        found = [(e.entry.lsn, e.reason) for e in removals]
-        assert sorted(found) == sorted(self.model.ended)
-        self.model.ended.clear()
+        actual = [(removal.entry.lsn, removal.reason) for removal in removals]
+        assert sorted(actual) == sorted(self.model.expected_removals)
+        self.model.expected_removals.clear()
 
-    def pick(self, draw: st.DataObject) -> ModelMessage:
-        return draw.draw(st.sampled_from(self.model.messages))
+    def pick(self, data: st.DataObject) -> ModelMessage:
+        return data.draw(st.sampled_from(self.model.messages))
 
     @rule()
     def local_disk_catches_up(self) -> None:
@@ -220,21 +220,23 @@ class DeliveryMachine(RuleBasedStateMachine):
             message.attempt, message.deliveries = message.attempt + 1, message.deliveries + 1
             expected.append(message.lsn)
         batches = self.queues.take(queue, limit, visibility, self.now)
-        taken = flatten_entries(batches)
-        assert [e.lsn for e in taken] == expected
+        entries = flatten_entries(batches)
+        assert [entry.lsn for entry in entries] == expected
         attempts = {message.lsn: message.attempt for message in self.model.messages}
-        assert all(e.counted_attempts == attempts[e.lsn] for e in taken)
-        assert all(e.body in (None, b"%d" % (e.lsn % 10)) for e in taken)
-        self.receipts += [(e.lsn, Receipt(e.epoch, e.attempt)) for e in taken]
+        assert all(entry.counted_attempts == attempts[entry.lsn] for entry in entries)
+        assert all(entry.body in (None, b"%d" % (entry.lsn % 10)) for entry in entries)
+        self.receipts += [(entry.lsn, Receipt(entry.epoch, entry.attempt)) for entry in entries]
         self.deliveries.append(receipts_of(batches))
 
     @rule(queue=st.sampled_from(QUEUES), limit=st.integers(1, 4))
     def browse(self, queue: str, limit: int) -> None:
         expected = [message.lsn for message in self.model.delivery_order(queue)][:limit]
-        assert [e.lsn for e in self.queues.browse(queue, limit)] == expected
+        assert [entry.lsn for entry in self.queues.browse(queue, limit)] == expected
 
-    @rule(queue=st.sampled_from(QUEUES), limit=st.sampled_from([3, 40]), late=st.booleans())
-    def read_ahead(self, queue: str, limit: int, late: bool) -> None:
+    @rule(
+        queue=st.sampled_from(QUEUES), limit=st.sampled_from([3, 40]), delivered_first=st.booleans()
+    )
+    def read_ahead(self, queue: str, limit: int, delivered_first: bool) -> None:
         """Cache bodies from disk, possibly after their messages were already delivered."""
         head = self.queues.backlog_head(queue)
         if head is None:
@@ -245,27 +247,27 @@ class DeliveryMachine(RuleBasedStateMachine):
             for message in self.model.delivery_order(queue)
             if message.priority == priority and message.lsn >= lsn
         ]
-        found: list[int] = []
+        listed_lsns: list[int] = []
         for first, last in self.queues.backlog_spans_after(queue, priority, lsn - 1, limit):
-            found += range(first, last + 1)
+            listed_lsns += range(first, last + 1)
             if self.queues.waiting_batches.find(first) is not None:
                 continue
             meta = MessageMeta(
                 queue, self.index_view.entries[first].enqueued_ms, 7, priority=priority
             )
-            if late:
+            if delivered_first:
                 self.take(queue, 17, 5)
-            are_known = all(
+            all_known = all(
                 self.queues.waiting_batches.entry(n) is not None for n in range(first, last + 1)
             )
             cached = self.queues.cache_bodies(
                 queue, first, meta, [b"%d" % (n % 10) for n in range(first, last + 1)]
             )
-            assert are_known
-            assert cached or late
-            if late:
+            assert all_known
+            assert cached or delivered_first
+            if delivered_first:
                 return
-        assert found == [n for n in expected_order if n in set(found)][:limit]
+        assert listed_lsns == [n for n in expected_order if n in set(listed_lsns)][:limit]
 
     @rule(step=st.integers(1, 12))
     def pass_time(self, step: int) -> None:
@@ -329,11 +331,11 @@ class DeliveryMachine(RuleBasedStateMachine):
         return next((message for message in self.model.messages if message.lsn == lsn), None)
 
     @precondition(lambda self: self.receipts)
-    @rule(data=st.data(), strict=st.booleans(), width=st.sampled_from([0, 1, 5, 19, 40]))
-    def settle_span(self, data: st.DataObject, strict: bool, width: int) -> None:
+    @rule(data=st.data(), with_receipt=st.booleans(), width=st.sampled_from([0, 1, 5, 19, 40]))
+    def settle_span(self, data: st.DataObject, with_receipt: bool, width: int) -> None:
         """Ack a range of LSNs, which may include unknown messages and messages in any state."""
         first, receipt = data.draw(st.sampled_from(self.receipts))
-        self.check_settle(first, first + width, receipt if strict else None)
+        self.check_settle(first, first + width, receipt if with_receipt else None)
 
     @precondition(lambda self: self.deliveries)
     @rule(data=st.data())
@@ -410,9 +412,11 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: any(message.state == "settling" for message in self.model.messages))
     @rule()
     def commit_all_removals(self) -> None:
-        ended = [message.lsn for message in self.model.messages if message.state == "settling"]
+        settling_lsns = [
+            message.lsn for message in self.model.messages if message.state == "settling"
+        ]
         self.queues.remove_all(
-            merge_lsn_spans((lsn, lsn) for lsn in (*ended, self.next_lsn)), self.now
+            merge_lsn_spans((lsn, lsn) for lsn in (*settling_lsns, self.next_lsn)), self.now
         )
         self.model.messages = [
             message for message in self.model.messages if message.state != "settling"
@@ -447,7 +451,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         message.state, message.due, message.attempt = "ready", 0, message.attempt - 1
         if message.expires and message.expires <= self.now:
             message.state = "settling"
-            self.model.ended.append((message.lsn, RemovalReason.EXPIRED))
+            self.model.expected_removals.append((message.lsn, RemovalReason.EXPIRED))
         self.check_removals()
 
     @rule(queue=st.sampled_from(QUEUES), limit=st.sampled_from([None, 1, 2, 5]))
@@ -462,21 +466,25 @@ class DeliveryMachine(RuleBasedStateMachine):
             for message in self.model.messages
             if message.queue == queue and message.state != "settling"
         ]
-        spans, waiting, _ = self.queues.purge(queue, self.next_lsn, 1 << 30)
+        spans, purged_backlog, _ = self.queues.purge(queue, self.next_lsn, 1 << 30)
         lsns = [lsn for first, last in spans for lsn in range(first, last + 1)]
-        backlog = [pack_lsn(*lsn) for lsn in waiting.all().lsns()] if waiting is not None else []
+        backlog = (
+            [pack_lsn(*lsn) for lsn in purged_backlog.all().lsns()]
+            if purged_backlog is not None
+            else []
+        )
         assert sorted(lsns + backlog) == sorted(message.lsn for message in expected)
         assert self.queues.counts(queue).ready == 0
         for message in expected:
             if message.lsn not in backlog:
                 message.state = "settling"
-        if waiting is None:
+        if purged_backlog is None:
             return
         assert all(self.queues.settle(lsn, None) is Verdict.SETTLING for lsn in backlog)
         if rejected:
-            self.queues.restore_purged(waiting, self.now)
+            self.queues.restore_purged(purged_backlog, self.now)
         else:
-            self.queues.commit_purged(waiting)
+            self.queues.commit_purged(purged_backlog)
             self.model.messages = [
                 message for message in self.model.messages if message.lsn not in backlog
             ]
@@ -493,7 +501,9 @@ class DeliveryMachine(RuleBasedStateMachine):
                 message.state in ("leased", "settling") for message in queue_messages
             )
             assert counts.oldest_ms is None or queue_messages
-        held = {e.lsn for e in self.queues.entries.values() if e.state is not State.GONE}
+        held = {
+            entry.lsn for entry in self.queues.entries.values() if entry.state is not State.GONE
+        }
         held |= {
             lsn for batch in self.queues.in_flight for lsn in range(batch.first, batch.last + 1)
         }

@@ -82,7 +82,7 @@ class IndexMachine(RuleBasedStateMachine):
     def drop_span(self, low: int, width: int) -> None:
         epoch, first = unpack_lsn(low)
         self.index.drop_spans(7, ((epoch, first, first + width),))
-        self.model = {d: p for d, p in self.model.items() if not low <= d <= low + width}
+        self.model = {lsn: put for lsn, put in self.model.items() if not low <= lsn <= low + width}
 
     @rule()
     def restart(self) -> None:
@@ -102,15 +102,17 @@ class IndexMachine(RuleBasedStateMachine):
             assert location is not None
             assert location.locator == locator == index.locator(7, lsn)
             assert location.body_bytes == size
-            index_entry = reduce_meta(meta)
-            assert index_entry == (location.plain if location.plain is not None else location.meta)
+            reduced_meta = reduce_meta(meta)
+            assert reduced_meta == (location.plain if location.plain is not None else location.meta)
             puts, total = live.get(segment_of(locator), (0, 0))
             live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES
-        assert {s: (found.puts, found.bytes) for s, found in index.live.items()} == live
-        used = {
-            c.queue for _, m, _ in self.model.values() if isinstance(c := reduce_meta(m), PlainMeta)
+        assert {s: (usage.puts, usage.bytes) for s, usage in index.live.items()} == live
+        queue_names = {
+            reduced.queue
+            for _, stored_meta, _ in self.model.values()
+            if isinstance(reduced := reduce_meta(stored_meta), PlainMeta)
         }
-        assert len(index.names) == len(used), "unused queue names must be freed"
+        assert len(index.names) == len(queue_names), "unused queue names must be freed"
 
     @invariant()
     def chunks_describe_every_put_once(self) -> None:
@@ -193,7 +195,9 @@ def test_backlog_is_ordered_by_priority_and_lsn(
         assert backlog.count == backlog.held == len(model)
         assert backlog.bytes == 3 * len(model)
         assert backlog.purging_bytes == 0
-        assert backlog.oldest() == min((d for _, d in model), default=None)
+        assert backlog.oldest() == min((model_lsn for _, model_lsn in model), default=None)
         for priority in range(10):
-            lsns = sorted(d for p, d in model if p == -priority)
+            lsns = sorted(
+                model_lsn for negated_priority, model_lsn in model if negated_priority == -priority
+            )
             assert backlog.first(priority, 3) == lsns[:3]

@@ -42,7 +42,7 @@ def histories(draw: st.DrawFn) -> list[LogEntry]:
     return entries
 
 
-def fold(entries: list[LogEntry]) -> RecordSet:
+def apply_all(entries: list[LogEntry]) -> RecordSet:
     records = RecordSet()
     for entry in entries:
         records.apply(EPOCH, entry)
@@ -54,7 +54,7 @@ def fold(entries: list[LogEntry]) -> RecordSet:
 def test_run_equals_its_puts_in_any_order_and_with_duplicates(data: st.DataObject) -> None:
     history = data.draw(histories())
     received = data.draw(st.lists(st.sampled_from(history), max_size=20))
-    from_runs, from_puts = fold(received), fold(list(expand_runs(received)))
+    from_runs, from_puts = apply_all(received), apply_all(list(expand_runs(received)))
     assert from_runs.held == from_puts.held
     assert from_runs.context == from_puts.context
     assert sum(map(seq_count, history)) == len(list(expand_runs(history)))
@@ -64,13 +64,13 @@ def test_run_equals_its_puts_in_any_order_and_with_duplicates(data: st.DataObjec
 @given(histories())
 def test_every_body_is_found_by_lsn(history: list[LogEntry]) -> None:
     record = decode(encode(AppendRecord(3, EPOCH, tuple(history))))
-    bodies = RecordPuts(record)
+    puts = RecordPuts(record)
     expected = {
         EPOCH << 40 | e.seq: (e.meta, e.body) for e in expand_runs(history) if isinstance(e, Put)
     }
     for lsn in range((EPOCH << 40) + history[0].seq - 1, (EPOCH << 40) + last_seq(history[-1]) + 2):
         try:
-            assert bodies.find(lsn) == expected.pop(lsn)
+            assert puts.find(lsn) == expected.pop(lsn)
         except KeyError:
             assert lsn not in expected
     assert not expected

@@ -64,10 +64,10 @@ def test_intervals_match_python_set(added: list, removed: list) -> None:
     assert as_set(intervals.spans()) == model
     assert join_spans(intervals.spans()) == intervals.spans(), "adjacent intervals are merged"
     for epoch in (65, 130):
-        run = 0
-        while (epoch, run + 1) in model:
-            run += 1
-        assert intervals.contiguous(epoch) == run
+        prefix_length = 0
+        while (epoch, prefix_length + 1) in model:
+            prefix_length += 1
+        assert intervals.contiguous(epoch) == prefix_length
     for span in added:
         assert as_set(intervals.within(span)) == model & as_set([span])
 
@@ -97,7 +97,7 @@ def histories(draw: st.DrawFn) -> list[LogEntry]:
     return entries
 
 
-def fold(entries: list[LogEntry]) -> RecordSet:
+def apply_all(entries: list[LogEntry]) -> RecordSet:
     records = RecordSet()
     for entry in entries:
         records.apply(65, entry)
@@ -109,19 +109,19 @@ def fold(entries: list[LogEntry]) -> RecordSet:
 def test_merge_equals_applying_all_received_entries(data: st.DataObject) -> None:
     """Each replica may have any subset of the history, in any order and with duplicates."""
     history = data.draw(histories())
-    parts, seen = [], set()
+    replicas, received_seqs = [], set()
     for _ in range(data.draw(st.integers(1, 3))):
-        part = data.draw(st.lists(st.sampled_from(history), max_size=40))
-        seen |= {entry.seq for entry in part}
-        parts.append(fold(part))
-    union = merge_records(parts)
-    whole = fold([entry for entry in history if entry.seq in seen])
-    assert union.held == whole.held
-    assert union.context == whole.context
-    assert union.settings == whole.settings
+        received = data.draw(st.lists(st.sampled_from(history), max_size=40))
+        received_seqs |= {entry.seq for entry in received}
+        replicas.append(apply_all(received))
+    merged = merge_records(replicas)
+    expected = apply_all([entry for entry in history if entry.seq in received_seqs])
+    assert merged.held == expected.held
+    assert merged.context == expected.context
+    assert merged.settings == expected.settings
 
 
-def test_ack_before_put_voids_the_put() -> None:
+def test_put_that_arrives_after_its_ack_is_not_held() -> None:
     records = RecordSet()
     records.apply(65, Ack(2, ((65, 1, 1),)))
     records.apply(65, Put(1, b"", b""))
@@ -130,6 +130,6 @@ def test_ack_before_put_voids_the_put() -> None:
 
 
 def test_withdrawn_put_is_neither_held_nor_acked() -> None:
-    lost, whole = fold([Put(1, b"", b""), Put(2, b"", b"")]), fold([Put(1, b"", b"")])
-    lost.withdraw(((65, 1, 1),))
-    assert merge_records([lost, whole]).held.spans() == ((65, 1, 2),)
+    damaged, intact = apply_all([Put(1, b"", b""), Put(2, b"", b"")]), apply_all([Put(1, b"", b"")])
+    damaged.withdraw(((65, 1, 1),))
+    assert merge_records([damaged, intact]).held.spans() == ((65, 1, 2),)

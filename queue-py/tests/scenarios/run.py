@@ -41,12 +41,12 @@ def play(scenario: dict[str, Any], cluster_factory: Callable[[Any], Steps] = Ste
     return None
 
 
-def files(paths: Sequence[str]) -> list[Path]:
+def find_scenario_files(paths: Sequence[str]) -> list[Path]:
     """Return the scenario files under the given paths, sorted by name within each directory."""
-    found: list[Path] = []
+    scenario_files: list[Path] = []
     for path in map(Path, paths):
-        found.extend(sorted(path.rglob("*.json")) if path.is_dir() else [path])
-    return found
+        scenario_files.extend(sorted(path.rglob("*.json")) if path.is_dir() else [path])
+    return scenario_files
 
 
 def show(argv: Sequence[str]) -> int:
@@ -62,7 +62,7 @@ def main(argv: Sequence[str]) -> int:
     if any(argument.startswith("-") for argument in argv):
         return show(argv)
     passed = failed = 0
-    for path in files(argv or [str(Path(__file__).parent)]):
+    for path in find_scenario_files(argv or [str(Path(__file__).parent)]):
         document = json.loads(path.read_text("utf-8"))
         for scenario in document if isinstance(document, list) else [document]:
             problem = play(scenario)

@@ -19,7 +19,7 @@ view = load(str(HERE.parent / "sim" / "view.py"))
 
 # Captions for steps. {0} and {1} are the nodes that the step names. The remaining steps only
 # deliver frames or advance time.
-EVENTS = {
+CAPTIONS = {
     "sleep": "time passes while all nodes are paused",
     "duplicate": "the network duplicates a message from {0} to {1}",
     "drop": "the network drops the messages from {0} to {1}",
@@ -48,8 +48,8 @@ def node_name(position: int) -> str:
     return f"node{chr(ord('A') + position)}" if 0 <= position < 26 else f"node{position}"
 
 
-def describe_frame(a: int, b: int, frame: Frame) -> Message:
-    return view.message(node_name(a), node_name(b), frame)
+def describe_frame(sender: int, receiver: int, frame: Frame) -> Message:
+    return view.message(node_name(sender), node_name(receiver), frame)
 
 
 class RecordedSteps(Steps):
@@ -64,10 +64,10 @@ class RecordedSteps(Steps):
 
     def step(self, verb: str, *arguments: Any) -> None:
         super().step(verb, *arguments)
-        if verb in EVENTS:
+        if verb in CAPTIONS:
             nodes = [node_name(item) for item in arguments if isinstance(item, int)]
             texts = ", ".join(repr(item) for item in arguments if isinstance(item, str))
-            self.frame(EVENTS[verb].format(*nodes, texts=texts))
+            self.frame(CAPTIONS[verb].format(*nodes, texts=texts))
 
     def say(self, caption: str) -> None:
         self.recording.add_caption(str(caption), self.rows(), self.clock())
@@ -113,7 +113,7 @@ class RecordedSteps(Steps):
         return str(timedelta(seconds=self.now_ms // 1000))
 
     def rows(self) -> dict[str, Row]:
-        tones = {text: tone for tone, text in enumerate(self.lsns, 1)}
+        colors = {text: color for color, text in enumerate(self.lsns, 1)}
         rows: dict[str, Row] = {}
         for i, node in enumerate(self.nodes):
             state = self._state(i)
@@ -126,7 +126,7 @@ class RecordedSteps(Steps):
                 "messages": tuple(
                     Box(
                         text,
-                        tones.get(text, 0),
+                        colors.get(text, 0),
                         self.outcome.get(self.batch_of.get(text, "")) == "ok",
                     )
                     for text in self._held(i)

@@ -169,21 +169,21 @@ def test_repeatedly_canceled_message_is_dead_lettered(tmp_path: Path) -> None:
 
 def test_blocking_handler_keeps_its_lease(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
-        program, done = world.program(), Counter[int]()
+        program, processed = world.program(), Counter[int]()
 
         async def work() -> None:
             async with world.client() as client:
                 async for message in client.consume("jobs", visibility_ms=1000):
                     async with message:
-                        done[message.body] += 1
+                        processed[message.body] += 1
                         await program.block(5)
 
         await world.produce("jobs", 3)
         program.run(work())
-        rival = world.program()
-        rival.run(work())  # This consumer would receive any message whose lease expired.
+        other_consumer = world.program()
+        other_consumer.run(work())  # This consumer would receive any message whose lease expired.
         await world.sleep(17)
-        assert done == {0: 1, 1: 1, 2: 1}
+        assert processed == {0: 1, 1: 1, 2: 1}
         assert await world.counts("jobs") == (0, 0, 0)
 
     simulate(1, tmp_path, scenario)
@@ -193,13 +193,13 @@ def test_stale_buffered_messages_are_skipped_after_blocking(
     tmp_path: Path,
 ) -> None:
     async def scenario(world: World) -> None:
-        blocked, done = world.program(), Counter[int]()
+        blocked, processed = world.program(), Counter[int]()
 
         async def work(program: Program) -> None:
             async with world.client() as client:
                 async for message in client.consume("jobs", visibility_ms=1000):
                     async with message:
-                        done[message.body] += 1
+                        processed[message.body] += 1
                         if program is blocked:
                             await program.block(9)
 
@@ -207,17 +207,17 @@ def test_stale_buffered_messages_are_skipped_after_blocking(
         await world.sleep(0.1)
         for n in range(6):  # The later messages wait in the blocked client's socket.
             await world.request("POST", "/produce", {"queue": "jobs", "body": n})
-        rival = world.program()
-        rival.run(work(rival))
+        other_consumer = world.program()
+        other_consumer.run(work(other_consumer))
         await world.sleep(20)
-        assert done == dict.fromkeys(range(6), 1)
+        assert processed == dict.fromkeys(range(6), 1)
 
     simulate(1, tmp_path, scenario)
 
 
 def test_suspended_process_gets_lease_lost(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
-        program, noticed = world.program(), asyncio.Event()
+        program, loss_detected = world.program(), asyncio.Event()
 
         async def work() -> None:
             async with world.client() as client:
@@ -229,22 +229,22 @@ def test_suspended_process_gets_lease_lost(tmp_path: Path) -> None:
                             await asyncio.sleep(1)
                         raise AssertionError("the ack of a lost message succeeded")
                     assert message.lost
-                    noticed.set()
+                    loss_detected.set()
 
-        async def rival() -> None:
+        async def other_consumer() -> None:
             async with world.client() as client:
                 async for message in client.consume("jobs"):
                     async with message:
-                        done[message.body] += 1
+                        processed[message.body] += 1
 
-        done = Counter[int]()
+        processed = Counter[int]()
         await world.produce("jobs", 3)
         program.run(work())
         await world.sleep(0.1)
-        world.program().run(rival())
+        world.program().run(other_consumer())
         await world.sleep(50)
-        assert noticed.is_set()
-        assert done == {0: 1, 1: 1, 2: 1}
+        assert loss_detected.is_set()
+        assert processed == {0: 1, 1: 1, 2: 1}
 
     simulate(1, tmp_path, scenario)
 
@@ -253,7 +253,7 @@ def test_redelivery_during_processing_is_not_started_again(
     tmp_path: Path,
 ) -> None:
     async def scenario(world: World) -> None:
-        program, begun = world.program(), Counter[int]()
+        program, started = world.program(), Counter[int]()
 
         async def job(message: Message) -> None:
             async with message:
@@ -262,7 +262,7 @@ def test_redelivery_during_processing_is_not_started_again(
         async def work() -> None:
             async with world.client() as client, asyncio.TaskGroup() as group:
                 async for message in client.consume("jobs", visibility_ms=1000):
-                    begun[message.body] += 1
+                    started[message.body] += 1
                     group.create_task(job(message))
 
         await world.produce("jobs", 3)
@@ -270,7 +270,7 @@ def test_redelivery_during_processing_is_not_started_again(
         await world.sleep(1)
         program.hang(3)
         await world.sleep(9)
-        assert begun == {0: 1, 1: 1, 2: 1}
+        assert started == {0: 1, 1: 1, 2: 1}
         assert await world.counts("jobs") == (0, 0, 0)
 
     simulate(1, tmp_path, scenario)
@@ -279,14 +279,14 @@ def test_redelivery_during_processing_is_not_started_again(
 @pytest.mark.parametrize("in_tasks", [False, True])
 def test_poison_message_is_dead_lettered_alone(tmp_path: Path, in_tasks: bool) -> None:
     async def scenario(world: World) -> None:
-        done = Counter[int]()
+        processed = Counter[int]()
 
         async def job(program: Program, message: Message) -> None:
             async with message:
                 if message.body == 7:
                     await program.die()
                 await asyncio.sleep(0.3)
-            done[message.body] += 1
+            processed[message.body] += 1
 
         async def work(program: Program) -> None:
             async with world.client() as client, asyncio.TaskGroup() as group:
@@ -308,7 +308,7 @@ def test_poison_message_is_dead_lettered_alone(tmp_path: Path, in_tasks: bool) -
         program.run(work(program))
         await world.sleep(5)
         assert await world.counts("jobs") == (0, 0, 1)
-        assert done == {n: 1 for n in range(10) if n != 7}
+        assert processed == {n: 1 for n in range(10) if n != 7}
 
     simulate(1, tmp_path, scenario)
 
@@ -547,7 +547,7 @@ def test_client_open_in_another_event_loop_raises(tmp_path: Path) -> None:
     simulate(1, tmp_path / "b", use_client)
 
 
-def test_random_programs_lose_and_share_no_message(tmp_path: Path) -> None:
+def test_random_consumers_never_lose_or_share_a_message(tmp_path: Path) -> None:
     """Run `CLIENT_SEEDS` seeds for `CLIENT_SECONDS` each. No node fails on odd seeds."""
     total = Coverage()
     for seed in range(FIRST_SEED, FIRST_SEED + SEEDS):

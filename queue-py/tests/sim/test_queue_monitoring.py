@@ -58,14 +58,14 @@ def test_queue_listing_is_paged_and_yields_to_event_loop(
     queue_stats = PartitionLeader.queue_stats
 
     async def scenario(world: World) -> None:
-        def counted(leader: PartitionLeader, queue: str) -> dict[str, object]:
+        def counting_queue_stats(leader: PartitionLeader, queue: str) -> dict[str, object]:
             calls_per_iteration[leader.node, world.loop.iterations] += 1
             return queue_stats(leader, queue)
 
         for name in names:
             await world.produce(name, 1)
         await world.sleep(4)  # Wait for leadership to settle.
-        monkeypatch.setattr(PartitionLeader, "queue_stats", counted)
+        monkeypatch.setattr(PartitionLeader, "queue_stats", counting_queue_stats)
         listing = await world.request("GET", "/queues")
         assert [q["queue"] for q in listing.pop("queues")] == names
         assert listing == {"complete": True}
@@ -83,14 +83,14 @@ def test_queue_listing_is_paged_and_yields_to_event_loop(
 
 
 def test_trace_context_reaches_the_consumer(tmp_path: Path) -> None:
-    parent, both = (
+    parent_only, parent_and_state = (
         {"traceparent": TRACEPARENT},
         {"traceparent": TRACEPARENT, "tracestate": "a=1,b=2"},
     )
     cases: list[tuple[dict[str, str], dict[str, str]]] = [
-        (both, both),
-        ({"Traceparent": TRACEPARENT, "X-Unusual": "makes aiohttp parse the request"}, parent),
-        (parent | {"tracestate": "a=" + "1" * 600}, parent),
+        (parent_and_state, parent_and_state),
+        ({"Traceparent": TRACEPARENT, "X-Unusual": "makes aiohttp parse the request"}, parent_only),
+        (parent_only | {"tracestate": "a=" + "1" * 600}, parent_only),
         ({"traceparent": TRACEPARENT.replace("a1", "00")}, {}),
         ({"traceparent": '"}', "tracestate": "a=1"}, {}),
     ]
@@ -103,11 +103,11 @@ def test_trace_context_reaches_the_consumer(tmp_path: Path) -> None:
             "queue": "q",
             "messages": [{"body": 1, "headers": headers} for headers in message_headers],
         }
-        for sent, expected in cases:
-            async with aiohttp.request("POST", url, json=body, headers=sent) as response:
+        for request_headers, expected in cases:
+            async with aiohttp.request("POST", url, json=body, headers=request_headers) as response:
                 assert response.status == 201
-            seen = [message["headers"] for message in await world.consume_all("q")]
-            assert seen == [expected, expected | {"kind": 1}, message_headers[2]]
+            delivered_headers = [message["headers"] for message in await world.consume_all("q")]
+            assert delivered_headers == [expected, expected | {"kind": 1}, message_headers[2]]
 
     simulate(1, tmp_path, scenario)
 

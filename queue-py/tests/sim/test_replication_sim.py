@@ -26,7 +26,7 @@ def test_calm_cluster_loses_nothing() -> None:
 def test_faults_lose_no_message_and_undo_no_ack() -> None:
     coverage = run_many(FAULTS, seeds(24))
     # The minimums are for 120 seeds, and are scaled to the number of seeds that ran.
-    for name, times in {
+    for name, minimum in {
         "owner_elected": 150,
         "owner_lost": 20,
         "fault_crash": 20,
@@ -41,10 +41,10 @@ def test_faults_lose_no_message_and_undo_no_ack() -> None:
         "redelivered": 50,
         "yielded": 5,
     }.items():
-        coverage.require(name, times * len(seeds(24)) // 120)
+        coverage.require(name, minimum * len(seeds(24)) // 120)
 
 
-def test_wiped_node_counts_only_after_copying() -> None:
+def test_wiped_node_votes_only_after_copying() -> None:
     coverage = run_many(WIPES, seeds(16))
     coverage.require("fault_wipe", len(seeds(16)) // 4)
     coverage.require("disk_lost", 1)
@@ -69,7 +69,7 @@ def test_same_seed_gives_same_run() -> None:
 def test_delivery_machine_under_faults() -> None:
     coverage = run_many(DELIVERY, seeds(12))
     # The minimums are for 12 seeds, and are scaled to the number of seeds that ran.
-    for name, times in {
+    for name, minimum in {
         "acked": 200,
         "redelivered": 50,
         "granted_to_a_waiter": 20,
@@ -77,19 +77,19 @@ def test_delivery_machine_under_faults() -> None:
         "leases_passed_on": 3,
         "deduped_retry": 1,
     }.items():
-        coverage.require(name, times * len(seeds(12)) // 12)
+        coverage.require(name, minimum * len(seeds(12)) // 12)
 
 
 def test_nodes_join_and_leave_while_serving() -> None:
     coverage = run_many(CALM_MOVES, seeds(2))
-    for name, times in {"join_finished": 2, "leave_finished": 1, "dismissed": 3}.items():
-        coverage.require(name, times * len(seeds(2)))
+    for name, minimum in {"join_finished": 2, "leave_finished": 1, "dismissed": 3}.items():
+        coverage.require(name, minimum * len(seeds(2)))
 
 
 def test_ring_changes_under_faults_lose_nothing() -> None:
     coverage = run_many(MOVES, seeds(6))
     # The minimums are for 140 seeds, and are scaled to the number of seeds that ran.
-    for name, times in {
+    for name, minimum in {
         "join_finished": 200,
         "leave_finished": 120,
         "join_reversed_started": 1,
@@ -102,7 +102,7 @@ def test_ring_changes_under_faults_lose_nothing() -> None:
         "machine_reused": 50,
         "settled": 800,
     }.items():
-        coverage.require(name, times * len(seeds(6)) // 140)
+        coverage.require(name, minimum * len(seeds(6)) // 140)
 
 
 def test_ring_changes_survive_a_lost_disk() -> None:

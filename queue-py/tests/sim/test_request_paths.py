@@ -60,7 +60,7 @@ def test_documented_functions_are_called_in_order(
     section = DESIGN.partition(f"### {title}\n")[2].partition("\n#")[0]
     documented = re.findall(r"^\d+\. `(\S+)` `(\S+)` ", section, re.MULTILINE)
     assert len(documented) == len(section.strip().splitlines()) > 0
-    for request in calls[title]:
+    for request_calls in calls[title]:
         # `in` advances the iterator, so each step is found only after the previous one.
-        remaining = iter(request)
+        remaining = iter(request_calls)
         assert [step for step in documented if step not in remaining] == []

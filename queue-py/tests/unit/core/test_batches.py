@@ -89,10 +89,10 @@ def test_purge_frees_backlog_memory() -> None:
     queues = PartitionQueues(3)
     store(queues, 1)
     assert queues.memory_bytes >= sum(len(body(lsn)) for lsn in range(1, RUN_LENGTH + 1))
-    lsns, waiting, _ = queues.purge("q", RUN_LENGTH, 1000)
-    assert waiting is not None
-    assert not lsns
-    queues.commit_purged(waiting)
+    active_spans, purged_backlog, _ = queues.purge("q", RUN_LENGTH, 1000)
+    assert purged_backlog is not None
+    assert not active_spans
+    queues.commit_purged(purged_backlog)
     check(queues)
     assert queues.memory_bytes == QUEUE_BYTES
 
@@ -144,7 +144,7 @@ def run_lengths(machine: PartitionMachine) -> list[int]:
     return [len(draft.bodies) for draft in drafts if isinstance(draft, RunDraft)]
 
 
-def test_close_single_produces_form_one_run() -> None:
+def test_single_produces_close_in_time_form_one_run() -> None:
     machine = PartitionMachine(1, 1, lambda _: False)
     for ms in range(META_SHARING_MS + 1):
         produce(machine, 100 + ms, b"%d" % ms)
@@ -179,8 +179,8 @@ def test_different_messages_do_not_share_a_meta() -> None:
 
 def test_combined_produces_each_get_their_own_ids() -> None:
     machine = PartitionMachine(1, 1, lambda _: False)
-    for token, names in enumerate(("ab", "cad", "d", "bee"), 1):
-        messages = tuple(NewMessage(b"1", dedupe_id=name) for name in names)
+    for token, dedupe_ids in enumerate(("ab", "cad", "d", "bee"), 1):
+        messages = tuple(NewMessage(b"1", dedupe_id=dedupe_id) for dedupe_id in dedupe_ids)
         assert machine.produce(token, Produce("q", messages, batch=True), 0, 0) is None
     drafts, batched = machine.take_batch(1 << 20)
     assert len(drafts) == 1 + 5, "expected one run and five dedupe marks"

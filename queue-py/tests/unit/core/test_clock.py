@@ -60,7 +60,7 @@ def test_jumps_are_reported_once_and_small_ones_accumulate() -> None:
     assert jumps == [0] * (MIN_JUMP_MS - 1) + [MIN_JUMP_MS]
 
 
-def test_paused_node_catches_up_and_first_reading_is_no_jump() -> None:
+def test_paused_node_catches_up_and_first_reading_is_not_a_jump() -> None:
     clock = ClusterClock(0, 0)
     clock.observe(START_MS + 1)
     assert clock.take_jump() == 0
@@ -107,8 +107,10 @@ def test_time_passes_while_whole_cluster_is_suspended() -> None:
     core.tick(10)
     effects = core.tick(HOUR_MS)
     assert core.cluster_ms(HOUR_MS) == START_MS + MAX_STEP_MS + 10
-    asleep = Heartbeat(1, 1, START_MS + MAX_STEP_MS + 10, (), (), 1, (), START_MS + HOUR_MS)
-    effects = core.receive_all(1, 1, (asleep,), HOUR_MS)
+    resumed_peer_heartbeat = Heartbeat(
+        1, 1, START_MS + MAX_STEP_MS + 10, (), (), 1, (), START_MS + HOUR_MS
+    )
+    effects = core.receive_all(1, 1, (resumed_peer_heartbeat,), HOUR_MS)
     effects = core.tick(HOUR_MS + 10)
     assert core.cluster_ms(HOUR_MS + 10) - START_MS - HOUR_MS in range(-1, 11)
     assert HOUR_MS - MAX_STEP_MS - 30 <= effects.jumped_ms <= HOUR_MS - MAX_STEP_MS
@@ -117,17 +119,17 @@ def test_time_passes_while_whole_cluster_is_suspended() -> None:
 def test_stopped_time_is_bounded_by_both_clocks() -> None:
     record = ClockRecord(5, monotonic_ms=10 * HOUR_MS, wall_ms=MIN_VALID_WALL_MS + HOUR_MS)
 
-    def stopped(monotonic_h: float, wall_h: float, *, alone: bool = False) -> float:
+    def stopped_hours(monotonic_h: float, wall_h: float, *, alone: bool = False) -> float:
         now_ms = int(monotonic_h * HOUR_MS), int(MIN_VALID_WALL_MS + wall_h * HOUR_MS)
         return stopped_ms(record, *now_ms, alone=alone) / HOUR_MS
 
-    assert stopped(12, 3) == 2
-    assert stopped(12, 1000) == 2, "the wall clock jumped ahead"
-    assert stopped(12, -1000) == 0, "the wall clock jumped back"
-    assert stopped(1000, 3) == 2, "the disk moved to another machine"
+    assert stopped_hours(12, 3) == 2
+    assert stopped_hours(12, 1000) == 2, "the wall clock jumped ahead"
+    assert stopped_hours(12, -1000) == 0, "the wall clock jumped back"
+    assert stopped_hours(1000, 3) == 2, "the disk moved to another machine"
     # After a reboot, only the wall clock is available, and a majority must confirm it later.
-    assert stopped(0.5, 9) == 8
-    assert stopped(0.5, 9, alone=True) == 0.5
+    assert stopped_hours(0.5, 9) == 8
+    assert stopped_hours(0.5, 9, alone=True) == 0.5
     assert stopped_ms(ClockRecord(5), HOUR_MS, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0
-    never_set = ClockRecord(5, monotonic_ms=HOUR_MS, wall_ms=HOUR_MS)
-    assert stopped_ms(never_set, 1, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0
+    unset_wall_clock = ClockRecord(5, monotonic_ms=HOUR_MS, wall_ms=HOUR_MS)
+    assert stopped_ms(unset_wall_clock, 1, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0

@@ -10,36 +10,36 @@ from message_queue.core.operations import Configure, NewMessage, Produce, Purge,
 from message_queue.core.replication import AckDraft, RunDraft
 
 EPOCH = 130
-NOW = 1_000
-WALL = 1_700_000_000_000
+NOW_MS = 1_000
+WALL_MS = 1_700_000_000_000
 
 
 class Harness:
     """A delivery machine whose batches commit only when the test calls `store`."""
 
     def __init__(self) -> None:
-        self.issued = 0
-        self.machine = PartitionMachine(5, EPOCH, lambda lsn: lsn <= pack_lsn(EPOCH, self.issued))
-        self.acked = 0
+        self.last_seq = 0
+        self.machine = PartitionMachine(5, EPOCH, lambda lsn: lsn <= pack_lsn(EPOCH, self.last_seq))
+        self.acked_puts = 0
 
-    def produce(self, token: int, *ids: str | None, batch: bool = False) -> Response | None:
-        messages = tuple(NewMessage(b"1", dedupe_id=name) for name in ids)
-        op = Produce("q", messages, batch or len(ids) > 1)
-        return self.machine.produce(token, op, NOW, WALL)
+    def produce(self, token: int, *dedupe_ids: str | None, batch: bool = False) -> Response | None:
+        messages = tuple(NewMessage(b"1", dedupe_id=dedupe_id) for dedupe_id in dedupe_ids)
+        op = Produce("q", messages, batch or len(dedupe_ids) > 1)
+        return self.machine.produce(token, op, NOW_MS, WALL_MS)
 
     def propose(self) -> None:
         drafts, batched = self.machine.take_batch(1 << 20)
-        first = self.issued + 1 if drafts else 0
+        first = self.last_seq + 1 if drafts else 0
         for draft in drafts:
-            self.issued += len(draft.bodies) if isinstance(draft, RunDraft) else 1
+            self.last_seq += len(draft.bodies) if isinstance(draft, RunDraft) else 1
             if isinstance(draft, AckDraft):
-                self.acked += sum(last - low + 1 for _, low, last in draft.targets)
-        self.machine.proposed(batched, first, NOW)
+                self.acked_puts += sum(last - low + 1 for _, low, last in draft.targets)
+        self.machine.proposed(batched, first, NOW_MS)
 
     def store(self) -> dict[int, Response | None]:
         """Propose and commit one batch, and return the responses by token."""
         self.propose()
-        self.machine.committed(self.issued, NOW)
+        self.machine.committed(self.last_seq, NOW_MS)
         finished, self.machine.finished = self.machine.finished, []
         return dict(finished)
 
@@ -89,13 +89,15 @@ def test_duplicates_do_not_count_toward_max_length() -> None:
 def test_is_all_duplicates() -> None:
     harness = Harness()
     op = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert not is_all_duplicates(op, harness.machine.dedupe_window, NOW)
+    assert not is_all_duplicates(op, harness.machine.dedupe_window, NOW_MS)
     harness.produce(1, "k")
-    assert is_all_duplicates(op, harness.machine.dedupe_window, NOW)
+    assert is_all_duplicates(op, harness.machine.dedupe_window, NOW_MS)
     assert not is_all_duplicates(
-        Produce("q", (*op.messages, NewMessage(b"2"))), harness.machine.dedupe_window, NOW
+        Produce("q", (*op.messages, NewMessage(b"2"))), harness.machine.dedupe_window, NOW_MS
     )
-    assert not is_all_duplicates(Produce("other", op.messages), harness.machine.dedupe_window, NOW)
+    assert not is_all_duplicates(
+        Produce("other", op.messages), harness.machine.dedupe_window, NOW_MS
+    )
 
 
 def test_purge_keeps_dedupe_ids_of_uncommitted_messages() -> None:
@@ -105,13 +107,13 @@ def test_purge_keeps_dedupe_ids_of_uncommitted_messages() -> None:
     harness.produce(2, "proposed")
     harness.propose()
     harness.produce(3, "batched")
-    harness.machine.purge(4, Purge("q", delete=False), NOW)
+    harness.machine.purge(4, Purge("q", delete=False), NOW_MS)
     responses = harness.store()
     assert [status(responses[token]) for token in (2, 3, 4)] == [201, 201, 200]
-    assert harness.acked == 2, "only the first message and its dedupe mark are removed"
+    assert harness.acked_puts == 2, "only the first message and its dedupe mark are removed"
     assert harness.machine.queues.length("q") == 2
-    for token, name in ((5, "proposed"), (6, "batched"), (7, "early")):
-        harness.produce(token, name)
+    for token, dedupe_id in ((5, "proposed"), (6, "batched"), (7, "early")):
+        harness.produce(token, dedupe_id)
     responses = harness.store()
     assert [status(responses[token]) for token in (5, 6, 7)] == [200, 200, 201]
 
@@ -124,8 +126,8 @@ def test_time_jump_does_not_shorten_dedupe_window() -> None:
     harness.machine.postpone(jump_ms)
     retry = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
     assert is_all_duplicates(
-        retry, harness.machine.dedupe_window, NOW + jump_ms + DEDUPE_WINDOW_MS - 1
+        retry, harness.machine.dedupe_window, NOW_MS + jump_ms + DEDUPE_WINDOW_MS - 1
     )
     assert not is_all_duplicates(
-        retry, harness.machine.dedupe_window, NOW + jump_ms + DEDUPE_WINDOW_MS
+        retry, harness.machine.dedupe_window, NOW_MS + jump_ms + DEDUPE_WINDOW_MS
     )

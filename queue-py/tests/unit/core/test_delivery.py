@@ -31,13 +31,13 @@ def put(queues: PartitionQueues, lsn: int, now: int = 0, **fields: Any) -> None:
     check(queues)
 
 
-def take(queues: PartitionQueues, limit: int = 10, lease: int = 100, now: int = 0) -> list[int]:
-    taken = [entry.lsn for entry in flatten_entries(queues.take("q", limit, lease, now))]
+def take(queues: PartitionQueues, limit: int = 10, lease_ms: int = 100, now: int = 0) -> list[int]:
+    lsns = [entry.lsn for entry in flatten_entries(queues.take("q", limit, lease_ms, now))]
     check(queues)
-    return taken
+    return lsns
 
 
-def granted(queues: PartitionQueues) -> dict[int, list[int]]:
+def drain_grants(queues: PartitionQueues) -> dict[int, list[int]]:
     """Return the LSNs granted to each waiting consumer, by token."""
     grants, removals = queues.drain()
     assert not removals
@@ -78,10 +78,10 @@ def test_waiters_are_served_in_order() -> None:
     queues.wait(7, "q", 2, 100)
     queues.wait(8, "q", 2, 100)
     put(queues, 1)
-    assert granted(queues) == {7: [1]}
+    assert drain_grants(queues) == {7: [1]}
     queues.cancel(8)
     put(queues, 2)
-    assert granted(queues) == {}
+    assert drain_grants(queues) == {}
     assert take(queues) == [2]
 
 
@@ -90,9 +90,9 @@ def test_new_consumer_does_not_overtake_waiter() -> None:
     queues.wait(7, "q", 1, 100)
     assert take(queues) == []
     put(queues, 1, ready_at_ms=10)
-    assert granted(queues) == {}
+    assert drain_grants(queues) == {}
     queues.tick(10)
-    assert granted(queues) == {7: [1]}
+    assert drain_grants(queues) == {7: [1]}
 
 
 def test_waiters_are_served_only_after_resume() -> None:
@@ -102,9 +102,9 @@ def test_waiters_are_served_only_after_resume() -> None:
     queues.paused = True
     put(queues, 1)
     put(queues, 2)
-    assert granted(queues) == {}
+    assert drain_grants(queues) == {}
     queues.resume(0)
-    assert granted(queues) == {7: [1], 8: [2]}
+    assert drain_grants(queues) == {7: [1], 8: [2]}
 
 
 def test_expired_lease_keeps_order_and_wakes_waiter() -> None:
@@ -114,7 +114,7 @@ def test_expired_lease_keeps_order_and_wakes_waiter() -> None:
     assert take(queues, now=100) == [1, 2]
     queues.wait(7, "q", 10, 100)
     queues.tick(200)
-    assert granted(queues) == {7: [1]}
+    assert drain_grants(queues) == {7: [1]}
     assert [queues.entries[lsn].attempt for lsn in (1, 2)] == [3, 1]
 
 
@@ -131,7 +131,7 @@ def test_released_delivery_is_not_an_attempt() -> None:
 
 def test_lease_is_limited_to_twelve_hours() -> None:
     queues = make_queues(1)
-    take(queues, lease=1000)
+    take(queues, lease_ms=1000)
     assert queues.extend(1, Receipt(EPOCH, 1), MAX_LEASE_MS, 0) is Verdict.DONE
     assert queues.extend(1, Receipt(EPOCH, 1), MAX_LEASE_MS, 1) is Verdict.TOO_LONG
     assert queues.extend(1, Receipt(EPOCH, 1), 0, 1) is Verdict.DONE
@@ -140,7 +140,7 @@ def test_lease_is_limited_to_twelve_hours() -> None:
 
 def test_time_jump_ends_delays_but_not_leases() -> None:
     queues = make_queues(1, 2)
-    assert take(queues, limit=1, lease=100) == [1]
+    assert take(queues, limit=1, lease_ms=100) == [1]
     put(queues, 3, ready_at_ms=500)
     queues.postpone(1_000)  # Cluster time jumps from 0 to 1000.
     queues.tick(1_099)
@@ -151,7 +151,7 @@ def test_time_jump_ends_delays_but_not_leases() -> None:
 
 def test_expired_lease_can_be_resumed_before_redelivery() -> None:
     queues = make_queues(1)
-    take(queues, lease=10)
+    take(queues, lease_ms=10)
     queues.tick(20)
     assert queues.extend(1, Receipt(EPOCH, 1), 100, 20) is Verdict.DONE
     assert take(queues, now=20) == []
@@ -172,7 +172,7 @@ def test_delivery_continues_without_dead_letter_queue() -> None:
     queues = make_queues(1)
     queues.configure("q", Settings(max_deliveries=1, dead_letter=None), 0)
     for n in range(5):
-        assert take(queues, lease=10, now=n * 10) == [1]
+        assert take(queues, lease_ms=10, now=n * 10) == [1]
         queues.tick(n * 10 + 10)
 
 

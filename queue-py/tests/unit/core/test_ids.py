@@ -32,8 +32,8 @@ def test_id_round_trip(partition: int, epoch: int, seq: int) -> None:
 @settings(deadline=None)
 @given(st.text("0123456789abcdefgABF-_.+ \n\0\u0660\u00b2\uff11", max_size=80))
 def test_only_canonical_ids_parse(text: str) -> None:
-    name = parse_id(text)
-    assert name is None or message_id(*name) == text
+    parsed = parse_id(text)
+    assert parsed is None or message_id(*parsed) == text
 
 
 @settings(deadline=None)
@@ -50,7 +50,7 @@ def test_bulk_functions_match_single_id_functions(
     first = pack_lsn(epoch, seq)
     ids = ids_of(partition, first, count)
     assert ids == [id_bytes(partition, lsn) for lsn in range(first, first + count)]
-    texts = [name.decode() for name in ids]
+    texts = [raw_id.decode() for raw_id in ids]
     for index in corrupted:
         texts[index % count] += "0"
     assert parse_ids(texts) == [parse_id(text) for text in texts]
@@ -60,8 +60,10 @@ def test_bulk_functions_match_single_id_functions(
 def test_scattered_ids_build_no_tables(monkeypatch: pytest.MonkeyPatch, group_size: int) -> None:
     """Building a thousand tables would block the event loop for 150 ms."""
     monkeypatch.delattr("message_queue.core.ids._parse_table")
-    names = [(1, pack_lsn(1, 256 * (1 + n // group_size) + n % group_size)) for n in range(1000)]
-    assert parse_ids([message_id(*name) for name in names]) == names
+    parsed_ids = [
+        (1, pack_lsn(1, 256 * (1 + n // group_size) + n % group_size)) for n in range(1000)
+    ]
+    assert parse_ids([message_id(*parsed) for parsed in parsed_ids]) == parsed_ids
 
 
 @settings(deadline=None)
@@ -85,17 +87,17 @@ def test_batch_receipt_round_trips_and_detects_changes(
     text = format_batch_receipt(partition, runs)
     assert parse_batch_receipt(text) == (partition, runs)
     for index in range(len(text)):
-        for other in "0f-.+_ x":
-            changed = text[:index] + other + text[index + 1 :]
+        for character in "0f-.+_ x":
+            changed = text[:index] + character + text[index + 1 :]
             assert changed == text or parse_batch_receipt(changed) is None
     assert parse_batch_receipt(text.upper()) in (None, (partition, runs))
     assert parse_batch_receipt(f"{text}.{format_batch_receipt(partition ^ 1, runs)}") is None
 
 
 def test_id_detects_changed_character() -> None:
-    name = message_id(0x3F, pack_lsn(0x1C2, 7))
-    for index in range(len(name)):
-        for other in "0123456789abcdef-+_ x":
-            changed = name[:index] + other + name[index + 1 :]
-            if changed != name:
+    text = message_id(0x3F, pack_lsn(0x1C2, 7))
+    for index in range(len(text)):
+        for character in "0123456789abcdef-+_ x":
+            changed = text[:index] + character + text[index + 1 :]
+            if changed != text:
                 assert parse_id(changed) is None

@@ -125,7 +125,7 @@ def test_nack_or_extend_takes_one_message_out_of_batch() -> None:
     assert take(queues, now=500, limit=30) == [*range(1, COUNT + 1)]
 
 
-def test_released_batch_is_no_attempt_and_its_receipt_is_stale() -> None:
+def test_released_batch_is_not_an_attempt_and_its_receipt_is_stale() -> None:
     queues = make_queues(max_deliveries=1)
     spans = receipts_of(queues.take("q", COUNT, 100, 0))
     queues.settle_span(3, 4, None)
@@ -176,8 +176,8 @@ def test_batch_is_dead_lettered_after_last_attempt() -> None:
 def test_purge_removes_leased_batches() -> None:
     queues = make_queues()
     take(queues)
-    spans, waiting, _ = queues.purge("q", COUNT, 1000)
-    assert (spans, waiting) == ([(1, COUNT)], None)
+    spans, purged_backlog, _ = queues.purge("q", COUNT, 1000)
+    assert (spans, purged_backlog) == ([(1, COUNT)], None)
     queues.tick(100)
     assert take(queues, now=100) == []
     queues.remove_all([(1, COUNT)], 100)

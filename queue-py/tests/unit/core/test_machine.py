@@ -51,7 +51,7 @@ class Harness:
     def __init__(self, machine: PartitionMachine | None = None) -> None:
         self.held: dict[int, tuple[bytes, bytes]] = {}
         self.settings: dict[str, bytes] = {}
-        self.issued = 0
+        self.last_seq = 0
         self.now = 1_000
         self.token = 0
         self.responses: dict[int, Response | None] = {}
@@ -59,17 +59,17 @@ class Harness:
         self.proposed: list[tuple[Draft, ...]] = []
 
     def covers(self, lsn: int) -> bool:
-        return 0 < lsn <= pack_lsn(EPOCH, self.issued)
+        return 0 < lsn <= pack_lsn(EPOCH, self.last_seq)
 
     def propose(self) -> None:
         """Apply the next batch to the fake replicated state, without committing it."""
         drafts, batched = self.machine.take_batch(1 << 20)
-        first = self.issued + 1 if drafts else 0
+        first = self.last_seq + 1 if drafts else 0
         for draft in expand_runs(drafts):
-            self.issued += 1
+            self.last_seq += 1
             match draft:
                 case PutDraft(meta, body):
-                    self.held[pack_lsn(EPOCH, self.issued)] = (meta, body)
+                    self.held[pack_lsn(EPOCH, self.last_seq)] = (meta, body)
                 case AckDraft(targets):
                     for epoch, low, high in targets:
                         for seq in range(low, high + 1):
@@ -80,7 +80,7 @@ class Harness:
         self.drain()
 
     def commit(self) -> None:
-        self.machine.committed(self.issued, self.now)
+        self.machine.committed(self.last_seq, self.now)
         self.drain()
 
     def store(self) -> None:
@@ -127,10 +127,10 @@ class Harness:
 
     def lsn(self, token: int) -> int:
         """Return the LSN of the message that a produce stored."""
-        name = parse_id(self.body(token)["id"])
-        assert name is not None
-        assert name.partition == PARTITION
-        return name.lsn
+        parsed = parse_id(self.body(token)["id"])
+        assert parsed is not None
+        assert parsed.partition == PARTITION
+        return parsed.lsn
 
     def take(self, queue: str, limit: int = 1, visibility_ms: int = 100) -> list[MessageEntry]:
         taken = flatten_entries(self.machine.queues.take(queue, limit, visibility_ms, self.now))
@@ -183,7 +183,7 @@ def test_batch_size_is_limited() -> None:
     drafts, batched = harness.machine.take_batch(5 * MAX_PRODUCE_BATCH_BYTES // 2)
     assert (len(drafts), len(batched)) == (2, 2)
     harness.machine.proposed(batched, 1, harness.now)
-    harness.issued = 2
+    harness.last_seq = 2
     harness.store()
     assert [harness.lsn(t) & 0xFF for t in tokens] == [1, 2, 3, 4, 5]
 
@@ -194,14 +194,14 @@ def test_oversized_message_gets_its_own_batch() -> None:
     drafts, batched = harness.machine.take_batch(100)
     assert len(drafts) == 1
     harness.machine.proposed(batched, 1, harness.now)
-    harness.issued = 1
+    harness.last_seq = 1
     harness.commit()
     assert harness.body(token)["http"] == 201
 
 
 def test_ack_waits_for_commit_and_is_idempotent() -> None:
     harness = Harness()
-    produced = harness.produce("q", message("a"))
+    produce_token = harness.produce("q", message("a"))
     harness.store()
     [entry] = harness.take("q")
     first = harness.settle(entry.lsn, receipt=f"{EPOCH}.1")
@@ -210,7 +210,7 @@ def test_ack_waits_for_commit_and_is_idempotent() -> None:
     assert second not in harness.responses
     harness.store()
     assert harness.statuses(first) == harness.statuses(second) == (200,)
-    third = harness.settle(harness.lsn(produced), receipt=f"{EPOCH}.1")
+    third = harness.settle(harness.lsn(produce_token), receipt=f"{EPOCH}.1")
     assert harness.statuses(third) == (200,)
     assert harness.held == {}
 
@@ -271,9 +271,9 @@ def test_dedupe_window_survives_ack_and_failover_then_expires() -> None:
     assert successor.lsn(duplicate) == harness.lsn(first)
     successor.advance_ms(2_000)
     successor.store()
-    again = successor.produce("q", message("a", dedupe_id="d"))
+    after_window = successor.produce("q", message("a", dedupe_id="d"))
     successor.store()
-    assert successor.body(again)["http"] == 201
+    assert successor.body(after_window)["http"] == 201
 
 
 def test_batch_reports_duplicates_and_stores_the_rest() -> None:
@@ -312,17 +312,17 @@ def test_dedupe_marks_keep_their_ids_after_failover() -> None:
 
 def test_mixed_batch_keeps_order_bodies_and_ids() -> None:
     harness = Harness()
-    kinds: list[dict[str, Any]] = [{}, {}, {"priority": 3}, {"headers": b'{"a":1}'}, {}, {}]
+    options: list[dict[str, Any]] = [{}, {}, {"priority": 3}, {"headers": b'{"a":1}'}, {}, {}]
     token = harness.produce(
-        "q", *(message(str(n), **kind) for n, kind in enumerate(kinds)), batch=True
+        "q", *(message(str(n), **fields) for n, fields in enumerate(options)), batch=True
     )
     harness.store()
-    ids = [parse_id(name) for name in harness.body(token)["ids"]]
+    ids = [parse_id(text) for text in harness.body(token)["ids"]]
     taken = harness.take("q", 50)
     assert [entry.body for entry in taken] == [b'"2"', b'"0"', b'"1"', b'"3"', b'"4"', b'"5"']
     assert [entry.headers for entry in taken] == [None, None, None, b'{"a":1}', None, None]
-    names = {entry.body: entry.lsn for entry in taken}
-    assert ids == [(PARTITION, names[b'"%d"' % n]) for n in range(6)]
+    lsn_by_body = {entry.body: entry.lsn for entry in taken}
+    assert ids == [(PARTITION, lsn_by_body[b'"%d"' % n]) for n in range(6)]
 
 
 def test_rejected_batch_can_be_retried_and_frees_dedupe_ids() -> None:
@@ -332,19 +332,19 @@ def test_rejected_batch_can_be_retried_and_frees_dedupe_ids() -> None:
     harness.machine.rejected(batched, harness.now)
     harness.drain()
     assert harness.responses == {token: None}
-    again = harness.produce("q", message("a", dedupe_id="d"))
+    retry = harness.produce("q", message("a", dedupe_id="d"))
     harness.store()
-    assert harness.body(again)["http"] == 201
+    assert harness.body(retry)["http"] == 201
 
 
 def test_leadership_loss_reports_only_proposed_writes_as_unknown() -> None:
     harness = Harness()
     proposed = harness.produce("q", message("a"))
     harness.propose()
-    waiting = harness.produce("q", message("b"))
+    batched = harness.produce("q", message("b"))
     harness.machine.on_leadership_lost(clean=False)
     harness.drain()
-    assert harness.responses[waiting] is None
+    assert harness.responses[batched] is None
     assert harness.body(proposed)["http"] == 503
     assert harness.body(proposed)["definite"] is False
 
@@ -398,13 +398,13 @@ def test_purge_removes_messages_and_dedupe_ids() -> None:
     assert len(harness.held) == 1
     harness.advance_ms(1_000)
     assert harness.take("q") == []
-    again = harness.produce("q", message("a", dedupe_id="d"))
+    retry = harness.produce("q", message("a", dedupe_id="d"))
     harness.store()
-    assert harness.body(again)["http"] == 201
+    assert harness.body(retry)["http"] == 201
 
 
 LARGE_COUNT = 5 * SLICE_SIZE
-KINDS: dict[str, Callable[[int], dict[str, Any]]] = {
+MESSAGE_KINDS: dict[str, Callable[[int], dict[str, Any]]] = {
     "expiring": lambda _: {"ttl_ms": 10**6},
     "delayed": lambda _: {"delay_ms": 10**6},
     "grouped": lambda n: {"group_id": f"g{n % 7}"},
@@ -417,13 +417,13 @@ def filled_harness(kind: str) -> Harness:
     """Return a harness whose queue holds several slices of messages of the given kind."""
     harness = Harness()
     harness.produce(
-        "q", *[message("old", **KINDS[kind](n)) for n in range(LARGE_COUNT)], batch=True
+        "q", *[message("old", **MESSAGE_KINDS[kind](n)) for n in range(LARGE_COUNT)], batch=True
     )
     harness.store()
     return harness
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", MESSAGE_KINDS)
 def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
     harness = filled_harness(kind)
     harness.take("q", 40)
@@ -448,16 +448,18 @@ def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["expiring", "backlog"])
-@pytest.mark.parametrize("stored", [0, 1])
-def test_purge_rejected_midway_has_unknown_outcome(kind: str, stored: int) -> None:
+@pytest.mark.parametrize("committed_slices", [0, 1])
+def test_purge_rejected_midway_has_unknown_outcome(kind: str, committed_slices: int) -> None:
     harness = filled_harness(kind)
     harness.machine.purge(77, Purge("q"), harness.now)
-    for _ in range(stored):
+    for _ in range(committed_slices):
         harness.propose()
         harness.commit()
     harness.machine.rejected(harness.machine.take_batch(1 << 20)[1], harness.now)
     harness.drain()
-    assert harness.body(77)["definite"] is False if stored else harness.responses[77] is None
+    assert (
+        harness.body(77)["definite"] is False if committed_slices else harness.responses[77] is None
+    )
     check(harness.machine.queues)
     assert sorted(entry.lsn for entry in harness.take("q", LARGE_COUNT)) == list(harness.held) != []
 
@@ -498,10 +500,10 @@ def test_successor_honors_shared_leases() -> None:
     successor.store()
     assert successor.statuses(successor.token) == (200,)
     # A successor that missed the lease delivers again, which makes the old receipt stale.
-    uninformed = harness.fail_over()
-    assert len(uninformed.take("q", 10)) == 2
-    token = uninformed.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
-    assert uninformed.statuses(token) == (409,)
+    successor_without_leases = harness.fail_over()
+    assert len(successor_without_leases.take("q", 10)) == 2
+    token = successor_without_leases.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
+    assert successor_without_leases.statuses(token) == (409,)
 
 
 def test_invalid_lease_data_is_ignored() -> None:

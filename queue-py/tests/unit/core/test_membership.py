@@ -39,13 +39,13 @@ def accepted(ring: Membership | ChangeRejected) -> Membership:
 def test_positions_are_never_reused() -> None:
     joining = accepted(admit(THREE_NODES, "d:1", "D"))
     assert dict(joining.members)[3] == Member("d:1", "D")
-    four = accepted(finish(joining))
-    gone = accepted(finish(accepted(dismiss(four, "d:1"))))
-    assert has_departed(gone, 3)
-    assert not has_departed(gone, 2)
-    assert not has_departed(gone, -1)  # A joining node that has no position yet.
-    again = accepted(admit(gone, "d:1", "D"))
-    assert again.joining == 4
+    four_nodes = accepted(finish(joining))
+    after_leave = accepted(finish(accepted(dismiss(four_nodes, "d:1"))))
+    assert has_departed(after_leave, 3)
+    assert not has_departed(after_leave, 2)
+    assert not has_departed(after_leave, -1)  # A joining node that has no position yet.
+    rejoining = accepted(admit(after_leave, "d:1", "D"))
+    assert rejoining.joining == 4
 
 
 def test_one_change_at_a_time_and_retries_are_idempotent() -> None:
@@ -105,26 +105,26 @@ def test_any_sequence_of_changes_yields_valid_rings(
 ) -> None:
     ring = THREE_NODES
     assigned: dict[int, str] = {p: m.addr for p, m in ring.members}
-    for join, which in requests:
-        addr = ("a:1", "b:1", "c:1", "d:1", "e:1", "f:1")[which] if which < 6 else ""
-        after = finish(ring) if not addr else (admit if join else dismiss)(ring, addr)
-        if isinstance(after, ChangeRejected) or (not addr and not is_changing(ring)):
+    for join, index in requests:
+        addr = ("a:1", "b:1", "c:1", "d:1", "e:1", "f:1")[index] if index < 6 else ""
+        new_ring = finish(ring) if not addr else (admit if join else dismiss)(ring, addr)
+        if isinstance(new_ring, ChangeRejected) or (not addr and not is_changing(ring)):
             continue
-        accepted(after)
-        assert after is ring or after.version == ring.version + 1
-        for position, member in nodes(after).items():
+        accepted(new_ring)
+        assert new_ring is ring or new_ring.version == ring.version + 1
+        for position, member in nodes(new_ring).items():
             assert assigned.setdefault(position, member.addr) == member.addr
-        assert nodes(before_change(after)).keys() <= nodes(after).keys()
-        ring = after
+        assert nodes(before_change(new_ring)).keys() <= nodes(new_ring).keys()
+        ring = new_ring
 
 
 def test_join_moves_a_fair_share_of_partitions() -> None:
     four = accepted(admit(THREE_NODES, "d:1"))
     old, new = placement(THREE_NODES), placement(four)
     assert new[RING_PARTITION] == (0, 1, 2, 3)
-    owners = [p for p in range(PARTITIONS) if old[p][0] != new[p][0]]
-    assert all(new[p][0] == 3 for p in owners)
-    assert 8 <= len(owners) <= 26, "about a quarter of 64"
+    new_leader_partitions = [p for p in range(PARTITIONS) if old[p][0] != new[p][0]]
+    assert all(new[p][0] == 3 for p in new_leader_partitions)
+    assert 8 <= len(new_leader_partitions) <= 26, "about a quarter of 64"
     for p in range(PARTITIONS):
         assert len(set(new[p]) - set(old[p])) <= 1
 
@@ -140,21 +140,25 @@ def test_joint_quorum_needs_both_majorities(old: tuple[int, ...], new: tuple[int
     joint = Quorum(new, old)
     for size in range(len(joint.nodes) + 1):
         for agreed in combinations(joint.nodes, size):
-            enough = joint.has_majority(agreed)
-            assert enough == (Quorum(old).has_majority(agreed) and Quorum(new).has_majority(agreed))
-            rest = [n for n in joint.nodes if n not in agreed]
-            assert not (
-                enough and (Quorum(old).has_majority(rest) or Quorum(new).has_majority(rest))
+            is_quorum = joint.has_majority(agreed)
+            assert is_quorum == (
+                Quorum(old).has_majority(agreed) and Quorum(new).has_majority(agreed)
             )
-            assert joint.is_blocked_by(rest) != enough
+            others = [n for n in joint.nodes if n not in agreed]
+            assert not (
+                is_quorum and (Quorum(old).has_majority(others) or Quorum(new).has_majority(others))
+            )
+            assert joint.is_blocked_by(others) != is_quorum
 
 
 @settings(deadline=None)
 @given(st.dictionaries(st.integers(0, 3), st.integers(-1, 5), min_size=4, max_size=4))
 def test_joint_seq_is_the_lower_of_both_majorities(stored_seqs: dict[int, int]) -> None:
     old, new = (0, 1, 2), (1, 2, 3)
-    reached = Quorum(new, old).majority_seq(stored_seqs)
-    assert reached == min(
+    majority_seq = Quorum(new, old).majority_seq(stored_seqs)
+    assert majority_seq == min(
         Quorum(old).majority_seq(stored_seqs), Quorum(new).majority_seq(stored_seqs)
     )
-    assert Quorum(new, old).has_majority([n for n, mark in stored_seqs.items() if mark >= reached])
+    assert Quorum(new, old).has_majority(
+        [n for n, seq in stored_seqs.items() if seq >= majority_seq]
+    )

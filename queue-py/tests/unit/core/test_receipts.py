@@ -79,7 +79,7 @@ def test_exhausted_attempts_are_shared_with_next_leader() -> None:
     assert list(queues.delivered) == [1]
 
 
-def test_invented_receipt_is_rejected() -> None:
+def test_forged_receipt_is_rejected() -> None:
     for text in ("3.2", "3.99", "4.1", "9999999999999999.1", "3", "x", "", "3.1.1", "-3.1", "٣.1"):
         queues = make_queues()
         take(queues)

@@ -17,7 +17,7 @@ def test_put_repeated_after_ack_stays_removed() -> None:
     assert not records.held
 
 
-def test_ack_before_put_voids_the_put() -> None:
+def test_put_that_arrives_after_its_ack_is_not_held() -> None:
     records = RecordSet()
     assert records.apply(EPOCH, ACK) == ()
     records.apply(EPOCH, PUT)

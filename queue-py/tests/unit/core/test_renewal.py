@@ -30,10 +30,10 @@ def reply_to_old_leader(*records: LogRecord) -> HeartbeatReply:
     config = ReplicationConfig(node=ME, nodes=4, incarnation=10, preference=((1, 2, 3),), seed=1)
     core = Replicator(config, {PARTITION: state}, 0, 1_000)
     core.tick(5_000)  # Let any earlier lease expire.
-    beat = Heartbeat(1, 10, 1, ((PARTITION, OLD_EPOCH),), (), 1, ())
+    heartbeat = Heartbeat(1, 10, 1, ((PARTITION, OLD_EPOCH),), (), 1, ())
     (reply,) = [
         message
-        for to, message in core.receive_all(1, 5, (beat,), 5_001).send
+        for to, message in core.receive_all(1, 5, (heartbeat,), 5_001).send
         if to == 1 and isinstance(message, HeartbeatReply)
     ]
     return reply
@@ -45,10 +45,10 @@ def seal(epoch: int, replicas: tuple[int, ...], old_replicas: tuple[int, ...] = 
 
 def test_replaced_replica_refuses_renewal() -> None:
     """The old leader was isolated during the move and must not count this node as a renewal."""
-    handed_over = seal(NEW_EPOCH, (1, 2, 3), (0, 1, 2))
+    joint_seal = seal(NEW_EPOCH, (1, 2, 3), (0, 1, 2))
     left_joint = AppendRecord(PARTITION, NEW_EPOCH, (LeaveJoint(1),))
     assert reply_to_old_leader(
-        EpochRecord(PARTITION, NEW_EPOCH, 1), handed_over, left_joint
+        EpochRecord(PARTITION, NEW_EPOCH, 1), joint_seal, left_joint
     ).refused == ((PARTITION, OLD_EPOCH, NEW_EPOCH),)
 
 
@@ -59,7 +59,7 @@ def test_released_or_wiped_replica_refuses_renewal() -> None:
     assert reply_to_old_leader().refused == ((PARTITION, OLD_EPOCH, 0),)
 
 
-def test_sealed_replica_renews() -> None:
+def test_current_replica_renews_lease() -> None:
     assert (
         reply_to_old_leader(
             EpochRecord(PARTITION, OLD_EPOCH, 1), seal(OLD_EPOCH, (0, 1, 2))

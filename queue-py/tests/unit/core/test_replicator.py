@@ -100,13 +100,13 @@ class Harness:
             0,
             now_ms,
         )
-        self.last = Effects()
+        self.last_effects = Effects()
 
     def receive(self, sender: int, *messages: PeerMessage, incarnation: int = 5) -> Effects:
         return self.record(self.core.receive_all(sender, incarnation, messages, self.now_ms))
 
     def record(self, effects: Effects) -> Effects:
-        self.last = effects
+        self.last_effects = effects
         return effects
 
     def sync(self) -> Effects:
@@ -117,9 +117,13 @@ class Harness:
         self.now_ms += ms
         return self.record(self.core.tick(self.now_ms))
 
-    def sent(self, kind: type[PeerMessage], to: int | None = None) -> list[PeerMessage]:
+    def sent(self, message_type: type[PeerMessage], to: int | None = None) -> list[PeerMessage]:
         """Return the messages of a type that the last step sent, optionally to only one peer."""
-        return [m for t, m in self.last.send if isinstance(m, kind) and to in (None, t)]
+        return [
+            message
+            for peer, message in self.last_effects.send
+            if isinstance(message, message_type) and to in (None, peer)
+        ]
 
     def wait_for_pre_vote(self) -> int:
         """Advance time until the node sends a pre-vote, and return the elapsed milliseconds."""
@@ -143,7 +147,7 @@ class Harness:
         """Win an election and get a majority for the seal, so that the node serves."""
         epoch = self.win_election()
         self.receive(0, AppendReply(PARTITION, epoch, 0, False))
-        assert [g.epoch for g in self.last.acquired] == [epoch]
+        assert [g.epoch for g in self.last_effects.acquired] == [epoch]
         self.epoch = epoch
 
 
@@ -167,7 +171,7 @@ def test_restarted_replica_honors_possible_earlier_lease() -> None:
     assert harness.sent(Refusal), "the leader of epoch A may still be serving"
     harness.advance(600)
     harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 2))
-    assert record_types(harness.last) == ["EpochRecord"]
+    assert record_types(harness.last_effects) == ["EpochRecord"]
 
 
 def test_heartbeat_without_the_partition_ends_the_lease() -> None:
@@ -177,7 +181,7 @@ def test_heartbeat_without_the_partition_ends_the_lease() -> None:
     assert harness.sent(Refusal), "the heartbeat was for an earlier incarnation of this node"
     harness.receive(0, Heartbeat(2, 10, 0, (), ()))
     harness.receive(2, RequestVote(PARTITION, EPOCH_C, 1, False, 1))
-    assert record_types(harness.last) == ["EpochRecord"]
+    assert record_types(harness.last_effects) == ["EpochRecord"]
 
 
 def test_new_peer_gets_an_immediate_heartbeat() -> None:
@@ -269,7 +273,7 @@ def test_append_is_one_record_and_acknowledged_after_sync() -> None:
     harness.sync()
     assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 2, False)]
     harness.receive(0, Append(PARTITION, EPOCH_A, entries))
-    assert not harness.last.persist, "a duplicate is acknowledged but not stored again"
+    assert not harness.last_effects.persist, "a duplicate is acknowledged but not stored again"
     assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 2, False)]
 
 
@@ -294,8 +298,8 @@ def test_leader_serves_only_while_its_lease_is_valid() -> None:
 def test_leadership_acquired_and_lost_in_one_step_is_not_reported() -> None:
     harness = Harness(voter_state())
     epoch = harness.win_election()
-    later = Seal(PARTITION, 3 * MAX_NODES, 1, summary(3 * MAX_NODES))
-    effects = harness.receive(0, AppendReply(PARTITION, epoch, 0, False), later)
+    later_seal = Seal(PARTITION, 3 * MAX_NODES, 1, summary(3 * MAX_NODES))
+    effects = harness.receive(0, AppendReply(PARTITION, epoch, 0, False), later_seal)
     assert (effects.acquired, effects.lost) == ([], [])
     assert not harness.core.may_serve(PARTITION, harness.now_ms)
 
@@ -303,7 +307,7 @@ def test_leadership_acquired_and_lost_in_one_step_is_not_reported() -> None:
 def test_leader_does_not_serve_before_majority_has_seal() -> None:
     harness = Harness(voter_state())
     harness.win_election()
-    assert not harness.last.acquired
+    assert not harness.last_effects.acquired
     assert not harness.core.may_serve(PARTITION, harness.now_ms)
 
 
@@ -327,27 +331,27 @@ def test_unneeded_follower_is_spare_under_load() -> None:
     harness.become_leader()
     harness.receive(2, AppendReply(PARTITION, harness.epoch, 0, False))
 
-    def spare() -> list[int]:
+    def propose_and_get_spare() -> list[int]:
         accepted = harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms)
         assert isinstance(accepted, Accepted)
         assert [to for to, _ in accepted.effects.send] == [0, 2], "both followers still get it"
         return list(accepted.effects.spare)
 
-    def committed_by(*peers: int, upto: int) -> None:
+    def commit_with(*peers: int, upto: int) -> None:
         for peer in peers:
             harness.receive(peer, AppendReply(PARTITION, harness.epoch, upto, False))
         harness.sync()
 
-    assert spare() == []
-    committed_by(0, upto=1)
-    assert spare() == [2]
-    committed_by(2, upto=2)  # Now follower 0 is the slow one.
-    assert spare() == [0]
-    committed_by(0, 2, upto=3)  # Now the leader's own disk is the slow one.
-    assert spare() == []
-    committed_by(0, upto=4)
+    assert propose_and_get_spare() == []
+    commit_with(0, upto=1)
+    assert propose_and_get_spare() == [2]
+    commit_with(2, upto=2)  # Now follower 0 is the slow one.
+    assert propose_and_get_spare() == [0]
+    commit_with(0, 2, upto=3)  # Now the leader's own disk is the slow one.
+    assert propose_and_get_spare() == []
+    commit_with(0, upto=4)
     harness.now_ms += 10
-    assert spare() == [], "no follower is spare when the leader is idle"
+    assert propose_and_get_spare() == [], "no follower is spare when the leader is idle"
 
 
 def test_run_is_one_entry_with_one_seq_per_put() -> None:
@@ -378,9 +382,9 @@ def test_run_is_one_entry_with_one_seq_per_put() -> None:
         c.upto
         for c in harness.receive(0, AppendReply(PARTITION, harness.epoch, 7, False)).committed
     ] == [7]
-    again = harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms)
-    assert isinstance(again, Accepted)
-    assert again.first == 8
+    next_proposal = harness.core.propose(PARTITION, (PutDraft(b"", b"x"),), harness.now_ms)
+    assert isinstance(next_proposal, Accepted)
+    assert next_proposal.first == 8
 
 
 def test_run_is_stored_although_its_first_put_was_acked() -> None:
@@ -398,12 +402,12 @@ def test_acknowledgment_beyond_the_log_is_ignored() -> None:
     assert not harness.receive(0, AppendReply(PARTITION, harness.epoch, 99, False)).committed
 
 
-def test_empty_node_does_not_run_against_voters() -> None:
+def test_empty_node_and_one_voter_start_no_election() -> None:
     harness = Harness(fresh=True)
     harness.advance(5_000)
     harness.wait_for_pre_vote()
     harness.receive(0, PreVoteReply(PARTITION, 0, True, EPOCH_A, ReplicaStatus.VOTER))
-    assert not harness.last.persist, "one voter and an empty node are not a majority"
+    assert not harness.last_effects.persist, "one voter and an empty node are not a majority"
 
 
 def test_two_empty_nodes_do_not_bootstrap() -> None:
@@ -412,18 +416,18 @@ def test_two_empty_nodes_do_not_bootstrap() -> None:
         harness.advance(60_000)
         harness.wait_for_pre_vote()
         harness.receive(0, PreVoteReply(PARTITION, 0, True, 0, ReplicaStatus.EMPTY))
-        assert not harness.last.persist
+        assert not harness.last_effects.persist
 
 
 def test_majority_bootstrap_waits_for_timeout() -> None:
     harness = Harness(fresh=True, majority_bootstrap_ms=3_000)
     harness.wait_for_pre_vote()
     harness.receive(0, PreVoteReply(PARTITION, 0, True, 0, ReplicaStatus.EMPTY))
-    assert not harness.last.persist
+    assert not harness.last_effects.persist
     harness.advance(3_000)
     harness.wait_for_pre_vote()
     harness.receive(0, PreVoteReply(PARTITION, 0, True, 0, ReplicaStatus.EMPTY))
-    assert record_types(harness.last) == ["EpochRecord"]
+    assert record_types(harness.last_effects) == ["EpochRecord"]
     assert all(request.unanimous for request in harness.sent(RequestVote))
 
 
@@ -434,7 +438,7 @@ def test_empty_node_known_to_peers_does_not_bootstrap() -> None:
     harness.advance(3_000)
     harness.wait_for_pre_vote()
     harness.receive(0, PreVoteReply(PARTITION, 0, True, 0, ReplicaStatus.EMPTY))
-    assert not harness.last.persist
+    assert not harness.last_effects.persist
 
 
 def test_wiped_node_needs_witnesses() -> None:
@@ -446,11 +450,11 @@ def test_wiped_node_needs_witnesses() -> None:
     assert len(requests) == 2
     nonce = requests[0].nonce
     harness.receive(0, Copies(PARTITION, EPOCH_A, (Copy(EPOCH_A, 1, b"", b"x"),), ()))
-    assert record_types(harness.last) == ["CopyRecord"]
+    assert record_types(harness.last_effects) == ["CopyRecord"]
     harness.receive(0, RecoveryReply(PARTITION, nonce, EPOCH_A, ReplicaStatus.VOTER))
-    assert not harness.last.persist, "one witness is not enough"
+    assert not harness.last_effects.persist, "one witness is not enough"
     harness.receive(2, RecoveryReply(PARTITION, nonce, EPOCH_A, ReplicaStatus.VOTER))
-    assert record_types(harness.last) == ["SealRecord"]
+    assert record_types(harness.last_effects) == ["SealRecord"]
     assert not harness.sent(AppendReply)
     harness.sync()
     assert harness.sent(AppendReply, 0) == [AppendReply(PARTITION, EPOCH_A, 1, False)]
@@ -462,7 +466,7 @@ def test_witness_with_higher_epoch_aborts_catch_up() -> None:
     nonce = harness.sent(RecoveryRequest)[0].nonce
     harness.receive(0, RecoveryReply(PARTITION, nonce, EPOCH_A, ReplicaStatus.VOTER))
     harness.receive(2, RecoveryReply(PARTITION, nonce, EPOCH_C, ReplicaStatus.VOTER))
-    assert not harness.last.persist
+    assert not harness.last_effects.persist
     assert harness.core.state(PARTITION).status is not ReplicaStatus.VOTER
 
 
@@ -568,7 +572,7 @@ def test_unknown_ring_version_does_not_block_elections() -> None:
     harness.wait_for_pre_vote()
     harness.receive(0, PreVoteReply(PARTITION, EPOCH_A, True, EPOCH_C, ReplicaStatus.VOTER))
     assert {m.ring for m in harness.sent(RequestVote)} == {4}, "replicas reject lower versions"
-    (record,) = harness.last.persist
+    (record,) = harness.last_effects.persist
     assert isinstance(record, EpochRecord)
     assert record.ring == 4
     harness.sync()

@@ -38,7 +38,7 @@ def test_load_is_even() -> None:
     assert pstdev(s * 3 / 20_000 for s in shares) < 0.12
 
 
-def test_a_join_moves_about_one_nth() -> None:
+def test_join_moves_about_one_nth_of_the_partitions() -> None:
     before, after = HashRing(range(4), 128, 1), HashRing(range(5), 128, 1)
     moved = [p for p in range(PARTITIONS) if before.preference[p] != after.preference[p]]
     assert all(after.preference[p] == (4,) for p in moved), "partitions move only to the new node"
@@ -46,8 +46,10 @@ def test_a_join_moves_about_one_nth() -> None:
 
 
 @pytest.mark.parametrize(
-    ("members", "points", "copies"), [((), 1, 1), ((0, 0), 1, 1), ((0,), 0, 1), ((0,), 1, 0)]
+    ("members", "virtual_nodes", "copies"), [((), 1, 1), ((0, 0), 1, 1), ((0,), 0, 1), ((0,), 1, 0)]
 )
-def test_invalid_arguments_are_rejected(members: tuple[int, ...], points: int, copies: int) -> None:
+def test_invalid_arguments_are_rejected(
+    members: tuple[int, ...], virtual_nodes: int, copies: int
+) -> None:
     with pytest.raises(ValueError, match=r"a ring needs|must be at least 1"):
-        HashRing(members, points, copies)
+        HashRing(members, virtual_nodes, copies)

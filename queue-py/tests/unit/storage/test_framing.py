@@ -15,7 +15,7 @@ from message_queue.storage.segments import (
 
 PAYLOADS = [b"first", b"x", bytes(range(256)), b"last one"]
 LOG = HEADER + b"".join(encode_frame(p) for p in PAYLOADS)
-ENDS = [
+FRAME_ENDS = [
     len(HEADER) + sum(len(encode_frame(p)) for p in PAYLOADS[:n]) for n in range(len(PAYLOADS) + 1)
 ]
 
@@ -24,25 +24,25 @@ def payloads(data: bytes) -> list[bytes]:
     return [item.payload for item in scan(data) if isinstance(item, LogFrame)]
 
 
-def damages(data: bytes) -> list[Damage]:
+def damaged_ranges(data: bytes) -> list[Damage]:
     return [item for item in scan(data) if isinstance(item, Damage)]
 
 
 def test_frames_are_scanned_in_order() -> None:
     assert payloads(LOG) == PAYLOADS
-    assert damages(LOG) == []
+    assert damaged_ranges(LOG) == []
 
 
 def test_truncation_keeps_complete_frames_and_reports_torn_end() -> None:
     for size in range(len(LOG)):
         data = LOG[:size]
-        complete_frames = sum(end <= size for end in ENDS[1:])
+        complete_frames = sum(end <= size for end in FRAME_ENDS[1:])
         assert payloads(data) == PAYLOADS[:complete_frames]
-        if size in ENDS:
-            assert damages(data) == []
+        if size in FRAME_ENDS:
+            assert damaged_ranges(data) == []
         else:
-            start = ENDS[complete_frames] if size >= len(HEADER) else 0
-            assert damages(data) == [Damage(start, size, torn=True)]
+            start = FRAME_ENDS[complete_frames] if size >= len(HEADER) else 0
+            assert damaged_ranges(data) == [Damage(start, size, torn=True)]
 
 
 @pytest.mark.parametrize("mask", [0x01, 0x80, 0xFF])
@@ -50,26 +50,26 @@ def test_corrupt_byte_is_detected_and_loses_only_its_frame(mask: int) -> None:
     for offset in range(len(LOG)):
         data = bytearray(LOG)
         data[offset] ^= mask
-        damaged_frame = sum(end <= offset for end in ENDS) - 1
+        damaged_frame = sum(end <= offset for end in FRAME_ENDS) - 1
         expected = (
             PAYLOADS
             if damaged_frame < 0
             else PAYLOADS[:damaged_frame] + PAYLOADS[damaged_frame + 1 :]
         )
         assert payloads(bytes(data)) == expected
-        [damage] = damages(bytes(data))
+        [damage] = damaged_ranges(bytes(data))
         assert damage.start <= offset < damage.end
         assert damage.torn == (damaged_frame == len(PAYLOADS) - 1)
 
 
 def test_frames_after_a_zeroed_range_are_kept() -> None:
-    data = LOG[: ENDS[1]] + bytes(4096) + LOG[ENDS[1] :]
+    data = LOG[: FRAME_ENDS[1]] + bytes(4096) + LOG[FRAME_ENDS[1] :]
     assert payloads(data) == PAYLOADS
-    assert damages(data) == [Damage(ENDS[1], ENDS[1] + 4096, torn=False)]
+    assert damaged_ranges(data) == [Damage(FRAME_ENDS[1], FRAME_ENDS[1] + 4096, torn=False)]
 
 
 def test_trailing_zeros_are_a_torn_end() -> None:
-    assert damages(LOG + bytes(100)) == [Damage(len(LOG), len(LOG) + 100, torn=True)]
+    assert damaged_ranges(LOG + bytes(100)) == [Damage(len(LOG), len(LOG) + 100, torn=True)]
 
 
 def test_large_garbage_range_is_skipped_quickly() -> None:

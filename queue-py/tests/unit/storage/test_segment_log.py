@@ -44,7 +44,7 @@ class Harness:
             reserve_bytes=64 * 1024,
         )
 
-    async def until(self, condition: Callable[[], bool]) -> None:
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(10):
             while not condition():  # noqa: ASYNC110 - There is no event to wait for.
                 await asyncio.sleep(0.005)
@@ -55,13 +55,13 @@ class Harness:
         self.log._slow_sync_fraction = -1e9
 
     async def wait_written(self, count: int) -> None:
-        await self.until(lambda: len(self.durable) >= count)
+        await self.wait_until(lambda: len(self.durable) >= count)
 
 
 INLINE_AND_THREADED = pytest.mark.parametrize("threaded", [False, True], ids=["inline", "threaded"])
 
 
-def on_disk(directory: Path) -> list[bytes]:
+def payloads_on_disk(directory: Path) -> list[bytes]:
     return [
         item.payload
         for number in list_segments(directory)
@@ -82,7 +82,7 @@ async def test_records_are_reported_in_order_and_read_back(tmp_path: Path) -> No
     assert [found[locator] for locator in locators] == [b"record %d" % n for n in range(100)]
     assert harness.log.queued_bytes == 0
     await harness.log.close()
-    assert on_disk(tmp_path) == [b"record %d" % n for n in range(100)]
+    assert payloads_on_disk(tmp_path) == [b"record %d" % n for n in range(100)]
 
 
 async def test_waiting_records_share_one_sync(tmp_path: Path) -> None:
@@ -137,17 +137,17 @@ async def test_records_appended_during_threaded_write_keep_order(
     harness = Harness(tmp_path, segment_bytes=400)
     await harness.log.start({}, {})
     harness.use_thread(True)
-    proceed, original = threading.Event(), segments.sync_data
-    begun = threading.Event()
+    sync_may_finish, original = threading.Event(), segments.sync_data
+    sync_started = threading.Event()
 
     def sync_data(descriptor: int) -> None:
-        begun.set()
-        assert proceed.wait(10)
+        sync_started.set()
+        assert sync_may_finish.wait(10)
         original(descriptor)
 
     monkeypatch.setattr(segments, "sync_data", sync_data)
     harness.log.append(b"first", 0)
-    await harness.until(begun.is_set)
+    await harness.wait_until(sync_started.is_set)
     harness.log.append(b"fits", 9)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -158,10 +158,12 @@ async def test_records_appended_during_threaded_write_keep_order(
     assert harness.durable == []
     closing = asyncio.create_task(harness.log.close())
     await asyncio.sleep(0)
-    proceed.set()
+    sync_may_finish.set()
     await closing
     assert [d.token for d in harness.durable] == [0, 9, *range(1, 9)]
-    assert on_disk(tmp_path) == [b"first", b"fits"] + [b"%d" % n * 100 for n in range(1, 9)]
+    assert payloads_on_disk(tmp_path) == [b"first", b"fits"] + [
+        b"%d" % n * 100 for n in range(1, 9)
+    ]
     assert harness.log.crcs == {
         n: crc32(segment_path(tmp_path, n).read_bytes()) for n in list_segments(tmp_path)
     }
@@ -177,12 +179,12 @@ async def test_failing_callback_halts_the_node(tmp_path: Path) -> None:
 
     harness.log._on_durable = failing_callback
     harness.log.append(b"stored", 0)
-    await harness.until(lambda: bool(harness.halts))
+    await harness.wait_until(lambda: bool(harness.halts))
     harness.log.append(b"not stored", 1)
     await asyncio.sleep(0.01)
     await harness.log.close()
     assert len(harness.halts) == 1
-    assert on_disk(tmp_path) == [b"stored"]
+    assert payloads_on_disk(tmp_path) == [b"stored"]
 
 
 @INLINE_AND_THREADED
@@ -199,7 +201,7 @@ async def test_unexpected_write_error_halts_the_node(
 
     monkeypatch.setattr(segments, "write_all", write_all)
     harness.log.append(b"not stored", 0)
-    await harness.until(lambda: bool(harness.halts))
+    await harness.wait_until(lambda: bool(harness.halts))
     await harness.log.close()
     assert (len(harness.halts), harness.durable) == (1, [])
 
@@ -269,12 +271,12 @@ async def test_full_disk_releases_reserve_and_recovers(
     assert harness.block_reasons == [WriteBlockReason.FULL]
     assert not reserve.exists()
     full = False
-    await harness.until(lambda: harness.log.block_reason is None)
+    await harness.wait_until(lambda: harness.log.block_reason is None)
     assert reserve.exists()
     harness.log.append(b"after", 2)
     await harness.wait_written(3)
     await harness.log.close()
-    assert on_disk(tmp_path) == [b"before", b"an ack", b"after"]
+    assert payloads_on_disk(tmp_path) == [b"before", b"an ack", b"after"]
     assert harness.halts == []
 
 
@@ -296,7 +298,7 @@ async def test_file_size_limit_only_starts_a_new_segment(
         await harness.wait_written(n + 1)
     assert harness.block_reasons == []
     await harness.log.close()
-    assert len(on_disk(tmp_path)) == 10
+    assert len(payloads_on_disk(tmp_path)) == 10
 
 
 @INLINE_AND_THREADED
@@ -324,7 +326,7 @@ async def test_failed_sync_moves_batch_to_new_segment(
     await harness.log.close()
     # The old file is truncated to its last synced byte. A frame adds 10 bytes to its payload.
     assert segment_path(tmp_path, first).stat().st_size == len(HEADER) + len(b"one") + 10
-    assert on_disk(tmp_path) == [b"one", b"two"]
+    assert payloads_on_disk(tmp_path) == [b"one", b"two"]
     assert harness.halts == []
 
 
@@ -346,7 +348,7 @@ async def test_two_failed_syncs_halt_the_node(
 
     monkeypatch.setattr(segments, "sync_data", sync_data)
     harness.log.append(b"two", 1)
-    await harness.until(lambda: bool(harness.halts))
+    await harness.wait_until(lambda: bool(harness.halts))
     assert failed_syncs == [2]
     assert len(harness.durable) == 1
     await harness.log.close()
@@ -363,6 +365,6 @@ async def test_failed_interval_sync_halts_immediately(
 
     monkeypatch.setattr(segments, "sync_data", sync_data)
     harness.log.append(b"reported early", 0)
-    await harness.until(lambda: bool(harness.halts))
+    await harness.wait_until(lambda: bool(harness.halts))
     assert len(harness.halts) == 1
     await harness.log.close()

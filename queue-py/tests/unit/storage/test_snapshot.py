@@ -90,25 +90,27 @@ async def test_log_shorter_than_snapshot_withdraws_partition(tmp_path: Path) -> 
     await write_with_snapshot(tmp_path)
     snapshot = read(snapshot_path(tmp_path))
     assert snapshot is not None
-    mark = max(snapshot.end.marks)
-    original = segment_path(tmp_path, mark.segment).read_bytes()
-    later = [n for n in list_segments(tmp_path) if n > mark.segment]
+    segment_end = max(snapshot.end.marks)
+    original = segment_path(tmp_path, segment_end.segment).read_bytes()
+    later = [n for n in list_segments(tmp_path) if n > segment_end.segment]
     for number in later:
         segment_path(tmp_path, number).unlink()
-    *_, clock = (item for item in scan(original[: mark.size]) if isinstance(item, LogFrame))
-    for size in range(8, clock.start):
-        segment_path(tmp_path, mark.segment).write_bytes(original[:size])
+    *_, clock_frame = (
+        item for item in scan(original[: segment_end.size]) if isinstance(item, LogFrame)
+    )
+    for size in range(8, clock_frame.start):
+        segment_path(tmp_path, segment_end.segment).write_bytes(original[:size])
         recovered = recover(tmp_path)
         assert any("ahead" in warning for warning in recovered.warnings)
         assert recovered.states[1].current_epoch == EPOCH
         # The last record before the clock record is an ack in partition 1, which was lost.
         assert recovered.states[1].status is ReplicaStatus.RECOVERING
         assert any(record.partition == 1 for record in recovered.withdrawn)  # type: ignore[union-attr]
-    segment_path(tmp_path, mark.segment).write_bytes(original[: mark.size])
+    segment_path(tmp_path, segment_end.segment).write_bytes(original[: segment_end.size])
     assert recover(tmp_path).states[1].status is ReplicaStatus.VOTER
 
 
-async def test_corruption_below_snapshot_is_detected(
+async def test_corruption_in_segment_covered_by_snapshot_is_detected(
     tmp_path: Path,
 ) -> None:
     await write_with_snapshot(tmp_path)
@@ -157,7 +159,9 @@ async def test_snapshot_never_depends_on_deleted_segment(tmp_path: Path) -> None
     assert segments_before - set(list_segments(tmp_path)), "compaction deleted no segment"
     snapshot = read(snapshot_path(tmp_path))
     assert snapshot is not None
-    assert {mark.segment for mark in snapshot.end.marks} <= set(list_segments(tmp_path))
+    assert {segment_end.segment for segment_end in snapshot.end.marks} <= set(
+        list_segments(tmp_path)
+    )
     held = await harness.bodies(1)
     await harness.store.close()
     recovered = recover(tmp_path)

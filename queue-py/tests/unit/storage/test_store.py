@@ -264,11 +264,11 @@ async def test_mostly_live_segment_is_not_rewritten(tmp_path: Path) -> None:
     harness.persist(ack(1, 31, 2))
     harness.persist(puts(1, 32, 20))
     await harness.wait_durable()
-    needed = await harness.bodies(1)
-    first = segment_path(tmp_path, 1).read_bytes()
+    bodies = await harness.bodies(1)
+    first_segment = segment_path(tmp_path, 1).read_bytes()
     await harness.store.compact()
-    assert segment_path(tmp_path, 1).read_bytes() == first
-    assert await harness.bodies(1) == needed
+    assert segment_path(tmp_path, 1).read_bytes() == first_segment
+    assert await harness.bodies(1) == bodies
     await harness.store.close()
 
 

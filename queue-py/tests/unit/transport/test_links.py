@@ -23,16 +23,16 @@ from testkit.cluster import free_port
 class Endpoint:
     """One node's transport and the events that it has reported."""
 
-    def __init__(self, position: int, ports: Sequence[int], /, **changes: object) -> None:
+    def __init__(self, position: int, ports: Sequence[int], /, **overrides: object) -> None:
         self.port = ports[position]
         self.frames: list[tuple[int, int, list[PeerMessage]]] = []
         self.up: list[str] = []
         self.down: list[int] = []
         self.left_notices: list[int] = []
         self.departed: set[int] = set()
-        self.new: set[int] = set()
+        self.possibly_new: set[int] = set()
         self.metrics = Metrics()
-        secret = changes.pop("secret", None)
+        secret = overrides.pop("secret", None)
         hello = {
             "position": position,
             "node_id": f"n{position}",
@@ -41,7 +41,7 @@ class Endpoint:
             "incarnation": 10 + position,
         }
         self.links: PeerTransport[PeerMessage] = PeerTransport(
-            Hello(**{**hello, **changes}),
+            Hello(**{**hello, **overrides}),
             {n: f"http://127.0.0.1:{port}" for n, port in enumerate(ports) if n != position},
             message_type=PeerMessage,
             on_batch=lambda p, i, messages: self.frames.append((p, i, list(messages))),
@@ -51,7 +51,7 @@ class Endpoint:
             client_ssl=None,
             on_left=self.left_notices.append,
             has_left=self.departed.__contains__,
-            may_be_new=self.new.__contains__,
+            may_be_new=self.possibly_new.__contains__,
         )
         self.server: HttpServer | None = None
 
@@ -75,56 +75,56 @@ class Endpoint:
 
 
 @asynccontextmanager
-async def pair(**changes: object) -> AsyncIterator[tuple[Endpoint, Endpoint]]:
+async def running_pair(**overrides: object) -> AsyncIterator[tuple[Endpoint, Endpoint]]:
     """Start two nodes.
 
     `first_secret` sets the first node's secret. Other keywords override the second node's identity
     or secret.
     """
     ports = [free_port(), free_port()]
-    sides = (
-        Endpoint(0, ports, secret=changes.pop("first_secret", None)),
-        Endpoint(1, ports, **changes),
+    endpoints = (
+        Endpoint(0, ports, secret=overrides.pop("first_secret", None)),
+        Endpoint(1, ports, **overrides),
     )
     try:
-        for side in sides:
-            await side.start()
-        yield sides
+        for endpoint in endpoints:
+            await endpoint.start()
+        yield endpoints
     finally:
-        for side in sides:
-            await side.stop()
+        for endpoint in endpoints:
+            await endpoint.stop()
 
 
-async def until(condition: Callable[[], object]) -> None:
+async def wait_until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(20):
         while not condition():  # noqa: ASYNC110 - There is no event to wait for.
             await asyncio.sleep(0.005)
 
 
 async def test_messages_arrive_in_order_with_incarnation() -> None:
-    async with pair() as (a, b):
-        await until(lambda: 1 in a.links.connected)
+    async with running_pair() as (a, b):
+        await wait_until(lambda: 1 in a.links.connected)
         for n in range(500):
             assert a.links.send(1, PreVote(0, n))
-        await until(lambda: len(b.received()) == 500)
+        await wait_until(lambda: len(b.received()) == 500)
         assert [m.epoch for m in b.received()] == list(range(500))  # type: ignore[union-attr]
         assert {(p, i) for p, i, _ in b.frames} == {(0, 10)}
         assert len(b.frames) < 500, "messages are batched into frames"
 
 
 async def test_send_all_and_announced_address() -> None:
-    async with pair() as (a, b):
-        await until(lambda: a.up and b.up)
+    async with running_pair() as (a, b):
+        await wait_until(lambda: a.up and b.up)
         assert a.up == [f"127.0.0.1:{b.port}"]
         message = ConsumerLeases(0, 64, b"x")
         a.links.send_all([(1, message), (1, message)])
-        await until(lambda: len(b.received()) == 2)
+        await wait_until(lambda: len(b.received()) == 2)
         assert b.received() == [message, message]
 
 
 async def test_batching_sends_one_frame() -> None:
-    async with pair() as (a, b):
-        await until(lambda: a.up)
+    async with running_pair() as (a, b):
+        await wait_until(lambda: a.up)
         with a.links.batching():
             a.links.send_all([(1, ConsumerLeases(0, 64, b"x"))])
             with a.links.batching():
@@ -132,7 +132,7 @@ async def test_batching_sends_one_frame() -> None:
                     [(1, ConsumerLeases(1, 64, b"y")), (1, ConsumerLeases(2, 64, b"z"))]
                 )
         a.links.send_all([(1, ConsumerLeases(3, 64, b"alone"))])
-        await until(lambda: len(b.received()) == 4)
+        await wait_until(lambda: len(b.received()) == 4)
         assert [[m.partition for m in batch] for _, _, batch in b.frames] == [[0, 1, 2], [3]]  # type: ignore[union-attr]
 
 
@@ -149,16 +149,16 @@ async def test_message_to_disconnected_peer_is_dropped() -> None:
 
 
 async def test_broken_link_is_reported_and_reconnected() -> None:
-    async with pair() as (a, b):
-        await until(lambda: 1 in a.links.connected)
+    async with running_pair() as (a, b):
+        await wait_until(lambda: 1 in a.links.connected)
         assert b.server is not None
         await b.server.stop(0.1)
-        await until(lambda: a.down == [1])
+        await wait_until(lambda: a.down == [1])
         assert not a.links.send(1, PreVote(0, 1))
         await b.listen()
-        await until(lambda: 1 in a.links.connected)
+        await wait_until(lambda: 1 in a.links.connected)
         assert a.links.send(1, PreVote(0, 2))
-        await until(b.received)
+        await wait_until(b.received)
         assert b.received() == [PreVote(0, 2)]
 
 
@@ -176,16 +176,16 @@ async def test_incoming_link_triggers_immediate_connect(monkeypatch: pytest.Monk
     try:
         async with await asyncio.start_server(disconnect, "127.0.0.1", second.port):
             await first.start()
-            await until(lambda: attempts)
+            await wait_until(lambda: attempts)
         await second.start()
-        await until(lambda: first.up)
+        await wait_until(lambda: first.up)
     finally:
         await first.stop()
         await second.stop()
 
 
 async def test_wrong_secret_is_rejected() -> None:
-    async with pair(first_secret=b"one", secret=b"two") as (a, b):
+    async with running_pair(first_secret=b"one", secret=b"two") as (a, b):
         async with aiohttp.ClientSession() as session:
             for headers in ({}, {SECRET_HEADER: "two"}, {SECRET_HEADER: "oné"}):
                 url = f"http://127.0.0.1:{a.port}{LINK_PATH}"
@@ -206,8 +206,8 @@ async def test_wrong_secret_is_rejected() -> None:
 async def test_unknown_nodes_are_rejected(
     changes: dict[str, object], reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with pair(**changes) as (node, stranger):
-        await until(lambda: f"rejected a link from 127.0.0.1: {reason}" in caplog.text)
+    async with running_pair(**changes) as (node, stranger):
+        await wait_until(lambda: f"rejected a link from 127.0.0.1: {reason}" in caplog.text)
         assert not node.links.connected
         assert not stranger.links.connected
 
@@ -216,18 +216,18 @@ async def test_possibly_new_member_is_admitted() -> None:
     ports = [free_port() for _ in range(4)]
     # Node 0 knows only three nodes. Node 3 joined later and knows node 0.
     old, new = Endpoint(0, ports[:3]), Endpoint(3, ports)
-    old.new.add(3)
+    old.possibly_new.add(3)
     await old.start()
     await new.start()
     try:
-        await until(lambda: new.up)
+        await wait_until(lambda: new.up)
         new.links.send(0, PreVote(1, 2))
-        await until(lambda: old.frames)
+        await wait_until(lambda: old.frames)
         assert old.frames == [(3, 13, [PreVote(1, 2)])]
         # Node 0 connects only once the ring names node 3.
         assert not old.links.send(3, PreVote(1, 2))
         old.links.add(3, f"http://127.0.0.1:{ports[3]}")
-        await until(lambda: len(old.up) == 1)
+        await wait_until(lambda: len(old.up) == 1)
     finally:
         await old.stop()
         await new.stop()
@@ -236,18 +236,18 @@ async def test_possibly_new_member_is_admitted() -> None:
 async def test_position_is_bound_to_first_id(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with pair() as (a, b):
-        await until(lambda: b.up)
+    async with running_pair() as (a, b):
+        await wait_until(lambda: b.up)
         impostor = Endpoint(1, [a.port, free_port()], node_id="thief")
         impostor.links.start()
-        await until(lambda: "position 1 is 'n1', not 'thief'" in caplog.text)
+        await wait_until(lambda: "position 1 is 'n1', not 'thief'" in caplog.text)
         assert not impostor.up
         await impostor.stop()
 
 
 async def test_outbox_is_bounded_and_ordered_when_peer_stalls() -> None:
-    async with pair() as (a, b):
-        await until(lambda: b.links.incoming)
+    async with running_pair() as (a, b):
+        await wait_until(lambda: b.links.incoming)
         [incoming] = b.links.incoming
         assert incoming.stream.transport is not None
         incoming.stream.transport.pause_reading()
@@ -257,7 +257,7 @@ async def test_outbox_is_bounded_and_ordered_when_peer_stalls() -> None:
             await asyncio.sleep(0)  # Let the event loop write what it can.
             assert sent < 100, "the outbox must fill up"
         incoming.stream.transport.resume_reading()
-        await until(lambda: len(b.received()) == sent)
+        await wait_until(lambda: len(b.received()) == sent)
         assert [m.partition for m in b.received()] == list(range(sent))  # type: ignore[union-attr]
 
 
