@@ -210,7 +210,7 @@ class NodeDriver:
         started_ms = now_ms()
         response = await self._submit(key, None)
         self._metrics.miss_ms.observe(now_ms() - started_ms)
-        return _as_read(response)
+        return _as_read_response(response)
 
     async def change(
         self, key: str, operation: Operation, idempotency_key: str | None = None
@@ -258,7 +258,7 @@ class NodeDriver:
         misses = [(key, None) for key, hit in zip(keys, found, strict=True) if hit is None]
         responses = iter(await self._submit_many(misses) if misses else ())
         self._metrics.miss_ms.observe(now_ms() - started_ms)
-        return [hit or _as_read(next(responses)) for hit in found]
+        return [hit or _as_read_response(next(responses)) for hit in found]
 
     async def change_many(
         self, changes: Sequence[tuple[str, Operation]]
@@ -712,7 +712,7 @@ class NodeDriver:
         return self._peers
 
 
-def _as_read(response: Response) -> Found | Missing | Unavailable:
+def _as_read_response(response: Response) -> Found | Missing | Unavailable:
     if isinstance(response, WriteResult):
         raise TypeError("received a write result for a read")
     return response

@@ -21,9 +21,9 @@ from mesi_cache.core.messages import GetM, GetS, Renew, RenewAck
 from mesi_cache.core.sequence import EPOCH_SHIFT
 
 # An identifier is tagged with 4 bits for its kind and 4 bits for its node, above its own bits.
-_SPACE, _NODE = 72, 68
-_NUMBER, _REQUEST, _OPERATION, _TOKEN = 1, 2, 3, 4
-_EPOCH = EPOCH_SHIFT  # Identifiers from different epochs are ranked separately.
+_KIND_SHIFT, _NODE_SHIFT = 72, 68
+_SEQUENCE, _REQUEST, _OPERATION, _TOKEN = 1, 2, 3, 4
+_RANK_GROUP_SHIFT = EPOCH_SHIFT  # Identifiers from different epochs are ranked separately.
 
 FlatState = list[Any]
 
@@ -42,7 +42,11 @@ class Flattener:
     def _tag(self, kind: int, node: str, identifier: float) -> Any:
         if not identifier or identifier == float("inf"):
             return identifier
-        return kind << _SPACE | self._node_index[self._renaming[node]] << _NODE | int(identifier)
+        return (
+            kind << _KIND_SHIFT
+            | self._node_index[self._renaming[node]] << _NODE_SHIFT
+            | int(identifier)
+        )
 
     def _time_left(self, at_ms: float) -> float:
         """Return the time until `at_ms`. All times in the past are equivalent."""
@@ -90,7 +94,7 @@ class Flattener:
             membership.members.version,
             self._time_left(membership._retry_at_ms),
         ]
-        self.out += [str(each) for each in sorted(membership._cursors.items())]
+        self.out += [str(cursor) for cursor in sorted(membership._cursors.items())]
         self.out += [*sorted(membership._storing), *sorted(membership._fetching)]
         self.out += sorted(map(self._renaming.__getitem__, membership._complete))
 
@@ -104,7 +108,7 @@ class Flattener:
             record.value,
             record.version,
             record.expires_ms,
-            self._tag(_NUMBER, line.home, line.sequence),
+            self._tag(_SEQUENCE, line.home, line.sequence),
             self._time_left(line.until_ms),
             self._time_left(line.ttl_deadline_ms),
             self._time_left(line.put_until_ms),
@@ -136,7 +140,7 @@ class Flattener:
             self._tag(_REQUEST, me, request.id),
             self._offset(request.first_sent_ms),
             self._tag(_TOKEN, me, request.first_token),
-            self._tag(_NUMBER, home, request.invalidated_sequence),
+            self._tag(_SEQUENCE, home, request.invalidated_sequence),
             self._tag(_TOKEN, me, request.cutoff_token),
         ]
         if request.call is not None:
@@ -171,31 +175,31 @@ class Flattener:
 
     # --- Directory ---
 
-    def _directory(self, me: str, home: Any) -> None:
-        self.out += ["home", self._time_left(home.grants_from_ms)]
-        if home._possible_holders:
-            self.out += [*sorted(map(self._renaming.__getitem__, home._possible_holders))]
-            self.out.append(self._time_left(home._recall_at_ms))
-        for key in sorted(home.entries):
-            self._entry(me, home.entries[key])
-        for source in sorted(home._session_until, key=self._renaming.__getitem__):
-            self.out += [self._renaming[source], self._time_left(home._session_until[source])]
+    def _directory(self, me: str, directory: Any) -> None:
+        self.out += ["home", self._time_left(directory.grants_from_ms)]
+        if directory._possible_holders:
+            self.out += [*sorted(map(self._renaming.__getitem__, directory._possible_holders))]
+            self.out.append(self._time_left(directory._recall_at_ms))
+        for key in sorted(directory.entries):
+            self._entry(me, directory.entries[key])
+        for source in sorted(directory._session_until, key=self._renaming.__getitem__):
+            self.out += [self._renaming[source], self._time_left(directory._session_until[source])]
         self.out.append("unacked")
-        for source in sorted(home.unacked, key=self._renaming.__getitem__):
-            for key, message in sorted(home.unacked[source].items()):
+        for source in sorted(directory.unacked, key=self._renaming.__getitem__):
+            for key, message in sorted(directory.unacked[source].items()):
                 self.out += [self._renaming[source], key]
                 self._message(me, source, message)
         self.out.append("held")
-        for request in home._deferred.values():
+        for request in directory._deferred.values():
             self._queued_request(request)
         self.out.append("timers")
-        for at_ms, number, key in sorted(home._timers):
-            entry = home.entries.get(key)
+        for at_ms, number, key in sorted(directory._timers):
+            entry = directory.entries.get(key)
             if entry is not None and entry.sequence == number:
                 self.out += [self._time_left(at_ms), key]
-        self._applied(home.applied)
+        self._applied(directory.applied)
         self.out.append("retries")
-        for name, _, until_ms, outcome in home.idempotency.rows():
+        for name, _, until_ms, outcome in directory.idempotency.rows():
             self.out += [name, until_ms, repr(outcome)]
 
     def _entry(self, me: str, entry: DirectoryEntry) -> None:
@@ -206,7 +210,7 @@ class Flattener:
             record.value,
             record.version,
             record.expires_ms,
-            self._tag(_NUMBER, me, entry.sequence),
+            self._tag(_SEQUENCE, me, entry.sequence),
             "copies",
         ]
         for source in sorted(entry.copies, key=self._renaming.__getitem__):
@@ -220,23 +224,23 @@ class Flattener:
         self.out.append("waits")
         for source in sorted(entry.awaiting_ack, key=self._renaming.__getitem__):
             self.out += [self._renaming[source], self._time_left(entry.awaiting_ack[source])]
-        self._unknown_fields(entry, _ENTRY)
+        self._unknown_fields(entry, _ENTRY_FIELDS)
 
     def _copy(self, me: str, source: str, copy: Copy) -> None:
         self.out += [
             self._renaming[source],
-            self._tag(_NUMBER, me, copy.sequence),
+            self._tag(_SEQUENCE, me, copy.sequence),
             self._time_left(copy.until_ms),
             copy.incarnation,
             self._tag(_REQUEST, source, copy.request_id),
             copy.state,
         ]
-        self._unknown_fields(copy, _COPY)
+        self._unknown_fields(copy, _COPY_FIELDS)
 
     def _queued_request(self, request: QueuedRequest) -> None:
         self.out += [self._renaming[request.source], request.incarnation, repr(request.result)]
         self._message(request.source, "", request.message)
-        self._unknown_fields(request, _QUEUED_REQUEST)
+        self._unknown_fields(request, _QUEUED_REQUEST_FIELDS)
 
     def _applied(self, applied: Any) -> None:
         self.out.append("applied")
@@ -272,7 +276,7 @@ class Flattener:
             value = getattr(message, name)
             match name:
                 case "sequence":
-                    self.out.append(self._tag(_NUMBER, home, value))
+                    self.out.append(self._tag(_SEQUENCE, home, value))
                 case "request_id":
                     self.out.append(self._tag(_REQUEST, cache, value))
                 case "operation_id" | "floor":
@@ -283,13 +287,13 @@ class Flattener:
                     for pending in value:
                         self._message(home, cache, pending, home)
                 case _:
-                    plain = isinstance(value, msgspec.Struct)
-                    self.out.append(repr(value) if plain else value)
+                    is_struct = isinstance(value, msgspec.Struct)
+                    self.out.append(repr(value) if is_struct else value)
 
 
-_ENTRY = frozenset(DirectoryEntry.__slots__)
-_COPY = frozenset(Copy.__slots__)
-_QUEUED_REQUEST = frozenset(QueuedRequest.__slots__)
+_ENTRY_FIELDS = frozenset(DirectoryEntry.__slots__)
+_COPY_FIELDS = frozenset(Copy.__slots__)
+_QUEUED_REQUEST_FIELDS = frozenset(QueuedRequest.__slots__)
 
 
 def _timer_is_live(line: Line, event: Event, message_id: int) -> bool:
@@ -308,7 +312,7 @@ def fingerprint(
 ) -> int:
     """Hash a state, with identifiers replaced by their ranks and message order ignored."""
     machines, messages = list(machines), list(messages)
-    min_tagged = 1 << _SPACE
+    min_tagged = 1 << _KIND_SHIFT
     identifiers = {
         leaf
         for flat in (*machines, *messages, extra)
@@ -316,11 +320,11 @@ def fingerprint(
         if type(leaf) is int and leaf >= min_tagged
     }
     ranks: dict[int, int] = {}
-    space, rank = -1, 0
+    group, rank = -1, 0
     for identifier in sorted(identifiers):
-        rank = rank + 1 if identifier >> _EPOCH == space else 1
-        space = identifier >> _EPOCH
-        ranks[identifier] = (space << 8) + rank
+        rank = rank + 1 if identifier >> _RANK_GROUP_SHIFT == group else 1
+        group = identifier >> _RANK_GROUP_SHIFT
+        ranks[identifier] = (group << 8) + rank
     get = ranks.get
 
     def by_rank(flat: FlatState) -> tuple[Any, ...]:

@@ -24,9 +24,9 @@ async def nodes(count: int, root: Path, **flags: object) -> AsyncIterator[list[C
     async with AsyncExitStack() as stack:
         started = [
             await stack.enter_async_context(
-                CacheNode(addr=addr, peers=peers, data_dir=root / str(number), **flags)
+                CacheNode(addr=addr, peers=peers, data_dir=root / str(index), **flags)
             )
-            for number, addr in enumerate(addrs)
+            for index, addr in enumerate(addrs)
         ]
         await until(
             lambda: all(_is_connected(node, count - 1) for node in started),
@@ -35,9 +35,9 @@ async def nodes(count: int, root: Path, **flags: object) -> AsyncIterator[list[C
         yield started
 
 
-def _is_connected(node: CacheNode, others: int) -> bool:
+def _is_connected(node: CacheNode, peer_count: int) -> bool:
     connected = node.status()["peers_connected"]
-    return isinstance(connected, list) and len(connected) == others
+    return isinstance(connected, list) and len(connected) == peer_count
 
 
 async def until(condition: Callable[[], bool], description: str, timeout_s: float = 20.0) -> None:
@@ -65,5 +65,5 @@ def key_at(nodes: list[CacheNode], home: int, prefix: str = "k") -> str:
     node = nodes[0]._member.node
     assert node is not None
     placement = node.machine.placement
-    names = (f"{prefix}{number}" for number in range(10_000))
-    return next(name for name in names if placement.home(name) == nodes[home].url)
+    keys = (f"{prefix}{number}" for number in range(10_000))
+    return next(key for key in keys if placement.home(key) == nodes[home].url)

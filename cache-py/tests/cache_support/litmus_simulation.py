@@ -33,7 +33,7 @@ _PROFILES = (
     (8, 50, 50.0, 0.2, 0.0),  # Leases expire while grants are in flight.
     (8, 50, 3.0, 0.1, 0.0),  # A one-way partition that outlasts a lease.
 )
-_CUT_MS = 80.0
+_PARTITION_MS = 80.0
 _FILLER_KEY = " crowd"  # Read only to cause evictions.
 _MAX_NODES = 8
 _SUFFIXES = 97  # Coprime to the number of profiles, so that all pairs occur.
@@ -53,9 +53,9 @@ class LitmusRun:
 
     def __init__(self, test: LitmusTest, seed: int) -> None:
         self.rng = Random(seed)
-        slots, lease_ms, self._slow_ms, self._slow_probability, self._loss_probability = _PROFILES[
-            seed % len(_PROFILES)
-        ]
+        capacity, lease_ms, self._slow_ms, self._slow_probability, self._loss_probability = (
+            _PROFILES[seed % len(_PROFILES)]
+        )
         self._threads: list[list[list[Any]]] = test["threads"]
         self._forbidden: dict[str, int] = test["forbidden"]
         # Usually each thread has its own node, but sometimes more threads share three nodes.
@@ -70,11 +70,11 @@ class LitmusRun:
         self._event_count = 0
         self.machines: dict[str, Machine] = {}
         for name in names:
-            settings = Settings(name, slots, lease_ms, resend_ms=150, call_timeout_ms=50_000)
+            settings = Settings(name, capacity, lease_ms, resend_ms=150, call_timeout_ms=50_000)
             self.machines[name] = Machine(settings, placement, 1)
         for machine in self.machines.values():
             machine.incarnations.update(dict.fromkeys(names, 1))
-        self._forces_evictions = slots < 8
+        self._forces_evictions = capacity < 8
         self._memory = {key + self._suffix: Record(b"0", 1) for key in (*self.keys, _FILLER_KEY)}
         # Periodic ticks are cheaper than exact timers and have the same effect.
         self._tick_ms = lease_ms / 2.5 if lease_ms < 1_000 else 40.0
@@ -82,10 +82,10 @@ class LitmusRun:
             self._schedule(self.rng.random() * self._tick_ms, self._tick, name)
         self._waiting: dict[tuple[str, int], Any] = {}
         self._running_threads = 0
-        self._cut_from_ms = self._cut_until_ms = self.now_ms
-        self._cut: tuple[str, ...] = ("", "")
+        self._partition_from_ms = self._partition_until_ms = self.now_ms
+        self._partition: tuple[str, ...] = ("", "")
         if seed % len(_PROFILES) == len(_PROFILES) - 1:
-            self._cut = tuple(self.rng.sample(names, 2))
+            self._partition = tuple(self.rng.sample(names, 2))
         self.registers: dict[str, int] = {}
 
     def run(self) -> dict[str, int]:
@@ -98,13 +98,13 @@ class LitmusRun:
                     self._read(name, key, None, None)
         if rng.random() < 0.7:
             self._run_until(lambda: not self._waiting)
-        self._cut_from_ms, self._cut_until_ms = self.now_ms, self.now_ms + _CUT_MS
+        self._partition_from_ms, self._partition_until_ms = self.now_ms, self.now_ms + _PARTITION_MS
         # During a partition a write takes a whole lease, so spread the threads to overlap it.
-        spread_ms = _CUT_MS if self._cut[0] else 3.0
-        first = rng.randrange(len(names))
-        for number, thread in enumerate(self._threads):
+        spread_ms = _PARTITION_MS if self._partition[0] else 3.0
+        first_node = rng.randrange(len(names))
+        for index, thread in enumerate(self._threads):
             self._running_threads += 1
-            name = names[(first + number) % len(names)]
+            name = names[(first_node + index) % len(names)]
             self._schedule(rng.random() * spread_ms, self._next_operation, name, iter(thread))
         if self._forces_evictions:
             for name in names:
@@ -184,19 +184,19 @@ class LitmusRun:
     def _execute(self, name: str, step: Step) -> None:
         rng = self.rng
         machine = self.machines[name]
-        for logged in step.log:
-            if logged.record is not None:
-                self._memory[logged.key] = logged.record
+        for entry in step.log:
+            if entry.record is not None:
+                self._memory[entry.key] = entry.record
         for target, message in step.send:
             if target == name:
-                after = Step(self.now_ms, 0.0)
-                machine.receive(after, name, 1, message)
-                self._execute(name, after)
+                next_step = Step(self.now_ms, 0.0)
+                machine.receive(next_step, name, 1, message)
+                self._execute(name, next_step)
                 continue
             draw = rng.random()
             if draw < self._loss_probability or (
-                (name, target) == self._cut
-                and self._cut_from_ms <= self.now_ms < self._cut_until_ms
+                (name, target) == self._partition
+                and self._partition_from_ms <= self.now_ms < self._partition_until_ms
             ):
                 continue
             slow = draw > 1 - self._slow_probability
@@ -218,9 +218,9 @@ class LitmusRun:
             if continuation is not None:
                 self._schedule(rng.random(), *continuation)
         for key in step.load:
-            after = Step(self.now_ms, 0.0)
-            machine.loaded(after, key, self._memory.get(key))
-            self._execute(name, after)
+            next_step = Step(self.now_ms, 0.0)
+            machine.loaded(next_step, key, self._memory.get(key))
+            self._execute(name, next_step)
 
 
 class InstrumentedRun(LitmusRun):

@@ -23,7 +23,7 @@ START_TIMEOUT_S = 120.0  # Generous, because the machine may be busy.
 
 
 async def post(
-    http: HttpClient, path: str, body: object, name: str | None, timeout_s: float
+    http: HttpClient, path: str, body: object, idempotency_key: str | None, timeout_s: float
 ) -> Outcome:
     """Send a POST request, with an Idempotency-Key header if `idempotency_key` is given."""
     return await http.request(
@@ -31,7 +31,7 @@ async def post(
         path,
         body=json.dumps(body).encode(),
         timeout_s=timeout_s,
-        headers={"Idempotency-Key": name} if name else None,
+        headers={"Idempotency-Key": idempotency_key} if idempotency_key else None,
     )
 
 
@@ -47,19 +47,19 @@ class Load:
         self._keys = [f"{seed}-h{number}" for number in range(KEYS)]
         self._retired: list[str] = []  # Keys that are no longer written.
         self._stop = False
-        self._name_count = 0
+        self._write_count = 0
         self._versions: dict[str, int] = {}  # The last version seen, for compare-and-set.
         self._completed: list[tuple[str, dict[str, Any], str, tuple[int, Any]]] = []
 
-    async def client(self, number: int) -> None:
+    async def client(self, index: int) -> None:
         """Run one client until `stop` is called."""
-        rng = random.Random(f"{self._seed} {number}")
-        client_id, node = f"c{number}", number % self._cluster.size
+        rng = random.Random(f"{self._seed} {index}")
+        client_id, node = f"c{index}", index % self._cluster.size
         while not self._stop:
             async with self._cluster.client(node) as http:
                 for _ in range(12):
                     reply = await self._random_request(
-                        http, client_id, rng, SHORT_TIMEOUT_S if number % 3 else LONG_TIMEOUT_S
+                        http, client_id, rng, SHORT_TIMEOUT_S if index % 3 else LONG_TIMEOUT_S
                     )
                     if self._stop or reply is None:
                         break
@@ -116,23 +116,23 @@ class Load:
     ) -> Reply | None:
         """Send a write. Half of them have an idempotency key and are retried on other nodes."""
         call = self.recorder.begin(client_id, path, body)
-        self._name_count += 1
-        name = f"{self._seed}-{self._name_count}" if rng.random() < 0.5 else None
-        reply = await post(http, path, body, name, timeout_s)
+        self._write_count += 1
+        idempotency_key = f"{self._seed}-{self._write_count}" if rng.random() < 0.5 else None
+        reply = await post(http, path, body, idempotency_key, timeout_s)
         definite = reply.definite
         for _ in range(3):
             succeeded = isinstance(reply, Reply) and reply.status < 500
-            if name is None or succeeded or self._stop:
+            if idempotency_key is None or succeeded or self._stop:
                 break
             self.retry_count += 1
             async with self._cluster.client(rng.randrange(self._cluster.size)) as other:
-                reply = await post(other, path, body, name, timeout_s)
+                reply = await post(other, path, body, idempotency_key, timeout_s)
             definite = definite and reply.definite
         self.recorder.end(call, reply, definite=definite)
         if not isinstance(reply, Reply):
             return None
-        if name is not None and reply.status < 500:
-            self._completed.append((path, body, name, (reply.status, reply.json)))
+        if idempotency_key is not None and reply.status < 500:
+            self._completed.append((path, body, idempotency_key, (reply.status, reply.json)))
         return reply
 
     async def _replay_write(
@@ -141,12 +141,18 @@ class Load:
         """Repeat an earlier idempotent write, and assert that the response is the same."""
         if not self._completed:
             return None
-        path, body, name, first = rng.choice(self._completed)
-        reply = await post(http, path, body, name, timeout_s)
+        path, body, idempotency_key, first_response = rng.choice(self._completed)
+        reply = await post(http, path, body, idempotency_key, timeout_s)
         if not isinstance(reply, Reply):
             return None
         if reply.status < 500:
-            assert (reply.status, reply.json) == first, (path, body, name, first, reply)
+            assert (reply.status, reply.json) == first_response, (
+                path,
+                body,
+                idempotency_key,
+                first_response,
+                reply,
+            )
         return reply
 
     async def wait_for_requests(self, count: int) -> None:

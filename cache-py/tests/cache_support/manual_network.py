@@ -41,16 +41,20 @@ class ManualNetwork:
 
     def start(self, name: str, epoch: int) -> Machine:
         """Start a new incarnation of `name`, restoring the outcomes from its log."""
-        rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in self.log[name] if x.source]
+        applied = [
+            (entry.source, entry.floor, entry.operation_id, entry.outcome)
+            for entry in self.log[name]
+            if entry.source
+        ]
         idempotency_rows = [
             (
-                x.idempotency_key.name,
-                x.idempotency_key.fingerprint,
-                x.idempotency_expires_ms,
-                x.outcome,
+                entry.idempotency_key.name,
+                entry.idempotency_key.fingerprint,
+                entry.idempotency_expires_ms,
+                entry.outcome,
             )
-            for x in self.log[name]
-            if x.idempotency_key is not None and x.outcome is not None
+            for entry in self.log[name]
+            if entry.idempotency_key is not None and entry.outcome is not None
         ]
         machine = Machine(
             Settings(
@@ -64,12 +68,14 @@ class ManualNetwork:
             ),
             self.names,
             epoch,
-            applied=rows,
+            applied=applied,
             idempotency_rows=idempotency_rows,
             grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
         )
         self.machines[name] = machine
-        self.responses = {call: a for call, a in self.responses.items() if call[0] != name}
+        self.responses = {
+            call: response for call, response in self.responses.items() if call[0] != name
+        }
         return machine
 
     def share_epochs(self) -> None:
@@ -78,12 +84,12 @@ class ManualNetwork:
             for name, other in self.machines.items():
                 machine.incarnations[name] = other.epoch
 
-    def key_with_home(self, home: str, number: int = 0) -> str:
+    def key_with_home(self, home: str, index: int = 0) -> str:
         """Return the key at position `index` among those whose home is `home`."""
         placement = self.machines[self.names[0]].placement
         keys = (f"k{i}" for i in range(10_000))
         return [key for key in (next(keys) for _ in range(200)) if placement.home(key) == home][
-            number
+            index
         ]
 
     def step(self) -> Step:
@@ -103,28 +109,28 @@ class ManualNetwork:
 
     def execute(self, name: str, step: Step) -> None:
         """Execute the effects of a step of machine `name`."""
-        for logged in step.log:
-            self.log[name].append(logged)
-            if logged.record is not None:
-                self.memory[name][logged.key] = logged.record
+        for entry in step.log:
+            self.log[name].append(entry)
+            if entry.record is not None:
+                self.memory[name][entry.key] = entry.record
         self.transitions[name] += step.transitions
         for target, message in step.send:
             if target == name:
-                after = self.step()
-                self.machines[name].receive(after, name, self.machines[name].epoch, message)
-                self.execute(name, after)
+                next_step = self.step()
+                self.machines[name].receive(next_step, name, self.machines[name].epoch, message)
+                self.execute(name, next_step)
             else:
                 self.in_flight.setdefault((name, target), []).append(message)
         for token, response in step.responses:
             assert (name, token) not in self.responses, "duplicate response"
             self.responses[name, token] = response
         for key in step.load:
-            after = self.step()
+            next_step = self.step()
             if self.store_error:
-                self.machines[name].load_failed(after, key, self.store_error)
+                self.machines[name].load_failed(next_step, key, self.store_error)
             else:
-                self.machines[name].loaded(after, key, self.memory[name].get(key))
-            self.execute(name, after)
+                self.machines[name].loaded(next_step, key, self.memory[name].get(key))
+            self.execute(name, next_step)
 
     def deliver(self, source: str, target: str, kind: type | None = None) -> Message:
         """Deliver and return the oldest message in flight, or the oldest of type `kind`."""

@@ -28,12 +28,16 @@ IDEMPOTENT_CAS = Idempotent("mine", Cas(1, b"9"))  # Has an effect only in some 
 
 
 def two_nodes(a: Operations, b: Operations) -> dict[str, Script]:
-    return {"a": [(X2, o) for o in a], "b": [(X2, o) for o in b]}
+    return {"a": [(X2, operation) for operation in a], "b": [(X2, operation) for operation in b]}
 
 
 def three_nodes(a: Operations, b: Operations, c: Operations) -> dict[str, Script]:
     """Return scripts for three nodes that all access one key, whose home is a."""
-    return {"a": [(X3, o) for o in a], "b": [(X3, o) for o in b], "c": [(X3, o) for o in c]}
+    return {
+        "a": [(X3, operation) for operation in a],
+        "b": [(X3, operation) for operation in b],
+        "c": [(X3, operation) for operation in c],
+    }
 
 
 # The test suite explores these cases completely.

@@ -88,7 +88,7 @@ class Case:
         """Return the member list that `name` starts with."""
         if name == self.joins:
             return Members(0, ((name, name),))
-        return initial_members(tuple(each for each in self.scripts if each != self.joins))
+        return initial_members(tuple(member for member in self.scripts if member != self.joins))
 
     def placement(self) -> Placement:
         return _placement(tuple(self.scripts))
@@ -125,7 +125,9 @@ class World:
     @classmethod
     def initial(cls, case: Case) -> World:
         world = cls(
-            case, case.budget, membership_requests=tuple(x for x in (case.joins, case.leaves) if x)
+            case,
+            case.budget,
+            membership_requests=tuple(name for name in (case.joins, case.leaves) if name),
         )
         for name in case.scripts:
             world.memory[name], world.logs[name], world.script_position[name] = {}, [], 0
@@ -164,22 +166,26 @@ class World:
 
     def _machine(self, name: str, epoch: int) -> Machine:
         log = self.logs[name]
-        rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in log if x.source]
+        applied = [
+            (entry.source, entry.floor, entry.operation_id, entry.outcome)
+            for entry in log
+            if entry.source
+        ]
         idempotency_rows = [
             (
-                x.idempotency_key.name,
-                x.idempotency_key.fingerprint,
-                x.idempotency_expires_ms,
-                x.outcome,
+                entry.idempotency_key.name,
+                entry.idempotency_key.fingerprint,
+                entry.idempotency_expires_ms,
+                entry.outcome,
             )
-            for x in log
-            if x.idempotency_key is not None and x.outcome is not None
+            for entry in log
+            if entry.idempotency_key is not None and entry.outcome is not None
         ]
         return Machine(
             _settings(name, self.case.capacity),
             self.members[name],
             epoch,
-            applied=rows,
+            applied=applied,
             idempotency_rows=idempotency_rows,
             grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
             received_from=self.received_from[name],
@@ -290,23 +296,27 @@ class World:
 
     def _submit(self, name: str, key: str, scripted: ScriptOperation) -> None:
         machine = self._mutable_machine(name)
-        once, operation = None, scripted
+        idempotency_key, operation = None, scripted
         if isinstance(scripted, Idempotent):
-            once, operation = (
+            idempotency_key, operation = (
                 IdempotencyKey.for_operation(scripted.name, key, scripted.operation),
                 scripted.operation,
             )
-        floor = self.acknowledged.get(key, 0)
+        min_version = self.acknowledged.get(key, 0)
         if operation is None:
             line = machine.cache.lookup(key, self.now_ms)
             if line is not None:
-                assert line.record.version >= floor, (
-                    f"a hit returned version {line.record.version} < {floor}"
+                assert line.record.version >= min_version, (
+                    f"a hit returned version {line.record.version} < {min_version}"
                 )
                 return
         step = self._step()
-        token = machine.cache.submit(step, key, operation, once)
-        self.waiting[name, token] = (key, floor, once.name if once else "")
+        token = machine.cache.submit(step, key, operation, idempotency_key)
+        self.waiting[name, token] = (
+            key,
+            min_version,
+            idempotency_key.name if idempotency_key else "",
+        )
         self._execute(name, step)
 
     def _step(self) -> Step:
@@ -316,12 +326,12 @@ class World:
         machine = self.machines[name]
         for logged in step.log:
             if logged.record is not None and logged.idempotency_key is not None:
-                done = [
-                    x.idempotency_key.name
-                    for x in self.logs[name]
-                    if x.record and x.idempotency_key
+                applied_keys = [
+                    entry.idempotency_key.name
+                    for entry in self.logs[name]
+                    if entry.record and entry.idempotency_key
                 ]
-                assert logged.idempotency_key.name not in done, (
+                assert logged.idempotency_key.name not in applied_keys, (
                     f"{logged.idempotency_key.name} was applied twice"
                 )
             self.logs[name].append(logged)
@@ -329,20 +339,20 @@ class World:
                 self.memory[name][logged.key] = logged.record
         for target, message in step.send:
             if target == name:
-                after = self._step()
-                machine.receive(after, name, machine.epoch, message)
-                self._execute(name, after)
+                next_step = self._step()
+                machine.receive(next_step, name, machine.epoch, message)
+                self._execute(name, next_step)
             else:
                 self.in_flight.append((name, target, machine.epoch, message))
         for token, response in step.responses:
             self._check_response(name, token, response)
         for key in step.load:
-            after, record = self._step(), self.memory[name].get(key)
+            next_step, record = self._step(), self.memory[name].get(key)
             if record is None and machine.membership.old_home_of(key):
-                machine.fetch_from_old_home(after, key)
+                machine.fetch_from_old_home(next_step, key)
             else:
-                machine.loaded(after, key, record)
-            self._execute(name, after)
+                machine.loaded(next_step, key, record)
+            self._execute(name, next_step)
         for target, request in step.hand_over:
             self.in_flight.append(
                 (name, target, machine.epoch, self._handover_response(name, target, request))
@@ -399,26 +409,28 @@ class World:
 
     def _check_response(self, name: str, token: int, response: Any) -> None:
         """Assert that a response is not older than what was acknowledged before its call."""
-        key, floor, idempotency_key = self.waiting.pop((name, token))
+        key, min_version, idempotency_key = self.waiting.pop((name, token))
         match response:
             case Found(version=version):
-                assert version >= floor, (
-                    f"{name} read version {version} after {floor} was acknowledged"
+                assert version >= min_version, (
+                    f"{name} read version {version} after {min_version} was acknowledged"
                 )
                 seen = version
             case WriteResult(outcome):
                 seen = outcome.version
-                first = (
+                first_outcome = (
                     self.first_outcomes.setdefault(idempotency_key, outcome)
                     if idempotency_key
                     else outcome
                 )
-                assert outcome == first, f"{idempotency_key}: {first}, and then {outcome}"
+                assert outcome == first_outcome, (
+                    f"{idempotency_key}: {first_outcome}, and then {outcome}"
+                )
             case Missing():
                 records = [memory[key] for memory in self.memory.values() if key in memory]
-                deleted = any(r.value is None and r.version > floor for r in records)
-                assert deleted or not floor, (
-                    f"{name} found no value after version {floor} was acknowledged"
+                deleted = any(r.value is None and r.version > min_version for r in records)
+                assert deleted or not min_version, (
+                    f"{name} found no value after version {min_version} was acknowledged"
                 )
                 seen = 0
             case Unavailable():
@@ -481,7 +493,7 @@ class World:
             state += [self.script_position[name], *sorted(self.memory[name].items())]
             state += [self.members[name].version, *self.received_from[name]]
             state += sorted(call for (node, _), call in self.waiting.items() if node == name)
-        return [x if isinstance(x, int) else repr(x) for x in state]
+        return [item if isinstance(item, int) else repr(item) for item in state]
 
 
 def _settings_of(me: str, capacity: int) -> Settings:
@@ -525,7 +537,7 @@ class SearchResult:
         )
 
 
-Path = tuple[Any, ...] | None  # A linked list: (description of the last move, earlier moves).
+MoveTrace = tuple[Any, ...] | None  # A linked list: (description of the last move, earlier moves).
 
 
 def explore(case: Case, *, max_worlds: int) -> SearchResult:
@@ -536,9 +548,9 @@ def explore(case: Case, *, max_worlds: int) -> SearchResult:
     Raises:
         AssertionError: A check failed. The message lists the moves that led to the failure.
     """
-    start = World.initial(case)
-    seen = {start.canonical_hash()}
-    queue: deque[tuple[World, Path, int]] = deque([(start.pack(), None, 0)])
+    initial = World.initial(case)
+    seen = {initial.canonical_hash()}
+    queue: deque[tuple[World, MoveTrace, int]] = deque([(initial.pack(), None, 0)])
     result = SearchResult()
     while queue:
         if result.worlds >= max_worlds:
@@ -554,32 +566,32 @@ def explore(case: Case, *, max_worlds: int) -> SearchResult:
             _settle(world.fork(machines), path)
         for move in moves:
             result.moves += 1
-            after = world.fork(machines)
-            step = (_describe(after, move), path)
+            successor = world.fork(machines)
+            successor_path = (_describe(successor, move), path)
             try:
-                after.apply(move)
-                after.check()
+                successor.apply(move)
+                successor.check()
             except AssertionError as error:
-                raise _with_trace(error, step) from error
-            if len(after.in_flight) > case.max_in_flight:
+                raise _with_trace(error, successor_path) from error
+            if len(successor.in_flight) > case.max_in_flight:
                 result.pruned += 1
                 continue
-            world_hash = after.canonical_hash()
+            world_hash = successor.canonical_hash()
             if world_hash not in seen:
                 seen.add(world_hash)
-                queue.append((after.pack(), step, depth + 1))
+                queue.append((successor.pack(), successor_path, depth + 1))
     result.complete = True
     return result
 
 
-def _settle(world: World, path: Path) -> None:
+def _settle(world: World, path: MoveTrace) -> None:
     try:
         world.settle()
     except AssertionError as error:
         raise _with_trace(error, path) from error
 
 
-def _with_trace(error: AssertionError, path: Path) -> AssertionError:
+def _with_trace(error: AssertionError, path: MoveTrace) -> AssertionError:
     return AssertionError(f"{error}\n" + "\n".join(reversed(list(_unroll(path)))))
 
 
@@ -588,7 +600,7 @@ def _describe(world: World, move: Move) -> str:
     return f"{kind} {world.in_flight[subject] if isinstance(subject, int) else subject}"
 
 
-def _unroll(path: Path) -> Iterator[str]:
+def _unroll(path: MoveTrace) -> Iterator[str]:
     while path is not None:
         line, path = path
         yield line

@@ -25,7 +25,9 @@ def argv(*extra: str) -> Callable[[NodeView], list[str]]:
         members = [f"http://{view.real(other)}" for other in view.others()]
         if view.index == 2:  # One node lists itself as a peer, which must be ignored.
             members.insert(1, f"http://{view.bind()}")
-        dials = [f"--dial=http://{view.real(o)}=http://{view.dial(o)}" for o in view.others()]
+        dials = [
+            f"--dial=http://{view.real(other)}=http://{view.dial(other)}" for other in view.others()
+        ]
         flags = [
             f"--addr={view.bind()}",
             f"--peers={','.join(members)}",
@@ -57,14 +59,14 @@ async def until(
 async def wait_connected(cluster: Cluster) -> None:
     """Wait until every node is connected to all others."""
 
-    async def up(index: int) -> bool:
+    async def is_connected(index: int) -> bool:
         async with cluster.client(index) as client:
             reply = await client.get("/status")
             peers = reply.json["peers_connected"] if isinstance(reply, Reply) else ()
             return len(peers) == cluster.size - 1
 
     for index in range(cluster.size):
-        await until(lambda i=index: up(i), f"node {index} is connected to all peers")
+        await until(lambda i=index: is_connected(i), f"node {index} is connected to all peers")
 
 
 class Recorder:

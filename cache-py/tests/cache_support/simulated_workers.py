@@ -31,7 +31,7 @@ from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
 T = TypeVar("T")
-WALL_S = 1_700_000_000
+WALL_CLOCK_START_S = 1_700_000_000
 
 
 class FakeListener:
@@ -56,11 +56,11 @@ class PerProcessSet:
     def __init__(self) -> None:
         self._by_process: dict[Process | None, set[Any]] = {}
 
-    def add(self, host: Any) -> None:
-        self._by_process.setdefault(current_process(), set()).add(host)
+    def add(self, member: Any) -> None:
+        self._by_process.setdefault(current_process(), set()).add(member)
 
-    def discard(self, host: Any) -> None:
-        self._by_process.get(current_process(), set()).discard(host)
+    def discard(self, member: Any) -> None:
+        self._by_process.get(current_process(), set()).discard(member)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._by_process.get(current_process(), set()))
@@ -99,7 +99,7 @@ class Workers:
             monkeypatch.setattr(module, "time", SimpleNamespace(time=self._wall_s))
 
     def _wall_s(self) -> float:
-        return WALL_S + self.now_s() - self.clock_behind_s
+        return WALL_CLOCK_START_S + self.now_s() - self.clock_behind_s
 
     def now_s(self) -> float:
         return 1000 + (self._loop.time() if self._loop is not None else 0.0)
@@ -107,12 +107,12 @@ class Workers:
     def run(self, main: Callable[[StreamLoop], Coroutine[Any, Any, T]], seed: int) -> T:
         """Run `main` on virtual time, and then close any resources that are still open."""
 
-        async def play(loop: StreamLoop) -> T:
+        async def run_main(loop: StreamLoop) -> T:
             self._loop = loop
             return await main(loop)
 
         try:
-            return run_streaming(play, random.Random(seed))
+            return run_streaming(run_main, random.Random(seed))
         finally:
             self._loop = None
             self._close(lambda _: True)
@@ -134,7 +134,7 @@ class Workers:
         for process, resources in self._opened:
             if matches(process):
                 resources.close()
-        self._opened = [each for each in self._opened if not matches(each[0])]
+        self._opened = [entry for entry in self._opened if not matches(entry[0])]
 
     def _open(
         self, open_member: Callable[[Config], MemberResources], config: Config
@@ -164,9 +164,9 @@ async def until(condition: Callable[[], bool], description: str, timeout_s: floa
 
 def nodes(count: int, root: Path, **flags: object) -> list[CacheNode]:
     """Create the nodes of one cluster without starting them."""
-    addrs = [f"127.0.0.1:{number + 1}" for number in range(count)]
+    addrs = [f"127.0.0.1:{index + 1}" for index in range(count)]
     urls = [f"http://{addr}" for addr in addrs]
     return [
-        CacheNode(addr=addr, peers=urls, data_dir=root / str(number), **flags)
-        for number, addr in enumerate(addrs)
+        CacheNode(addr=addr, peers=urls, data_dir=root / str(index), **flags)
+        for index, addr in enumerate(addrs)
     ]

@@ -34,14 +34,14 @@ class World:
                 self._kill,
                 self._pause,
                 self._close,
-                self._reset,
-                self._break,
+                self._reset_connections,
+                self._break_connections,
                 self._silence,
             )
             if faults
             else ()
         )
-        self._addrs = [f"127.0.0.1:{number + 1}" for number in range(NODES)]
+        self._addrs = [f"127.0.0.1:{index + 1}" for index in range(NODES)]
         self._running: list[Worker] = []
         self._errors: list[Exception] = []
         self.client: Callable[[CacheNode, str], Coroutine[Any, Any, None]]
@@ -49,7 +49,7 @@ class World:
     async def run(self) -> None:
         """Inject random faults for `DURATION_S`, and raise any client's exception."""
         self._loop.net.delay_ms = (0.05, self.rng.choice((1, 30, 100)))
-        self._running = [await self._start(number) for number in range(NODES)]
+        self._running = [await self._start(index) for index in range(NODES)]
         while self._loop.time() < DURATION_S:
             await asyncio.sleep(self.rng.uniform(0.1, 2))
             if self._faults:
@@ -59,19 +59,19 @@ class World:
             for error in self._errors:
                 raise error
 
-    async def _start(self, number: int) -> Worker:
+    async def _start(self, index: int) -> Worker:
         urls = [f"http://{addr}" for addr in self._addrs]
         cache = CacheNode(
-            addr=self._addrs[number],
+            addr=self._addrs[index],
             peers=urls,
-            data_dir=self._root / str(number),
+            data_dir=self._root / str(index),
             capacity=self.rng.choice((2, 100)),
             lease_ms=500,
         )
-        worker = await self._workers.start(cache, f"worker {number}")
+        worker = await self._workers.start(cache, f"worker {index}")
         for client in range(2):
             self.coverage["clients"] += 1
-            name = f"{number}.{self.coverage['clients']}.{client}"
+            name = f"{index}.{self.coverage['clients']}.{client}"
             worker.process.spawn(self._client(cache, name))
         return worker
 
@@ -81,36 +81,36 @@ class World:
         except Exception as e:  # noqa: BLE001 - re-raised by `run`
             self._errors.append(e)
 
-    async def _kill(self, number: int) -> None:
-        self._workers.kill(self._running[number])
+    async def _kill(self, index: int) -> None:
+        self._workers.kill(self._running[index])
         await asyncio.sleep(self.rng.choice((0, 0.3, 2)))
-        self._running[number] = await self._start(number)
+        self._running[index] = await self._start(index)
 
-    async def _pause(self, number: int) -> None:
+    async def _pause(self, index: int) -> None:
         """Pause a process, which also models a call that blocks its event loop."""
-        process = self._running[number].process
+        process = self._running[index].process
         process.pause()
         await asyncio.sleep(self.rng.choice((0.05, 0.6, 3)))
         process.resume()
 
-    async def _close(self, number: int) -> None:
+    async def _close(self, index: int) -> None:
         """Stop a node gracefully and start it again in the same process."""
-        worker = self._running[number]
+        worker = self._running[index]
         await worker.call(worker.cache.stop())
         await asyncio.sleep(self.rng.choice((0, 0.5)))
         await worker.call(worker.cache.start())
 
-    async def _reset(self, number: int) -> None:
-        self._loop.net.reset(lambda each: each.address[1] == number + 1)
+    async def _reset_connections(self, index: int) -> None:
+        self._loop.net.reset(lambda connection: connection.address[1] == index + 1)
 
-    async def _break(self, _: int) -> None:
+    async def _break_connections(self, _: int) -> None:
         self._loop.net.break_chance = 0.05
         await asyncio.sleep(self.rng.uniform(0.1, 1))
         self._loop.net.break_chance = 0
 
-    async def _silence(self, number: int) -> None:
+    async def _silence(self, index: int) -> None:
         """Silently hold all traffic to a node for a while."""
-        address = ("127.0.0.1", number + 1)
+        address = ("127.0.0.1", index + 1)
         self._loop.net.silent.add(address)
         await asyncio.sleep(self.rng.uniform(0.1, 3))
         self._loop.net.unsilence(address)

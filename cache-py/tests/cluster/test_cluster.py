@@ -18,7 +18,7 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A three-node cluster that is shared by the tests. `cluster` repairs it before each one."""
     cluster = Cluster(argv(), 3, root=tmp_path_factory.mktemp("shared"), proxied=("http",))
     cluster.prepare()
@@ -29,15 +29,15 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-async def cluster(running: Cluster) -> Cluster:
+async def cluster(shared_cluster: Cluster) -> Cluster:
     """The shared cluster, with all nodes running and connected."""
-    running.heal()
-    await running.start_all()
-    await wait_connected(running)
-    return running
+    shared_cluster.heal()
+    await shared_cluster.start_all()
+    await wait_connected(shared_cluster)
+    return shared_cluster
 
 
-async def ok(reply: object) -> Reply:
+async def expect_ok(reply: object) -> Reply:
     assert isinstance(reply, Reply), reply
     assert reply.status == 200, reply
     return reply
@@ -45,7 +45,7 @@ async def ok(reply: object) -> Reply:
 
 async def home_of(cluster: Cluster, key: str) -> int:
     async with cluster.client(0) as client:
-        name = (await ok(await client.get(f"/directory?key={key}"))).json["home"]
+        name = (await expect_ok(await client.get(f"/directory?key={key}"))).json["home"]
     return "ABC".index(name[-1])
 
 
@@ -63,7 +63,9 @@ async def key_at(cluster: Cluster, home: int) -> str:
 async def test_walkthrough(tmp_path: Path) -> None:
     async with Cluster(argv(), 3, root=tmp_path) as cluster:
         async with cluster.client(0) as a, cluster.client(1) as b:
-            written = await ok(await a.post("/write", {"key": "nama-kota", "value": "Balikpapan"}))
+            written = await expect_ok(
+                await a.post("/write", {"key": "nama-kota", "value": "Balikpapan"})
+            )
             assert written.json == {
                 "status": "ok",
                 "key": "nama-kota",
@@ -71,7 +73,7 @@ async def test_walkthrough(tmp_path: Path) -> None:
                 "state": "M",
                 "version": 1,
             }
-            hit = await ok(await a.get("/read?key=nama-kota"))
+            hit = await expect_ok(await a.get("/read?key=nama-kota"))
             assert hit.json == {
                 "key": "nama-kota",
                 "value": "Balikpapan",
@@ -80,7 +82,7 @@ async def test_walkthrough(tmp_path: Path) -> None:
                 "source": "cache",
                 "version": 1,
             }
-            miss = await ok(await b.get("/read?key=nama-kota"))
+            miss = await expect_ok(await b.get("/read?key=nama-kota"))
             assert miss.json == {
                 "key": "nama-kota",
                 "value": "Balikpapan",
@@ -89,13 +91,17 @@ async def test_walkthrough(tmp_path: Path) -> None:
                 "source": "memory",
                 "version": 1,
             }
-            rewritten = await ok(await a.post("/write", {"key": "nama-kota", "value": "Samarinda"}))
+            rewritten = await expect_ok(
+                await a.post("/write", {"key": "nama-kota", "value": "Samarinda"})
+            )
             assert (rewritten.json["state"], rewritten.json["version"]) == ("M", 2)
             await cluster.nodes[1].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
-            metrics = (await ok(await b.get("/metrics"))).json
+            metrics = (await expect_ok(await b.get("/metrics"))).json
             assert metrics["misses"] == 1
             assert metrics["invalidations_received"] == 1
-            assert (await ok(await b.get("/read?key=nama-kota"))).json["value"] == "Samarinda"
+            assert (await expect_ok(await b.get("/read?key=nama-kota"))).json[
+                "value"
+            ] == "Samarinda"
         assert await cluster.terminate_all() == [0, 0, 0]
 
 
@@ -106,8 +112,8 @@ async def test_nodes_can_start_one_at_a_time(tmp_path: Path) -> None:
         cluster.start(0)
         await cluster.ready(0)
         async with cluster.client(0) as client:
-            early = {"key": "early", "value": 1}
-            reply = await client.post("/write", early)
+            body = {"key": "early", "value": 1}
+            reply = await client.post("/write", body)
             # The key's home has not started yet.
             if isinstance(reply, Reply) and reply.status == 503:
                 assert reply.json["definite"] is True
@@ -117,7 +123,7 @@ async def test_nodes_can_start_one_at_a_time(tmp_path: Path) -> None:
             cluster.start(2)
             await cluster.ready(2)
             await wait_connected(cluster)
-            await ok(await client.post("/write", early))
+            await expect_ok(await client.post("/write", body))
     finally:
         cluster.close()
 
@@ -126,33 +132,35 @@ async def test_killing_all_nodes_loses_no_acknowledged_write(cluster: Cluster) -
     async with cluster.client(0) as a, cluster.client(1) as b:
         for number in range(40):
             writer = (a, b)[number % 2]
-            await ok(await writer.post("/write", {"key": f"k{number % 13}", "value": number}))
-        await ok(await a.post("/incr", {"key": "n", "by": 7}))
-        await ok(await b.post("/write", {"key": "gone", "value": 1}))
-        await ok(await a.post("/delete", {"key": "gone"}))
+            await expect_ok(
+                await writer.post("/write", {"key": f"k{number % 13}", "value": number})
+            )
+        await expect_ok(await a.post("/incr", {"key": "n", "by": 7}))
+        await expect_ok(await b.post("/write", {"key": "gone", "value": 1}))
+        await expect_ok(await a.post("/delete", {"key": "gone"}))
     cluster.power_cut()
     await cluster.start_all()
     async with cluster.client(2) as c:
         for number in range(27, 40):
-            reply = await ok(await c.get(f"/read?key=k{number % 13}"))
+            reply = await expect_ok(await c.get(f"/read?key=k{number % 13}"))
             assert reply.json["value"] == number
-        assert (await ok(await c.get("/read?key=n"))).json["value"] == 7
-        gone = await c.get("/read?key=gone")
-        assert isinstance(gone, Reply)
-        assert gone.status == 404
-        recreated = await ok(await c.post("/write", {"key": "gone", "value": 2}))
+        assert (await expect_ok(await c.get("/read?key=n"))).json["value"] == 7
+        deleted = await c.get("/read?key=gone")
+        assert isinstance(deleted, Reply)
+        assert deleted.status == 404
+        recreated = await expect_ok(await c.post("/write", {"key": "gone", "value": 2}))
         assert recreated.json["version"] > 1  # Versions are not reused.
 
 
 async def test_paused_sharer_delays_write_by_one_lease(cluster: Cluster) -> None:
     key = await key_at(cluster, 0)
     async with cluster.client(1) as b, cluster.client(2) as c:
-        await ok(await b.post("/write", {"key": key, "value": "old"}))
-        assert (await ok(await c.get(f"/read?key={key}"))).json["state"] == "S"
+        await expect_ok(await b.post("/write", {"key": key, "value": "old"}))
+        assert (await expect_ok(await c.get(f"/read?key={key}"))).json["state"] == "S"
         cluster.pause(2)
         try:
             started = time.monotonic()
-            await ok(await b.post("/write", {"key": key, "value": "new"}))
+            await expect_ok(await b.post("/write", {"key": key, "value": "new"}))
             assert time.monotonic() - started < LEASE_MS / 1000 + 1.0
         finally:
             cluster.resume(2)
@@ -169,7 +177,7 @@ class LatencyMonitor:
         self._cluster = cluster
         self.slowest_s = self.lag_s = 0.0
 
-    async def call(self, node: int, path: str, body: object, name: str) -> Reply:
+    async def call(self, node: int, path: str, body: object, idempotency_key: str) -> Reply:
         """Send one request on a new connection, and record its latency."""
         started = time.monotonic()
         async with self._cluster.client(node) as client:
@@ -178,7 +186,7 @@ class LatencyMonitor:
                 path,
                 timeout_s=30,
                 body=None if body is None else json.dumps(body).encode(),
-                headers={"Idempotency-Key": name} if name else {},
+                headers={"Idempotency-Key": idempotency_key} if idempotency_key else {},
             )
         assert isinstance(reply, Reply), reply
         self.slowest_s = max(self.slowest_s, time.monotonic() - started)
@@ -197,31 +205,56 @@ class LatencyMonitor:
 
 async def test_every_request_gets_result_or_503_within_five_seconds(cluster: Cluster) -> None:
     """Node 1 is killed, and messages from node 0 to node 2 are dropped."""
-    cut_off, dead = await key_at(cluster, 0), [await key_at(cluster, 1) for _ in range(6)]
+    partitioned_key, dead_home_keys = (
+        await key_at(cluster, 0),
+        [await key_at(cluster, 1) for _ in range(6)],
+    )
     async with cluster.client(0) as a, cluster.client(2) as c:
-        for key in (cut_off, dead[0]):
-            await ok(await a.post("/write", {"key": key, "value": "old"}))
-            await ok(await c.get(f"/read?key={key}"))
+        for key in (partitioned_key, dead_home_keys[0]):
+            await expect_ok(await a.post("/write", {"key": key, "value": "old"}))
+            await expect_ok(await c.get(f"/read?key={key}"))
         cluster.blackhole(0, 2, one_way=True)
         cluster.kill(1)
-        await ok(await a.post("/write", {"key": cut_off, "value": "new"}))
-        calls: list[tuple[int, str, object, str]] = [(2, f"/read?key={cut_off}", None, "")]
-        for node, name in ((0, ""), (0, "name"), (2, "")):
+        await expect_ok(await a.post("/write", {"key": partitioned_key, "value": "new"}))
+        calls: list[tuple[int, str, object, str]] = [(2, f"/read?key={partitioned_key}", None, "")]
+        for node, idempotency_key in ((0, ""), (0, "name"), (2, "")):
             calls += [
-                (node, "/write", {"key": dead[1], "value": 1}, name and f"{name}1"),
-                (node, "/incr", {"key": dead[2]}, name and f"{name}2"),
-                (node, "/delete", {"key": dead[3]}, name and f"{name}3"),
-                (node, "/cas", {"key": dead[4], "expected_version": 0, "value": 1}, name),
+                (
+                    node,
+                    "/write",
+                    {"key": dead_home_keys[1], "value": 1},
+                    idempotency_key and f"{idempotency_key}1",
+                ),
+                (
+                    node,
+                    "/incr",
+                    {"key": dead_home_keys[2]},
+                    idempotency_key and f"{idempotency_key}2",
+                ),
+                (
+                    node,
+                    "/delete",
+                    {"key": dead_home_keys[3]},
+                    idempotency_key and f"{idempotency_key}3",
+                ),
+                (
+                    node,
+                    "/cas",
+                    {"key": dead_home_keys[4], "expected_version": 0, "value": 1},
+                    idempotency_key,
+                ),
             ]
-            if not name:
-                calls += [(node, f"/read?key={key}", None, "") for key in (*dead, "other")]
-                calls += [(node, f"/directory?key={dead[5]}", None, "")]
+            if not idempotency_key:
+                calls += [
+                    (node, f"/read?key={key}", None, "") for key in (*dead_home_keys, "other")
+                ]
+                calls += [(node, f"/directory?key={dead_home_keys[5]}", None, "")]
         monitor = LatencyMonitor(cluster)
         lag_task = asyncio.create_task(monitor.measure_lag(0, 2))
         *replies, read, written = await asyncio.gather(
             *(monitor.call(*call) for call in calls),
-            monitor.call(0, "/mread", {"keys": [cut_off, *dead]}, ""),
-            monitor.call(0, "/mwrite", {"items": [{"key": dead[1], "value": 1}]}, ""),
+            monitor.call(0, "/mread", {"keys": [partitioned_key, *dead_home_keys]}, ""),
+            monitor.call(0, "/mwrite", {"items": [{"key": dead_home_keys[1], "value": 1}]}, ""),
         )
         lag_task.cancel()
         assert monitor.slowest_s < 5.0 + monitor.lag_s
@@ -246,8 +279,10 @@ async def test_every_request_gets_result_or_503_within_five_seconds(cluster: Clu
             reply = await c.get(f"/read?key={key}", timeout_s=8.0)
             return reply.json["value"] if isinstance(reply, Reply) and reply.status == 200 else None
 
-        assert await until(lambda: value_of(cut_off), "the healed node serves reads") == "new"
-        assert await until(lambda: value_of(dead[0]), "the killed home is back") == "old"
+        assert (
+            await until(lambda: value_of(partitioned_key), "the healed node serves reads") == "new"
+        )
+        assert await until(lambda: value_of(dead_home_keys[0]), "the killed home is back") == "old"
 
 
 async def test_lru_line_is_evicted_and_reloaded(tmp_path: Path) -> None:
@@ -255,39 +290,39 @@ async def test_lru_line_is_evicted_and_reloaded(tmp_path: Path) -> None:
     long_lease = Cluster(argv("--lease_ms=60000"), 3, root=tmp_path, proxied=("http",))
     async with long_lease as cluster, cluster.client(1) as b:
         await wait_connected(cluster)
-        before = (await ok(await b.get("/metrics"))).json
+        before = (await expect_ok(await b.get("/metrics"))).json
 
         async def lines() -> list[str]:
-            listed = (await ok(await b.get("/lines"))).json["lines"]
+            listed = (await expect_ok(await b.get("/lines"))).json["lines"]
             return [line["key"] for line in listed]
 
         for number in range(10):
-            await ok(await b.post("/write", {"key": f"slot{number}", "value": number}))
-        await ok(await b.get("/read?key=slot0"))
+            await expect_ok(await b.post("/write", {"key": f"slot{number}", "value": number}))
+        await expect_ok(await b.get("/read?key=slot0"))
         async with cluster.client(2) as c:  # Another node's read does not affect b's LRU order.
-            await ok(await c.get("/read?key=slot1"))
+            await expect_ok(await c.get("/read?key=slot1"))
         for number in range(10, 13):
-            await ok(await b.post("/write", {"key": f"slot{number}", "value": number}))
+            await expect_ok(await b.post("/write", {"key": f"slot{number}", "value": number}))
         assert await lines() == [f"slot{n}" for n in (4, 5, 6, 7, 8, 9, 0, 10, 11, 12)]
-        reloaded = (await ok(await b.get("/read?key=slot2"))).json
+        reloaded = (await expect_ok(await b.get("/read?key=slot2"))).json
         assert (reloaded["value"], reloaded["hit"], reloaded["source"]) == (2, False, "memory")
         assert (await lines())[-1] == "slot2"
-        after = (await ok(await b.get("/metrics"))).json
+        after = (await expect_ok(await b.get("/metrics"))).json
         assert after["lines"] == after["capacity"] == 10
         assert after["evictions"] - before["evictions"] >= 4
         assert after["writebacks"] - before["writebacks"] >= 3
 
 
 async def test_node_with_wrong_peers_is_rejected(tmp_path: Path) -> None:
-    def two_lists(view: object) -> list[str]:
+    def argv_with_wrong_peers(view: object) -> list[str]:
         command = argv()(view)  # type: ignore[arg-type]  # a NodeView
         if view.index == 2:  # type: ignore[attr-defined]
-            command = [c for c in command if not c.startswith("--dial")]
-            peers = next(c for c in command if c.startswith("--peers"))
+            command = [flag for flag in command if not flag.startswith("--dial")]
+            peers = next(flag for flag in command if flag.startswith("--peers"))
             command[command.index(peers)] = peers.split(",")[0]  # Keep only the first peer.
         return command
 
-    cluster = Cluster(two_lists, 3, root=tmp_path)
+    cluster = Cluster(argv_with_wrong_peers, 3, root=tmp_path)
     cluster.prepare()
     try:
         for index in range(2):
@@ -318,8 +353,8 @@ async def test_node_with_wrong_peers_is_rejected(tmp_path: Path) -> None:
         await cluster.nodes[0].wait_log("was started with other --peers than this node")
         for index in range(2):
             async with cluster.client(index) as client:
-                assert (await ok(await client.get("/readyz"))).json["status"] == "ready"
-                await ok(await client.post("/write", {"key": local_key, "value": index}))
+                assert (await expect_ok(await client.get("/readyz"))).json["status"] == "ready"
+                await expect_ok(await client.post("/write", {"key": local_key, "value": index}))
         async with cluster.client(2) as client:
             reply = await client.get(f"/read?key={local_key}")
             assert isinstance(reply, Reply)
@@ -338,6 +373,6 @@ async def test_offloaded_parsing_gives_same_results(cluster: Cluster) -> None:
             ("/write", {**item, "ttl_ms": 0}, 400),
         ):
             assert (await a.post(path, body, timeout_s=60)).status == status
-        assert (await ok(await b.get("/read?key=parts"))).json["value"] == item["value"]
+        assert (await expect_ok(await b.get("/read?key=parts"))).json["value"] == item["value"]
         invalid = b'{"key": "parts", "value": [%s%s]}' % (b"0," * 5_000, b"9" * 5_000)
         assert (await a.request("POST", "/write", body=invalid)).status == 400

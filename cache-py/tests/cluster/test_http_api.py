@@ -32,10 +32,10 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-async def nodes(running: Cluster) -> AsyncIterator[list[HttpClient]]:
-    await running.start_all()
-    await wait_connected(running)
-    async with running.client(0) as a, running.client(1) as b, running.client(2) as c:
+async def nodes(cluster: Cluster) -> AsyncIterator[list[HttpClient]]:
+    await cluster.start_all()
+    await wait_connected(cluster)
+    async with cluster.client(0) as a, cluster.client(1) as b, cluster.client(2) as c:
         yield [a, b, c]
 
 
@@ -46,9 +46,9 @@ async def json_of(reply: Any, status: int = 200) -> Any:
     return response.json
 
 
-def post_idempotent(client: HttpClient, path: str, body: object, name: str) -> Any:
+def post_idempotent(client: HttpClient, path: str, body: object, idempotency_key: str) -> Any:
     return client.request(
-        "POST", path, body=json.dumps(body).encode(), headers={"Idempotency-Key": name}
+        "POST", path, body=json.dumps(body).encode(), headers={"Idempotency-Key": idempotency_key}
     )
 
 
@@ -87,9 +87,13 @@ async def test_idempotency_key_reuse_returns_422(nodes: list[HttpClient]) -> Non
     await json_of(nodes[1].get("/read?key=another"), 404)
 
 
-@pytest.mark.parametrize("name", ["", " ", "x" * 257, "tab\tinside", "schön"])
-async def test_invalid_idempotency_key_returns_400(name: str, nodes: list[HttpClient]) -> None:
-    error = await json_of(post_idempotent(nodes[0], "/incr", {"key": "bad-name"}, name), 400)
+@pytest.mark.parametrize("idempotency_key", ["", " ", "x" * 257, "tab\tinside", "schön"])
+async def test_invalid_idempotency_key_returns_400(
+    idempotency_key: str, nodes: list[HttpClient]
+) -> None:
+    error = await json_of(
+        post_idempotent(nodes[0], "/incr", {"key": "bad-name"}, idempotency_key), 400
+    )
     assert error["field"] == "Idempotency-Key"
     await json_of(nodes[0].get("/read?key=bad-name"), 404)
 
@@ -102,7 +106,7 @@ async def test_mwrite_rejects_idempotency_key(nodes: list[HttpClient]) -> None:
 
 
 async def test_idempotency_key_survives_killing_all_nodes(
-    nodes: list[HttpClient], running: Cluster
+    nodes: list[HttpClient], cluster: Cluster
 ) -> None:
     await json_of(nodes[1].post("/write", {"key": "killed-text", "value": "text"}))
     calls: list[tuple[str, dict[str, object], int]] = [
@@ -111,23 +115,23 @@ async def test_idempotency_key_survives_killing_all_nodes(
         ("/delete", {"key": "killed-delete"}, 200),
         ("/incr", {"key": "killed-text"}, 409),
     ]
-    first = [
+    first_responses = [
         await json_of(post_idempotent(nodes[0], path, body, f"over-death{number}"), status)
         for number, (path, body, status) in enumerate(calls)
     ]
     for _, body, _ in calls[1:]:  # After these writes, the requests would have an effect.
         await json_of(nodes[2].post("/write", {"key": body["key"], "value": 1}))
-    running.power_cut()
-    await running.start_all()
-    await wait_connected(running)
-    async with running.client(2) as c:
+    cluster.power_cut()
+    await cluster.start_all()
+    await wait_connected(cluster)
+    async with cluster.client(2) as c:
 
         async def replays(number: int) -> bool:
             path, body, status = calls[number]
             reply = await post_idempotent(c, path, body, f"over-death{number}")
             assert isinstance(reply, Reply)
             assert reply.status in (status, 503), reply
-            return reply.status == status and bool(reply.json == first[number])
+            return reply.status == status and bool(reply.json == first_responses[number])
 
         for number in range(len(calls)):
             await until(lambda n=number: replays(n), "the response is replayed after the restart")
@@ -153,23 +157,23 @@ async def test_cas_and_version_numbers(nodes: list[HttpClient]) -> None:
     assert await json_of(cas(b, 0, "x"), 409) == {**mismatch, "version": 1}
     assert (await json_of(cas(b, 1, [2])))["version"] == 2
     assert await json_of(cas(c, 1, "x"), 409) == {**mismatch, "version": 2}
-    gone = await json_of(c.post("/delete", {"key": "cas"}))
-    assert gone == {"status": "ok", "key": "cas", "deleted": True}
+    deleted = await json_of(c.post("/delete", {"key": "cas"}))
+    assert deleted == {"status": "ok", "key": "cas", "deleted": True}
     assert (await json_of(a.post("/delete", {"key": "cas"})))["deleted"] is False
     assert await json_of(a.get("/read?key=cas"), 404) == {"error": "Key not found"}
-    assert "cas" not in {x["key"] for x in (await json_of(c.get("/lines")))["lines"]}
+    assert "cas" not in {line["key"] for line in (await json_of(c.get("/lines")))["lines"]}
     assert await json_of(cas(b, 2, "x"), 409) == {**mismatch, "version": 0}
     assert (await json_of(cas(b, 0, "x")))["version"] > 2
 
 
 async def test_concurrent_increments_are_atomic(nodes: list[HttpClient]) -> None:
-    async def count(client: HttpClient) -> list[tuple[int, int]]:
+    async def increment_20_times(client: HttpClient) -> list[tuple[int, int]]:
         replies = [
             await json_of(client.post("/incr", {"key": "atomic", "by": 3})) for _ in range(20)
         ]
         return [(reply["value"], reply["version"]) for reply in replies]
 
-    seen = sorted(chain.from_iterable(await asyncio.gather(*map(count, nodes))))
+    seen = sorted(chain.from_iterable(await asyncio.gather(*map(increment_20_times, nodes))))
     assert seen == [(3 * n, n) for n in range(1, 61)]
     assert (await json_of(nodes[0].post("/incr", {"key": "atomic", "by": -180})))["value"] == 0
     await json_of(nodes[1].post("/write", {"key": "text", "value": "1"}))
@@ -187,7 +191,7 @@ async def test_batch_results_are_in_request_order(nodes: list[HttpClient]) -> No
         {"key": "soon", "value": 0, "ttl_ms": 1},
     ]  # fmt: skip
     written = (await json_of(nodes[0].post("/mwrite", {"items": items})))["results"]
-    assert [(x["key"], x["value"], x["version"]) for x in written] == [
+    assert [(result["key"], result["value"], result["version"]) for result in written] == [
         ("twice", 1, 1),
         ("null", None, 1),
         ("twice", 2, 2),
@@ -233,13 +237,13 @@ async def test_batch_needs_few_peer_frames(nodes: list[HttpClient]) -> None:
 
     before = await frames(nodes[0])
     written = await json_of(nodes[0].post("/mwrite", {"items": items}))
-    assert [each["key"] for each in written["results"]] == keys
-    assert all(each["version"] == 1 and each["state"] == "M" for each in written["results"])
+    assert [result["key"] for result in written["results"]] == keys
+    assert all(result["version"] == 1 and result["state"] == "M" for result in written["results"])
     before_read = await frames(nodes[1])
     read = await json_of(nodes[1].post("/mread", {"keys": [*keys, "absent-one"]}), 400)
     assert read["field"] == "keys"
     read = await json_of(nodes[1].post("/mread", {"keys": [*keys[:999], "absent-one"]}))
-    assert [each.get("value") for each in read["results"]] == [*keys[:999], None]
+    assert [result.get("value") for result in read["results"]] == [*keys[:999], None]
     assert read["results"][-1] == {"key": "absent-one", "error": "Key not found"}
     # One frame per remote home, plus some for renewals and acknowledgments.
     assert await frames(nodes[0]) - before < 40
@@ -252,7 +256,7 @@ async def test_directory_reports_owner_sharers_and_version(nodes: list[HttpClien
         idle = await json_of(nodes[0].get(f"/directory?key={key}"))
         assert (idle["state"], idle["owner"], idle["version"]) == ("U", None, 0)
         await json_of(nodes[0].post("/write", {"key": key, "value": 1}))
-        owned = [await json_of(each.get(f"/directory?key={key}")) for each in nodes]
+        owned = [await json_of(client.get(f"/directory?key={key}")) for client in nodes]
         assert owned[0] == owned[1] == owned[2]
         assert (owned[0]["state"], owned[0]["owner"], owned[0]["sharers"]) == ("EM", "nodeA", [])
         assert (owned[0]["version"], owned[0]["transaction"]) == (1, None)
@@ -261,22 +265,22 @@ async def test_directory_reports_owner_sharers_and_version(nodes: list[HttpClien
         assert (shared["state"], shared["owner"]) == ("S", None)
         assert sorted(shared["sharers"]) == ["nodeA", "nodeB"]
         await json_of(nodes[2].post("/delete", {"key": key}))
-        gone = await json_of(nodes[2].get(f"/directory?key={key}"))
-        assert (gone["owner"], gone["sharers"], gone["version"]) == (None, [], 0)
+        deleted = await json_of(nodes[2].get(f"/directory?key={key}"))
+        assert (deleted["owner"], deleted["sharers"], deleted["version"]) == (None, [], 0)
 
 
 async def test_directory_reports_version_of_uncached_key(
-    nodes: list[HttpClient], running: Cluster
+    nodes: list[HttpClient], cluster: Cluster
 ) -> None:
     await json_of(nodes[0].post("/write", {"key": "stored", "value": 1}))
     await json_of(nodes[0].post("/write", {"key": "stored", "value": 2}))
-    running.kill(2)
+    cluster.kill(2)
     started = time.monotonic()  # Shutdown must not wait for the dead node.
-    assert await asyncio.gather(*(running.nodes[n].terminate() for n in (0, 1))) == [0, 0]
+    assert await asyncio.gather(*(cluster.nodes[n].terminate() for n in (0, 1))) == [0, 0]
     assert time.monotonic() - started < 5.0
-    await running.start_all()
-    await wait_connected(running)
-    async with running.client(1) as b:
+    await cluster.start_all()
+    await wait_connected(cluster)
+    async with cluster.client(1) as b:
         entry = await json_of(b.get("/directory?key=stored"))
         assert (entry["state"], entry["version"]) == ("U", 2)
         # The first reader gets state E, so its write needs no upgrade.
@@ -302,11 +306,13 @@ async def test_lines_are_listed_in_lru_order(nodes: list[HttpClient]) -> None:
     lines = (await json_of(nodes[2].get("/lines")))["lines"]
     first = await json_of(nodes[2].get("/lines?most=1"))
     rest = await json_of(nodes[2].get(f"/lines?after={first['next']}"))
-    assert [x["key"] for x in first["lines"] + rest["lines"]] == [x["key"] for x in lines]
+    assert [line["key"] for line in first["lines"] + rest["lines"]] == [
+        line["key"] for line in lines
+    ]
     assert "next" not in rest
-    assert [each["key"] for each in lines][-3:] == ["line1", "line2", "line0"]
+    assert [line["key"] for line in lines][-3:] == ["line1", "line2", "line0"]
     assert lines[-1].keys() == {"key", "state", "version", "lease_left_ms"}
-    assert "line-absent" not in {each["key"] for each in lines}
+    assert "line-absent" not in {line["key"] for line in lines}
 
 
 async def test_metrics_in_json_and_prometheus_format(nodes: list[HttpClient]) -> None:
@@ -350,20 +356,20 @@ async def test_metrics_in_json_and_prometheus_format(nodes: list[HttpClient]) ->
 
 
 async def test_ttl_expires_on_all_nodes_and_survives_restart(
-    nodes: list[HttpClient], running: Cluster
+    nodes: list[HttpClient], cluster: Cluster
 ) -> None:
     await json_of(nodes[0].post("/write", {"key": "brief", "value": 1, "ttl_ms": 300}))
     await json_of(nodes[0].post("/write", {"key": "long", "value": 1, "ttl_ms": 1_500}))
     await nodes[1].get("/read?key=long")  # Create a copy, unless it has already expired.
 
     async def is_gone(key: str) -> bool:
-        replies = [await each.get(f"/read?key={key}") for each in nodes]
-        return all(isinstance(each, Reply) and each.status == 404 for each in replies)
+        replies = [await item.get(f"/read?key={key}") for item in nodes]
+        return all(isinstance(item, Reply) and item.status == 404 for item in replies)
 
     await until(lambda: is_gone("brief"), "the value has expired")
     written = await json_of(nodes[1].post("/write", {"key": "brief", "value": 2}))
     assert written["version"] == 3  # The expiry used version 2.
-    running.power_cut()
-    await running.start_all()
+    cluster.power_cut()
+    await cluster.start_all()
     await until(lambda: is_gone("long"), "the value has expired after the restart")
     assert (await json_of(nodes[2].get("/read?key=brief")))["value"] == 2

@@ -27,12 +27,12 @@ def with_initial_members(count: int) -> Any:
         flags = argv()(view)
         if view.index >= count:
             return [
-                *(f for f in flags if not f.startswith(("--peers", "--dial"))),
+                *(flag for flag in flags if not flag.startswith(("--peers", "--dial"))),
                 f"--join=http://{view.real(0)},http://{view.real(1)}",
             ]
         peers = [f"http://{view.real(other)}" for other in range(count) if other != view.index]
         return [
-            *(f for f in flags if not f.startswith(("--peers", "--dial"))),
+            *(flag for flag in flags if not flag.startswith(("--peers", "--dial"))),
             f"--peers={','.join(peers)}",
         ]
 

@@ -46,7 +46,9 @@ async def test_outage_fails_misses_and_keeps_writes(tmp_path: Path) -> None:
 
         async def reports_outage() -> bool:
             replies = [await client.get("/readyz") for client in (a, b)]
-            return any(isinstance(r, Reply) and "returned 500" in r.text for r in replies)
+            return any(
+                isinstance(reply, Reply) and "returned 500" in reply.text for reply in replies
+            )
 
         await until(reports_outage, "a home reports the outage")
 

@@ -100,9 +100,9 @@ async def test_tls_cluster_works_and_rejects_untrusted_peer(tmp_path: Path) -> N
         # Each frame spans many TLS records.
         items = [{"key": key, "value": key * 50} for key in keys]
         written = await json_of(a.post("/mwrite", {"items": items}))
-        assert [each["version"] for each in written["results"]] == [1] * 600
+        assert [result["version"] for result in written["results"]] == [1] * 600
         read = await json_of(b.post("/mread", {"keys": keys}))
-        assert [each["value"] for each in read["results"]] == [key * 50 for key in keys]
+        assert [result["value"] for result in read["results"]] == [key * 50 for key in keys]
         for number, key in enumerate(keys[:20]):
             await json_of((a, b)[number % 2].post("/write", {"key": key, "value": number}))
             assert (await json_of((b, a)[number % 2].get(f"/read?key={key}")))["value"] == number

@@ -58,14 +58,14 @@ def test_reload_replaces_workers_without_failures(workers: Workers) -> None:
     async def main(loop: StreamLoop) -> None:
         old = [await workers.start(new_node(), f"old {number}") for number in (1, 2)]
         await increment_all(old[0], 1)
-        urls = {each.cache.url for each in old}
+        urls = {worker.cache.url for worker in old}
         new = [await workers.start(new_node(), f"new {number}") for number in (1, 2)]
         # Startup must not block, because uvicorn waits for it before stopping old workers.
         assert loop.time() < 5
-        stopping = [each.call(each.cache.stop()) for each in old]
+        stopping = [worker.call(worker.cache.stop()) for worker in old]
         await asyncio.gather(increment_all(new[0], 2), *stopping)
         await increment_all(new[1], 3)
-        assert {each.cache.url for each in new} == urls
+        assert {worker.cache.url for worker in new} == urls
 
     workers.run(main, seed=2)
 
@@ -137,17 +137,17 @@ def test_single_address_is_awaited(workers: Workers, tmp_path: Path) -> None:
 
 def test_address_list_can_grow_and_shrink(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
-        number = 0
+        expected = 0
         for count, processes in ((2, 1), (3, 3), (2, 2), (1, 1), (2, 1)):
             running = [await workers.start(new_node(count)) for _ in range(processes)]
             for _ in range(2):
-                for each in running:
-                    number += 1
-                    await increment_all(each, number)
+                for worker in running:
+                    expected += 1
+                    await increment_all(worker, expected)
                 await asyncio.sleep(8)  # Give removed members time to leave.
             members = running[0].cache._member.node.members()["members"]
             assert len(members) == count
-            for each in running:
-                await each.call(each.cache.stop())
+            for worker in running:
+                await worker.call(worker.cache.stop())
 
     workers.run(main, seed=7)

@@ -94,8 +94,8 @@ async def test_unreadable_value_fails_only_its_key(
 ) -> None:
     origin.values = {"good": b"1", "long": b"1" * 5000, "binary": b"\xff\xfe"}
     async with nodes(1, tmp_path, store=origin.url, max_body_bytes=2000) as (a,):
-        failed = await asyncio.gather(a.get("long"), a.get("binary"), return_exceptions=True)
-        assert all(isinstance(each, CacheUnavailable) for each in failed)
+        errors = await asyncio.gather(a.get("long"), a.get("binary"), return_exceptions=True)
+        assert all(isinstance(error, CacheUnavailable) for error in errors)
         assert await a.get("good") == 1
         assert await a.get("..") is None  # Must not request the parent path.
         assert await a.set("..", 7) == 1
@@ -212,6 +212,6 @@ async def test_redis_outage_causes_no_stale_read_or_lost_write(
             with pytest.raises(CacheUnavailable):
                 await b.get("other")
             await until(
-                lambda: any("redis" in str(each.status()["store_trouble"]) for each in (a, b)),
+                lambda: any("redis" in str(node.status()["store_trouble"]) for node in (a, b)),
                 "the outage is reported",
             )

@@ -86,10 +86,10 @@ async def test_basic_operations(tmp_path: Path) -> None:
 
 async def test_idempotency_key_applies_write_once_across_nodes(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (a, b):
-        assert [await each.incr("n", 5, once="one") for each in (a, b, a)] == [5, 5, 5]
-        assert [await each.set("k", "x", once="two") for each in (b, a)] == [1, 1]
-        assert [await each.cas("k", 1, "y", once="three") for each in (a, b)] == [2, 2]
-        assert [await each.delete("k", once="four") for each in (a, b)] == [True, True]
+        assert [await node.incr("n", 5, once="one") for node in (a, b, a)] == [5, 5, 5]
+        assert [await node.set("k", "x", once="two") for node in (b, a)] == [1, 1]
+        assert [await node.cas("k", 1, "y", once="three") for node in (a, b)] == [2, 2]
+        assert [await node.delete("k", once="four") for node in (a, b)] == [True, True]
         for node in (a, b):
             with pytest.raises(KeyReused):
                 await node.incr("n", 6, once="one")
@@ -243,13 +243,13 @@ async def test_reads_fail_after_home_stops_and_lease_expires(
         await b.stop()
         started = asyncio.get_running_loop().time()
 
-        async def reads() -> None:
+        async def read_until_lease_expires() -> None:
             while asyncio.get_running_loop().time() < started + 10:
                 assert await a.get(key) == 1
                 await asyncio.sleep(0.01)
 
         with pytest.raises(CacheUnavailable) as unavailable:
-            await reads()
+            await read_until_lease_expires()
         assert unavailable.value.definite is True
         assert asyncio.get_running_loop().time() - started < 10
 

@@ -95,12 +95,14 @@ class ScriptedClient(CacheClient):
         super().__init__("a,b")
         self._responses = iter(responses)
         self.contacted = ""  # One letter per request, uppercase if it had an idempotency key.
-        self.names: list[str | None] = []
+        self.idempotency_keys: list[str | None] = []
         self.body: Any = None
 
-    async def _post(self, url: str, path: str, body: object, name: str | None = None) -> Row:
-        self.contacted += url[-1].upper() if name else url[-1]
-        self.names.append(name)
+    async def _post(
+        self, url: str, path: str, body: object, idempotency_key: str | None = None
+    ) -> Row:
+        self.contacted += url[-1].upper() if idempotency_key else url[-1]
+        self.idempotency_keys.append(idempotency_key)
         self.body = body
         return next(self._responses)
 
@@ -125,7 +127,7 @@ async def test_write_fails_over_only_when_safe(
     except CacheUnavailable as e:
         assert e.definite is outcome  # noqa: PT017 - either result is possible
     assert cache.contacted == contacted
-    assert set(cache.names) == {once}
+    assert set(cache.idempotency_keys) == {once}
 
 
 async def test_next_write_avoids_node_that_disconnected() -> None:
@@ -143,14 +145,14 @@ async def test_client_rejects_use_from_another_loop(tmp_path: Path) -> None:
 
 
 async def test_batch_retries_only_definite_failures() -> None:
-    partial = Row(results=(Row(key="j", version=1), Row(key="k", definite=True)))
-    cache = ScriptedClient(partial, Row(results=(DONE,)), DISCONNECTED)
+    partial_failure = Row(results=(Row(key="j", version=1), Row(key="k", definite=True)))
+    cache = ScriptedClient(partial_failure, Row(results=(DONE,)), DISCONNECTED)
     assert await cache.set_many({"j": 1, "k": 2}) == {"j": 1, "k": 7}
     assert len(cache.body["items"]) == 1
     with pytest.raises(CacheUnavailable, match="cut off"):
         await cache.set_many({"k": 2})
     assert cache.contacted == "abb"
 
-    cache = ScriptedClient(partial, Row(results=(DONE,)))
+    cache = ScriptedClient(partial_failure, Row(results=(DONE,)))
     assert [row.version for row in (await cache.rows("jk")).values()] == [1, 7]
     assert cache.body == {"keys": ["k"]}

@@ -134,13 +134,13 @@ def test_forked_child_cannot_use_node_and_releases_resources(tmp_path: Path) -> 
         """Run `in_child` in a thread that does not have the parent's event loop."""
         failures: list[BaseException] = []
 
-        def function() -> None:
+        def run_in_thread() -> None:
             try:
                 asyncio.run(in_child())
             except BaseException as e:  # noqa: BLE001 - reported through the exit status
                 failures.append(e)
 
-        thread = threading.Thread(target=function)
+        thread = threading.Thread(target=run_in_thread)
         thread.start()
         thread.join()
         os.write(2, f"in the fork: {failures}\n".encode())

@@ -106,8 +106,8 @@ async def test_exception_reaches_waiters_and_is_not_cached(pair: list[CacheNode]
     await source.started.wait()
     await asyncio.sleep(0)
     source.proceed.set()
-    failed = await asyncio.gather(*calls, return_exceptions=True)
-    assert all(isinstance(each, LookupError) for each in failed)
+    errors = await asyncio.gather(*calls, return_exceptions=True)
+    assert all(isinstance(error, LookupError) for error in errors)
     source.value = "now there"
     assert await load("x") == "now there"
 
@@ -184,8 +184,8 @@ def test_equivalent_calls_share_a_key() -> None:
     same = {g.key(1), g.key(a=1), g.key(1, 2), g.key(1, b=2, c=3), g.key(c=3, a=1)}
     assert len(same) == 1
     different = [1, 1.0, "1", True, None, [1], {"a": 1}, "x" * 300, "x" * 301, "\x00"]
-    assert len({g.key(each) for each in different}) == len(different)
-    assert all(len(g.key(each).encode()) <= 256 for each in different)
+    assert len({g.key(value) for value in different}) == len(different)
+    assert all(len(g.key(value).encode()) <= 256 for value in different)
     with pytest.raises(TypeError, match="key="):
         g.key(object())
     with pytest.raises(TypeError):
@@ -261,11 +261,11 @@ async def test_cached_result_equals_original(pair: list[CacheNode], function: An
 
     memoized = [node.memoize()(counted) for node in pair]
     for f in (memoized[0], memoized[0], memoized[1]):
-        result, plain = await f(), await function()
-        assert type(result) is type(plain)
+        result, original = await f(), await function()
+        assert type(result) is type(original)
         if function is cities:  # These compare by identity.
-            result, plain = [type(each) for each in result], [City]
-        assert result == plain
+            result, original = [type(item) for item in result], [City]
+        assert result == original
     assert calls == 1
 
 
@@ -374,7 +374,7 @@ async def test_expired_claim_is_taken_over(pair: list[CacheNode]) -> None:
 async def test_no_stale_result_after_invalidation(tmp_path: Path) -> None:
     """Stress three nodes with a constantly changing source and computations of varying length."""
     rng = random.Random(11)
-    async with nodes(3, tmp_path, capacity=2) as started:
+    async with nodes(3, tmp_path, capacity=2) as cluster:
         newest, invalidated, calls, reads = dict.fromkeys("abc", 0), dict.fromkeys("abc", 0), 0, 0
 
         async def compute(name: str) -> int:
@@ -385,7 +385,7 @@ async def test_no_stale_result_after_invalidation(tmp_path: Path) -> None:
             return value
 
         memoized = [
-            node.memoize(prefix="stress", ttl=rng.choice((None, 0.05)))(compute) for node in started
+            node.memoize(prefix="stress", ttl=rng.choice((None, 0.05)))(compute) for node in cluster
         ]
 
         async def writer() -> None:

@@ -49,7 +49,7 @@ class Point:
 
 
 @dataclasses.dataclass
-class Noted:
+class WithIgnoredField:
     x: int
     note: str = dataclasses.field(default="", compare=False)
 
@@ -65,7 +65,7 @@ class Pair(NamedTuple):
 
 
 NOON = dt.datetime(2026, 12, 18, 12)
-WIB = dt.timezone(dt.timedelta(hours=7))
+UTC_PLUS_7 = dt.timezone(dt.timedelta(hours=7))
 ID = UUID(int=5)
 
 # These must all have different keys, although JSON, == or hash() conflate many of them.
@@ -100,7 +100,7 @@ VALUES: list[Any] = [
     NOON.time(),
     "12:00:00",
     NOON.replace(tzinfo=dt.UTC),
-    NOON.replace(tzinfo=WIB),
+    NOON.replace(tzinfo=UTC_PLUS_7),
     dt.timedelta(1),
     "P1D",
     ID,
@@ -242,14 +242,14 @@ class DatetimeSubclass(dt.datetime): ...
     [
         (DriverUuid(int=5), ID),
         (OrmList([1, "a"]), [1, "a"]),
-        (DatetimeSubclass(2026, 12, 18, 12, tzinfo=WIB), NOON.replace(tzinfo=WIB)),
+        (DatetimeSubclass(2026, 12, 18, 12, tzinfo=UTC_PLUS_7), NOON.replace(tzinfo=UTC_PLUS_7)),
         ({1, 9, 17}, {17, 9, 1}),
         ({"x", "y", "z"}, {"z", "y", "x"}),
         (frozenset({(1, "a"), (2, "b")}), frozenset({(2, "b"), (1, "a")})),
         ({"a": 1, "b": {"c": 1, "d": 2}}, {"b": {"d": 2, "c": 1}, "a": 1}),
         ({1: "a", 2: "b"}, {2: "b", 1: "a"}),
         (Counter("ab"), Counter("ba")),
-        (Noted(1, "one note"), Noted(1, "another note")),
+        (WithIgnoredField(1, "one note"), WithIgnoredField(1, "another note")),
         (Decimal("1.50"), Decimal("1.5")),
         (Decimal("1E+2"), Decimal(100)),
         (0.0, -0.0),
@@ -279,7 +279,7 @@ class Nanoseconds(dt.datetime):
 
 
 async def plain(a: Any, b: Any = 2, *, c: Any = 3) -> None: ...
-async def open_ended(*a: Any, **k: Any) -> None: ...
+async def variadic(*a: Any, **k: Any) -> None: ...
 async def person(id: UUID, on: dt.date | None = None) -> None: ...
 async def many(ids: list[UUID], pair: tuple[int, int], days: dict[int, dt.date]) -> None: ...
 async def typed(point: Point, query: Query, pair: Pair, color: Color, price: Decimal) -> None: ...
@@ -300,8 +300,8 @@ class Shop:
         (plain, (1.5, [True, "x", {"a": 1e30}]), {}, '[1.5,[true,"x",{"a":1e30}],{"c":3}]'),
         (plain, ("\x00",), {}, '["\\u0000",2,{"c":3}]'),
         (plain, ("é" * 101,), {}, "#dcc1dcea67d6ddee9ae8516f1ff46f61"),
-        (open_ended, (1, 2), {}, "[1,2]"),
-        (open_ended, (1,), {"z": 1, "b": 2}, '[1,{"b":2,"z":1}]'),
+        (variadic, (1, 2), {}, "[1,2]"),
+        (variadic, (1,), {"z": 1, "b": 2}, '[1,{"b":2,"z":1}]'),
         (person, (ID,), {}, f'["{ID}",null]'),
         (person, (ID, NOON.date()), {}, f'["{ID}","2026-12-18"]'),
         (many, ([ID], (1, 2), {1: NOON.date()}), {}, f'[["{ID}"],[1,2],{{"1":"2026-12-18"}}]'),
@@ -321,7 +321,7 @@ def test_key_format_is_stable(
     assert key_function(function, cache, prefix="f")(*args, **kwargs) == f"f:{arguments}"
 
 
-PROGRAM = """
+KEY_PRINTING_PROGRAM = """
 import enum, sys
 from mesi_cache import CacheNode
 
@@ -358,16 +358,16 @@ print(cache.memoize()(load).key({"b", "a", "c", ("x", 1), None, enum.Enum}))
 def test_keys_are_identical_across_processes() -> None:
     """Keys must not depend on PYTHONHASHSEED."""
     service = str(Path(__file__).parents[2])
-    running = [
+    processes = [
         subprocess.Popen(
-            [sys.executable, "-c", PROGRAM],
+            [sys.executable, "-c", KEY_PRINTING_PROGRAM],
             env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": service},
             stdout=subprocess.PIPE,
             text=True,
         )
         for seed in ("1", "2")
     ]
-    lines = [each.communicate()[0].splitlines() for each in running]
+    lines = [process.communicate()[0].splitlines() for process in processes]
     assert lines[0] == lines[1]
     assert lines[0][:-1] == [
         "__main__.load:[1]",
@@ -413,9 +413,9 @@ def test_closures_with_different_values_have_different_keys(cache: CacheNode) ->
         lambda: 1,
         lambda: 2,
     ]
-    functions = [loader(each) for each in captured]
-    functions += [wrapped(loader(each)) for each in ("wrapped", "as well")]
-    keys = [key_function(each, cache)(1) for each in functions]
+    functions = [loader(value) for value in captured]
+    functions += [wrapped(loader(value)) for value in ("wrapped", "as well")]
+    keys = [key_function(value, cache)(1) for value in functions]
     assert len(set(keys)) == len(keys)
     assert key_function(loader("users"), cache)(1) == keys[0]
 
@@ -523,7 +523,7 @@ def test_key_function_must_return_string(cache: CacheNode) -> None:
 
 
 def test_keyword_arguments_differ_from_positional_dict(cache: CacheNode) -> None:
-    key = key_function(open_ended, cache, prefix="f")
+    key = key_function(variadic, cache, prefix="f")
     assert len({key(1), key(1, {"a": 2}), key(1, a=2), key(1, {"a": 2}, a=2), key(1, {})}) == 5
 
 

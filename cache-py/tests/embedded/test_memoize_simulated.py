@@ -137,14 +137,14 @@ def test_function_runs_only_after_claim_is_stored(workers: Workers, tmp_path: Pa
         async def load(i: int) -> str:
             return value
 
-        local, remote = (each.cache.memoize(prefix="f")(load) for each in (one, two))
+        local, remote = (worker.cache.memoize(prefix="f")(load) for worker in (one, two))
         i = next(i for i in range(50) if one.cache.home(local.key(i)) == two.cache.url)
         loop.net.delay_ms = (100, 100)
-        calling = one.process.spawn(local(i))
+        call = one.process.spawn(local(i))
         await asyncio.sleep(0.25)  # The read has missed, and the claim is in flight.
         value = "new"
         await two.call(remote.invalidate(i))
-        assert await calling == "new"
+        assert await call == "new"
         assert await two.call(remote(i)) == "new"
 
     workers.run(main, seed=1)

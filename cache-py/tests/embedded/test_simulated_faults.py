@@ -35,7 +35,7 @@ def versioned_clients(world: World, history: History) -> Callable[[CacheNode, st
         return entry and {"value": entry.value, "version": entry.version}
 
     async def client(cache: CacheNode, name: str) -> None:
-        rng, known = world.rng, dict.fromkeys(KEYS, 0)
+        rng, last_versions = world.rng, dict.fromkeys(KEYS, 0)
         for number in range(10_000):
             key, value = rng.choice(KEYS), f"{name}/{number}"
             match rng.randrange(6):
@@ -43,9 +43,9 @@ def versioned_clients(world: World, history: History) -> Callable[[CacheNode, st
                     operation = history.invoke(name, "write", key, value)
                     await record_call(world, history, operation, cache.set(key, value))
                 case 1:
-                    argument = {"expected_version": known[key], "value": value}
+                    argument = {"expected_version": last_versions[key], "value": value}
                     operation = history.invoke(name, "cas", key, argument)
-                    call = cache.cas(key, known[key], value)
+                    call = cache.cas(key, last_versions[key], value)
                     await record_call(world, history, operation, call)
                 case 2 if rng.random() < 0.3:
                     operation = history.invoke(name, "delete", key)
@@ -53,7 +53,7 @@ def versioned_clients(world: World, history: History) -> Callable[[CacheNode, st
                 case _:
                     operation = history.invoke(name, "read", key)
                     await record_call(world, history, operation, read(cache, key))
-                    known[key] = (operation.result or {}).get("version", 0)
+                    last_versions[key] = (operation.result or {}).get("version", 0)
             await asyncio.sleep(rng.choice((0, 0.001, 0.1, 0.3)))
 
     return client

@@ -213,14 +213,14 @@ def _not_ready_reason(worker: Worker) -> str:
     return worker.cache._member.node.not_ready_reason() or ""
 
 
-@pytest.mark.parametrize("emptied", ["b", "bc"])
+@pytest.mark.parametrize("wiped_nodes", ["b", "bc"])
 def test_disk_loss_is_detected_when_empty_node_starts_first(
-    workers: Workers, tmp_path: Path, emptied: str
+    workers: Workers, tmp_path: Path, wiped_nodes: str
 ) -> None:
     async def main(loop: StreamLoop) -> None:
         for member in await start_cluster(workers, tmp_path):
             await member.call(member.cache.stop())
-        for node_id in emptied:
+        for node_id in wiped_nodes:
             shutil.rmtree(tmp_path / node_id)
         restarted: list[Worker] = []
         for node_id, port in (("b", 2), ("c", 3), ("a", 1)):
@@ -282,15 +282,15 @@ def test_moved_member_is_found_by_joiner_and_can_leave(
     workers: Workers, tmp_path: Path, node_id: str, port: int, other: int
 ) -> None:
     async def main(loop: StreamLoop) -> None:
-        both = await start_cluster(workers, tmp_path, 2)
-        stays = both[other - 1]
-        workers.kill(both[port - 1])
+        members = await start_cluster(workers, tmp_path, 2)
+        other_member = members[other - 1]
+        workers.kill(members[port - 1])
         moved = await workers.start(node(tmp_path, node_id, 12, other), node_id)
-        await wait_connected(stays, moved)
-        c = await workers.start(node(tmp_path, "c", 3, join=stays.cache.url), "c")
-        await wait_settled(stays, moved, c)
+        await wait_connected(other_member, moved)
+        c = await workers.start(node(tmp_path, "c", 3, join=other_member.cache.url), "c")
+        await wait_settled(other_member, moved, c)
         assert (await post_admin(c, 3, "/admin/leave", addr=node_id))[0] == 202
-        await wait_settled(stays, c)
+        await wait_settled(other_member, c)
         await assert_all_keys_present(c)
 
     workers.run(main, seed=13)
@@ -310,24 +310,25 @@ def test_two_lost_members_are_removed_together(workers: Workers, tmp_path: Path)
     workers.run(main, seed=14)
 
 
-@pytest.mark.parametrize("written_to", ["b", "ab"])
+@pytest.mark.parametrize("nodes_with_data", ["b", "ab"])
 def test_nodes_started_without_peers_can_be_merged(
-    workers: Workers, tmp_path: Path, written_to: str
+    workers: Workers, tmp_path: Path, nodes_with_data: str
 ) -> None:
     async def main(loop: StreamLoop) -> None:
         ports = {"a": 1, "b": 2}
         for node_id, port in ports.items():
             alone = await workers.start(node(tmp_path, node_id, port), node_id)
-            if node_id in written_to:
+            if node_id in nodes_with_data:
                 await alone.call(alone.cache.set_many(KEYS))
             await alone.call(alone.cache.stop())
         a, b = [
             await workers.start(node(tmp_path, node_id, ports[node_id], 1, 2), node_id)
             for node_id in ports
         ]
-        if written_to == "ab":
+        if nodes_with_data == "ab":
             await until(
-                lambda: all("except one" in _not_ready_reason(x) for x in (a, b)), "both report it"
+                lambda: all("except one" in _not_ready_reason(worker) for worker in (a, b)),
+                "both report it",
             )
             workers.kill(a)
             shutil.rmtree(tmp_path / "a")

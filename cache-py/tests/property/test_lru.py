@@ -23,12 +23,12 @@ def test_lru_matches_reference_model(
     cache = net.machines["b"].cache
     model: list[int] = []  # Least recently used first.
     values: dict[int, bytes] = {}
-    for number, (kind, key) in enumerate(calls):
+    for step, (kind, key) in enumerate(calls):
         name = f"k{key}"
         operation: Operation | None = None
         match kind:
             case "write":
-                values[key] = b"1" * (1 + number % 7)
+                values[key] = b"1" * (1 + step % 7)
                 operation = Write(values[key])
             case "incr":
                 operation = Incr(1)

@@ -20,7 +20,7 @@ class ReferenceS3Fifo:
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        self.share = max(1, capacity // 10)
+        self.small_capacity = max(1, capacity // 10)
         self.small: list[str] = []
         self.main: list[str] = []
         self.ghost: list[str] = []
@@ -37,7 +37,7 @@ class ReferenceS3Fifo:
             self._evict_one()
         self.uses[key] = 0
         (self.main if key in self.ghost else self.small).append(key)
-        self.ghost = [each for each in self.ghost if each != key]
+        self.ghost = [ghost_key for ghost_key in self.ghost if ghost_key != key]
 
     def invalidate(self, key: str) -> None:
         """Remove `key` as another node's write would."""
@@ -50,7 +50,7 @@ class ReferenceS3Fifo:
 
     def _evict_one(self) -> None:
         while True:
-            if len(self.small) >= self.share or not self.main:
+            if len(self.small) >= self.small_capacity or not self.main:
                 key = self.small.pop(0)
                 if self.uses[key] <= 1:
                     del self.uses[key]
@@ -68,7 +68,7 @@ class ReferenceS3Fifo:
 
     def _add_ghost(self, key: str) -> None:
         self.ghost.append(key)
-        self.ghost = self.ghost[-max(1, self.capacity - self.share) :]
+        self.ghost = self.ghost[-max(1, self.capacity - self.small_capacity) :]
 
 
 @given(
@@ -80,10 +80,10 @@ class ReferenceS3Fifo:
 def test_s3fifo_matches_reference_model(capacity: int, seed: int, keys: int) -> None:
     rng = random.Random(seed)
     kinds = rng.choices(("use", "lose"), (9, 1), k=150)
-    calls = [(kind, rng.randrange(keys)) for kind in kinds]
+    events = [(kind, rng.randrange(keys)) for kind in kinds]
     slots, model, session = S3Fifo(capacity), ReferenceS3Fifo(capacity), Session(1)
-    for kind, number in calls:
-        key = f"k{number}"
+    for kind, key_index in events:
+        key = f"k{key_index}"
         if kind == "lose":
             model.invalidate(key)
             if key in slots:
@@ -108,15 +108,15 @@ def test_s3fifo_matches_reference_model(capacity: int, seed: int, keys: int) -> 
 def test_cache_with_s3fifo_matches_reference_model(capacity: int, keys: list[int]) -> None:
     net = ManualNetwork("a", "b", capacity=capacity, policy="s3fifo")
     cache, model = net.machines["b"].cache, ReferenceS3Fifo(capacity)
-    for number, each in enumerate(keys):
-        key = f"k{each}"
-        if number % 7 == 6:
+    for step, key_index in enumerate(keys):
+        key = f"k{key_index}"
+        if step % 7 == 6:
             # Written by another node.
-            net.submit("a", key, Delete() if number % 2 else Write(b"0"))
+            net.submit("a", key, Delete() if step % 2 else Write(b"0"))
             net.deliver_all()
             model.invalidate(key)
         if cache.lookup(key, net.now_ms) is None:
-            net.submit("b", key, Write(b"%d" % number))
+            net.submit("b", key, Write(b"%d" % step))
             net.deliver_all()
         model.use(key)
         assert [line.key for line in cache.lines.in_order()] == model.cached_keys()
@@ -135,8 +135,8 @@ def test_ghost_hit_enters_main_queue() -> None:
 
 def hit_ratio(policy: Policy, capacity: int, trace: list[int]) -> float:
     slots, session, hits = create_slots(policy, capacity), Session(1), 0
-    for number in trace:
-        key = f"k{number}"
+    for key_index in trace:
+        key = f"k{key_index}"
         if key in slots:
             slots.touch(key)
             hits += 1
@@ -148,9 +148,9 @@ def hit_ratio(policy: Policy, capacity: int, trace: list[int]) -> float:
 
 
 def test_s3fifo_beats_lru_on_zipf_trace() -> None:
-    keys, capacity = 5_000, 500
-    weights = list(accumulate(1 / rank for rank in range(1, keys + 1)))
-    trace = random.Random(7).choices(range(keys), cum_weights=weights, k=40_000)
+    key_count, capacity = 5_000, 500
+    weights = list(accumulate(1 / rank for rank in range(1, key_count + 1)))
+    trace = random.Random(7).choices(range(key_count), cum_weights=weights, k=40_000)
     lru, s3fifo = (hit_ratio(policy, capacity, trace) for policy in ("lru", "s3fifo"))
     assert s3fifo > lru + 0.03, (s3fifo, lru)
 

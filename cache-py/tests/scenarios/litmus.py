@@ -205,14 +205,14 @@ async def run_on_cluster(tests: list[LitmusTest], runs: int) -> list[Verdict]:
 async def _run_test(cluster: Any, index: int, test: LitmusTest, runs: int) -> Verdict:
     """Run one test with four concurrent workers. Each run uses its own keys."""
     verdict = Verdict()
-    numbers = count()
+    run_numbers = count()
     threads = test["threads"]
     keys = sorted({op[1] for thread in threads for op in thread})
 
     async def worker() -> None:
         clients = [cluster.client(number % cluster.size) for number in range(len(threads))]
         try:
-            while (number := next(numbers)) < runs and not verdict.violation:
+            while (number := next(run_numbers)) < runs and not verdict.violation:
                 outcome = await _run_once(clients, test, f".{index}.{number}", keys, number)
                 if outcome is None:
                     verdict.inconclusive += 1
@@ -230,7 +230,7 @@ async def _run_test(cluster: Any, index: int, test: LitmusTest, runs: int) -> Ve
 
 
 async def _run_once(
-    clients: list[Any], test: LitmusTest, suffix: str, keys: list[str], number: int
+    clients: list[Any], test: LitmusTest, suffix: str, keys: list[str], run_number: int
 ) -> dict[str, int] | None:
     outcome: dict[str, int] = {}
 
@@ -254,12 +254,12 @@ async def _run_once(
 
     try:
         for offset, key in enumerate(keys):
-            await write(clients[(number + offset) % len(clients)], key, 0)
-            if number % 2:  # Leave a copy on another node, which could become stale.
-                await read(clients[(number + offset + 1) % len(clients)], key)
+            await write(clients[(run_number + offset) % len(clients)], key, 0)
+            if run_number % 2:  # Leave a copy on another node, which could become stale.
+                await read(clients[(run_number + offset + 1) % len(clients)], key)
         await asyncio.gather(*map(run_thread, clients, test["threads"]))
         for key in keys:
-            outcome[key] = await read(clients[number % len(clients)], key)
+            outcome[key] = await read(clients[run_number % len(clients)], key)
     except InconclusiveError:
         return None
     return outcome

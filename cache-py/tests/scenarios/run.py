@@ -38,12 +38,14 @@ class Player:
     A failed expectation raises AssertionError.
     """
 
-    def __init__(self, scenario: Scenario, net: type[ManualNetwork] = ManualNetwork) -> None:
+    def __init__(
+        self, scenario: Scenario, network_class: type[ManualNetwork] = ManualNetwork
+    ) -> None:
         config = scenario.get("config", {})
-        self._net = net(*config.get("nodes", "abc"), capacity=config.get("capacity", 4))
+        self._net = network_class(*config.get("nodes", "abc"), capacity=config.get("capacity", 4))
         self._keys: dict[str, str] = {}
-        for number, (name, home) in enumerate(scenario.get("keys", {"x": "a"}).items()):
-            self._keys[name] = self._net.key_with_home(home, number)
+        for index, (name, home) in enumerate(scenario.get("keys", {"x": "a"}).items()):
+            self._keys[name] = self._net.key_with_home(home, index)
         self._calls: dict[str, tuple[str, int]] = {}
         self._epochs = dict.fromkeys(self._net.names, 1)
 
@@ -148,7 +150,9 @@ class Player:
 
     def _logged(self, home: str, key: str, *values: Any) -> None:
         actual = [
-            x.record.value for x in self._net.log[home] if x.record and x.key == self._keys[key]
+            entry.record.value
+            for entry in self._net.log[home]
+            if entry.record and entry.key == self._keys[key]
         ]
         logged = [None if value is None else json.loads(value) for value in actual]
         assert logged == list(values), f"{home} has logged {logged}"

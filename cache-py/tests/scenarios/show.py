@@ -80,11 +80,16 @@ class RecordedPlayer(runner.Player):
             if handle in net.responses and call not in self.reported_calls:
                 self.reported_calls.add(call)
                 fields = runner.response_fields(net.responses[handle])
-                text = json.dumps({name: x for name, x in fields.items() if x is not None})
+                text = json.dumps(
+                    {name: value for name, value in fields.items() if value is not None}
+                )
                 self.recording.note(f"{handle[0]} responds to its client: {text}")
         in_flight = [(*link, message) for link, queue in net.in_flight.items() for message in queue]
         self.recording.in_flight(
-            {(b, Identity(m)): self.describe(a, b, m) for a, b, m in in_flight}
+            {
+                (target, Identity(message)): self.describe(source, target, message)
+                for source, target, message in in_flight
+            }
         )
         self.recording.frame(event, self.rows(), minor=minor)
 

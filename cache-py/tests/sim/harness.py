@@ -59,8 +59,8 @@ KEYS = ("k3", "w", "k2")  # One key per home.
 LEASE_MS = 400
 DISK_FULL = "the disk is full"
 LAST_CALL_MS = 3_000  # No call starts after this time, so that the rest can finish.
-_codec = msgspec.msgpack.Decoder(tuple[int, Message])
-_rows = msgspec.msgpack.Decoder(list[tuple[str, Record]])
+_message_decoder = msgspec.msgpack.Decoder(tuple[int, Message])
+_page_decoder = msgspec.msgpack.Decoder(list[tuple[str, Record]])
 
 
 class RecordingTable(dict):  # type: ignore[type-arg]
@@ -87,7 +87,7 @@ class SimNode:
         self._memory: dict[str, Record] = {}
         self._replies: dict[int, Any] = {}
         self._unsynced: deque[tuple[int, Step]] = deque()
-        self._writes = 0
+        self._sync_count = 0
         self._loading: set[str] = set()  # Names of the timers that simulate store reads.
 
     @property
@@ -100,26 +100,33 @@ class SimNode:
         disk.put("epoch", epoch)
         members = disk.get("members", self.harness.first_members(self.host.name))
         applied, idempotency_rows = [], []
-        for logged in disk.log():
-            if isinstance(logged, Damaged):
+        for entry in disk.log():
+            if isinstance(entry, Damaged):
                 break
-            if isinstance(logged, Placement):
-                self._drop_foreign_keys(logged)
+            if isinstance(entry, Placement):
+                self._drop_foreign_keys(entry)
                 continue
-            if logged.record is not None:
-                self._memory[logged.key] = logged.record
-            if logged.source:
-                row = (logged.source, logged.floor, logged.operation_id, logged.outcome)
+            if entry.record is not None:
+                self._memory[entry.key] = entry.record
+            if entry.source:
+                row = (entry.source, entry.floor, entry.operation_id, entry.outcome)
                 applied.append(row)
-            if logged.idempotency_key is not None and logged.outcome is not None:
-                once = logged.idempotency_key
+            if entry.idempotency_key is not None and entry.outcome is not None:
+                idempotency_key = entry.idempotency_key
                 idempotency_rows.append(
-                    (once.name, once.fingerprint, logged.idempotency_expires_ms, logged.outcome)
+                    (
+                        idempotency_key.name,
+                        idempotency_key.fingerprint,
+                        entry.idempotency_expires_ms,
+                        entry.outcome,
+                    )
                 )
-        disk.truncate(sum(1 for line in disk.log() if not isinstance(line, Damaged)))
+        disk.truncate(sum(1 for entry in disk.log() if not isinstance(entry, Damaged)))
         placement = Placement(list(members.names))
         self.harness.versions.recovered(
-            (key, r) for key, r in self._memory.items() if placement.home(key) == self.host.name
+            (key, record)
+            for key, record in self._memory.items()
+            if placement.home(key) == self.host.name
         )
         wait_ms = LEASE_MS if epoch > 1 else 0
         self.machine = Machine(
@@ -139,13 +146,13 @@ class SimNode:
             received_from=disk.get("taken", ()),
         )
         if self.harness.fsync_always:
-            self._writes += 1
-            disk.sync(self._writes)
+            self._sync_count += 1
+            disk.sync(self._sync_count)
         else:
             disk.flush()
-            self._booted()
+            self._announce_start()
 
-    def _booted(self) -> None:
+    def _announce_start(self) -> None:
         for peer in self.host.peers:
             self._send(peer, Hello())
         self._schedule_tick()
@@ -178,7 +185,7 @@ class SimNode:
 
     def on_sync_done(self, token: int) -> None:
         if token == 1 and not self._unsynced:
-            self._booted()
+            self._announce_start()
         while self._unsynced and self._unsynced[0][0] <= token:
             self._release(self._unsynced.popleft()[1])
 
@@ -198,7 +205,11 @@ class SimNode:
         self.machine.directory.write_block_reason = reason
 
     def submit(
-        self, key: str, operation: Operation | None, reply: Any, once: IdempotencyKey | None = None
+        self,
+        key: str,
+        operation: Operation | None,
+        reply: Any,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> None:
         """Handle a client call as the HTTP handlers do."""
         assert self.machine is not None
@@ -215,7 +226,7 @@ class SimNode:
             self.host.cover("hits")
             return
         step = self._step()
-        self._replies[self.machine.cache.submit(step, key, operation, once)] = reply
+        self._replies[self.machine.cache.submit(step, key, operation, idempotency_key)] = reply
         self._execute(step)
 
     # --- Effects ---
@@ -224,21 +235,21 @@ class SimNode:
         return Step(self.now_ms, self.host.wall_ms())
 
     def _execute(self, step: Step) -> None:
-        for logged in step.log:
-            self.host.disk.append(logged)
-            if logged.record is not None:
-                self._memory[logged.key] = logged.record
-                self.harness.versions.logged(logged.key, logged.record)
+        for entry in step.log:
+            self.host.disk.append(entry)
+            if entry.record is not None:
+                self._memory[entry.key] = entry.record
+                self.harness.versions.logged(entry.key, entry.record)
         if not self.harness.fsync_always:
             if step.log:
                 self.host.disk.flush()
             self._release(step)
             return
         if step.log:
-            self._writes += 1
-            self.host.disk.sync(self._writes)
+            self._sync_count += 1
+            self.host.disk.sync(self._sync_count)
         if step.log or self._unsynced:
-            self._unsynced.append((self._writes, step))
+            self._unsynced.append((self._sync_count, step))
         else:
             self._release(step)
 
@@ -265,7 +276,7 @@ class SimNode:
     def _drop_foreign_keys(self, placement: Placement) -> None:
         """Delete the keys of other homes, which would be stale if they moved back."""
         me = self.host.name
-        self._memory = {k: r for k, r in self._memory.items() if placement.home(k) == me}
+        self._memory = {k: record for k, record in self._memory.items() if placement.home(k) == me}
 
     def _adopt(self, members: Members) -> None:
         assert self.machine is not None
@@ -274,8 +285,8 @@ class SimNode:
             return
         disk = self.host.disk
         epoch = self.machine.epoch
-        resets = self.machine.needs_new_epoch(members)
-        if resets:
+        needs_reset = self.machine.needs_new_epoch(members)
+        if needs_reset:
             epoch += 1
             disk.put("epoch", epoch)
             placement = Placement(list(old.names))
@@ -285,7 +296,7 @@ class SimNode:
         disk.put("taken", ())
         disk.flush()
         self.host.cover("adopted")
-        if resets:  # Pending loads may return stale records.
+        if needs_reset:  # Pending loads may return stale records.
             for name in self._loading:
                 self.host.cancel_timer(name)
             self._loading.clear()
@@ -307,7 +318,7 @@ class SimNode:
 
     def _take_over(self, source: str, page: PageResponse) -> None:
         assert self.machine is not None
-        for key, record in _rows.decode(page.rows):
+        for key, record in _page_decoder.decode(page.rows):
             if key not in self._memory:  # A local record is newer.
                 self._memory[key] = record
                 self.host.disk.append(LogEntry(key, record))
@@ -417,47 +428,65 @@ class CacheHarness(Harness[SimNode]):
         for _ in range(60):
             if self._is_winding_down():
                 return
-            up = [name for name in self.names if world.is_up(name)]
-            key, target = rng.choice(self.keys), rng.choice(up or self.names)
+            running = [name for name in self.names if world.is_up(name)]
+            key, target = rng.choice(self.keys), rng.choice(running or self.names)
             operation, call = self._random_operation(client_id, key, versions)
-            once = None
+            idempotency_key = None
             if isinstance(operation, Incr | Cas | Delete) and rng.random() < 0.5:
-                once = IdempotencyKey.for_operation(f"{client_id} {self._value}", key, operation)
-            response = await self._call(target, key, operation, once)
+                idempotency_key = IdempotencyKey.for_operation(
+                    f"{client_id} {self._value}", key, operation
+                )
+            response = await self._call(target, key, operation, idempotency_key)
             for _ in range(2):
-                if once is None or isinstance(response, WriteResult) or self._is_winding_down():
+                if (
+                    idempotency_key is None
+                    or isinstance(response, WriteResult)
+                    or self._is_winding_down()
+                ):
                     break
                 # A retry with the same idempotency key on any node must be applied at most once.
                 world.coverage.hit("retried")
                 failed_definitely = isinstance(response, Unavailable) and response.definite
-                retry = await self._call(rng.choice(self.names), key, operation, once)
+                retry = await self._call(rng.choice(self.names), key, operation, idempotency_key)
                 if failed_definitely or isinstance(retry, WriteResult):
                     response = retry  # Otherwise the first attempt's outcome is still unknown.
             self._record(key, operation, call, response, versions)
-            if once is not None and operation is not None and isinstance(response, WriteResult):
-                completed.append((key, operation, once, response.outcome))
+            if (
+                idempotency_key is not None
+                and operation is not None
+                and isinstance(response, WriteResult)
+            ):
+                completed.append((key, operation, idempotency_key, response.outcome))
             if completed and rng.random() < 0.15:
                 await self._check_replay(*rng.choice(completed))
             await world.sleep_ms(rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 60))))
 
     async def _check_replay(
-        self, key: str, operation: Operation, once: IdempotencyKey, first: Outcome
+        self, key: str, operation: Operation, idempotency_key: IdempotencyKey, first: Outcome
     ) -> None:
         """Assert that a retry gets the original outcome, despite later writes and crashes."""
-        replay = await self._call(self.world.rng.choice(self.names), key, operation, once)
+        replay = await self._call(
+            self.world.rng.choice(self.names), key, operation, idempotency_key
+        )
         # After a restart, idempotency keys expire by the wall clock, which may have jumped.
         if isinstance(replay, WriteResult) and not (self.uses_ttl and self.world.coverage["kills"]):
-            assert replay.outcome == first, f"{once.name}: {first}, and then {replay.outcome}"
+            assert replay.outcome == first, (
+                f"{idempotency_key.name}: {first}, and then {replay.outcome}"
+            )
             self.world.coverage.hit(f"replayed_{first.status}")
 
     def _is_winding_down(self) -> bool:
         return self.world.clock.now_ms > LAST_CALL_MS
 
     async def _call(
-        self, target: str, key: str, operation: Operation | None, once: IdempotencyKey | None
+        self,
+        target: str,
+        key: str,
+        operation: Operation | None,
+        idempotency_key: IdempotencyKey | None,
     ) -> Any:
         reply = self.world.promise(timeout_ms=2_300)
-        self.world.submit(target, lambda node: node.submit(key, operation, reply, once))
+        self.world.submit(target, lambda node: node.submit(key, operation, reply, idempotency_key))
         return await reply
 
     def _random_operation(
@@ -631,8 +660,8 @@ class DurableHarness(CacheHarness):
     fsync_always = True
 
 
-def _wire(message: tuple[int, Message]) -> tuple[int, Message]:
-    return _codec.decode(msgspec.msgpack.encode(message))
+def _round_trip(message: tuple[int, Message]) -> tuple[int, Message]:
+    return _message_decoder.decode(msgspec.msgpack.encode(message))
 
 
 _SLOW = LinkSettings(delay_ms=(0.1, 30.0), slow=0.1, slow_ms=300.0)
@@ -670,7 +699,7 @@ MEMBERS = Scenario(
     3_500,
     faults=_PAUSES_AND_PARTITIONS,
     links=_LINKS,
-    wire=_wire,
+    wire=_round_trip,
 )
 FULL_DISKS = Scenario(
     "full_disks",
@@ -680,7 +709,7 @@ FULL_DISKS = Scenario(
     3_500,
     faults=_PAUSES_AND_PARTITIONS,
     links=_LINKS,
-    wire=_wire,
+    wire=_round_trip,
 )
 DEADLINES = Scenario(
     "deadlines",
@@ -690,7 +719,7 @@ DEADLINES = Scenario(
     3_500,
     faults=_CLOCK_JUMPS,
     links=_LINKS,
-    wire=_wire,
+    wire=_round_trip,
 )
 RACES = Scenario(
     "races",
@@ -700,8 +729,8 @@ RACES = Scenario(
     3_500,
     faults=_PAUSES_AND_PARTITIONS,
     links=_LINKS,
-    wire=_wire,
+    wire=_round_trip,
 )
 POWER = Scenario(
-    "power", NODES, DurableHarness, 2_500, 3_500, faults=_CRASHES, links=_LINKS, wire=_wire
+    "power", NODES, DurableHarness, 2_500, 3_500, faults=_CRASHES, links=_LINKS, wire=_round_trip
 )

@@ -70,22 +70,24 @@ def node_row(node: Any) -> Row:
     return row(machine, {key: key for key in keys}, node.now_ms)
 
 
-def described(source: str, target: str, sent: Any, keys: Mapping[str, str]) -> Message:
+def described(source: str, target: str, payload: Any, keys: Mapping[str, str]) -> Message:
     """Render a message. `keys` maps each key to its display name."""
-    key = keys.get(sent.key, sent.key) if hasattr(sent, "key") else ""
-    match sent:
+    key = keys.get(payload.key, payload.key) if hasattr(payload, "key") else ""
+    match payload:
         case Grant():
-            detail = f"{key} = {_value(sent.value)} in state {sent.state}"
+            detail = f"{key} = {_value(payload.value)} in state {payload.state}"
         case Backup():
-            detail = f"{key} = {_value(sent.value)}"
+            detail = f"{key} = {_value(payload.value)}"
         case GetM():
-            detail = f"{key}, to {type(sent.operation).__name__.lower()}"
+            detail = f"{key}, to {type(payload.operation).__name__.lower()}"
         case Fetch():
-            detail = f"{key}, keep {'a shared copy' if sent.keep else 'no copy'}"
+            detail = f"{key}, keep {'a shared copy' if payload.keep else 'no copy'}"
         case _:
-            detail = key or format_fields(sent, "request_id")
-    routine = isinstance(sent, Hello | Renew) or (isinstance(sent, RenewAck) and not sent.pending)
-    return Message(source, target, type(sent).__name__, detail, routine)
+            detail = key or format_fields(payload, "request_id")
+    routine = isinstance(payload, Hello | Renew) or (
+        isinstance(payload, RenewAck) and not payload.pending
+    )
+    return Message(source, target, type(payload).__name__, detail, routine)
 
 
 def message(source: str, target: str, sent: tuple[int, Any]) -> Message:

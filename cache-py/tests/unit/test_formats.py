@@ -49,35 +49,35 @@ CLAIM_PREFIX = "\x00once\x00"
 
 
 @pytest.fixture(params=["first_format", "second_format"])
-def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+def fixture_dir(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     with tarfile.open(FIXTURES / f"{request.param}.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     return tmp_path
 
 
-def _expected(stored: Path) -> dict[str, Any]:
-    expected: dict[str, Any] = json.loads((stored / "told.json").read_text("utf-8"))
+def _expected(fixture_dir: Path) -> dict[str, Any]:
+    expected: dict[str, Any] = json.loads((fixture_dir / "told.json").read_text("utf-8"))
     return expected
 
 
-def _config(stored: Path, node: str, url: str, *flags: str) -> Config:
+def _config(fixture_dir: Path, node: str, url: str, *flags: str) -> Config:
     base_flags = [
         f"--id={node}",
         f"--addr={url.removeprefix('http://')}",
-        f"--data_dir={stored / node}",
+        f"--data_dir={fixture_dir / node}",
     ]
     return config.parse([*base_flags, *flags], {})
 
 
-def _cluster(stored: Path) -> list[Config]:
+def _cluster_configs(fixture_dir: Path) -> list[Config]:
     nodes = [
-        _config(stored, "nodeA", URLS[0], PEERS_FLAG),
-        _config(stored, "nodeC", URLS[2], PEERS_FLAG),
+        _config(fixture_dir, "nodeA", URLS[0], PEERS_FLAG),
+        _config(fixture_dir, "nodeC", URLS[2], PEERS_FLAG),
     ]
-    if (stored / "nodeD").exists():
+    if (fixture_dir / "nodeD").exists():
         join = f"--join={URLS[0]}"
-        return [*nodes, _config(stored, "nodeD", "http://127.0.0.1:21304", join)]
-    return [*nodes, _config(stored, "nodeB", URLS[1], PEERS_FLAG)]
+        return [*nodes, _config(fixture_dir, "nodeD", "http://127.0.0.1:21304", join)]
+    return [*nodes, _config(fixture_dir, "nodeB", URLS[1], PEERS_FLAG)]
 
 
 def _members(settings: Config) -> tuple[str, Placement]:
@@ -89,7 +89,7 @@ def _members(settings: Config) -> tuple[str, Placement]:
     return state["me"], Placement(sorted(state["joined_at"]))
 
 
-async def _records(
+async def _load_records(
     settings: Config, keys: Sequence[str]
 ) -> tuple[MainMemory, dict[str, LoadResult]]:
     """Start main memory with `settings`, and load `keys`."""
@@ -119,7 +119,7 @@ async def _records(
     return memory, found
 
 
-def _check(record: LoadResult, version: int, value: object, *, has_ttl: bool) -> None:
+def _assert_record(record: LoadResult, version: int, value: object, *, has_ttl: bool) -> None:
     assert isinstance(record, Record)
     assert record.version == version
     assert (None if record.value is None else json.loads(record.value)) == value
@@ -133,14 +133,14 @@ def _fingerprint(name: str, path: str, body: dict[str, object]) -> str:
     return IdempotencyKey.for_operation(name, key, operation).fingerprint
 
 
-async def test_cluster_data_is_recovered(stored: Path) -> None:
-    expected = _expected(stored)
-    names = {CLAIM_PREFIX + name for name, *_ in expected["names"]}
+async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
+    expected = _expected(fixture_dir)
+    claim_keys = {CLAIM_PREFIX + name for name, *_ in expected["names"]}
     checked, outcomes = 0, {}
-    for settings in _cluster(stored):
+    for settings in _cluster_configs(fixture_dir):
         me, placement = _members(settings)
-        own_keys = [key for key in (*expected["keys"], *names) if placement.home(key) == me]
-        memory, found = await _records(settings, own_keys)
+        own_keys = [key for key in (*expected["keys"], *claim_keys) if placement.home(key) == me]
+        memory, found = await _load_records(settings, own_keys)
         assert first_sequence(memory.epoch) > 3 << 40  # Above all old sequence numbers.
         assert memory.lease_wait_ms == 2000
         outcomes |= {
@@ -149,14 +149,14 @@ async def test_cluster_data_is_recovered(stored: Path) -> None:
         }
         for key in own_keys:
             checked += 1
-            if key in names:  # A claim on an idempotency key.
+            if key in claim_keys:  # A claim on an idempotency key.
                 record = found[key]
                 assert isinstance(record, Record)
                 assert record.version == 1
                 continue
             version, value, has_ttl = expected["keys"][key]
-            _check(found[key], version, value, has_ttl=has_ttl)
-    assert checked == len(expected["keys"]) + len(names)
+            _assert_record(found[key], version, value, has_ttl=has_ttl)
+    assert checked == len(expected["keys"]) + len(claim_keys)
     for name, path, body, status, response in expected["names"]:
         fingerprint, outcome = outcomes[name]
         assert fingerprint == _fingerprint(name, path, body)  # Otherwise a retry would get a 422.
@@ -164,15 +164,17 @@ async def test_cluster_data_is_recovered(stored: Path) -> None:
         assert outcome.version == response["version"]
 
 
-async def test_origin_metadata_is_recovered(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    expected = _expected(stored)
+async def test_origin_metadata_is_recovered(
+    fixture_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = _expected(fixture_dir)
     origin = FakeOrigin({key: value.encode() for key, value in expected["origin"].items()})
     monkeypatch.setattr(main_memory, "HttpOrigin", lambda *_: origin)
     store = "--store=http://127.0.0.1:21390/base"
-    settings = _config(stored, "nodeO", "http://127.0.0.1:21303", store)
-    _, found = await _records(settings, list(expected["far"]))
+    settings = _config(fixture_dir, "nodeO", "http://127.0.0.1:21303", store)
+    _, found = await _load_records(settings, list(expected["far"]))
     for key, (version, value, has_ttl) in expected["far"].items():
-        _check(found[key], version, value, has_ttl=has_ttl)
+        _assert_record(found[key], version, value, has_ttl=has_ttl)
     assert origin.values["stored"] == b'"in the log"'
 
 

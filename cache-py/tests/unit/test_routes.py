@@ -153,17 +153,17 @@ class FakeReadRequest:
 
 
 @pytest.mark.parametrize(
-    ("sizes", "read"),
+    ("sizes", "expected_count"),
     [([3] * 1000, 1000), ([100_000] * 100, 42), ([3] * 64 + [100_000] * 100, 106)],
 )
-async def test_mread_response_size_is_bounded(sizes: list[int], read: int) -> None:
+async def test_mread_response_size_is_bounded(sizes: list[int], expected_count: int) -> None:
     handlers = Handlers(cast("Service", FakeNode()), Metrics(), "http", None)
     request = FakeReadRequest(sizes)
     await handlers.mread(cast("Request", request))
-    assert [each["key"] for each in request.results] == [str(size) for size in sizes]
-    assert [each.get("error") for each in request.results] == [None] * read + ["Answer is full"] * (
-        len(sizes) - read
-    )
+    assert [result["key"] for result in request.results] == [str(size) for size in sizes]
+    assert [result.get("error") for result in request.results] == [None] * expected_count + [
+        "Answer is full"
+    ] * (len(sizes) - expected_count)
 
 
 def test_non_ascii_secret_is_accepted_in_both_encodings() -> None:

@@ -101,18 +101,18 @@ NO_EFFECT: list[tuple[Operation, Outcome]] = [
 ]
 
 
-@pytest.mark.parametrize(("operation", "first"), NO_EFFECT, ids=lambda x: type(x).__name__)
+@pytest.mark.parametrize(("operation", "first_outcome"), NO_EFFECT, ids=lambda x: type(x).__name__)
 def test_outcome_without_effect_survives_restart_of_all_nodes(
-    operation: Operation, first: Outcome
+    operation: Operation, first_outcome: Outcome
 ) -> None:
     net = ManualNetwork("a", "b", "c")
     key = net.key_with_home("a")
-    if first.version:
+    if first_outcome.version:
         net.submit("b", key, Write(b'"text"'))
         net.deliver_all()
     original = net.submit("b", key, operation, once="mine")
     net.deliver_all()
-    assert outcome(net, original) == first
+    assert outcome(net, original) == first_outcome
     for number in range(5):  # After these writes, the operation would have an effect.
         net.submit("c", key, Write(b"%d" % number))
         net.deliver_all()
@@ -123,41 +123,41 @@ def test_outcome_without_effect_survives_restart_of_all_nodes(
     before = net.memory["a"][key]
     retry = net.submit("c", key, operation, once="mine")
     net.deliver_all()
-    assert outcome(net, retry) == first
+    assert outcome(net, retry) == first_outcome
     assert net.memory["a"][key] == before
 
 
 def test_key_expires_after_retention_time() -> None:
     table, wall_ms = IdempotencyTable(), 1e12
-    once = IdempotencyKey.for_operation("mine", "k", Incr(1))
+    key = IdempotencyKey.for_operation("mine", "k", Incr(1))
     done = Outcome("done", 1, b"1")
-    table.add(once, 0, wall_ms, done)
+    table.add(key, 0, wall_ms, done)
     restarted = IdempotencyTable(table.rows())
     for jumped_ms in (wall_ms * 2, 0):  # The wall clock is ignored.
-        assert table.outcome(once, RETENTION_MS - 1, jumped_ms) == done
-    assert table.outcome(once, RETENTION_MS, 0) is None
+        assert table.outcome(key, RETENTION_MS - 1, jumped_ms) == done
+    assert table.outcome(key, RETENTION_MS, 0) is None
     assert len(table) == 0
-    assert restarted.outcome(once, 0, wall_ms + RETENTION_MS - 1) == done
-    assert restarted.outcome(once, 1, wall_ms + RETENTION_MS) is None
+    assert restarted.outcome(key, 0, wall_ms + RETENTION_MS - 1) == done
+    assert restarted.outcome(key, 1, wall_ms + RETENTION_MS) is None
 
 
 def test_restored_key_with_far_future_expiry_expires_normally() -> None:
-    once, done = IdempotencyKey.for_operation("mine", "k", Incr(1)), Outcome("done", 1)
-    table = IdempotencyTable([(once.name, once.fingerprint, 10**15, done)])
-    assert table.outcome(once, 5, 1e12) == done
-    assert table.outcome(once, 5 + RETENTION_MS, 1e12) is None
+    key, done = IdempotencyKey.for_operation("mine", "k", Incr(1)), Outcome("done", 1)
+    table = IdempotencyTable([(key.name, key.fingerprint, 10**15, done)])
+    assert table.outcome(key, 5, 1e12) == done
+    assert table.outcome(key, 5 + RETENTION_MS, 1e12) is None
 
 
 def test_full_table_rejects_new_keys_and_keeps_old_ones() -> None:
     table = IdempotencyTable(max_entries=3)
-    names = [IdempotencyKey.for_operation(f"n{number}", "k", Incr(1)) for number in range(4)]
-    for once in names[:3]:
-        assert table.outcome(once, 0, 0) is None
-        table.add(once, 0, 0, Outcome("done", 1))
-    rejected = table.outcome(names[3], 0, 0)
+    keys = [IdempotencyKey.for_operation(f"n{number}", "k", Incr(1)) for number in range(4)]
+    for key in keys[:3]:
+        assert table.outcome(key, 0, 0) is None
+        table.add(key, 0, 0, Outcome("done", 1))
+    rejected = table.outcome(keys[3], 0, 0)
     assert rejected is not None
     assert rejected.status == "full"
-    assert table.outcome(names[0], 0, 0) == Outcome("done", 1)
+    assert table.outcome(keys[0], 0, 0) == Outcome("done", 1)
 
 
 def test_first_claim_wins_and_leaves_no_copy() -> None:

@@ -46,9 +46,11 @@ def test_pending_calls_fail_indefinitely_only_if_sent() -> None:
     net.submit("b", owned, Write(b"1"))
     net.deliver_all()
     sent = net.submit("b", owned, Write(b"2"))  # Its Backup is in flight.
-    requested, reads, queued = (net.submit("b", other, o) for o in (Write(b"1"), None, Write(b"3")))
+    requested, read, queued = (
+        net.submit("b", other, operation) for operation in (Write(b"1"), None, Write(b"3"))
+    )
     mark_unreachable(net, "b", "a")
-    assert [net.responses[call].definite for call in (sent, requested, reads, queued)] == [
+    assert [net.responses[call].definite for call in (sent, requested, read, queued)] == [
         False,
         False,
         True,
@@ -66,15 +68,15 @@ def test_store_error_is_reported_after_retries() -> None:
     key = net.key_with_home("a")
     net.memory["a"][key] = Record(b"1", 1)
     net.store_error = "wrong password"
-    early, write = net.submit("b", key), net.submit("b", key, Cas(1, b"2"))
+    read, write = net.submit("b", key), net.submit("b", key, Cas(1, b"2"))
     net.deliver("b", "a")
     net.deliver("a", "b", NoData)
-    assert early not in net.responses
-    while early not in net.responses or write not in net.responses:
+    assert read not in net.responses
+    while read not in net.responses or write not in net.responses:
         assert net.now_ms < 4_000, "the call waited for the general timeout"
         net.advance(100)
         net.deliver_all()
-    assert net.responses[early] == Unavailable(True, "wrong password")
+    assert net.responses[read] == Unavailable(True, "wrong password")
     # The failure is definite, because the write was queued behind the read and never sent.
     assert net.responses[write] == Unavailable(True, "wrong password")
     sent = net.submit("b", net.key_with_home("a", 1), Incr(1))
@@ -82,12 +84,12 @@ def test_store_error_is_reported_after_retries() -> None:
         net.advance(100)
         net.deliver_all()
     assert net.responses[sent] == Unavailable(False, "wrong password")
-    brief = net.submit("b", key)
+    read_during_brief_outage = net.submit("b", key)
     net.deliver_all()
     net.store_error = ""
     net.advance(200)
     net.deliver_all()
-    assert net.responses[brief].value == b"1"
+    assert net.responses[read_during_brief_outage].value == b"1"
 
 
 def test_full_disk_rejects_writes_definitely_and_serves_reads() -> None:

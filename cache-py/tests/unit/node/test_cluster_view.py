@@ -31,10 +31,10 @@ def test_full_buffer_counts_omitted_changes() -> None:
     assert (len(changes), omitted) == (MAX_CHANGES, 36)
 
 
-@pytest.mark.parametrize("before", [0, 10, 4095, 4096, 5000])
-def test_latest_returns_most_recent_samples(before: int) -> None:
+@pytest.mark.parametrize("earlier_samples", [0, 10, 4095, 4096, 5000])
+def test_recent_percentiles_use_only_latest_samples(earlier_samples: int) -> None:
     latency = Latency()
-    for _ in range(before):
+    for _ in range(earlier_samples):
         latency.observe(1.0)
     for ms in (7.0, 9.0):
         latency.observe(ms)

@@ -14,7 +14,7 @@ from mesi_cache.node.commit_queue import (
 )
 
 
-def step(now_ms: float, *responses: Response, logs: bool = False) -> Step:
+def make_step(now_ms: float, *responses: Response, logs: bool = False) -> Step:
     result = Step(now_ms, 0.0)
     result.responses = list(enumerate(responses))
     result.send = [("peer", Hello())]
@@ -25,9 +25,9 @@ def step(now_ms: float, *responses: Response, logs: bool = False) -> Step:
 
 def test_steps_are_released_in_order() -> None:
     commit_queue = CommitQueue()
-    steps = [step(0.0, logs=True), step(1.0), step(2.0, logs=True)]
-    for position, each in zip((1, 1, 2), steps, strict=True):
-        assert commit_queue.add(position, each)
+    steps = [make_step(0.0, logs=True), make_step(1.0), make_step(2.0, logs=True)]
+    for position, queued_step in zip((1, 1, 2), steps, strict=True):
+        assert commit_queue.add(position, queued_step)
     assert commit_queue.last_position == 2
     assert list(commit_queue.pop_committed(0)) == []
     assert list(commit_queue.pop_committed(1)) == steps[:2]
@@ -37,9 +37,9 @@ def test_steps_are_released_in_order() -> None:
 
 def test_overdue_responses_become_failures() -> None:
     commit_queue = CommitQueue()
-    late = step(0.0, Found(b"1", 1, "S", False), WriteResult(Outcome("done", 1)), Missing())
+    late = make_step(0.0, Found(b"1", 1, "S", False), WriteResult(Outcome("done", 1)), Missing())
     commit_queue.add(1, late)
-    commit_queue.add(1, step(500.0, Missing()))
+    commit_queue.add(1, make_step(500.0, Missing()))
     assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS - 1) == []
     overdue = commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 1)
     assert [(token, response.definite) for token, response in overdue] == [
@@ -53,19 +53,19 @@ def test_overdue_responses_become_failures() -> None:
 
 
 def test_failures_do_not_wait_for_log() -> None:
-    held = step(0.0, Unavailable(True, "late"), Missing())
-    assert take_failures(held) == [(0, Unavailable(True, "late"))]
-    assert held.responses == [(1, Missing())]
+    failing_step = make_step(0.0, Unavailable(True, "late"), Missing())
+    assert take_failures(failing_step) == [(0, Unavailable(True, "late"))]
+    assert failing_step.responses == [(1, Missing())]
 
 
 def test_full_queue_accepts_only_steps_with_log_entries() -> None:
     commit_queue = CommitQueue()
     for _ in range(MAX_QUEUED_STEPS):
-        commit_queue.add(1, step(0.0))
-    rejected = step(0.0, WriteResult(Outcome("mismatch", 3)))
+        commit_queue.add(1, make_step(0.0))
+    rejected = make_step(0.0, WriteResult(Outcome("mismatch", 3)))
     assert not commit_queue.add(1, rejected)
     assert fail_responses(rejected)[0][1].definite is False
-    assert commit_queue.add(1, step(0.0, logs=True))
+    assert commit_queue.add(1, make_step(0.0, logs=True))
 
 
 def test_only_effects_revealing_uncommitted_writes_wait() -> None:
@@ -73,22 +73,25 @@ def test_only_effects_revealing_uncommitted_writes_wait() -> None:
         return Grant(key, 1, 1, "S", b"1", 1, 100)
 
     commit_queue = CommitQueue()
-    commit_queue.add(1, step(0.0, logs=True))
-    free: list[Message] = [grant("other"), RenewAck(1, 100, (), True)]
-    held: list[Message] = [
+    commit_queue.add(1, make_step(0.0, logs=True))
+    independent_messages: list[Message] = [grant("other"), RenewAck(1, 100, (), True)]
+    dependent_messages: list[Message] = [
         grant("k"),
         grant("new"),
         BackupAck("k", 1, 1, Outcome("done", 1)),
         HandoverComplete(1),
     ]
-    later = step(1.0, Missing())
+    later = make_step(1.0, Missing())
     later.log = [LogEntry("new", Record(b"1", 1))]
-    later.send = [("peer", each) for each in (*held, *free)]
+    later.send = [("peer", message) for message in (*dependent_messages, *independent_messages)]
     independent = commit_queue.split_independent(later)
-    assert ([each for _, each in independent.send], independent.responses) == (
-        free,
+    assert ([message for _, message in independent.send], independent.responses) == (
+        independent_messages,
         [(0, Missing())],
     )
-    assert ([each for _, each in later.send], later.responses) == (held, [])
+    assert ([message for _, message in later.send], later.responses) == (dependent_messages, [])
     list(commit_queue.pop_committed(1))
-    assert commit_queue.split_independent(later).send == [("peer", held[0]), ("peer", held[2])]
+    assert commit_queue.split_independent(later).send == [
+        ("peer", dependent_messages[0]),
+        ("peer", dependent_messages[2]),
+    ]

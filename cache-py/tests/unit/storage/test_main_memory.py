@@ -26,8 +26,10 @@ from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.system import files
 
 
-def _entry(number: int, key: str = "k") -> LogEntry:
-    return LogEntry(key, Record(b"%d" % number, number), "a", number, 0, Outcome("done", number))
+def _entry(version: int, key: str = "k") -> LogEntry:
+    return LogEntry(
+        key, Record(b"%d" % version, version), "a", version, 0, Outcome("done", version)
+    )
 
 
 def _config(directory: Path, *flags: str) -> Config:
@@ -183,8 +185,10 @@ async def test_fsync_always_syncs_rotated_segments(
 
     def fsync(fd: int) -> None:
         # Read `_file` before `_unsynced`, because the event loop may rotate concurrently.
-        segments = [each for each in (log._file, *log._unsynced) if not each.closed]
-        covered = {each.name: os.fstat(fd).st_size for each in segments if each.fileno() == fd}
+        segments = [segment for segment in (log._file, *log._unsynced) if not segment.closed]
+        covered = {
+            segment.name: os.fstat(fd).st_size for segment in segments if segment.fileno() == fd
+        }
         real_fsync(fd)
         durable.update(covered)
 
@@ -255,10 +259,13 @@ async def test_idempotency_key_is_recovered_from_log_and_store(
     record: Record | None, tmp_path: Path
 ) -> None:
     settings = _config(tmp_path)
-    once, outcome = IdempotencyKey.for_operation("mine", "k", Incr(1)), Outcome("done", 1, b"1")
+    idempotency_key, outcome = (
+        IdempotencyKey.for_operation("mine", "k", Incr(1)),
+        Outcome("done", 1, b"1"),
+    )
     until_ms = int(time.time() * 1000) + 60_000
-    entry = LogEntry("k", record, "a", 7, 0, outcome, once, until_ms)
-    row = ("mine", once.fingerprint, until_ms, outcome)
+    entry = LogEntry("k", record, "a", 7, 0, outcome, idempotency_key, until_ms)
+    row = ("mine", idempotency_key.fingerprint, until_ms, outcome)
     first = RunningMemory(settings)
     first.memory.append([entry])
     await first.crash()
@@ -305,12 +312,12 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
     memory = first.memory
     for task in memory._tasks:
         task.cancel()  # The test runs the checkpoints itself.
-    once, until_ms = (
+    idempotency_key, until_ms = (
         IdempotencyKey.for_operation("mine", "k", Incr(1)),
         int(time.time() * 1000) + 60_000,
     )
     mismatch = Outcome("mismatch", 1)
-    idempotent = LogEntry("k", None, "a", 9, 0, mismatch, once, until_ms)
+    idempotent = LogEntry("k", None, "a", 9, 0, mismatch, idempotency_key, until_ms)
     memory.append([_entry(1), _entry(1, "other"), idempotent])
     await memory._checkpoint()
     memory.append([_entry(2)])
@@ -341,7 +348,7 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
         assert await restarted.load("other") == Record(b"1", 1)
         assert restarted.memory.restored.idempotency_rows[-1] == (
             "mine",
-            once.fingerprint,
+            idempotency_key.fingerprint,
             until_ms,
             mismatch,
         )

@@ -23,8 +23,8 @@ def test_returns_latest_record_within_size_limit(puts: list[tuple[str, int | Non
         newest[key] = Record(None if size is None else b"x" * size, version)
         cache.put(key, newest[key])
         assert cache.size_bytes <= MAX_BYTES
-        for each in "abcdefgh":
-            assert cache.get(each) in (None, newest.get(each))
+        for other_key in "abcdefgh":
+            assert cache.get(other_key) in (None, newest.get(other_key))
     assert cache.size_bytes >= len(cache) * OVERHEAD_BYTES
 
 

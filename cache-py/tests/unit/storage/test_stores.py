@@ -180,8 +180,8 @@ async def test_handover_is_complete_and_keeps_newer_records(
     await new.keep_only(lambda key: key != "k1")
     assert await new.has("k2")
     assert not await new.has("k1")
-    for each in (old, new):
-        each.close()
+    for backend in (old, new):
+        backend.close()
 
 
 # --- External origins ---
@@ -440,10 +440,10 @@ async def test_writes_are_kept_while_origin_may_lose_them(
 
 
 @pytest.mark.parametrize("loss_window_ms", [5_000.0, float("inf")])
-@pytest.mark.parametrize("first", ["read", "write"])
+@pytest.mark.parametrize("first_access", ["read", "write"])
 async def test_origin_rollback_is_repaired(
     loss_window_ms: float,
-    first: str,
+    first_access: str,
     tmp_path: Path,
     threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor],
 ) -> None:
@@ -459,7 +459,7 @@ async def test_origin_rollback_is_repaired(
     backend = OriginStore(
         origin, SqliteFile(tmp_path / "m.db", "me", "fake"), *threads, keep_until_durable=True
     )
-    if first == "read":
+    if first_access == "read":
         assert await backend.load(["k", "gone"]) == [Record(b"2", 2), Record(None, 2)]
     await save(backend, ("new", Record(b"1", 1)), wall_ms=NOW_MS + 7_000)
     assert origin.values == {"k": b"2", "shared": b'"theirs"', "new": b"1"}
