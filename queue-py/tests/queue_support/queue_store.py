@@ -26,7 +26,7 @@ EPOCH = 65
 
 
 class StoreHarness:
-    """A store that is driven like a node drives it: each record updates the state, then the log."""
+    """A driver that uses a store as a node does: it applies each record, then logs it."""
 
     def __init__(self, directory: Path, segment_bytes: int = 4096) -> None:
         self.directory = directory

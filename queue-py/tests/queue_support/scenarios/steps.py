@@ -46,27 +46,27 @@ class Steps(Cluster):
         self.sync(i)
 
     def deliver(self, a: int, b: int) -> None:
-        """Deliver all frames that are currently in flight from `a` to `b`."""
+        """Deliver all frames that are currently in flight from `sender` to `receiver`."""
         for _ in range(len(self.links[a, b])):
             self._arrive(a, b, self.links[a, b].popleft())
 
     def deliver_one(self, a: int, b: int) -> None:
-        """Deliver the oldest frame from `a` to `b`."""
+        """Deliver the oldest frame from `sender` to `receiver`."""
         if self.links[a, b]:
             self._arrive(a, b, self.links[a, b].popleft())
 
     def deliver_last(self, a: int, b: int) -> None:
-        """Deliver the newest frame from `a` to `b`."""
+        """Deliver the newest frame from `sender` to `receiver`."""
         if self.links[a, b]:
             self._arrive(a, b, self.links[a, b].pop())
 
     def duplicate(self, a: int, b: int) -> None:
-        """Duplicate the oldest frame from `a` to `b`."""
+        """Duplicate the oldest frame from `sender` to `receiver`."""
         if self.links[a, b]:
             self.links[a, b].append(self.links[a, b][0])
 
     def drop(self, a: int, b: int) -> None:
-        """Discard all frames from `a` to `b`."""
+        """Discard all frames from `sender` to `receiver`."""
         self.links[a, b].clear()
 
     def _arrive(self, a: int, b: int, frame: Frame) -> None:
@@ -104,12 +104,12 @@ class Steps(Cluster):
         raise ScenarioError(f"frames are still in flight after {MAX_SETTLE_ROUNDS} rounds")
 
     def cut(self, a: int, b: int) -> None:
-        """Break the link from `a` to `b`, and discard its frames."""
+        """Break the link from `sender` to `receiver`, and discard its frames."""
         self.cuts.add((a, b))
         self.links[a, b].clear()
 
     def heal(self, a: int, b: int) -> None:
-        """Restore the link from `a` to `b`."""
+        """Restore the link from `sender` to `receiver`."""
         self.cuts.discard((a, b))
 
     def isolate(self, i: int) -> None:

@@ -49,11 +49,13 @@ class QueueHarness(Harness[SimNode]):
         self.shadows: dict[str, dict[int, PartitionState]] = {
             name: {p: PartitionState(p) for p in self.all_partitions} for name in world.names
         }
+        """Each node's partition states as of its last completed sync."""
         self.commits = CommitHistory()
         self.states_before_corruption: dict[tuple[str, int], list[PartitionState]] = {}
         self.delivered: set[tuple[int, int, int]] = set()
         self.stopped = False
         self.stopped_at = (0.0, 0)
+        """The simulated time and the cluster time when the clients stopped."""
 
     def build(self, host: Host) -> SimNode:
         return SimNode(host, self)
@@ -62,6 +64,7 @@ class QueueHarness(Harness[SimNode]):
         return self.world.names.index(name)
 
     def name_of(self, position: int, *, gone: bool = False) -> str | None:
+        """Return the name of the node at a position, or None if no node is running there."""
         return self.world.names[position]
 
     def config(self, node: SimNode) -> ReplicationConfig:
@@ -101,6 +104,7 @@ class QueueHarness(Harness[SimNode]):
             self.world.spawn(self.client(f"c{number}"))
 
     def check(self, name: str) -> None:
+        """Check the invariants after an event at node `name`. The slow checks run less often."""
         node = self.world.nodes.get(name)
         if node is not None and node.core is not None:
             check_node(node.core)
@@ -112,7 +116,7 @@ class QueueHarness(Harness[SimNode]):
                 for partition, replica in node.core.replicas.items():
                     check_state(replica.state)
                     for lsn in replica.state.held.lsns():
-                        assert (partition, *lsn) in node.bodies, "held without a body"
+                        assert (partition, *lsn) in node.bodies, "a held put has no body"
             check_leaders(
                 (other.core, other.host.now_ms())
                 for other in self.world.nodes.values()
@@ -140,6 +144,7 @@ class QueueHarness(Harness[SimNode]):
         return response
 
     async def client(self, client_name: str) -> None:
+        """Produce, consume and ack at random until the clients are stopped."""
         world, rng = self.world, self.world.rng
         count = 0
         while not self.stopped:

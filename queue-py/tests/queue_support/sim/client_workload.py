@@ -63,6 +63,7 @@ class Worker:
             await world.sleep(self.rng.uniform(0, 0.3))
 
     def _end(self, task: asyncio.Task[None]) -> None:
+        """Cancel, suspend or kill the current program."""
         action = self.rng.choice(("cancel", "cancel", "hang", "die"))
         if self.workload.stopped or action == "cancel":
             self.program.main.call(task.cancel)
@@ -129,6 +130,7 @@ class Worker:
         self.unstarted[message.id] = message.queue
 
     async def _work(self, message: Message) -> None:
+        """Process a message with a random behavior, and record the outcome of its ack."""
         kind = self.rng.choice(("quick", "quick", "quick", "long", "block", "fail", "late", "nack"))
         history = self.workload.history
         ack = history.invoke(self.name, "ack", message.queue, message.id)
@@ -189,7 +191,7 @@ class ClientWorkload:
         world, rng, net = self.world, self.rng, self.world.net
         while not self.stopped:
             await world.sleep(rng.uniform(0.1, 1.5))
-            kinds = ("reset", "pieces", "refuse")
+            kinds = ("reset", "break", "refuse")
             kind = rng.choice(kinds if self.calm else (*kinds, "kill", "stop", "pause", "silent"))
             machine = rng.choice(world.machines)
             host, _, port = machine.addr.partition(":")
@@ -199,7 +201,7 @@ class ClientWorkload:
             match kind:
                 case "reset":
                     net.reset(lambda _: rng.random() < 0.5)
-                case "pieces":
+                case "break":
                     net.break_chance = 0.02
                     await world.sleep(duration_s)
                     net.break_chance = 0

@@ -63,7 +63,7 @@ class Program:
             self._loop.call_at(until_s, self._resume, process, context=Context())
 
     def _resume(self, process: Process) -> None:
-        # A later pause may have extended it.
+        # A later call may have extended the pause.
         if self._loop.time() >= self._paused_until_s[process]:
             process.resume()
 
@@ -114,7 +114,7 @@ class World(SimCluster):
         return self.programs[-1]
 
     def client(self, *others: str, **options: Any) -> QueueClient:
-        """Create a client for all nodes, preceded by any extra addresses in `others`."""
+        """Create a client for all nodes, preceded by `extra_addresses`."""
         return QueueClient([*others, *(machine.addr for machine in self.machines)], **options)
 
     def start_lease_thread(self, keeper: LeaseKeeper) -> None:

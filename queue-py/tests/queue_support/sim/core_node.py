@@ -60,13 +60,16 @@ class SimNode:
         self.position = harness.position_of(host.name)
         self.core: Replicator | None = None
         self.bodies: dict[tuple[int, int, int], tuple[bytes, bytes]] = {}
+        """The (meta, body) of each stored put, by (partition, epoch, seq)."""
         self.batches: list[tuple[int, list[LogRecord]]] = []
         self.syncing = False
         self.incarnation = 0
         self.fresh = False
         self.peer_incarnations: dict[int, int] = {}
         self.ready: dict[int, dict[tuple[int, int], float]] = {}
+        """For each led partition, the time from which each message may be delivered."""
         self.waiting: dict[int, list[tuple[int, int, Any, Any]]] = {}
+        """For each partition, the (epoch, last seq, response, reply) of uncommitted proposals."""
         self.committed_seqs: dict[tuple[int, int], int] = {}
 
     # Startup
@@ -171,14 +174,16 @@ class SimNode:
         for lost in effects.lost:
             self.on_lost(lost)
         for acquired in effects.acquired:
-            assert all(lost.epoch != acquired.epoch for lost in effects.lost), "acquired and lost"
+            assert all(lost.epoch != acquired.epoch for lost in effects.lost), (
+                "an epoch was acquired and lost in one step"
+            )
             state = self.core.state(acquired.partition)
             if self.core.may_serve(acquired.partition, self.host.now_ms()):
                 # Skip a node that was paused during its election and has since been deposed.
                 self.harness.commits.check_new_leader(acquired.partition, state)
             self.committed_seqs[acquired.partition, acquired.epoch] = 0
             for lsn in state.held.lsns():
-                assert (acquired.partition, *lsn) in self.bodies, "held without a body"
+                assert (acquired.partition, *lsn) in self.bodies, "a held put has no body"
             self.on_acquired(acquired)
         for partition, spans in effects.forget:
             self.forget(partition, spans)

@@ -191,6 +191,7 @@ class DeliveryNode(SimNode):
     # Clients
 
     def perform(self, partition: int, op: Operation, reply: Any) -> None:
+        """Run a client's operation, or reply with ("moved", leader) if this node is not serving."""
         now_ms = self.host.now_ms()
         machine = self.machines.get(partition)
         if self.core is None or machine is None or not self.core.may_serve(partition, now_ms):

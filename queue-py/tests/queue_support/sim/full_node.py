@@ -225,6 +225,7 @@ class Disks:
         self._synced[stat.st_ino] = stat.st_size
 
     def power_failed(self, directory: Path, rng: Random) -> None:
+        """Truncate each segment to a random size that keeps at least its synced bytes."""
         for path in sorted((directory / "log").glob("segment-*.log")):
             stat = path.stat()
             synced_size = min(self._synced.get(stat.st_ino, 0), stat.st_size)

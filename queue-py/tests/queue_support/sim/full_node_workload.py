@@ -45,7 +45,7 @@ from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import VirtualLoop, run_virtually
 
 QUEUES: Final = ("alpha", "beta")
-POISON_QUEUE, DEAD_QUEUE = "sick", "sick.dead"
+POISON_QUEUE, DEAD_QUEUE = "poison", "poison.dead"
 VISIBILITY_MS: Final = 700
 SLACK_MS: Final = 50
 REQUEST_TIMEOUT_S: Final = 3.0
@@ -53,7 +53,7 @@ REQUEST_TIMEOUT_S: Final = 3.0
 
 
 class FullNodeWorkload:
-    """One run of the workload."""
+    """One run of the workload. `calm` disables faults, and `moves` enables ring changes."""
 
     def __init__(
         self, loop: VirtualLoop, rng: Random, root: Path, *, calm: bool, moves: bool
@@ -149,6 +149,7 @@ class FullNodeWorkload:
     async def _end_session(
         self, session: Sequence[tuple[HistoryOperation, asyncio.Future[Response | None]]]
     ) -> None:
+        """Record a session's responses, and check that its messages were stored in order."""
         stored: list[tuple[int, str]] = []
         all_known = True
         for operation, future in session:
@@ -168,6 +169,10 @@ class FullNodeWorkload:
                 self.coverage.hit("sessions_across_leaders")
 
     def _record(self, operation: HistoryOperation, response: Response | None, field: str) -> None:
+        """Record a response in the history.
+
+        `field` names the JSON field with the result, if any.
+        """
         info = {"batch": True}
         if response is not None and response.status in (200, 201):
             found = msgspec.json.decode(response.body)[field] if field else None

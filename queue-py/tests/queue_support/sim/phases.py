@@ -108,7 +108,7 @@ class PhaseFaultHarness(RingChangeHarness):
             self.erase(previous.leaving[1].addr)
 
     def erase(self, name: str) -> None:
-        """Usually erase a machine whose leave has just finished."""
+        """Erase a machine whose leave has just finished, with a probability of 70%."""
         world = self.world
         if name in {member.addr for member in nodes(self.latest or self.initial_ring).values()}:
             return

@@ -52,13 +52,13 @@ class JoiningNode(SimNode):
 
     def boot(self) -> None:
         if self.position == NO_POSITION:
-            self.host.set_timer("ask", 50)
+            self.host.set_timer("admission", 50)
             return
         self.harness.record_position(self.host.name, self.position)
         super().boot()
 
     def on_timer(self, name: str) -> None:
-        if name == "ask":
+        if name == "admission":
             self.harness.world.spawn(self.harness.admission(self))
         else:
             super().on_timer(name)
@@ -125,6 +125,7 @@ class RingChangeHarness(StoppingHarness):
         self.latest: Membership | None = None
 
     def copies(self, seed: int) -> int:
+        """Return the replication factor. A few seeds use a single replica."""
         return 1 if seed % 11 == 0 else 3
 
     def build(self, host: Host) -> SimNode:
@@ -215,6 +216,7 @@ class RingChangeHarness(StoppingHarness):
     # The operator and joining nodes
 
     async def operator(self) -> None:
+        """Request random joins and leaves until the clients stop."""
         world, rng = self.world, self.world.rng
         while not self.stopped:
             await world.sleep_ms(rng.uniform(50, 500))
@@ -276,7 +278,7 @@ class RingChangeHarness(StoppingHarness):
         if isinstance(result, tuple):
             self.world.submit(name, lambda up: up.admitted(*result) if up is node else None)
         elif node.host.alive:
-            node.host.set_timer("ask", 50)
+            node.host.set_timer("admission", 50)
 
     # Final checks
 
