@@ -234,10 +234,10 @@ class Cluster:
         )
         for j, other in enumerate(self.nodes):
             if j != i and other.core is not None:
-                known = j in node.core.peers, i in other.core.peers
-                if known[1]:
+                knows_other, is_known_to_other = j in node.core.peers, i in other.core.peers
+                if is_known_to_other:
                     self.run(j, other.core.peer_connected(i, self.now_ms))
-                if known[0]:
+                if knows_other:
                     self.run(i, node.core.peer_connected(j, self.now_ms))
 
     def _initial_ring(self) -> Membership:
