@@ -60,14 +60,14 @@ class StoreHarness:
         self.batch += 1
         self.store.persist(self.batch, records)
 
-    async def until(self, condition: Callable[[], bool]) -> None:
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(10):
             while not condition():  # noqa: ASYNC110 - There is no event to wait for.
                 await asyncio.sleep(0.005)
 
     async def wait_durable(self) -> None:
         """Wait until every batch is durable."""
-        await self.until(lambda: self.durable == self.batch)
+        await self.wait_until(lambda: self.durable == self.batch)
 
     async def bodies(self, partition: int) -> dict[int, bytes]:
         """Read the bodies of a partition's held puts, by sequence number."""

@@ -86,18 +86,18 @@ class RecordedSteps(Steps):
                 self.recording.lost(object(), describe_frame(i, to, Frame(i, 0, (message,))))
         super().run(i, effects)
 
-    def _arrive(self, a: int, b: int, frame: Frame) -> None:
-        self.recording.arrived(Identity(frame), describe_frame(a, b, frame))
+    def _arrive(self, sender: int, receiver: int, frame: Frame) -> None:
+        self.recording.arrived(Identity(frame), describe_frame(sender, receiver, frame))
         try:
-            super()._arrive(a, b, frame)
+            super()._arrive(sender, receiver, frame)
         finally:
-            self.frame(str(describe_frame(a, b, frame)), minor=True)
+            self.frame(str(describe_frame(sender, receiver, frame)), minor=True)
 
     def frame(self, event: str, *, minor: bool = False) -> None:
-        for operation, outcome in self.outcome.items():
+        for operation, outcome in self.outcomes.items():
             if self.reported.get(operation) != outcome:
                 self.recording.note(f"the response to {operation!r}: {outcome}")
-        self.reported = dict(self.outcome)
+        self.reported = dict(self.outcomes)
         self.recording.in_flight(
             {
                 Identity(item): describe_frame(a, b, item)
@@ -127,12 +127,12 @@ class RecordedSteps(Steps):
                     Box(
                         text,
                         colors.get(text, 0),
-                        self.outcome.get(self.batch_of.get(text, "")) == "ok",
+                        self.outcomes.get(self.batch_of.get(text, "")) == "ok",
                     )
                     for text in self._held(i)
                 ),
             }
-            if self.ring:
+            if self.uses_ring:
                 row["replicas"] = " ".join(map(node_name, sorted(state.replicas)))
             if cut := [b for a, b in sorted(self.cuts) if a == i]:
                 row["cannot reach"] = " ".join(map(node_name, cut))

@@ -556,6 +556,6 @@ def test_random_consumers_never_lose_or_share_a_message(tmp_path: Path) -> None:
         async def scenario(world: World, calm: bool = calm) -> Coverage:
             return await ClientWorkload(world, calm=calm).run(SECONDS)
 
-        total.update(simulate(seed, tmp_path / str(seed), scenario, founders=1 if calm else 3))
+        total.update(simulate(seed, tmp_path / str(seed), scenario, initial_nodes=1 if calm else 3))
     print(total.table())
     total.require("ack ok", 10 * SEEDS)

@@ -47,4 +47,4 @@ def test_time_passes_while_cluster_is_stopped(
         assert (await world.request("GET", "/queues/q"))["delayed"] == 1
         assert await world.consume_all("kept") == []
 
-    simulate(3, tmp_path, scenario, founders=founders)
+    simulate(3, tmp_path, scenario, initial_nodes=founders)

@@ -78,7 +78,7 @@ def test_queue_listing_is_paged_and_yields_to_event_loop(
         assert listed == [names[:1], names[1:6], names[6:11], names[11:]]
         assert pages[2]["queues"][-1]["dead"] == 1, "its dead letters are on the next page"
 
-    simulate(1, tmp_path, scenario, founders=3)
+    simulate(1, tmp_path, scenario, initial_nodes=3)
     assert max(calls_per_iteration.values()) == 2
 
 
@@ -125,4 +125,4 @@ def test_no_quorum_error_names_unreachable_nodes(tmp_path: Path) -> None:
                 text = (await response.json())[field]
             assert text.endswith(f"link to {stopped[0].addr}, {stopped[1].addr}")
 
-    simulate(1, tmp_path, scenario, founders=3)
+    simulate(1, tmp_path, scenario, initial_nodes=3)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from queue_support.sim.delivery import DELIVERY
-from queue_support.sim.phases import KINDS, PHASED, PHASES
+from queue_support.sim.phases import FAULT_KINDS, PHASED, PHASES
 from queue_support.sim.replication import CALM, DAMAGE, FAULTS, FIVE, WIPES
 from queue_support.sim.ring_changes import CALM_MOVES, MOVES, MOVES_WIPES
 from testkit.sim import run, run_many, seeds
@@ -118,7 +118,7 @@ def test_fault_in_any_phase_of_ring_change_loses_nothing() -> None:
     if len(seeds(8)) >= 100:
         missed = [
             (kind, phase)
-            for kind in KINDS
+            for kind in FAULT_KINDS
             for phase in PHASES
             if not coverage[f"{kind}_in_{phase}"]
         ]

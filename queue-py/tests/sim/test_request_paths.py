@@ -49,7 +49,7 @@ def calls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Calls]]:
             message = await traced("A consume", "GET", "/consume?queue=q")
             await traced("An ack", "POST", "/ack", {"message_id": message["id"]})
 
-    simulate(1, tmp_path_factory.mktemp("paths"), scenario, founders=3)
+    simulate(1, tmp_path_factory.mktemp("paths"), scenario, initial_nodes=3)
     return traces
 
 

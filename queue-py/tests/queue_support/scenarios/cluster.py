@@ -65,24 +65,27 @@ class Cluster:
     """A few nodes that replicate partition 0."""
 
     def __init__(self, config: dict[str, Any]) -> None:
-        self.n = int(config.get("nodes", 3))
-        self.founders = int(config.get("founders", self.n))
-        self.ring = bool(config.get("ring", self.founders < self.n))
+        self.node_count = int(config.get("nodes", 3))
+        self.founders = int(config.get("founders", self.node_count))
+        self.uses_ring = bool(config.get("ring", self.founders < self.node_count))
         self.copies = int(config.get("copies", COPIES))
         self.rings: dict[int, Membership] = {}
         self.majority_bootstrap_ms = int(
-            config.get("founding_ms", NEVER_MS if self.ring else 3_000)
+            config.get("founding_ms", NEVER_MS if self.uses_ring else 3_000)
         )
         self.now_ms = 1_000
-        self.nodes = [ScenarioNode() for _ in range(self.n)]
+        self.nodes = [ScenarioNode() for _ in range(self.node_count)]
         self.links: dict[tuple[int, int], deque[Frame]] = {
-            (a, b): deque() for a in range(self.n) for b in range(self.n) if a != b
+            (a, b): deque()
+            for a in range(self.node_count)
+            for b in range(self.node_count)
+            if a != b
         }
         self.cuts: set[tuple[int, int]] = set()
         self.commits = CommitHistory()
         self.lsns: dict[str, tuple[int, int]] = {}
         self.pending: dict[str, tuple[int, int, int]] = {}  # Operation -> (node, epoch, seq)
-        self.outcome: dict[str, str] = {}
+        self.outcomes: dict[str, str] = {}
         self.committed_seqs: dict[int, int] = {}
         for i in range(self.founders):
             self.restart(i)
@@ -118,7 +121,7 @@ class Cluster:
                 continue
             for operation, (leader_node, epoch, _) in list(self.pending.items()):
                 if leader_node == i and epoch == lost.epoch:
-                    self.outcome[operation] = "unknown"
+                    self.outcomes[operation] = "unknown"
                     del self.pending[operation]
         if effects.ring is not None:
             self._on_ring_adopted(i, effects.ring)
@@ -130,10 +133,10 @@ class Cluster:
                 self.commits.check_new_leader(PARTITION, node.core.state(PARTITION))
         for read in effects.reads:
             found = [
-                Copy(e, s, b"", node.bodies[e, s])
-                for e, first, last in read.wanted
-                for s in range(first, last + 1)
-                if (e, s) in node.bodies
+                Copy(put_epoch, seq, b"", node.bodies[put_epoch, seq])
+                for put_epoch, first, last in read.wanted
+                for seq in range(first, last + 1)
+                if (put_epoch, seq) in node.bodies
             ]
             self.run(i, node.core.bodies_read(read, tuple(found), (), self.now_ms))
         if node.batches and not node.sync_held:
@@ -145,10 +148,10 @@ class Cluster:
         if known != ring:
             raise ScenarioError(f"two rings of version {ring.version}")
         self.nodes[i].ring = ring
-        new = ring.joining
-        if new is not None and new < self.n and not self.nodes[new].incarnation:
-            self.nodes[new].ring = ring
-            self.restart(new)
+        joiner = ring.joining
+        if joiner is not None and joiner < self.node_count and not self.nodes[joiner].incarnation:
+            self.nodes[joiner].ring = ring
+            self.restart(joiner)
 
     def _store_bodies(self, node: ScenarioNode, record: LogRecord) -> None:
         match record:
@@ -168,11 +171,15 @@ class Cluster:
         durable = {k: [replay(n.log[: n.synced])] for k, n in enumerate(self.nodes)}
         core = self.nodes[i].core
         leader = core.replicas[PARTITION].leadership if core is not None else None
-        groups = leader.quorum.groups if self.ring and leader is not None else (range(self.n),)
+        groups = (
+            leader.quorum.groups
+            if self.uses_ring and leader is not None
+            else (range(self.node_count),)
+        )
         self.commits.committed(PARTITION, epoch, first, upto, durable, groups)
         for operation, (leader_node, pending_epoch, seq) in list(self.pending.items()):
             if leader_node == i and pending_epoch == epoch and seq <= upto:
-                self.outcome[operation] = "ok"
+                self.outcomes[operation] = "ok"
                 del self.pending[operation]
 
     def check(self) -> None:
@@ -208,20 +215,24 @@ class Cluster:
                 self._store_bodies(node, record)
         if damaged:
             state = replay(node.log)
-            lost = tuple((e, s, s) for e, s in state.bodies().lsns() if (e, s) not in node.bodies)
+            lost = tuple(
+                (epoch, seq, seq)
+                for epoch, seq in state.bodies().lsns()
+                if (epoch, seq) not in node.bodies
+            )
             node.log.append(WithdrawRecord(PARTITION, lost))
             node.synced = len(node.log)
         states = {PARTITION: replay(node.log)}
-        if self.ring:
+        if self.uses_ring:
             states[RING_PARTITION] = replay(node.log, RING_PARTITION)
         clock_ms = max((r.cluster_ms for r in node.log if isinstance(r, ClockRecord)), default=0)
         node.core = Replicator(
             ReplicationConfig(
                 node=i,
-                nodes=self.n,
+                nodes=self.node_count,
                 incarnation=node.incarnation,
-                preference=() if self.ring else (tuple(range(self.n)),),
-                membership=(node.ring or self._initial_ring()) if self.ring else None,
+                preference=() if self.uses_ring else (tuple(range(self.node_count)),),
+                membership=(node.ring or self._initial_ring()) if self.uses_ring else None,
                 place=self._place,
                 fresh=not node.log,
                 seed=1000 + i,

@@ -45,41 +45,43 @@ class Steps(Cluster):
         self.nodes[i].sync_held = False
         self.sync(i)
 
-    def deliver(self, a: int, b: int) -> None:
+    def deliver(self, sender: int, receiver: int) -> None:
         """Deliver all frames that are currently in flight from `sender` to `receiver`."""
-        for _ in range(len(self.links[a, b])):
-            self._arrive(a, b, self.links[a, b].popleft())
+        for _ in range(len(self.links[sender, receiver])):
+            self._arrive(sender, receiver, self.links[sender, receiver].popleft())
 
-    def deliver_one(self, a: int, b: int) -> None:
+    def deliver_one(self, sender: int, receiver: int) -> None:
         """Deliver the oldest frame from `sender` to `receiver`."""
-        if self.links[a, b]:
-            self._arrive(a, b, self.links[a, b].popleft())
+        if self.links[sender, receiver]:
+            self._arrive(sender, receiver, self.links[sender, receiver].popleft())
 
-    def deliver_last(self, a: int, b: int) -> None:
+    def deliver_last(self, sender: int, receiver: int) -> None:
         """Deliver the newest frame from `sender` to `receiver`."""
-        if self.links[a, b]:
-            self._arrive(a, b, self.links[a, b].pop())
+        if self.links[sender, receiver]:
+            self._arrive(sender, receiver, self.links[sender, receiver].pop())
 
-    def duplicate(self, a: int, b: int) -> None:
+    def duplicate(self, sender: int, receiver: int) -> None:
         """Duplicate the oldest frame from `sender` to `receiver`."""
-        if self.links[a, b]:
-            self.links[a, b].append(self.links[a, b][0])
+        if self.links[sender, receiver]:
+            self.links[sender, receiver].append(self.links[sender, receiver][0])
 
-    def drop(self, a: int, b: int) -> None:
+    def drop(self, sender: int, receiver: int) -> None:
         """Discard all frames from `sender` to `receiver`."""
-        self.links[a, b].clear()
+        self.links[sender, receiver].clear()
 
-    def _arrive(self, a: int, b: int, frame: Frame) -> None:
-        core = self.nodes[b].core
+    def _arrive(self, sender: int, receiver: int, frame: Frame) -> None:
+        core = self.nodes[receiver].core
         if core is not None:
-            self.run(b, core.receive_all(a, frame.incarnation, frame.messages, self.now_ms))
+            self.run(
+                receiver, core.receive_all(sender, frame.incarnation, frame.messages, self.now_ms)
+            )
 
     def wait(self, ms: int) -> None:
         """Advance time in ticks, and deliver all frames after each tick."""
         until = self.now_ms + ms
         while self.now_ms < until:
             self.now_ms += STEP_MS
-            for i in range(self.n):
+            for i in range(self.node_count):
                 self.tick(i)
             self.settle()
             self.check()
@@ -103,18 +105,18 @@ class Steps(Cluster):
                 self.deliver(a, b)
         raise ScenarioError(f"frames are still in flight after {MAX_SETTLE_ROUNDS} rounds")
 
-    def cut(self, a: int, b: int) -> None:
+    def cut(self, sender: int, receiver: int) -> None:
         """Break the link from `sender` to `receiver`, and discard its frames."""
-        self.cuts.add((a, b))
-        self.links[a, b].clear()
+        self.cuts.add((sender, receiver))
+        self.links[sender, receiver].clear()
 
-    def heal(self, a: int, b: int) -> None:
+    def heal(self, sender: int, receiver: int) -> None:
         """Restore the link from `sender` to `receiver`."""
-        self.cuts.discard((a, b))
+        self.cuts.discard((sender, receiver))
 
     def isolate(self, i: int) -> None:
         """Break all links to and from node `i`."""
-        for j in range(self.n):
+        for j in range(self.node_count):
             if j != i:
                 self.cut(i, j)
                 self.cut(j, i)
@@ -135,7 +137,7 @@ class Steps(Cluster):
                 self.links[a, b].clear()
         for operation, (leader, _, _) in list(self.pending.items()):
             if leader == i:
-                self.outcome[operation] = "unknown"
+                self.outcomes[operation] = "unknown"
                 del self.pending[operation]
         for j, other in enumerate(self.nodes):
             if other.core is not None and (i, j) not in self.cuts:
@@ -151,12 +153,12 @@ class Steps(Cluster):
 
     def _change(self, via: int, request: Join | Leave, operation: str) -> None:
         core = self.nodes[via].core
-        self.outcome[operation] = "refused"
+        self.outcomes[operation] = "refused"
         if core is None:
             return
         result = core.change_ring(request, self.now_ms)
         if isinstance(result, ChangeAccepted):
-            self.outcome[operation] = "accepted"
+            self.outcomes[operation] = "accepted"
             self.run(via, result.effects)
 
     def wipe(self, i: int) -> None:
@@ -199,13 +201,13 @@ class Steps(Cluster):
 
     def _propose(self, i: int, drafts: tuple[Any, ...], operation: str) -> int | None:
         core = self.nodes[i].core
-        self.outcome[operation] = "refused"
+        self.outcomes[operation] = "refused"
         if core is None:
             return None
         accepted = core.propose(PARTITION, drafts, self.now_ms)
         if not isinstance(accepted, Accepted):
             return None
-        del self.outcome[operation]
+        del self.outcomes[operation]
         self.pending[operation] = (i, accepted.epoch, accepted.first + len(drafts) - 1)
         self.run(i, accepted.effects)
         return accepted.first
@@ -239,7 +241,7 @@ class Steps(Cluster):
                 actual = {
                     operation: "pending"
                     if operation in self.pending
-                    else self.outcome.get(operation)
+                    else self.outcomes.get(operation)
                     for operation in value
                 }
             elif key == "held":

@@ -27,7 +27,7 @@ class QueueHarness(Harness[SimNode]):
     """A harness that runs clients, checks invariants after each event, and verifies the history."""
 
     partitions = 2
-    causes: frozenset[str] | None = None
+    redelivery_causes: frozenset[str] | None = None
     """The accepted causes of a redelivery.
 
     With None, deliveries carry no receipts, so redeliveries are only counted.
@@ -41,12 +41,13 @@ class QueueHarness(Harness[SimNode]):
 
     def __init__(self, world: World[SimNode]) -> None:
         super().__init__(world)
-        n = len(world.names)
-        copies = min(3, n) if n != 5 else 5
+        node_count = len(world.names)
+        replica_count = min(3, node_count) if node_count != 5 else 5
         self.preference = tuple(
-            tuple((p + i) % n for i in range(copies)) for p in range(self.partitions)
+            tuple((p + i) % node_count for i in range(replica_count))
+            for p in range(self.partitions)
         )
-        self.shadows: dict[str, dict[int, PartitionState]] = {
+        self.synced_states: dict[str, dict[int, PartitionState]] = {
             name: {p: PartitionState(p) for p in self.all_partitions} for name in world.names
         }
         """Each node's partition states as of its last completed sync."""
@@ -63,7 +64,7 @@ class QueueHarness(Harness[SimNode]):
     def position_of(self, name: str) -> int:
         return self.world.names.index(name)
 
-    def name_of(self, position: int, *, gone: bool = False) -> str | None:
+    def name_of(self, position: int, *, include_departed: bool = False) -> str | None:
         """Return the name of the node at a position, or None if no node is running there."""
         return self.world.names[position]
 
@@ -88,12 +89,12 @@ class QueueHarness(Harness[SimNode]):
         """Return the replica sets that each need a majority."""
         return (self.preference[partition],)
 
-    def durable(self, partition: int) -> dict[int, list[PartitionState]]:
+    def durable_states(self, partition: int) -> dict[int, list[PartitionState]]:
         """Return the synced states of a partition on each of its replicas."""
         names = self.world.names
         return {
             node: [
-                self.shadows[names[node]][partition],
+                self.synced_states[names[node]][partition],
                 *self.states_before_corruption.get((names[node], partition), []),
             ]
             for node in self.preference[partition]
@@ -165,7 +166,7 @@ class QueueHarness(Harness[SimNode]):
     async def produce(
         self, client_name: str, partition: int, bodies: tuple[str, ...], deadline_ms: float
     ) -> None:
-        history, batch = self.world.history, {"batch": True}
+        history, batch_info = self.world.history, {"batch": True}
         operation = history.invoke(
             client_name, "produce", key=f"q{partition}", argument=list(bodies)
         )
@@ -173,12 +174,12 @@ class QueueHarness(Harness[SimNode]):
             lambda node, reply: node.produce(partition, bodies, reply), deadline_ms
         )
         if isinstance(response, list):
-            history.ok(operation, response, batch)
+            history.ok(operation, response, batch_info)
         elif isinstance(response, tuple):
-            history.fail(operation, info=batch)
+            history.fail(operation, info=batch_info)
         else:
             self.world.coverage.hit("produce_unknown")
-            history.unknown(operation, batch)
+            history.unknown(operation, batch_info)
 
     async def consume(
         self, client_name: str, partition: int, deadline_ms: float
@@ -237,14 +238,17 @@ class QueueHarness(Harness[SimNode]):
                 assert other.held == state.held, f"partition {partition}: node {node} differs"
                 assert other.sealed == state.sealed
             self.commits.check_new_leader(partition, state)
-            leftovers.extend(self.leftovers(partition, state))
+            leftovers.extend(self.stored_message_ids(partition, state))
         self.check_history(leftovers)
 
     def check_history(self, leftovers: list[str]) -> None:
         """Check cluster time and the client history, given the IDs of the messages still stored."""
         self.check_time()
         verdict = total_queue.check(
-            self.world.history, leftovers=leftovers, causes=self.causes, slack_ms=CLOCK_SLACK_MS
+            self.world.history,
+            leftovers=leftovers,
+            causes=self.redelivery_causes,
+            slack_ms=CLOCK_SLACK_MS,
         )
         verdict.require()
         for cause in total_queue.CAUSES & verdict.counts.keys():
@@ -260,15 +264,15 @@ class QueueHarness(Harness[SimNode]):
         """Return whether a node is a member whose clock the others follow."""
         return True
 
-    def times(self) -> tuple[float, int]:
+    def read_clocks(self) -> tuple[float, int]:
         """Return the simulated time and the highest cluster time."""
         nodes = [node for node in self.world.nodes.values() if node.core and self.is_member(node)]
-        leader_name = [node.core.cluster_ms(node.host.now_ms()) for node in nodes if node.core]
-        return self.world.clock.now_ms, max(leader_name, default=0)
+        cluster_times = [node.core.cluster_ms(node.host.now_ms()) for node in nodes if node.core]
+        return self.world.clock.now_ms, max(cluster_times, default=0)
 
     def check_time(self) -> None:
         """Check that cluster time ran at the right speed after the clients stopped."""
-        (started_ms, before_ms), (ended_ms, after_ms) = self.stopped_at, self.times()
+        (started_ms, before_ms), (ended_ms, after_ms) = self.stopped_at, self.read_clocks()
         if before_ms:
             elapsed_ms = ended_ms - started_ms
             error_ms = after_ms - before_ms - elapsed_ms
@@ -276,13 +280,13 @@ class QueueHarness(Harness[SimNode]):
                 f"off by {error_ms} ms after {elapsed_ms} ms"
             )
 
-    def leftovers(self, partition: int, state: PartitionState) -> list[str]:
+    def stored_message_ids(self, partition: int, state: PartitionState) -> list[str]:
         """Return the IDs of the messages that are still stored."""
         return [f"{partition}-{epoch}-{seq}" for epoch, seq in state.held.lsns()]
 
     def stop_clients(self) -> None:
         self.stopped = True
-        self.stopped_at = self.times()
+        self.stopped_at = self.read_clocks()
 
 
 class StoppingHarness(QueueHarness):

@@ -56,26 +56,26 @@ class Worker:
             while not task.done() and self.program.main.alive:
                 await world.sleep(0.05)
                 if world.loop.time() > until_s or self.workload.stopped:
-                    self._end(task)
+                    self._disrupt(task)
                     until_s += 20
             if task.done() and not task.cancelled():
                 task.result()
             await world.sleep(self.rng.uniform(0, 0.3))
 
-    def _end(self, task: asyncio.Task[None]) -> None:
+    def _disrupt(self, task: asyncio.Task[None]) -> None:
         """Cancel, suspend or kill the current program."""
         action = self.rng.choice(("cancel", "cancel", "hang", "die"))
         if self.workload.stopped or action == "cancel":
             self.program.main.call(task.cancel)
         elif action == "hang":
-            self.excuse_redeliveries()
+            self.allow_redeliveries()
             self.program.hang(self.rng.uniform(0.5, 4))
         else:
-            self.excuse_redeliveries()
+            self.allow_redeliveries()
             self.program.main.call(lambda: asyncio.ensure_future(self.program.die()))
         self.workload.coverage.hit(f"program: {action}")
 
-    def excuse_redeliveries(self) -> None:
+    def allow_redeliveries(self) -> None:
         """Record that this process loses its leases, so that redeliveries are expected."""
         for operation in self.deliveries:
             operation.argument = {"visibility_ms": VISIBILITY_MS}
@@ -85,8 +85,8 @@ class Worker:
 
     async def _run_program(self) -> None:
         with suppress(asyncio.CancelledError, HandlerError):
-            others = ("10.0.0.9:1",) if self.rng.random() < 0.2 else ()
-            async with self.workload.world.client(*others) as client:
+            unreachable_addresses = ("10.0.0.9:1",) if self.rng.random() < 0.2 else ()
+            async with self.workload.world.client(*unreachable_addresses) as client:
                 if self.rng.random() < 0.5:
                     await self._produce(client, self.rng.randint(1, 30))
                 try:
@@ -258,7 +258,7 @@ class ClientWorkload:
         )
         verdict.require()
         for kind in ("produce", "consume", "ack"):
-            done = sum(op.kind == kind and op.status == "ok" for op in self.history)
-            self.coverage.hit(f"{kind} ok", done)
+            succeeded = sum(op.kind == kind and op.status == "ok" for op in self.history)
+            self.coverage.hit(f"{kind} ok", succeeded)
         for cause in total_queue.CAUSES & verdict.counts.keys():
             self.coverage.hit(f"redelivered: {cause}", verdict.counts[cause])

@@ -77,8 +77,8 @@ class Program:
 class World(SimCluster):
     """A cluster that serves HTTP, and the programs that use it."""
 
-    def __init__(self, loop: StreamLoop, rng: Random, root: Path, founders: int) -> None:
-        super().__init__(loop, rng, root, founders=founders)
+    def __init__(self, loop: StreamLoop, rng: Random, root: Path, initial_nodes: int) -> None:
+        super().__init__(loop, rng, root, initial_nodes=initial_nodes)
         self.net = loop.net
         self._loop = loop
         self._streams: dict[int, Streams] = {}
@@ -113,9 +113,11 @@ class World(SimCluster):
         self.programs.append(Program(self._loop, name))
         return self.programs[-1]
 
-    def client(self, *others: str, **options: Any) -> QueueClient:
+    def client(self, *extra_addresses: str, **options: Any) -> QueueClient:
         """Create a client for all nodes, preceded by `extra_addresses`."""
-        return QueueClient([*others, *(machine.addr for machine in self.machines)], **options)
+        return QueueClient(
+            [*extra_addresses, *(machine.addr for machine in self.machines)], **options
+        )
 
     def start_lease_thread(self, keeper: LeaseKeeper) -> None:
         """Replace `LeaseKeeper.start`, running the lease thread as a simulated process."""
@@ -161,13 +163,13 @@ class World(SimCluster):
 
 
 def simulate(
-    seed: int, root: Path, scenario: Callable[[World], Awaitable[T]], *, founders: int = 1
+    seed: int, root: Path, scenario: Callable[[World], Awaitable[T]], *, initial_nodes: int = 1
 ) -> T:
     """Start a cluster and run `scenario` against it. Exceptions are annotated with the seed."""
     rng = Random(seed)
 
     async def main(loop: StreamLoop) -> T:
-        world = World(loop, rng, root, founders)
+        world = World(loop, rng, root, initial_nodes)
         with simulated_environment(loop, world.disks, rng), pytest.MonkeyPatch.context() as patch:
             patch.setattr(LeaseKeeper, "start", lambda keeper: world.start_lease_thread(keeper))
             for module in (delivery, leases):

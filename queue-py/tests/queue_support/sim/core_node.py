@@ -46,7 +46,7 @@ VISIBILITY_MS = 400
 encoder = msgspec.msgpack.Encoder()
 
 
-def wire(frame: Frame) -> Frame:
+def through_codec(frame: Frame) -> Frame:
     """Pass a frame through the real codec."""
     return frame_decoder.decode(encoder.encode(frame))
 
@@ -101,7 +101,7 @@ class SimNode:
                 clock_ms = max(clock_ms, record.cluster_ms)
                 continue
             state = states.setdefault(record.partition, PartitionState(record.partition))
-            self.keep_bodies(record)
+            self.store_bodies(record)
             state.apply(record)
         if damaged:
             self.withdraw(states, damaged)
@@ -109,7 +109,7 @@ class SimNode:
             if key[0] not in states or not states[key[0]].has_body(key[1], key[2]):
                 del self.bodies[key]
         harness = self.harness
-        harness.shadows[self.host.name] = {
+        harness.synced_states[self.host.name] = {
             p: copy_state(states.get(p) or PartitionState(p)) for p in harness.all_partitions
         }
         self.core = Replicator(harness.config(self), states, clock_ms, self.host.now_ms())
@@ -143,7 +143,7 @@ class SimNode:
         if effects.persist:
             for record in effects.persist:
                 disk.append(record, "log")
-                self.keep_bodies(record)
+                self.store_bodies(record)
                 if isinstance(record, AppendRecord) and leader_of(record.epoch) == self.position:
                     self.harness.commits.proposed(record.partition, record.epoch, record.entries)
             disk.flush()
@@ -167,7 +167,7 @@ class SimNode:
                 commit.epoch,
                 first,
                 commit.upto,
-                self.harness.durable(commit.partition),
+                self.harness.durable_states(commit.partition),
                 self.harness.quorum_groups(self.core, commit.partition),
             )
             self.on_committed(commit, first)
@@ -234,7 +234,7 @@ class SimNode:
 
     # Storage
 
-    def keep_bodies(self, record: LogRecord) -> None:
+    def store_bodies(self, record: LogRecord) -> None:
         match record:
             case AppendRecord(partition, epoch, entries):
                 for entry in expand_runs(entries):
@@ -262,13 +262,13 @@ class SimNode:
             return
         assert self.core is not None
         self.syncing = False
-        shadows = self.harness.shadows[self.host.name]
+        synced_states = self.harness.synced_states[self.host.name]
         while self.batches and self.batches[0][0] <= token:
             for record in self.batches.pop(0)[1]:
                 if not isinstance(record, ClockRecord):
-                    previous_epoch = shadows[record.partition].current_epoch
-                    shadows[record.partition].apply(record)
-                    assert shadows[record.partition].current_epoch >= previous_epoch, (
+                    previous_epoch = synced_states[record.partition].current_epoch
+                    synced_states[record.partition].apply(record)
+                    assert synced_states[record.partition].current_epoch >= previous_epoch, (
                         "the stored epoch decreased"
                     )
         self.run(self.core.durable(token, self.host.now_ms()))
@@ -276,7 +276,7 @@ class SimNode:
 
     def on_message(self, source: str, frame: Frame) -> None:
         if self.core is not None:
-            assert self.harness.name_of(frame.sender, gone=True) == source
+            assert self.harness.name_of(frame.sender, include_departed=True) == source
             if frame.incarnation > self.peer_incarnations.get(frame.sender, 0):
                 # A frame from a new incarnation shows that the peer is up, so reconnect to it.
                 self.peer_incarnations[frame.sender] = frame.incarnation
@@ -364,6 +364,6 @@ class SimNode:
 
 def copy_state(state: PartitionState) -> PartitionState:
     """Return an independent copy of a state."""
-    other = PartitionState(state.partition)
-    other.apply(state.checkpoint())
-    return other
+    duplicate = PartitionState(state.partition)
+    duplicate.apply(state.checkpoint())
+    return duplicate

@@ -37,7 +37,7 @@ from message_queue.core.replication import (
     PartitionState,
 )
 from queue_support.sim.checker import StoppingHarness
-from queue_support.sim.core_node import SimNode, wire
+from queue_support.sim.core_node import SimNode, through_codec
 from testkit.checkers import total_queue
 from testkit.sim import PERFECT, ROUGH, TIMED_OUT, Faults, Host, LinkSettings, Scenario
 
@@ -53,7 +53,7 @@ class DeliveryNode(SimNode):
         self.machines: dict[int, PartitionMachine] = {}
         self.replies: dict[tuple[int, int, int], Any] = {}
         self.polls: dict[tuple[int, int, int], Any] = {}
-        self.tokens = 0
+        self.last_token = 0
 
     # Leadership
 
@@ -64,7 +64,10 @@ class DeliveryNode(SimNode):
         machine = PartitionMachine(
             partition, acquired.epoch, lambda lsn: state.records.context.has(*unpack_lsn(lsn))
         )
-        held = [(pack_lsn(*lsn), *self.stored(partition, lsn)) for lsn in sorted(state.held.lsns())]
+        held = [
+            (pack_lsn(*lsn), *self.meta_and_size(partition, lsn))
+            for lsn in sorted(state.held.lsns())
+        ]
         settings = {
             key: setting.value
             for key, setting in state.records.settings.items()
@@ -76,7 +79,7 @@ class DeliveryNode(SimNode):
         self.machines[partition] = machine
         self.process_results(partition)
 
-    def stored(self, partition: int, lsn: tuple[int, int]) -> tuple[bytes, int]:
+    def meta_and_size(self, partition: int, lsn: tuple[int, int]) -> tuple[bytes, int]:
         meta, body = self.bodies[partition, lsn[0], lsn[1]]
         return meta, len(body)
 
@@ -91,7 +94,7 @@ class DeliveryNode(SimNode):
         if machine.in_flight:
             self.host.cover("clean_in_doubt" if lost.clean else "in_doubt")
         machine.on_leadership_lost(lost.clean)
-        self.finish(machine)
+        self.send_responses(machine)
         for key, (reply, _) in list(self.polls.items()):
             if key[:2] == (machine.partition, machine.epoch):
                 del self.polls[key]
@@ -107,7 +110,7 @@ class DeliveryNode(SimNode):
 
     # Results of the machines
 
-    def finish(self, machine: PartitionMachine) -> None:
+    def send_responses(self, machine: PartitionMachine) -> None:
         finished, machine.finished = machine.finished, []
         for token, response in finished:
             reply = self.replies.pop((machine.partition, machine.epoch, token), None)
@@ -119,7 +122,7 @@ class DeliveryNode(SimNode):
         assert self.core is not None
         machine = self.machines[partition]
         machine.collect()
-        self.finish(machine)
+        self.send_responses(machine)
         grants, machine.grants = machine.grants, []
         serving = self.core.may_serve(partition, self.host.now_ms())
         for grant in grants:
@@ -134,9 +137,9 @@ class DeliveryNode(SimNode):
         assert not machine.dead_letters, "the queues have no delivery limit"
         check(machine.queues)
         if machine.batched and not machine.in_flight:
-            self.flush(partition)
+            self.propose_next_batch(partition)
 
-    def flush(self, partition: int) -> None:
+    def propose_next_batch(self, partition: int) -> None:
         assert self.core is not None
         machine = self.machines[partition]
         drafts, batched = machine.take_batch(1 << 20)
@@ -148,7 +151,7 @@ class DeliveryNode(SimNode):
         outcome = self.core.propose(partition, drafts, self.host.now_ms())
         if not isinstance(outcome, Accepted):
             machine.rejected(batched, now_ms)
-            self.finish(machine)
+            self.send_responses(machine)
             return
         record = outcome.effects.persist[0]
         assert isinstance(record, AppendRecord)
@@ -195,11 +198,11 @@ class DeliveryNode(SimNode):
         now_ms = self.host.now_ms()
         machine = self.machines.get(partition)
         if self.core is None or machine is None or not self.core.may_serve(partition, now_ms):
-            other = None if self.core is None else self.core.leader(partition)
-            reply.resolve(("moved", None if other == self.position else other))
+            leader = None if self.core is None else self.core.leader(partition)
+            reply.resolve(("moved", None if leader == self.position else leader))
             return
-        self.tokens += 1
-        token = self.tokens
+        self.last_token += 1
+        token = self.last_token
         key = (partition, machine.epoch, token)
         response: Any = None
         match op:
@@ -232,7 +235,7 @@ class DeliveryNode(SimNode):
 class DeliveryHarness(StoppingHarness):
     """A harness whose clients use all features of the delivery machine."""
 
-    causes = total_queue.CAUSES
+    redelivery_causes = total_queue.CAUSES
 
     def build(self, host: Host) -> SimNode:
         return DeliveryNode(host, self)
@@ -286,16 +289,16 @@ class DeliveryHarness(StoppingHarness):
             world.coverage.hit("deduped_retry")
             retry = await self.execute(partition, op, RESPONSE_TIMEOUT_MS)
             response = retry if isinstance(retry, Response) else TIMED_OUT
-        batch = {"batch": True}
+        batch_info = {"batch": True}
         if isinstance(response, Response) and response.status in (200, 201):
             if response.status == 200:
                 world.coverage.hit("deduped")
-            world.history.ok(operation, json.loads(response.body)["ids"], batch)
+            world.history.ok(operation, json.loads(response.body)["ids"], batch_info)
         elif isinstance(response, tuple):
-            world.history.fail(operation, info=batch)
+            world.history.fail(operation, info=batch_info)
         else:
             world.coverage.hit("produce_unknown")
-            world.history.unknown(operation, batch)
+            world.history.unknown(operation, batch_info)
 
     async def consume(
         self, client_name: str, partition: int, deadline_ms: float
@@ -316,14 +319,14 @@ class DeliveryHarness(StoppingHarness):
         world.history.ok(operation, response)
         to_ack = []
         for message in response:
-            name = parse_id(message["id"])
-            assert name is not None
+            parsed = parse_id(message["id"])
+            assert parsed is not None
             if world.rng.random() < 0.1:
                 world.coverage.hit("nacked")
                 nack = world.history.invoke(
                     client_name, "nack", key=f"q{partition}", argument=message["id"]
                 )
-                nack_op = Nack(partition, name.lsn, message["receipt"], 50)
+                nack_op = Nack(partition, parsed.lsn, message["receipt"], 50)
                 reply = await self.execute(partition, nack_op, RESPONSE_TIMEOUT_MS)
                 if isinstance(reply, Response) and reply.status == 200:
                     world.history.ok(nack)
@@ -337,13 +340,13 @@ class DeliveryHarness(StoppingHarness):
         self, client_name: str, partition: int, message_id: str, deadline_ms: float
     ) -> None:
         world = self.world
-        name = parse_id(message_id)
-        assert name is not None
+        parsed = parse_id(message_id)
+        assert parsed is not None
         operation = world.history.invoke(
             client_name, "ack", key=f"q{partition}", argument=message_id
         )
         response = await self.execute(
-            partition, Settle(partition, (name.lsn,), (None,)), RESPONSE_TIMEOUT_MS
+            partition, Settle(partition, (parsed.lsn,), (None,)), RESPONSE_TIMEOUT_MS
         )
         if isinstance(response, Response) and response.status == 200:
             (status,) = ack_statuses_decoder.decode(response.body).statuses
@@ -358,7 +361,7 @@ class DeliveryHarness(StoppingHarness):
             world.coverage.hit("ack_unknown")
             world.history.unknown(operation)
 
-    def leftovers(self, partition: int, state: PartitionState) -> list[str]:
+    def stored_message_ids(self, partition: int, state: PartitionState) -> list[str]:
         node = next(
             node
             for node in self.world.nodes.values()
@@ -381,5 +384,5 @@ DELIVERY = Scenario(
         crash=4, stop=1, pause=2, partition=2, isolate=2, one_way=2, power_cut=1, drift_ppm=2_000
     ),
     links=(PERFECT, LinkSettings(), ROUGH),
-    wire=wire,
+    wire=through_codec,
 )

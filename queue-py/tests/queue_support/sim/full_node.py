@@ -48,7 +48,7 @@ from message_queue.vendor.nodekit.system.data_dir import DataDir
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
 
-FOUNDERS: Final = 3
+INITIAL_NODES: Final = 3
 WALL_MS: Final = 1_700_000_000_000
 CONNECT_DELAY_S: Final = (0.01, 0.2)
 CHECK_INTERVAL: Final = 40
@@ -143,11 +143,11 @@ class Machine:
 
     async def _boot(self, process: Process) -> None:
         """Start a node in the same way as `server.py`."""
-        founders = ",".join(f"127.0.0.1:{1 + n}" for n in range(self.cluster.founders))
+        peers = ",".join(f"127.0.0.1:{1 + n}" for n in range(self.cluster.initial_nodes))
         argv = [
             f"--id=n{self.index}",
             f"--addr={self.addr}",
-            f"--join={founders}" if self.joins else f"--peers={founders}",
+            f"--join={peers}" if self.joins else f"--peers={peers}",
             f"--dataDir={self.directory}",
             "--segment_bytes=300000",
             "--memory_bytes=1000000",
@@ -167,7 +167,7 @@ class Machine:
         node.start()
         self.node = node
         node.halted.add_done_callback(
-            lambda reason: self.cluster.halted(
+            lambda reason: self.cluster.on_halted(
                 process, reason.result() if not reason.cancelled() else ""
             )
         )
@@ -193,7 +193,7 @@ class Machine:
             self._data_dir = None
         self.cluster.on_machine_stopped(self)
         if power:
-            self.cluster.disks.power_failed(self.directory, self.cluster.rng)
+            self.cluster.disks.lose_unsynced_data(self.directory, self.cluster.rng)
 
     async def stop(self) -> None:
         """Shut the node down gracefully, as on SIGTERM."""
@@ -224,7 +224,7 @@ class Disks:
         stat = os.fstat(descriptor)
         self._synced[stat.st_ino] = stat.st_size
 
-    def power_failed(self, directory: Path, rng: Random) -> None:
+    def lose_unsynced_data(self, directory: Path, rng: Random) -> None:
         """Truncate each segment to a random size that keeps at least its synced bytes."""
         for path in sorted((directory / "log").glob("segment-*.log")):
             stat = path.stat()
@@ -237,16 +237,21 @@ class SimCluster:
     """Simulated machines, the links between them, and the faults that affect both."""
 
     def __init__(
-        self, loop: VirtualLoop, rng: Random, root: Path, spare: int = 0, founders: int = FOUNDERS
+        self,
+        loop: VirtualLoop,
+        rng: Random,
+        root: Path,
+        spare: int = 0,
+        initial_nodes: int = INITIAL_NODES,
     ) -> None:
         self.loop = loop
-        self.founders = founders
+        self.initial_nodes = initial_nodes
         self.rng = rng
         self.coverage = Coverage()
         self.disks = Disks()
         self.machines = [
-            Machine(self, n, root / f"data{n}", joins=n >= founders)
-            for n in range(founders + spare)
+            Machine(self, n, root / f"data{n}", joins=n >= initial_nodes)
+            for n in range(initial_nodes + spare)
         ]
         self._connections = 0
         self._arrived_s: dict[tuple[int, int], float] = {}
@@ -352,22 +357,29 @@ class SimCluster:
             return
         key = source.index, target.index
         assert source.node is not None
-        sent = source.links.up[position], position, source.node.incarnation, _encoder.encode(frame)
+        in_transit = (
+            source.links.up[position],
+            position,
+            source.node.incarnation,
+            _encoder.encode(frame),
+        )
         if key in self._stalled:
-            self._stalled[key].append(sent)
+            self._stalled[key].append(in_transit)
             return
-        slow = self.rng.random() < 0.02
-        after_s = self.rng.uniform(0.0001, 0.05 if slow else 0.002)
+        is_slow = self.rng.random() < 0.02
+        delay_s = self.rng.uniform(0.0001, 0.05 if is_slow else 0.002)
         # Timers with the same time fire in any order, so keep arrival times distinct.
-        at_s = max(self.loop.time() + after_s, self._arrived_s.get(key, 0.0) + 1e-6)
+        at_s = max(self.loop.time() + delay_s, self._arrived_s.get(key, 0.0) + 1e-6)
         self._arrived_s[key] = at_s
-        self.loop.call_at(at_s, self._arrive, key, source.position, sent)
+        self.loop.call_at(at_s, self._arrive, key, source.position, in_transit)
 
-    def _arrive(self, key: tuple[int, int], sender: int, sent: tuple[int, int, int, bytes]) -> None:
+    def _arrive(
+        self, key: tuple[int, int], sender: int, in_transit: tuple[int, int, int, bytes]
+    ) -> None:
         source, target = (self.machines[n] for n in key)
-        connection, position, incarnation, data = sent
+        connection, position, incarnation, data = in_transit
         if key in self._stalled:
-            self._stalled[key].append(sent)
+            self._stalled[key].append(in_transit)
             return
         # Frames from a killed process still arrive. Those on a broken link are lost.
         if source.node is not None and source.links.up.get(position) != connection:
@@ -394,18 +406,18 @@ class SimCluster:
     def heal(self) -> None:
         """Restore all links and deliver the stalled frames."""
         self._cut.clear()
-        held, self._stalled = self._stalled, {}
-        for key, frames in held.items():
+        stalled, self._stalled = self._stalled, {}
+        for key, frames in stalled.items():
             sender = self.machines[key[0]].position
-            for sent in frames:
-                self._arrive(key, sender, sent)
+            for in_transit in frames:
+                self._arrive(key, sender, in_transit)
 
     def power_cut(self) -> None:
         """Cut the power of all machines at once."""
         for machine in self.machines:
             machine.kill(power=True)
 
-    def halted(self, process: Process, reason: str) -> None:
+    def on_halted(self, process: Process, reason: str) -> None:
         if process.alive:
             raise AssertionError(f"{process.name} halted: {reason}")
 
@@ -414,15 +426,19 @@ class SimCluster:
     def check_invariants(self) -> None:
         if self.loop.iterations % CHECK_INTERVAL:
             return
-        up = [(m.node, m.process) for m in self.machines if m.node is not None and m.process]
+        running = [
+            (machine.node, machine.process)
+            for machine in self.machines
+            if machine.node is not None and machine.process
+        ]
         if self.loop.iterations % (5 * CHECK_INTERVAL) == 0:
-            check_leaders((node.replicator, process.now_ms()) for node, process in up)
-            for node, _ in up:
+            check_leaders((node.replicator, process.now_ms()) for node, process in running)
+            for node, _ in running:
                 check_node(node.replicator)
                 for leader in node.leaders.values():
                     check_delivery(leader.machine.queues)
-        self._check_single_leader(up)
-        for node, _ in up:
+        self._check_single_leader(running)
+        for node, _ in running:
             if node.router.retries:
                 self.coverage.hit("retries_waiting")
             for leader in node.leaders.values():
@@ -431,10 +447,10 @@ class SimCluster:
                 if leader.machine.queues.waiting_batches.bytes:
                     self.coverage.hit("waiting_batches")
 
-    def _check_single_leader(self, up: list[tuple[QueueNode, Process]]) -> None:
+    def _check_single_leader(self, running: list[tuple[QueueNode, Process]]) -> None:
         """Assert that no two nodes can deliver the same partition's messages."""
         serving: set[int] = set()
-        for node, process in up:
+        for node, process in running:
             for partition, leader in node.leaders.items():
                 if leader.machine.queues.held and node.replicator.may_serve(
                     partition, process.now_ms()

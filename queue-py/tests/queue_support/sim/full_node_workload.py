@@ -37,7 +37,7 @@ from message_queue.core.operations import (
 from message_queue.core.placement.membership import is_changing
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.node.service import NodeService
-from queue_support.sim.full_node import FOUNDERS, Machine, SimCluster, simulated_environment
+from queue_support.sim.full_node import INITIAL_NODES, Machine, SimCluster, simulated_environment
 from testkit.checkers import total_queue
 from testkit.history import History
 from testkit.history import Operation as HistoryOperation
@@ -63,7 +63,7 @@ class FullNodeWorkload:
         self.calm = calm
         self.moves = moves
         self.cluster = SimCluster(loop, rng, root, spare=1 if moves else 0)
-        self.wipeable = rng.choice(self.cluster.machines)
+        self.wipeable_machine = rng.choice(self.cluster.machines)
         """The only machine whose disk may be lost, so that every commit keeps another copy."""
         self.coverage = self.cluster.coverage
         self.history = History(clock=lambda: int(loop.time() * 1e6))
@@ -157,10 +157,10 @@ class FullNodeWorkload:
             self._record(operation, response, "ids")
             all_known &= operation.status != "unknown"
             if operation.status == "ok":
-                for name in operation.result:
-                    parsed = parse_id(name)
+                for message_id in operation.result:
+                    parsed = parse_id(message_id)
                     assert parsed is not None
-                    stored.append((parsed.lsn, name))
+                    stored.append((parsed.lsn, message_id))
         if all_known:
             # The order must hold despite rejections and changes of leader.
             assert stored == sorted(stored), f"order lost: {stored}"
@@ -175,8 +175,8 @@ class FullNodeWorkload:
         """
         info = {"batch": True}
         if response is not None and response.status in (200, 201):
-            found = msgspec.json.decode(response.body)[field] if field else None
-            self.history.ok(operation, found, info)
+            result = msgspec.json.decode(response.body)[field] if field else None
+            self.history.ok(operation, result, info)
         elif response is None or b'"definite":false' in response.body:
             self.coverage.hit(f"{operation.kind}_unknown")
             self.history.unknown(operation, info)
@@ -217,8 +217,8 @@ class FullNodeWorkload:
 
         async def consume_on(machine: Machine) -> Response:
             assert machine.node is not None
-            now = NodeService(machine.node).consume_now(op)
-            return (now or await machine.node.router.consume(op)).response
+            immediate = NodeService(machine.node).consume_now(op)
+            return (immediate or await machine.node.router.consume(op)).response
 
         response = await self.call(consume_on, REQUEST_TIMEOUT_S + op.wait_ms / 1000)
         if response is None or response.status not in (200, 204):
@@ -233,7 +233,7 @@ class FullNodeWorkload:
     ) -> None:
         """Ack messages either individually or as a whole delivery."""
         operation = self.history.invoke(client_name, "ack", queue, [m["id"] for m in messages])
-        lsns = [name.lsn for m in messages if (name := parse_id(m["id"])) is not None]
+        lsns = [parsed.lsn for m in messages if (parsed := parse_id(m["id"])) is not None]
         partition = partition_of(queue)
         op: DirectOperation
         receipts = [m["receipt"] for m in messages]
@@ -241,7 +241,7 @@ class FullNodeWorkload:
             op = SettleRuns(partition, _runs(lsns, receipts))
         else:
             op = Settle(partition, tuple(lsns), tuple(receipts))
-        response = await self.direct(op)
+        response = await self.request_via_callback(op)
         if response is None or response.status != 200:
             self._record(operation, response, "")
             return
@@ -264,16 +264,18 @@ class FullNodeWorkload:
 
     async def nack(self, client_name: str, queue: str, message: dict[str, Any]) -> None:
         operation = self.history.invoke(client_name, "nack", queue, message["id"])
-        name = parse_id(message["id"])
-        assert name is not None
-        response = await self.direct(Nack(partition_of(queue), name.lsn, message["receipt"], 20))
+        parsed = parse_id(message["id"])
+        assert parsed is not None
+        response = await self.request_via_callback(
+            Nack(partition_of(queue), parsed.lsn, message["receipt"], 20)
+        )
         if response is not None and response.status == 200:
             self.coverage.hit("nacked")
             self.history.ok(operation)
         else:
             self.history.unknown(operation)
 
-    async def direct(self, op: DirectOperation) -> Response | None:
+    async def request_via_callback(self, op: DirectOperation) -> Response | None:
         """Send an operation through the router's callback interface, as a stream does."""
 
         async def begin_on(machine: Machine) -> Response:
@@ -352,8 +354,8 @@ class FullNodeWorkload:
                     victim.process.pause()
                     self.loop.call_later(duration_s, victim.process.resume)
                 case "wipe":
-                    self.wipeable.erase()
-                    self.loop.call_later(duration_s / 2, self.wipeable.start)
+                    self.wipeable_machine.erase()
+                    self.loop.call_later(duration_s / 2, self.wipeable_machine.start)
                 case "reset":
                     cluster.reset(victim, other)
                 case "cut" | "stall":
@@ -381,36 +383,36 @@ class FullNodeWorkload:
             machine.start()
         self.cluster.heal()
         for _ in range(600):
-            self.retire()
-            up = [m.node for m in self.cluster.machines if m.node is not None]
-            owned = Counter(p for node in up for p in node.leaders)
-            rings = [node.replicator.ring for node in up if not node.membership.departed]
-            settled = len({r.version for r in rings}) == 1 and not any(map(is_changing, rings))
-            if settled and len(owned) == PARTITIONS and max(owned.values()) == 1:
+            self.erase_departed_machines()
+            running = [m.node for m in self.cluster.machines if m.node is not None]
+            leader_counts = Counter(p for node in running for p in node.leaders)
+            rings = [node.replicator.ring for node in running if not node.membership.departed]
+            is_stable = len({r.version for r in rings}) == 1 and not any(map(is_changing, rings))
+            if is_stable and len(leader_counts) == PARTITIONS and max(leader_counts.values()) == 1:
                 return
             await self.cluster.sleep(0.05)
         raise AssertionError(
-            f"cluster did not recover: {len(owned)} partitions have a leader, rings: {rings}"
+            f"cluster did not recover: {len(leader_counts)} partitions have a leader, rings: {rings}"
         )
 
     # The ring
 
-    async def operator(self) -> None:
+    async def change_ring_randomly(self) -> None:
         """Add and remove machines at random. A machine that has left rejoins as a new node."""
         rng = self.rng
         while not self.stopped:
             await self.cluster.sleep(rng.uniform(0.1, 1.5))
-            self.retire()
-            known = [m.node.replicator.ring for m in self.cluster.machines if m.node is not None]
-            if not known:
+            self.erase_departed_machines()
+            rings = [m.node.replicator.ring for m in self.cluster.machines if m.node is not None]
+            if not rings:
                 continue
-            ring = max(known, key=lambda ring: ring.version)
+            ring = max(rings, key=lambda ring: ring.version)
             members = {member.addr for _, member in ring.members}
-            outside = [m for m in self.cluster.machines if m.addr not in members]
+            non_members = [m for m in self.cluster.machines if m.addr not in members]
             if is_changing(ring) and rng.random() < 0.8:
                 continue
-            if outside and (len(members) <= FOUNDERS or rng.random() < 0.5):
-                machine = rng.choice(outside)
+            if non_members and (len(members) <= INITIAL_NODES or rng.random() < 0.5):
+                machine = rng.choice(non_members)
                 machine.start()
                 op = ChangeRing(True, machine.addr)
             else:
@@ -419,7 +421,7 @@ class FullNodeWorkload:
             if response is not None and response.status == 202:
                 self.coverage.hit("join" if op.join else "leave")
 
-    def retire(self) -> None:
+    def erase_departed_machines(self) -> None:
         """Stop and erase the machines that have left the ring, so that they can join again."""
         for machine in self.cluster.machines:
             if machine.node is not None and machine.node.membership.departed:
@@ -430,19 +432,19 @@ class FullNodeWorkload:
     # Running and checking
 
     async def run(self, seconds: float) -> Coverage:
-        for machine in self.cluster.machines[:FOUNDERS]:
+        for machine in self.cluster.machines[:INITIAL_NODES]:
             machine.start()
         for queue in QUEUES:
             await self.configure(queue, max_deliveries=None)
         await self.configure(POISON_QUEUE, max_deliveries=1)
-        work = [self.stream(f"p{n}") for n in range(3)]
-        work += [self.consumer(f"c{n}") for n in range(3)]
-        work.append(self.poison_producer())
+        coroutines = [self.stream(f"p{n}") for n in range(3)]
+        coroutines += [self.consumer(f"c{n}") for n in range(3)]
+        coroutines.append(self.poison_producer())
         if not self.calm:
-            work.append(self.inject_faults())
+            coroutines.append(self.inject_faults())
         if self.moves:
-            work.append(self.operator())
-        tasks = [self.loop.create_task(each) for each in work]
+            coroutines.append(self.change_ring_randomly())
+        tasks = [self.loop.create_task(coroutine) for coroutine in coroutines]
         await self.cluster.sleep(seconds)
         self.stopped = True
         await asyncio.gather(*tasks)
@@ -462,8 +464,8 @@ class FullNodeWorkload:
         )
         verdict.require()
         for kind in ("produce", "ack"):
-            done = sum(op.kind == kind and op.status == "ok" for op in self.history)
-            self.coverage.hit(f"{kind}_ok", done)
+            succeeded = sum(op.kind == kind and op.status == "ok" for op in self.history)
+            self.coverage.hit(f"{kind}_ok", succeeded)
         for cause in total_queue.CAUSES & verdict.counts.keys():
             self.coverage.hit(f"redelivered: {cause}", verdict.counts[cause])
         # Each poison message must be in exactly one of the two queues.
@@ -490,7 +492,7 @@ class FullNodeWorkload:
                 return drained
             messages = json.loads(response.body)["messages"]
             drained += messages
-            lsns = tuple(name.lsn for m in messages if (name := parse_id(m["id"])) is not None)
+            lsns = tuple(parsed.lsn for m in messages if (parsed := parse_id(m["id"])) is not None)
             ack_response = await self.request_with_retries(
                 Settle(partition_of(queue), lsns, (None,) * len(lsns))
             )

@@ -16,8 +16,8 @@ from typing import Final
 
 from message_queue.core.messages import Membership
 from message_queue.core.placement.membership import is_changing, nodes
-from queue_support.sim.core_node import SimNode, wire
-from queue_support.sim.ring_changes import FOUNDERS, RingChangeHarness
+from queue_support.sim.core_node import SimNode, through_codec
+from queue_support.sim.ring_changes import INITIAL_NODES, RingChangeHarness
 from testkit.sim import PERFECT, ROUGH, Faults, LinkSettings, Scenario, World
 
 PHASES: Final[Mapping[str, float]] = MappingProxyType(
@@ -38,8 +38,8 @@ PHASES: Final[Mapping[str, float]] = MappingProxyType(
     }
 )
 """The probability that each core event triggers a fault."""
-KINDS: Final = ("crash", "power", "pause", "isolate", "one_way", "wipe")
-WEIGHTS: Final = (5, 1, 3, 3, 2, 2)
+FAULT_KINDS: Final = ("crash", "power", "pause", "isolate", "one_way", "wipe")
+FAULT_WEIGHTS: Final = (5, 1, 3, 3, 2, 2)
 MIN_FAULT_GAP_MS: Final = 120.0
 """The minimum time between faults, which lets some ring changes finish."""
 
@@ -49,68 +49,70 @@ class PhaseFaultHarness(RingChangeHarness):
 
     def __init__(self, world: World[SimNode]) -> None:
         super().__init__(world)
-        self.wipeable = world.rng.choice(world.names)
+        self.wipeable_machine = world.rng.choice(world.names)
         """The only machine whose disk may be lost, so that every commit keeps another copy."""
-        self.calm_until_ms = 0.0
+        self.next_fault_ms = 0.0
 
     def copies(self, seed: int) -> int:
         return 3
 
     def on_core_event(self, name: str, event: str) -> None:
         world, rng = self.world, self.world.rng
-        ring = self.latest
+        ring = self.latest_ring
         if ring is None or event not in PHASES or not self._may_inject:
             return
         if not is_changing(ring) and event not in ("ring_change_finished", "departed", "dismissed"):
             return
         if rng.random() < PHASES[event]:
-            self.calm_until_ms = world.clock.now_ms + MIN_FAULT_GAP_MS
+            self.next_fault_ms = world.clock.now_ms + MIN_FAULT_GAP_MS
             victim = name if rng.random() < 0.5 else rng.choice(world.names)
             delay_ms = rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 60)))
-            kind = rng.choices(KINDS, WEIGHTS)[0]
+            kind = rng.choices(FAULT_KINDS, FAULT_WEIGHTS)[0]
             world.coverage.hit(f"{kind}_in_{event}")
             world.clock.call_later(delay_ms, self.inject_fault, kind, victim)
 
     @property
     def _may_inject(self) -> bool:
         now_ms = self.world.clock.now_ms
-        return not self.stopped and now_ms < PHASED.duration_ms and now_ms >= self.calm_until_ms
+        return not self.stopped and now_ms < PHASED.duration_ms and now_ms >= self.next_fault_ms
 
     def inject_fault(self, kind: str, victim: str) -> None:
         world, rng = self.world, self.world.rng
-        later = world.clock.call_later
+        call_later = world.clock.call_later
         match kind:
             case "crash":
                 world.crash(victim, power=rng.random() < 0.5)
-                later(rng.uniform(20, 900), world.start, victim)
+                call_later(rng.uniform(20, 900), world.start, victim)
             case "power":
                 world.power_cut()
                 for name in world.names:
-                    later(rng.uniform(20, 500), world.start, name)
+                    call_later(rng.uniform(20, 500), world.start, name)
             case "pause":
                 world.pause(victim)
-                later(rng.uniform(20, 1_500), world.resume, victim)
+                call_later(rng.uniform(20, 1_500), world.resume, victim)
             case "isolate":
                 world.network.isolate(victim)
-                later(rng.uniform(20, 1_200), world.network.heal_all)
+                call_later(rng.uniform(20, 1_200), world.network.heal_all)
             case "one_way":
                 other = rng.choice([n for n in world.names if n != victim])
                 world.network.cut(victim, other, one_way=True)
-                later(rng.uniform(20, 1_200), world.network.heal_all)
+                call_later(rng.uniform(20, 1_200), world.network.heal_all)
             case _:
-                world.wipe(self.wipeable)
-                later(rng.uniform(20, 600), world.start, self.wipeable)
+                world.wipe(self.wipeable_machine)
+                call_later(rng.uniform(20, 600), world.start, self.wipeable_machine)
 
     def on_ring_adopted(self, node: SimNode, ring: Membership) -> None:
-        previous = self.latest or self.initial_ring
+        previous = self.latest_ring or self.initial_ring
         super().on_ring_adopted(node, ring)
-        if ring is self.latest and previous.leaving is not None and not is_changing(ring):
+        if ring is self.latest_ring and previous.leaving is not None and not is_changing(ring):
             self.erase(previous.leaving[1].addr)
 
     def erase(self, name: str) -> None:
         """Erase a machine whose leave has just finished, with a probability of 70%."""
         world = self.world
-        if name in {member.addr for member in nodes(self.latest or self.initial_ring).values()}:
+        if name in {
+            member.addr for member in nodes(self.latest_ring or self.initial_ring).values()
+        }:
             return
         if world.rng.random() < 0.7:
             world.coverage.hit("leaver_erased")
@@ -125,11 +127,11 @@ class PhaseFaultHarness(RingChangeHarness):
 
 PHASED = Scenario(
     "phases",
-    nodes=tuple(f"n{i + 1}" for i in range(FOUNDERS + 2)),
+    nodes=tuple(f"n{i + 1}" for i in range(INITIAL_NODES + 2)),
     harness=PhaseFaultHarness,
     duration_ms=5_000,
     settle_ms=9_000,
     faults=Faults(drift_ppm=2_000),
     links=(PERFECT, LinkSettings(), ROUGH),
-    wire=wire,
+    wire=through_codec,
 )

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 from queue_support.sim.checker import StoppingHarness
-from queue_support.sim.core_node import wire
+from queue_support.sim.core_node import through_codec
 from testkit.sim import (
     PERFECT,
     ROUGH,
@@ -22,7 +22,7 @@ CALM = Scenario(
     harness=StoppingHarness,
     duration_ms=3_000,
     settle_ms=4_000,
-    wire=wire,
+    wire=through_codec,
 )
 
 FAULTS = Scenario(
@@ -44,7 +44,7 @@ FAULTS = Scenario(
         drift_ppm=2_000,
     ),
     links=(PERFECT, LinkSettings(), ROUGH),
-    wire=wire,
+    wire=through_codec,
 )
 
 
@@ -58,7 +58,7 @@ WIPES = Scenario(
         crash=2, pause=1, isolate=1, wipe=3, power_cut=1, stop=1, max_wipes=1, every_ms=(100, 1_000)
     ),
     links=(PERFECT, LinkSettings(), ROUGH),
-    wire=wire,
+    wire=through_codec,
 )
 
 
@@ -75,7 +75,7 @@ class CorruptionHarness(StoppingHarness):
 
     def corrupt_log(self, victim: str) -> None:
         self.world.crash(victim)
-        for partition, shadow in self.shadows[victim].items():
+        for partition, shadow in self.synced_states[victim].items():
             self.states_before_corruption.setdefault((victim, partition), []).append(shadow)
         disk = self.world.disks[victim]
         for _ in range(self.world.rng.randint(1, 4)):
@@ -93,7 +93,7 @@ DAMAGE = Scenario(
     settle_ms=5_000,
     faults=Faults(crash=2, pause=1, isolate=1, one_way=1, power_cut=1, stop=1),
     links=(PERFECT, LinkSettings(), ROUGH),
-    wire=wire,
+    wire=through_codec,
 )
 
 FIVE = Scenario(
@@ -104,5 +104,5 @@ FIVE = Scenario(
     settle_ms=5_000,
     faults=Faults(crash=4, pause=2, partition=3, one_way=2, wipe=1, power_cut=1, drift_ppm=2_000),
     links=(PERFECT, LinkSettings(), ROUGH),
-    wire=wire,
+    wire=through_codec,
 )

@@ -27,10 +27,10 @@ from message_queue.core.replication import (
     Replicator,
 )
 from queue_support.sim.checker import QueueHarness, StoppingHarness
-from queue_support.sim.core_node import SimNode, wire
+from queue_support.sim.core_node import SimNode, through_codec
 from testkit.sim import PERFECT, ROUGH, Disk, Faults, Host, LinkSettings, Scenario, World
 
-FOUNDERS = 3
+INITIAL_NODES = 3
 NO_POSITION = -1
 
 
@@ -45,8 +45,8 @@ class JoiningNode(SimNode):
 
     def start(self, disk: Disk) -> None:
         index = self.harness.world.names.index(self.host.name)
-        founder = index if self.host.name not in self.harness.joiners else NO_POSITION
-        self.position = disk.get("position", founder)
+        default_position = index if self.host.name not in self.harness.joiners else NO_POSITION
+        self.position = disk.get("position", default_position)
         self.ring = disk.get("ring")
         super().start(disk)
 
@@ -59,11 +59,11 @@ class JoiningNode(SimNode):
 
     def on_timer(self, name: str) -> None:
         if name == "admission":
-            self.harness.world.spawn(self.harness.admission(self))
+            self.harness.world.spawn(self.harness.poll_admission(self))
         else:
             super().on_timer(name)
 
-    def admitted(self, position: int, ring: Membership) -> None:
+    def on_admitted(self, position: int, ring: Membership) -> None:
         """Store the assigned position and ring, and start the core once they are durable."""
         if self.core is not None or self.position != NO_POSITION:
             return
@@ -90,7 +90,7 @@ class JoiningNode(SimNode):
     def run(self, effects: Effects) -> None:
         super().run(effects)
         for acquired in effects.acquired:
-            if self.harness.latest is not None and is_changing(self.harness.latest):
+            if self.harness.latest_ring is not None and is_changing(self.harness.latest_ring):
                 self.host.cover("elected_during_a_change")
                 if acquired.partition == RING_PARTITION:
                     self.host.cover("coordinator_elected_during_a_change")
@@ -109,20 +109,20 @@ class RingChangeHarness(StoppingHarness):
         return (*range(self.partitions), RING_PARTITION)
 
     def __init__(self, world: World[SimNode]) -> None:
-        self.assigned_positions: dict[int, str] = dict(enumerate(world.names[:FOUNDERS]))
+        self.assigned_positions: dict[int, str] = dict(enumerate(world.names[:INITIAL_NODES]))
         super().__init__(world)
         self.rings: dict[int, Membership] = {}
-        self.joiners = set(world.names[FOUNDERS:])
+        self.joiners = set(world.names[INITIAL_NODES:])
         """The machines that start with --join."""
         self.initial_ring = Membership(
             1,
-            FOUNDERS,
+            INITIAL_NODES,
             1 + world.seed % 7,
             self.copies(world.seed),
-            tuple((p, Member(world.names[p])) for p in range(FOUNDERS)),
-            next_position=FOUNDERS,
+            tuple((p, Member(world.names[p])) for p in range(INITIAL_NODES)),
+            next_position=INITIAL_NODES,
         )
-        self.latest: Membership | None = None
+        self.latest_ring: Membership | None = None
 
     def copies(self, seed: int) -> int:
         """Return the replication factor. A few seeds use a single replica."""
@@ -149,21 +149,21 @@ class RingChangeHarness(StoppingHarness):
         positions = [p for p, n in self.assigned_positions.items() if n == name]
         return positions[-1] if positions else NO_POSITION
 
-    def name_of(self, position: int, *, gone: bool = False) -> str | None:
+    def name_of(self, position: int, *, include_departed: bool = False) -> str | None:
         name = self.assigned_positions.get(position)
-        if gone or name is None:
+        if include_departed or name is None:
             return name
         node = self.world.nodes.get(name)
         return name if node is not None and node.position == position else None
 
     def is_member(self, node: SimNode) -> bool:
-        return node.position in nodes(self.latest or self.initial_ring)
+        return node.position in nodes(self.latest_ring or self.initial_ring)
 
     def config(self, node: SimNode) -> ReplicationConfig:
         assert isinstance(node, JoiningNode)
         return ReplicationConfig(
             node=node.position,
-            nodes=FOUNDERS,
+            nodes=INITIAL_NODES,
             incarnation=node.incarnation,
             membership=node.ring or self.initial_ring,
             place=self.place,
@@ -183,15 +183,17 @@ class RingChangeHarness(StoppingHarness):
         leadership = core.replicas[partition].leadership
         return () if leadership is None else leadership.quorum.groups
 
-    def durable(self, partition: int) -> dict[int, list[Any]]:
-        return {p: [self.shadows[name][partition]] for p, name in self.assigned_positions.items()}
+    def durable_states(self, partition: int) -> dict[int, list[Any]]:
+        return {
+            p: [self.synced_states[name][partition]] for p, name in self.assigned_positions.items()
+        }
 
     def on_ring_adopted(self, node: SimNode, ring: Membership) -> None:
         assert self.rings.setdefault(ring.version, ring) == ring, "two rings of one version"
         node.host.disk.put("ring", ring)
         node.host.disk.flush()
-        if self.latest is None or ring.version > self.latest.version:
-            previous, self.latest = self.latest or self.initial_ring, ring
+        if self.latest_ring is None or ring.version > self.latest_ring.version:
+            previous, self.latest_ring = self.latest_ring or self.initial_ring, ring
             if is_changing(ring):
                 kind = "join" if ring.joining is not None else "leave"
                 if is_changing(previous):
@@ -220,14 +222,16 @@ class RingChangeHarness(StoppingHarness):
         world, rng = self.world, self.world.rng
         while not self.stopped:
             await world.sleep_ms(rng.uniform(50, 500))
-            ring = self.latest or self.initial_ring
+            ring = self.latest_ring or self.initial_ring
             members = [m.addr for _, m in ring.members]
-            waiting = [n for n in world.names if n not in {m.addr for m in nodes(ring).values()}]
+            non_members = [
+                n for n in world.names if n not in {m.addr for m in nodes(ring).values()}
+            ]
             request: Join | Leave
             if is_changing(ring) and rng.random() < 0.8:
                 continue
-            if waiting and (len(members) <= FOUNDERS or rng.random() < 0.5):
-                request = Join(rng.choice(waiting))
+            if non_members and (len(members) <= INITIAL_NODES or rng.random() < 0.5):
+                request = Join(rng.choice(non_members))
                 if not await self.prepare_to_join(request.addr):
                     continue
             else:
@@ -241,7 +245,7 @@ class RingChangeHarness(StoppingHarness):
         """Wipe a departed machine so that it can rejoin. Return False if it must wait."""
         world = self.world
         position = self.position_of(name)
-        ring = self.latest or self.initial_ring
+        ring = self.latest_ring or self.initial_ring
         if position == NO_POSITION or not has_departed(ring, position):
             return True
         if is_changing(ring):
@@ -254,7 +258,7 @@ class RingChangeHarness(StoppingHarness):
         world.start(name)
         return True
 
-    async def admission(self, node: JoiningNode) -> None:
+    async def poll_admission(self, node: JoiningNode) -> None:
         """Ask all nodes whether the joining node has been admitted.
 
         Only the leader of the ring's partition is trusted. A departed node may know an old ring in
@@ -263,7 +267,7 @@ class RingChangeHarness(StoppingHarness):
         name = node.host.name
         reply = self.world.promise(timeout_ms=100)
 
-        def look(other: SimNode) -> None:
+        def check_ring(other: SimNode) -> None:
             core = other.core
             if core is None or not core.may_serve(RING_PARTITION, other.host.now_ms()):
                 return
@@ -273,10 +277,15 @@ class RingChangeHarness(StoppingHarness):
                     reply.resolve((position, ring))
 
         for other in self.world.names:
-            self.world.submit(other, look)
+            self.world.submit(other, check_ring)
         result = await reply
         if isinstance(result, tuple):
-            self.world.submit(name, lambda up: up.admitted(*result) if up is node else None)
+            self.world.submit(
+                name,
+                lambda running_node: (
+                    running_node.on_admitted(*result) if running_node is node else None
+                ),
+            )
         elif node.host.alive:
             node.host.set_timer("admission", 50)
 
@@ -284,7 +293,7 @@ class RingChangeHarness(StoppingHarness):
 
     def finish(self) -> None:
         """Check that the ring is stable, members agree, and only replicas hold messages."""
-        ring = self.latest or self.initial_ring
+        ring = self.latest_ring or self.initial_ring
         assert not is_changing(ring), f"the change is stuck: {ring}"
         members = dict(ring.members)
         cores = {}
@@ -313,7 +322,7 @@ class RingChangeHarness(StoppingHarness):
                     assert not other.held, f"{position} still holds partition {partition}"
             self.commits.check_new_leader(partition, state)
             if partition != RING_PARTITION:
-                leftovers.extend(self.leftovers(partition, state))
+                leftovers.extend(self.stored_message_ids(partition, state))
         self.check_history(leftovers)
 
 
@@ -340,7 +349,7 @@ MOVES = Scenario(
         cut_ms=(20, 800),
     ),
     links=(PERFECT, LinkSettings(), ROUGH),
-    wire=wire,
+    wire=through_codec,
 )
 
 
@@ -359,7 +368,7 @@ MOVES_WIPES = Scenario(
     settle_ms=9_000,
     faults=Faults(crash=2, pause=1, wipe=3, max_wipes=1, max_down=1, every_ms=(200, 1_500)),
     links=(PERFECT, LinkSettings()),
-    wire=wire,
+    wire=through_codec,
 )
 
 CALM_MOVES = Scenario(
@@ -368,5 +377,5 @@ CALM_MOVES = Scenario(
     harness=RingChangeHarness,
     duration_ms=5_000,
     settle_ms=5_000,
-    wire=wire,
+    wire=through_codec,
 )
