@@ -89,7 +89,7 @@ class Config(settings.NodeConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        vars(self)["position"] = self._find_position()
+        vars(self)["position"] = self._find_position()  # The dataclass is frozen.
         for flag, address in (("--raft_addr", self.raft_addr), ("--http_addr", self.http_addr)):
             self.require_cluster_secret(flag, address)
         if self.heartbeat_ms * 2 > self.election_timeout_ms:

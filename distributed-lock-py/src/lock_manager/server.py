@@ -158,7 +158,8 @@ async def serve(
                 await node.stop()
             events.close()
             await peer_proxy.close()
-            # Stop these first, because the HTTP servers wait for their handlers.
+            # Close the peer links first, because the HTTP servers wait for the handlers that serve
+            # them.
             await links.stop()
             await asyncio.gather(client_server.stop(1.0), peer_server.stop(1.0))
             if not code:

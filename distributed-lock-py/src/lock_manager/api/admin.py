@@ -1,4 +1,7 @@
-"""Administrative operations: leadership transfer, membership changes and recovery."""
+"""Administrative operations: leadership transfer, membership changes and recovery.
+
+Clients may compare the `error` strings of these responses, so their wording must not change.
+"""
 
 from __future__ import annotations
 
@@ -167,7 +170,10 @@ class AdminOperations:
                 change[1].set_exception(self.not_leader_error())
 
     def on_self_removed(self, index: int) -> None:
-        """Complete this leader's own removal, which it steps down too early to apply."""
+        """Complete the change that removed this leader.
+
+        The leader steps down as soon as its removal is committed, so it never applies that entry.
+        """
         change = self._changes.pop(index, None)
         if change is not None and not change[1].done():
             change[1].set_result(None)

@@ -19,6 +19,7 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import FULL_WEIGHT, Lock, holder_views
 from lock_manager.core.locks.views import Edge, waiter_views
 
+# The work done between two yields to the event loop: rows encoded, or lock names scanned.
 ROWS_PER_CHUNK = 200
 NAMES_PER_STEP = 5_000
 _encode = msgspec.json.Encoder().encode
@@ -84,6 +85,7 @@ def encode_wait_graph(machine: LockMachine, limit: int) -> Iterator[bytes]:
 
 
 def _edges(machine: LockMachine) -> Iterator[Edge]:
+    """Yield the edges of the wait-for graph for every lock that has a waiter."""
     waiters = list(machine.table.waiters.values())
     for name in dict.fromkeys(
         request.lock_name for waiter in waiters for request in waiter.lock_requests

@@ -1,5 +1,7 @@
 """The names and addresses of the cluster's members.
 
+A member is identified by its position, which is its index in `--peers`, starting at 1.
+
 There are three sources for an address: the peer's handshake, the configuration and this node's
 flags. The flags may point to a proxy and may differ between nodes. The first two sources are
 normally more recent, but only the flags are correct after all nodes have moved at once. Peer

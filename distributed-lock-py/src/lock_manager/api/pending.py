@@ -27,7 +27,10 @@ MAX_INBOX = 50_000  # Further requests are rejected.
 
 
 class GrantNotification:
-    """A grant, and the number of connected clients to which it is being sent."""
+    """A grant that is being sent, and the number of its requests whose client is still connected.
+
+    Retries of one request can share a grant. The grant is undelivered once the count drops to 0.
+    """
 
     __slots__ = ("grant", "listeners")
 
@@ -61,7 +64,7 @@ class PendingRequest:
         self.command = command
         self.listener = listener  # None for commands that the leader proposes itself.
         self.abandoned = False
-        self.ticket = 0
+        self.ticket = 0  # Identifies the request in the state machine while it waits for a lock.
         self.notification: GrantNotification | None = None
 
     def fail(self, error: Exception) -> None:
@@ -76,9 +79,8 @@ class ProposedBatch(msgspec.Struct, frozen=True):
     term: int
     batch: Batch
     requests: list[PendingRequest]  # In the same order as the batch's commands.
-    proposed_at_s: (
-        float  # From perf_counter, because uvloop's clock has only millisecond resolution.
-    )
+    # From perf_counter, because uvloop's clock has only millisecond resolution.
+    proposed_at_s: float
 
 
 class Proposals:
@@ -187,6 +189,10 @@ class Proposals:
         return follow_up
 
     def _deliver(self, requests: list[PendingRequest], reply: Reply) -> list[Command]:
+        """Send a reply to the connected clients.
+
+        Report a grant as undelivered if there are none.
+        """
         listening = [
             request
             for request in requests

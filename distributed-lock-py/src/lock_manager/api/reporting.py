@@ -41,7 +41,9 @@ from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
+# Events that occur for most commands. They are built only if a subscriber has requested them.
 FREQUENT_EVENTS = ("waiting", "released", "released_many", "granted", "timeout")
+# Rare events. The event hub stores recent ones for clients that subscribe later.
 RETAINED_EVENTS = ("leader", "expired", "deadlock", "forced")
 
 
@@ -108,7 +110,8 @@ class Reporter:
     def on_applied(self, batch: Batch, outcomes: Outcomes) -> None:
         """Report an applied batch.
 
-        Every node counts the same events, except for entries that it did not apply itself.
+        All nodes report the same events, except that a node skips the entries it received in a
+        snapshot.
         """
         metrics = self._metrics
         metrics.batches += 1

@@ -262,7 +262,7 @@ class Handlers:
     def _respond_to_read(
         self, request: Request, consistency: str, view: Callable[[], object]
     ) -> None:
-        """Respond with the result of `view` once the requested consistency is reached."""
+        """Respond with the result of `build_body` once the requested consistency is reached."""
         if consistency == "stale":
             request.respond(_encode(view()))
             return

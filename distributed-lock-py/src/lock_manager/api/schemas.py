@@ -20,7 +20,7 @@ from lock_manager.vendor.nodekit.http.json_body import decode as decode_json
 
 __all__ = ["decode_json"]
 
-MAX_LOCKS = 64  # Per request.
+MAX_LOCKS = 64
 MAX_NAME_BYTES = 256
 MAX_WAIT_MS = 86_400_000
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]

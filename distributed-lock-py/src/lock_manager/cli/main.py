@@ -133,7 +133,8 @@ def run(
         client = LockClient(url, client_id=client_id, token=token, ssl=commands.tls_context())
         async with client, AsyncExitStack() as stack:
             lock = partial(client.lock, name, lock_type=lock_type, ttl_ms=round(ttl_s * 1000))
-            # By default, try once without waiting. Otherwise a wrong URL would be retried all day.
+            # Without --wait, first try once without waiting. An unreachable URL then fails quickly
+            # instead of being retried for a whole day.
             try:
                 held = await stack.enter_async_context(lock(wait_ms=round((wait_s or 0) * 1000)))
             except LockHeld:

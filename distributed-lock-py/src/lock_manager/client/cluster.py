@@ -32,7 +32,9 @@ from lock_manager.client.pool import CONNECT_TIMEOUT_S, ConnectionPool, Exchange
 BACKOFF_S = (0.02, 0.5)
 RESPONSE_TIMEOUT_S = 5.0  # In addition to the time that the request may wait for a lock.
 RESEND_INTERVAL_S = (1.0, 4.0)  # The first and the longest interval between resends.
-MAX_ROUNDS = 4  # Retrying a load balancer on a new connection may reach a different node.
+# How often one attempt returns to a URL that redirected it. If the URL is a load balancer, a new
+# connection may reach a different node.
+MAX_ROUNDS = 4
 DEADLINE_GRACE_S = 0.05  # Extra time to find out whether the request was ever sent.
 AVOID_URL_S = (
     1.0,
@@ -55,7 +57,7 @@ class _Request:
         self.path = path
         self.body = msgspec.json.encode(body)
         self.started_s = started_s
-        self.timeout_s = timeout_s  # For one response.
+        self.timeout_s = timeout_s
         self.max_interval_s = RESEND_INTERVAL_S[1]  # The longest interval between resends.
         self.definite = True  # Whether the request is known to have had no effect.
         self.last_error = ""
@@ -67,6 +69,7 @@ class _Request:
         return now_s - self.attempt_started_s.get(attempt, now_s) > CONNECT_TIMEOUT_S
 
     def record_failure(self, url: str, reason: object, *, definite: bool) -> None:
+        """Record why an attempt failed. `definite` means that the attempt had no effect."""
         self.definite = self.definite and definite
         self.last_error = f" ({url}: {reason})"
 
@@ -339,7 +342,7 @@ class Cluster:
         self._avoided[url] = (self._clock() + pause_s, pause_s)
 
     async def _find_leader(self) -> str | None:
-        """Ask the other nodes for the leader's URL. Return `None` if there is no usable one."""
+        """Query the other nodes for the leader's URL. Return `None` if there is no usable one."""
         others = sorted(
             {*self._configured_urls, *filter(self._may_try, self._discovered_urls)} - {self._leader}
         )

@@ -84,7 +84,10 @@ class _Block:
             self._task.cancel()
 
     def exit(self) -> bool:
-        """Mark the block as finished. Return whether losing the lock alone canceled it."""
+        """Mark the block as finished.
+
+        Return true if the task was canceled because the lock was lost, and for no other reason.
+        """
         self.is_running = False
         if not self._cancelled or self._task is None:
             return False
@@ -283,6 +286,11 @@ class LockClient:
         wait_ms: int,
         ttl_ms: int | None,
     ) -> AsyncIterator[LockHandle]:
+        """Acquire the locks, run the caller's block, and release the locks.
+
+        `requests` describes each lock. `fields` describes the same locks in the form that the body
+        of `POST /acquire` expects.
+        """
         if self._session is None:
             with self._open_lock:
                 if self._reopen_on_use:

@@ -275,7 +275,11 @@ class _Connection(asyncio.Protocol):
 
 
 def _request_head(url_parts: SplitResult, token: str | None) -> tuple[str, str]:
-    """Return the request text before the path, and from the path to the content length."""
+    """Return the two constant parts of a request's head.
+
+    The first is the URL's path prefix. The second runs from the HTTP version up to the value of
+    `Content-Length`.
+    """
     host = (url_parts.hostname or "").encode("idna").decode()
     port = f":{url_parts.port}" if url_parts.port else ""
     lines = [

@@ -4,8 +4,9 @@ Each `async with client.lock(...)` creates a claim. A task in the background thr
 claim from start to finish: it takes the local mutex, acquires the lock, waits for the block to end
 and releases the lock.
 
-The caller may be canceled at any time. The task still settles the claim with the cluster, and only
-then passes the local mutex on. A delayed request therefore never affects the hold of a later claim.
+A claim is settled once none of its requests can still take effect and its locks are released. The
+caller may be canceled at any time. The task still settles the claim, and only then passes the local
+mutex on. A delayed request therefore never affects the hold of a later claim.
 
 A claim on a shared lock or a semaphore does not wait for the local mutex. If the mutex is taken,
 the claim uses a separate client ID, so that the cluster treats it as a separate holder.
@@ -36,12 +37,14 @@ from lock_manager.client.errors import (
 from lock_manager.client.local_mutex import LocalMutexes, MutexGuard
 
 KEEPALIVES_PER_LEASE = 3
-# The bounds on retrying one keepalive. The next one also covers leases granted in the meantime.
+# The bounds on how long one keepalive is retried. The upper bound is low because leases that are
+# granted in the meantime are not renewed until the next keepalive.
 KEEPALIVE_TIMEOUT_S = (0.05, 1.0)
 # Even holds without a lease are checked this often, because an operator may release them.
 MAX_KEEPALIVE_INTERVAL_S = 10.0
 RELEASE_TIMEOUT_S = 5.0
-LOST_RELEASE_TIMEOUT_S = 0.5  # The time allowed on closing to release locks that are already lost.
+# How long `close` waits for releases if all remaining locks are already lost.
+LOST_RELEASE_TIMEOUT_S = 0.5
 MAX_KEEPALIVE_TOKENS = 500  # This keeps a keepalive below 1 MiB, even with the longest names.
 
 log = logging.getLogger(__name__)
@@ -132,12 +135,10 @@ class Claim:
         self.wait_ms = wait_ms
         self.ttl_ms = ttl_ms
         self.actor = actor
-        self.is_shareable = (
-            is_shareable  # Whether other tasks may hold one of its locks at the same time.
-        )
-        self.holds_other_locks = (
-            holds_other_locks  # Whether the caller holds a lock while it waits for this one.
-        )
+        # Whether other tasks may hold one of its locks at the same time.
+        self.is_shareable = is_shareable
+        # Whether the caller holds a lock while it waits for this one.
+        self.holds_other_locks = holds_other_locks
         loop = asyncio.get_running_loop()
         self.granted: asyncio.Future[Lease] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
@@ -276,6 +277,7 @@ class Session:
             claim.task.cancel()
 
     async def _run_claim(self, claim: Claim) -> None:
+        """Acquire the locks of a claim, keep them until the claim ends, and release them."""
         started_s = self._background.now()
         try:
             guard = await self._acquire_mutexes(claim)
@@ -310,6 +312,7 @@ class Session:
         return f"{self._id}.{next(self._request_counter)}"
 
     async def _acquire(self, claim: Claim, wait_ms: int) -> Lease:
+        """Send the acquire request and return the lease. Clean up on the cluster if it fails."""
         started_s = self._background.now()
         acquire = {
             **claim.fields,
@@ -334,9 +337,9 @@ class Session:
                 await self._abort_acquire(claim.names, acquire)
             raise
         if reply.body.get("status") == "deadlock" and not claim.holds_other_locks:
-            # The cluster treats all tasks of a client as one actor. This task holds no locks, so
-            # the cycle involves locks of other tasks and is not a real deadlock. Retry under a
-            # separate client ID.
+            # The cluster treats all tasks that share a client ID as one client. This task holds no
+            # locks, so the cycle involves locks of other tasks and is not a real deadlock. Retry
+            # under a separate client ID.
             claim.actor = Actor(derive_client_id(self.actor.client_id), claim.actor.mutexes)
             claim.holds_other_locks = True
             waited_ms = (self._background.now() - started_s) * 1000
@@ -515,6 +518,7 @@ class Session:
     # Closing
 
     async def _close(self) -> None:
+        """End all claims, wait briefly for their releases, and close the connections."""
         self.closed = True
         all_lost = all(claim.loss_reported for claim in self._claims)
         for claim in list(self._claims):

@@ -1,8 +1,8 @@
 """Executable Raft invariants: figure 3 of the paper, plus durability rules.
 
-The simulation and the scenario runner report every drain and every completed write to a
-`RaftChecker`. It raises `InvariantError` at the first step that violates an invariant, usually long
-before a client could observe the violation.
+The simulation and the scenario runner report every call of `RaftCore.drain` and every completed
+write to a `RaftChecker`. It raises `InvariantError` at the first step that violates an invariant,
+usually long before a client could observe the violation.
 
 `check_node` checks the state of a single node. `RaftChecker` checks the whole cluster's history.
 """
@@ -146,9 +146,7 @@ class RaftChecker:
         self.votes: dict[tuple[int, int], int] = {}  # (node, term) -> its durable vote
         # (index, term) -> (term of the previous entry, content)
         self.entries: dict[tuple[int, int], tuple[int, object]] = {}
-        self.applied: dict[
-            int, tuple[int, object]
-        ] = {}  # Applied entries: index -> (term, content).
+        self.applied: dict[int, tuple[int, object]] = {}  # index -> (term, content)
         # The highest committed entry: its index and term, the term of the leader that committed it,
         # and the configuration at that time.
         self.committed_index = 0

@@ -51,7 +51,7 @@ class PeerRegistry:
 
     Args:
         me: This node's own handshake.
-        bound: The bindings loaded from the store, by position.
+        bindings: The bindings loaded from the store, by position.
         bind: A callback that stores a binding durably, in order with Raft's writes.
     """
 

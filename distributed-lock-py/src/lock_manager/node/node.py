@@ -79,9 +79,8 @@ MAX_BATCHES_IN_FLIGHT = 4
 STAMP_INTERVAL_MS = 1_000
 # The time per event loop iteration for applying entries or restoring a snapshot.
 CATCH_UP_BUDGET_S = 0.005
-MIN_TRANSFER_INTERVAL_S = (
-    60.0  # The minimum time between leadership transfers caused by a full disk.
-)
+# The minimum time between leadership transfers caused by a full disk.
+MIN_TRANSFER_INTERVAL_S = 60.0
 LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is encoded in steps.
 # After a snapshot, one tenth of `snapshot_entries` is kept for followers that lag slightly.
 KEPT_ENTRIES_DIVISOR = 10
@@ -117,9 +116,7 @@ class LockNode:
         )
         self._machine = LockMachine()
         self._applied = 0
-        self._unapplied: deque[LogEntry] = (
-            deque()
-        )  # Committed entries that are waiting to be applied.
+        self._unapplied: deque[LogEntry] = deque()  # Committed entries, in log order.
         self._clock = ClusterClock()
         self._proposals = Proposals()
         self._batching = BatchScheduler(
@@ -168,7 +165,9 @@ class LockNode:
     def _trace_timers(self, trace: TimerTrace) -> None:
         if not self._stopping:
             trace.poll(self._now_ms())
-            self._wake()  # Cluster time caps each step, so it must be read often.
+            # Cluster time advances by at most MAX_STEP_MS per reading, and classroom heartbeats are
+            # too rare to keep it current.
+            self._wake()
             self._loop.call_later(TRACE_INTERVAL_S, self._trace_timers, trace)
 
     # Events
@@ -195,8 +194,9 @@ class LockNode:
             and self.links is not None
             and position not in self.links.connected
         ):
-            # Do not count a peer that this node cannot reach. Bootstrapping would bind the stores
-            # and then be unable to finish.
+            # Ignore the status of a peer that this node cannot send to. The coordinator would
+            # otherwise write a configuration with that peer's store ID and then be unable to finish
+            # bootstrapping.
             messages = [message for message in messages if not isinstance(message, BootstrapStatus)]
         for message in messages:
             self._core.step(message, now)
@@ -400,7 +400,7 @@ class LockNode:
             return
         batch = proposed.batch if proposed is not None else decode_batch(entry.payload)
         outcomes = self._machine.apply(entry.index, batch)
-        # After a restart, the log has the latest time.
+        # After a restart, the clock catches up from the timestamps in the log.
         self._clock.advance_to(self._machine.now_ms)
         follow_up: list[Command] = []
         if proposed is not None:
@@ -510,6 +510,7 @@ class LockNode:
                 return  # The existing timer fires first, and its flush sets the timer again.
             self._timer.cancel()
         self._timer_at = when_s
+        # Add half a millisecond, so that the truncated time in _now_ms has reached the deadline.
         self._timer = self._loop.call_at(when_s + 0.0005, self._on_timer)
 
     def _now_ms(self) -> int:

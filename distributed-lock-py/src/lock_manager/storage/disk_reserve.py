@@ -19,12 +19,13 @@ from pathlib import Path
 if sys.platform != "win32":
     import resource
 
-# The disk counts as full below this much free space, or below 1/16 of a small disk.
+# The disk counts as full if its free space is below the smaller of these two thresholds: a fixed
+# size, and a fraction of the disk's capacity.
 LOW_SPACE_BYTES = 32 << 20
 LOW_SPACE_DIVISOR = 16
 RECOVERY_FACTOR = 3  # A full disk counts as recovered only at this multiple of the threshold.
 RESERVE_DIVISOR = 4  # The reserve is one quarter of the threshold.
-STARTUP_BYTES = 128 << 10
+STARTUP_BYTES = 128 << 10  # The free space that SQLite needs to open the database.
 _FRAME_BYTES = 4096 + 24  # The size of one WAL frame.
 
 

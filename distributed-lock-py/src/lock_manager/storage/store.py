@@ -53,7 +53,8 @@ LEADER_SLOW_COMMIT_S = 0.0007
 FOLLOWER_SLOW_COMMIT_S = 0.005
 THREAD_COMMITS_WHEN_SLOW = 100
 SPACE_CHECK_INTERVAL_S = 1.0
-# Other I/O errors are excluded, because on Windows reading a truncated file causes one.
+# The errors at startup that suggest a full disk. Other I/O errors are excluded, because on Windows
+# reading a truncated file causes one.
 _WRITE_ERROR_CODES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
 _AVERAGE_WEIGHT = 1 / 16  # The weight of the latest commit in the moving average.
 
@@ -265,6 +266,7 @@ class Store:
         self._report_durable(seq, batch)
 
     def _record_commit_time(self, commit_s: float) -> None:
+        """Update the average commit time, and switch to the writer thread if the disk is slow."""
         self._mean_commit_s += (commit_s - self._mean_commit_s) * _AVERAGE_WEIGHT
         if self._mean_commit_s > self._slow_commit_s:
             self._thread_commits_left, self._mean_commit_s = (
@@ -325,6 +327,11 @@ class Store:
     # The writer thread
 
     def _run_writer(self) -> None:
+        """Commit the queued items until the store is closed or a write fails.
+
+        If the disk is full, retry after a checkpoint, and then after freeing a growing part of the
+        reserve. Once the reserve is empty, wait for space.
+        """
         blocked = False
         space_errors = 0  # Consecutive failures for lack of space.
         while True:
@@ -466,6 +473,7 @@ class Store:
             self._snapshot_job = None
 
     def _charge_wal_budget(self, batch: Sequence[Persist | PeerIdentity]) -> None:
+        """Subtract the estimated WAL growth of a commit from the budget for the next checkpoint."""
         # Each commit rewrites at least a page of the log and the state row.
         self._wal_budget -= 3 * PAGE_BYTES
         self._wal_budget -= sum(

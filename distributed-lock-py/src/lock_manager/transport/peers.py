@@ -38,8 +38,8 @@ class PeerTransport:
         admit: Returns the reason for rejecting a peer's handshake, or `None` to accept it.
         on_messages: Receives a peer's position and the messages of one frame. Their sender and
             recipient have been verified.
-        on_broken: Called when a link to or from a peer breaks. The peer may still be alive.
-        on_missing: Called periodically while any peer has been unreachable for a while.
+        on_link_broken: Called when a link to or from a peer breaks. The peer may still be alive.
+        on_peers_unreachable: Called periodically once a peer has been unreachable for 3 seconds.
         secret: The cluster secret that peers must present.
         client_ssl: The TLS context for outgoing connections.
         slow_motion: Whether to delay messages for `--classroom`.

@@ -94,7 +94,8 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=5):
 class Undelivered(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """A report that a response with a grant did not reach the client.
 
-    The leader proposes at most one for each grant, or for each retry that claimed the grant.
+    The leader proposes at most one of these for the original response, and at most one for each
+    retry that received the same grant.
     """
 
     client_id: str

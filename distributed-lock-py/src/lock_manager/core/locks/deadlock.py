@@ -40,6 +40,7 @@ def find_cycle(table: LockTable, requester: str) -> tuple[str, ...]:
 
 
 def _may_block_others(table: LockTable, requester: str) -> bool:
+    """Return whether another client may be waiting for the requester, without a graph search."""
     client = table.clients[requester]
     waits = client.waits or {}
     if len({waiter.waiter_id for waiter in waits.values()}) > 1:
@@ -107,7 +108,7 @@ class _ResourceGraph:
         self._table = table
         self.removed: set[str] = set()
         self._queues: dict[str, _QueueState] = {}
-        self._unsatisfied: dict[str, int] = {}
+        self._unsatisfied: dict[str, int] = {}  # How many locks each client is still waiting for.
         self._queue_positions: dict[str, list[tuple[_QueueState, int]]] = {}
         self._holds: dict[str, list[tuple[_QueueState, Hold]]] = {}
         self._explore(requester)

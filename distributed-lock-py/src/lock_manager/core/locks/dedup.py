@@ -20,7 +20,7 @@ MAX_CACHED_REPLIES = 4_000_000
 
 
 class CachedReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state of one request: either its reply, or the ticket on which it is waiting."""
+    """The state of one request: either its reply, or its ticket while it waits for a lock."""
 
     fingerprint: bytes
     ticket: int = 0  # Nonzero while the request is waiting.

@@ -13,7 +13,7 @@ from lock_manager.core.locks.state import Lock, weight_of
 def check(machine: LockMachine, *, lagging: bool = False) -> None:
     """Raise `AssertionError` for the first invariant that is violated.
 
-    Set `lagging` if the last batch hit the limit on expirations. Overdue holds are then allowed.
+    Set `allow_overdue` if the last batch hit the limit on expirations, which leaves overdue holds.
     """
     for name, lock in machine.table.locks.items():
         assert lock.name == name

@@ -7,7 +7,11 @@ batch's timestamp. It times out waiters before it expires leases, so that no wai
 lock after its `wait_ms`. It then runs the commands. After each command, it grants locks to any
 waiters that now fit, so a handoff needs neither a second log entry nor polling.
 
-Guarantee numbers refer to docs/guarantees.md.
+Each waiting request has a ticket. A leader change breaks the connections of all waiting clients, so
+it starts a new epoch. A client that retries moves its ticket to the new epoch, and the remaining
+tickets are canceled after a grace period.
+
+Holds, waiters and tickets are defined in `state`. Guarantee numbers refer to docs/guarantees.md.
 """
 
 from __future__ import annotations
@@ -308,6 +312,7 @@ class LockMachine:
         return Acquired(client_id, granted, token, min(expires) if expires else None)
 
     def _wait(self, command: Acquire, key: str) -> Reply | Queued:
+        """Queue a request that cannot be granted now, unless it must not wait or would deadlock."""
         table = self.table
         if not command.wait_ms:
             return self._busy_reply(command)
@@ -384,6 +389,7 @@ class LockMachine:
     # Waiting
 
     def _grant_to_waiters(self) -> None:
+        """Grant locks to every waiter that now fits."""
         while (waiter := self.table.next_grantable()) is not None:
             if (
                 self._rules >= 1
@@ -403,6 +409,7 @@ class LockMachine:
             self._resolve(tickets, self._acquired_reply(waiter.client_id, granted))
 
     def _resolve(self, tickets: list[Ticket], reply: Reply) -> None:
+        """Complete waiting requests with `reply`, and cache the reply for their retries."""
         for ticket in tickets:
             self._drop_ticket(ticket)
             if ticket.request_key:

@@ -7,7 +7,7 @@ Encoding or decoding a million locks takes seconds, so both are done in small st
 entries. It copies the small parts of the state up front and copies each lock just before the lock
 changes. A `SnapshotReader` builds a new machine alongside the current one.
 
-Rows refer to each other by name or ID. Derived data, such as client indexes, loads and timers, is
+Rows refer to each other by name or ID. Derived data, such as client indexes, total weights and timers, is
 not stored. The order of rows is significant: holders are in grant order, waiters in queue order and
 tickets in epoch order.
 """
@@ -106,9 +106,8 @@ class SnapshotWriter:
         self.index = machine.applied_index
         self._machine = machine
         self._locks = list(table.locks.values())
-        self._preserved_locks: dict[
-            Lock, _LockRow
-        ] = {}  # Copies of locks made just before they changed.
+        # Copies of locks made just before they changed.
+        self._preserved_locks: dict[Lock, _LockRow] = {}
         self._expiry_queue, self._cached_replies = machine.reply_cache.freeze()
         self._lock_chunks: list[bytes] = []
         waiting = [ticket.request_key for ticket in machine.tickets.values() if ticket.request_key]
@@ -147,9 +146,9 @@ class SnapshotWriter:
             [row for row in machine.lost if _still_lost(machine, row)],
         )
         self._offset = 0
-        # Leases as they were before their first renewal. They are preserved separately because one
-        # keepalive can renew a very large number, and copying all those locks would take most of a
-        # second.
+        # The `(ttl_ms, expires_ms)` of holds before their first renewal. Leases are preserved
+        # separately because one keepalive can renew a very large number of them, and copying all
+        # those locks would take most of a second.
         self._preserved_leases: dict[Hold, tuple[int, int]] = {}
         table.before_change = self._preserve
         table.before_renewal = self._preserve_lease
@@ -345,6 +344,7 @@ def _lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _LockRow:
 
 
 def _still_lost(machine: LockMachine, row: tuple[int, str, str]) -> bool:
+    """Return whether the client's record still reports this lost hold."""
     until_ms, client_id, lock_name = row
     client = machine.table.clients.get(client_id)
     return client is not None and (client.lost or {}).get(lock_name) == until_ms

@@ -43,8 +43,8 @@ class Hold(msgspec.Struct, gc=False, eq=False):
     origin: int  # The token with which the hold began. Conversions do not change it.
     ttl_ms: int = 0  # 0 if there is no lease.
     expires_ms: int = 0  # In cluster time. 0 if there is no lease.
-    # The number of responses that may have delivered this grant. If it drops to 0, the hold is
-    # reaped at `reap_ms` unless a retry claims it first.
+    # The number of responses that may have delivered this grant to the client. If it drops to 0,
+    # the hold is removed ("reaped") at `reap_ms`, unless a retry claims it first.
     deliveries: int = 1
     reap_ms: int = 0
     due_ms: int = 0

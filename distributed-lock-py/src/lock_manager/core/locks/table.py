@@ -27,7 +27,7 @@ class LockTable:
 
     def __init__(self) -> None:
         self.now_ms = 0  # Cluster time.
-        self.token = 0  # The last fencing token issued.
+        self.token = 0  # The last fencing token that was issued.
         self.locks: dict[str, Lock] = {}
         self.clients: dict[str, Client] = {}
         self.waiters: dict[int, Waiter] = {}
@@ -104,6 +104,7 @@ class LockTable:
 
     @staticmethod
     def _available_after(lock: Lock, available: int, ahead: Iterable[WaitQueueEntry]) -> int:
+        """Return the capacity left after the entries in `ahead`, or a negative number if none is."""
         for entry in ahead:
             if available < 0:
                 break
@@ -309,9 +310,8 @@ class LockTable:
         lock = self.locks.get(request.lock_name)
         if lock is None:
             lock = self.locks[request.lock_name] = Lock(request.lock_name, request.limit)
-        elif (
-            lock.limit != request.limit
-        ):  # The lock exists only for its delay, so its kind may change.
+        elif lock.limit != request.limit:
+            # The lock has no holders or waiters, only a lock delay, so its limit may change.
             self._notify_before_change(lock)
             lock.limit = request.limit
         return lock

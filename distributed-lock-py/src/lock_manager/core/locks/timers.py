@@ -1,8 +1,8 @@
 """A heap of deadlines in cluster time that are cheap to change.
 
 An item's `due_ms` may change at any time. Postponing a deadline, as every keepalive does, needs no
-heap operation: the old entry is pushed back when it fires early. Moving a deadline forward adds a
-second entry, and the first is ignored when it fires.
+heap operation: the old entry fires early and is reinserted then. Setting an earlier deadline adds a
+second entry, and the old entry is ignored when it fires.
 
 Entries are sorted by `(due_ms, order)`. If only some of the due items are taken, every node
 therefore takes the same ones.

@@ -40,7 +40,8 @@ def on_configuration_committed(state: RaftState) -> None:
     """Report that the current configuration is committed, and react to removals."""
     configuration = state.members.configuration
     included = state.is_member(configuration)
-    # A node that was never a member has yet to receive the entry that adds it.
+    # A node that was never a member has not been removed. It has just not received the entry that
+    # adds it yet.
     removed = state.was_member and not included
     state.was_member = included
     state.notifications.append(

@@ -11,7 +11,7 @@ from lock_manager.core.raft.messages import Configuration, EntryKind, LogEntry, 
 from lock_manager.core.raft.state import LeaderState, RaftState
 from lock_manager.core.raft.tracker import Progress
 
-# For how many election timeouts the leader tries to notify a peer of its removal.
+# The leader tries to notify a peer of its removal for this many election timeouts.
 REMOVAL_NOTICE_TIMEOUTS = 10
 
 

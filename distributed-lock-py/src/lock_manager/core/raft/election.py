@@ -133,7 +133,7 @@ def on_request_vote(state: RaftState, request: RequestVote) -> None:
 
 
 def _yield_to_lower_id(state: RaftState, request: RequestVote) -> None:
-    """Sit out this election if the candidate has a lower ID.
+    """Postpone this node's own election if the candidate has a lower ID.
 
     When a leader dies, all followers start a pre-vote at almost the same time. Pre-votes are not
     binding, so two nodes could grant each other's and then split the real vote. To avoid this, the

@@ -52,6 +52,7 @@ def on_round(
 
 
 def _confirm(state: RaftState, leader_state: LeaderState) -> None:
+    """Mark the reads of every round that a majority has echoed as ready."""
     if not leader_state.rounds:
         return
     confirmed = quorum.majority_value(

@@ -64,8 +64,8 @@ class LeaderState:
         self.transfer_target: int | None = None
         self.transfer_deadline = 0
         self.uncommitted_bytes = 0
-        # Removed peers that have not learned of the commit yet, and the deadline for notifying
-        # each.
+        # Removed peers that do not know yet that their removal is committed, each with the time at
+        # which the leader stops trying to notify it.
         self.leaving: dict[int, int] = {}
         self.resigning = False  # Whether this node's own removal is committed.
 
@@ -100,7 +100,7 @@ class FollowerState:
         # The log matches the leader's up to this index. Committed entries always match (§5.4).
         self.matched_index = matched_index
         self.ack_due = False  # Whether an acknowledgment is waiting for the disk.
-        self.round_echoed = 0
+        self.round_echoed = 0  # The leader's latest ReadIndex round, echoed in replies.
         self.incoming: IncomingSnapshot | None = None
         self.has_yielded = False  # Whether this node has already yielded to another candidate.
 
@@ -181,7 +181,7 @@ class RaftState:
         now_ms: int,
     ) -> None:
         self.config = config
-        self.me = config.node_id
+        self.me = config.node_id  # This node's ID.
         self.randrange = randrange
         self.now_ms = now_ms
         self.log = RaftLog(restored.snapshot, restored.entries)
@@ -207,7 +207,7 @@ class RaftState:
         self.leader_id: int | None = None
         self.commit_index = restored.snapshot.index
         self.delivered_index = restored.snapshot.index
-        self.stamp_ms = 0
+        self.stamp_ms = 0  # The latest cluster time that a leader has reported.
         self.stamp_term = 0  # The term of the leader that reported stamp_ms.
         self.votes: dict[int, bool] = {}
         self.leader_state: LeaderState | None = None

@@ -75,6 +75,7 @@ class Progress:
         # The last index and the size of each unacknowledged message.
         self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
+        # The latest ReadIndex rounds that the peer has echoed and that were sent to it.
         self.acked_round = 0
         self.sent_round = 0
         # The highest commit index that the peer can learn from the last message.
