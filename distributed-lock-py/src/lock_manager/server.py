@@ -106,8 +106,9 @@ async def serve(
     stop = process.create_stop_event()
     connections = process.raise_descriptor_limit()
     peer_proxy = PeerProxy(node.peer_urls, tls.client if tls else None)
+    max_waiting = connections - connections // RESERVED_CONNECTIONS_DIVISOR
     service_routes = (
-        *routes(node, connections - connections // RESERVED_CONNECTIONS_DIVISOR, peer_proxy),
+        *routes(node, max_waiting, peer_proxy),
         peer_proxy.route(
             config.node_id,
             f"{config.scheme}://{config.public_http_addr}",

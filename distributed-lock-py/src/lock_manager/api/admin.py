@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from typing import NamedTuple
 
 from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.member_addresses import MemberDirectory
@@ -21,6 +22,13 @@ TRANSFER_TIMEOUT_S = 1.5
 RECOVER_TIMEOUT_S = 3.0
 CHANGE_RETRY_TIMEOUT_S = 2.0
 TRANSIENT_REASONS = (RejectReason.IN_PROGRESS, RejectReason.NOT_READY)
+
+
+class _PendingChange(NamedTuple):
+    """A membership change that was proposed in `term` but is not applied yet."""
+
+    term: int
+    future: asyncio.Future[None]
 
 
 class AdminOperations:
@@ -50,8 +58,7 @@ class AdminOperations:
         self._wake = wake
         self._no_leader_reason = no_leader_reason
         self._connected_peers = connected_peers
-        # Membership changes that are not applied yet: log index -> (term, future).
-        self._changes: dict[int, tuple[int, asyncio.Future[None]]] = {}
+        self._changes: dict[int, _PendingChange] = {}  # By log index.
 
     async def transfer(self, target: str | None) -> str:
         """Transfer leadership and return the name of the new leader.
@@ -156,18 +163,18 @@ class AdminOperations:
             await asyncio.sleep(0.02)  # Wait for another change or the no-op to commit.
             self._require_leader()
         future: asyncio.Future[None] = loop.create_future()
-        self._changes[result.last_index] = (result.term, future)
+        self._changes[result.last_index] = _PendingChange(result.term, future)
         self._wake()
         await future
 
     def on_applied(self, entry: LogEntry) -> None:
         """Complete the membership change that was proposed at this entry's index, if any."""
         change = self._changes.pop(entry.index, None)
-        if change is not None and not change[1].done():
-            if change[0] == entry.term:
-                change[1].set_result(None)
+        if change is not None and not change.future.done():
+            if change.term == entry.term:
+                change.future.set_result(None)
             else:
-                change[1].set_exception(self.not_leader_error())
+                change.future.set_exception(self.not_leader_error())
 
     def on_self_removed(self, index: int) -> None:
         """Complete the change that removed this leader.
@@ -175,8 +182,8 @@ class AdminOperations:
         The leader steps down as soon as its removal is committed, so it never applies that entry.
         """
         change = self._changes.pop(index, None)
-        if change is not None and not change[1].done():
-            change[1].set_result(None)
+        if change is not None and not change.future.done():
+            change.future.set_result(None)
 
     def on_leadership_lost(self) -> None:
         """Fail all pending membership changes. Their outcome is unknown."""

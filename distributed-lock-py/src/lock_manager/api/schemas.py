@@ -244,7 +244,8 @@ def check_name(value: str, field: str) -> str:
 
     The limit is in bytes, so it is stricter than the schema's limit, which counts characters.
     """
-    if len(value) > 64 and len(value.encode()) > MAX_NAME_BYTES:
+    # A character takes at most four bytes, so a short name does not need to be encoded.
+    if len(value) > MAX_NAME_BYTES // 4 and len(value.encode()) > MAX_NAME_BYTES:
         raise ApiError(400, "Invalid field", field=field, detail="Expected at most 256 bytes")
     if "\x00" in value:
         raise ApiError(400, "Invalid field", field=field, detail="Must not contain NUL characters")

@@ -37,11 +37,9 @@ class TimerTrace:
         remaining_s = max(0, deadline_ms - now_ms + 999) // 1000
         leader = None if core.leader_id is None else self._name(core.leader_id)
         if deadline_ms != self._deadline_ms:
-            self._deadline_ms, self._timer_set_ms, self._remaining_s = (
-                deadline_ms,
-                now_ms,
-                remaining_s,
-            )
+            self._deadline_ms = deadline_ms
+            self._timer_set_ms = now_ms
+            self._remaining_s = remaining_s
             if core.role is Role.LEADER:
                 self._emit(f"sent heartbeats for term {core.term}")
             elif leader is not None:

@@ -27,16 +27,17 @@ from lock_manager.vendor.nodekit.client import admin_client
 
 EXIT_LOCK_LOST = 70
 MAX_WAIT_S = 86_400
+RAFT_PORT_OFFSET = 50  # In a development cluster, from each node's HTTP port to its Raft port.
 
 
 def _plan_cluster(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
     """Return the specs of a local development cluster whose HTTP ports start at `port`."""
     http_addrs = [f"{dev_cluster.HOST}:{port + index}" for index in range(count)]
-    raft_addrs = [f"{dev_cluster.HOST}:{port + 50 + index}" for index in range(count)]
+    raft_addrs = [f"{dev_cluster.HOST}:{port + RAFT_PORT_OFFSET + index}" for index in range(count)]
     return [
         dev_cluster.NodeSpec(
             f"node{index + 1}",
-            (port + index, port + 50 + index),
+            (port + index, port + RAFT_PORT_OFFSET + index),
             (
                 f"--id=node{index + 1}",
                 f"--raft_addr={raft_addrs[index]}",
@@ -117,7 +118,7 @@ def run(
     \b
     lock-manager run nightly-backup --wait 0 -- ./backup.sh   # in the crontab of every machine
 
-    Put options before COMMAND. Everything after its first word is passed to it unchanged. COMMAND
+    Put options before COMMAND. All arguments after COMMAND are passed to it unchanged. COMMAND
     receives LOCK_NAME and LOCK_FENCING_TOKEN in its environment.
 
     If the lock is lost, for example because this machine was disconnected for longer than --ttl,

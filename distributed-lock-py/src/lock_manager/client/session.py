@@ -283,7 +283,8 @@ class Session:
             guard = await self._acquire_mutexes(claim)
             try:
                 waited_ms = int((self._background.now() - started_s) * 1000)
-                remaining_wait_ms = max(claim.wait_ms and 1, claim.wait_ms - waited_ms)
+                # A request that may wait must keep a nonzero wait_ms, because 0 changes the error.
+                remaining_wait_ms = max(1, claim.wait_ms - waited_ms) if claim.wait_ms else 0
                 lease = await self._acquire(claim, remaining_wait_ms)
                 self._track_lease(claim, lease)
                 claim.resolve(claim.granted, lease)

@@ -586,16 +586,12 @@ class LockNode:
 
     def peer_urls(self) -> dict[str, str]:
         """Return the URLs of the other members, by name."""
-        members = [
-            member
-            for member in self._core.configuration.members
-            if member.node_id != self.me.position
-        ]
-        return {
-            self._directory.name(member.node_id)
-            or f"node {member.node_id}": f"{self._config.scheme}://{self._directory.http_addr(member)}"
-            for member in members
-        }
+        urls = {}
+        for member in self._core.configuration.members:
+            if member.node_id != self._config.position:
+                name = self._directory.name(member.node_id) or f"node {member.node_id}"
+                urls[name] = f"{self._config.scheme}://{self._directory.http_addr(member)}"
+        return urls
 
     def metrics_json(self) -> dict[str, object]:
         """Return the metrics as a JSON object."""

@@ -194,11 +194,9 @@ class Store:
             on_full: Called with true when the disk becomes full, and with false when it has space
                 again. Writes that do not fit wait until then.
         """
-        self._loop, self._on_durable, self._on_failure = (
-            asyncio.get_running_loop(),
-            on_durable,
-            on_failure,
-        )
+        self._loop = asyncio.get_running_loop()
+        self._on_durable = on_durable
+        self._on_failure = on_failure
         self._on_full = on_full
         self._check_space()
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
@@ -269,10 +267,8 @@ class Store:
         """Update the average commit time, and switch to the writer thread if the disk is slow."""
         self._mean_commit_s += (commit_s - self._mean_commit_s) * _AVERAGE_WEIGHT
         if self._mean_commit_s > self._slow_commit_s:
-            self._thread_commits_left, self._mean_commit_s = (
-                THREAD_COMMITS_WHEN_SLOW,
-                self._slow_commit_s / 2,
-            )
+            self._thread_commits_left = THREAD_COMMITS_WHEN_SLOW
+            self._mean_commit_s = self._slow_commit_s / 2
 
     def _report_durable(self, seq: int, batch: Sequence[object]) -> None:
         self.backlog_bytes -= sum(

@@ -161,15 +161,15 @@ def validation_error(lock_requests: tuple[LockRequest, ...]) -> str:
         and not lock_requests[0].limit
     ):
         return ""
-    if not lock_requests or len({request.lock_name for request in lock_requests}) < len(
-        lock_requests
-    ):
+    names = {request.lock_name for request in lock_requests}
+    if not names or len(names) < len(lock_requests):
         return "each lock must be requested exactly once"
     for request in lock_requests:
-        semaphore = request.lock_type is LockType.SEMAPHORE
-        if semaphore != (request.limit > 0) or not (
-            0 < request.permits <= request.limit or not semaphore
-        ):
+        if request.lock_type is LockType.SEMAPHORE:
+            is_valid = 0 < request.permits <= request.limit
+        else:
+            is_valid = request.limit <= 0
+        if not is_valid:
             return "permits and limit are not valid for the lock type"
     return ""
 

@@ -93,8 +93,10 @@ def _check_index(machine: LockMachine, *, lagging: bool) -> None:
 
 def _check_tickets(machine: LockMachine) -> None:
     """Check that waiters and tickets match and that no ticket is overdue (guarantee 9)."""
-    waiting = {t for waiter in machine.table.waiters.values() for t in waiter.tickets}
-    assert waiting == machine.tickets.keys()
+    waiters = machine.table.waiters.values()
+    assert {
+        ticket_id for waiter in waiters for ticket_id in waiter.tickets
+    } == machine.tickets.keys()
     for ticket_id, ticket in machine.tickets.items():
         assert ticket.ticket_id == ticket_id < machine.next_ticket
         assert ticket.due_ms > machine.now_ms, "a waiter outlived its wait_ms"

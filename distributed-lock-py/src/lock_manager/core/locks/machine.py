@@ -173,9 +173,9 @@ class LockMachine:
             self._cancel_tickets_before(self.sweeps.popleft()[1])
         for hold in table.expirations.take_due(now, MAX_EXPIRATIONS_PER_BATCH):
             self._expire(hold)
-        for lock in table.delays.take_due(
-            now, NO_LIMIT if self._rules >= 1 else MAX_EXPIRATIONS_PER_BATCH
-        ):
+        # The first release also limited how many lock delays end in one batch.
+        max_delays = NO_LIMIT if self._rules >= 1 else MAX_EXPIRATIONS_PER_BATCH
+        for lock in table.delays.take_due(now, max_delays):
             table.end_delay(lock)
         self._grant_to_waiters()
 

@@ -172,7 +172,9 @@ class SnapshotWriter:
             ]
             self._lock_chunks.append(_encoder.encode(rows))
             return True
-        start -= -(-len(self._locks) // STEP_ROWS) * STEP_ROWS
+        # The cached replies follow the last step of locks, which may be a partial one.
+        lock_steps = (len(self._locks) + STEP_ROWS - 1) // STEP_ROWS
+        start -= lock_steps * STEP_ROWS
         if start < len(self._expiry_queue):
             cached_replies = self._cached_replies
             cache_rows = [

@@ -211,7 +211,7 @@ def on_vote_reply(state: RaftState, reply: VoteReply) -> None:
 def _report_vote_count(state: RaftState, reply: VoteReply) -> None:
     voters = state.members.voters
     votes = sum(1 for voter in voters if state.votes.get(voter, False))
-    term = state.term + reply.pre_vote
+    term = state.term + 1 if reply.pre_vote else state.term
     state.notifications.append(
         VoteCounted(term, state.me, reply.sender, reply.granted, reply.pre_vote, votes, len(voters))
     )

@@ -28,7 +28,7 @@ def on_append(state: RaftState, append: AppendEntries) -> None:
         # The term in the reply makes a stale leader step down (etcd #8243). Do not echo the read
         # round: rounds restart with each leadership, so if the sender has been reelected, an old
         # round number could confirm a read that has not even started yet.
-        reject(state, append.sender, 0, 0)
+        reject(state, append.sender, prev_index=0, read_round=0)
         return
     if state.leader_state is not None:
         state.notifications.append(

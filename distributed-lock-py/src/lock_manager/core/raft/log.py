@@ -16,6 +16,8 @@ from collections import deque
 from lock_manager.core.raft.effects import Persist
 from lock_manager.core.raft.messages import HardState, LogEntry, Snapshot
 
+_ENTRY_OVERHEAD_BYTES = 16  # An estimate of an encoded entry's size without its payload.
+
 
 class RaftLog:
     """The log entries from `base_index + 1` to `last_index`.
@@ -109,9 +111,9 @@ class RaftLog:
         entries = self.slice(first, min(self.last_index, first + max_entries - 1))
         size = 0
         for count, entry in enumerate(entries):
-            size += len(entry.payload) + 16
+            size += len(entry.payload) + _ENTRY_OVERHEAD_BYTES
             if size > max_bytes and count:
-                return tuple(entries[:count]), size - len(entry.payload) - 16
+                return tuple(entries[:count]), size - len(entry.payload) - _ENTRY_OVERHEAD_BYTES
         return tuple(entries), size
 
     # Modifying

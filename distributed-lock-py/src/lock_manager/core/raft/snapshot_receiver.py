@@ -13,7 +13,7 @@ def on_install_snapshot(state: RaftState, chunk: InstallSnapshot) -> None:
     """Store a chunk if it is the next one, and install the snapshot once it is complete."""
     max_bytes = state.config.max_snapshot_bytes
     if chunk.term < state.term:
-        follower.reject(state, chunk.sender, 0, 0)
+        follower.reject(state, chunk.sender, prev_index=0, read_round=0)
         return
     if state.leader_state is not None:
         state.notifications.append(
@@ -57,14 +57,7 @@ def _add_chunk(state: RaftState, chunk: InstallSnapshot) -> IncomingSnapshot:
     A chunk of a different snapshot discards the partial one.
     """
     incoming = state.follower_state.incoming
-    if incoming is None or (
-        (
-            incoming.first_chunk.index,
-            incoming.first_chunk.index_term,
-            incoming.first_chunk.total_bytes,
-        )
-        != (chunk.index, chunk.index_term, chunk.total_bytes)
-    ):
+    if incoming is None or _snapshot_key(incoming.first_chunk) != _snapshot_key(chunk):
         incoming = state.follower_state.incoming = IncomingSnapshot(chunk)
     if (
         chunk.offset == incoming.received_bytes
@@ -73,6 +66,11 @@ def _add_chunk(state: RaftState, chunk: InstallSnapshot) -> IncomingSnapshot:
         incoming.chunks.append(chunk.data)
         incoming.received_bytes += len(chunk.data)
     return incoming
+
+
+def _snapshot_key(chunk: InstallSnapshot) -> tuple[int, int, int]:
+    """Return the fields that are equal in all chunks of one snapshot."""
+    return chunk.index, chunk.index_term, chunk.total_bytes
 
 
 def _install(state: RaftState, snapshot: Snapshot) -> None:
