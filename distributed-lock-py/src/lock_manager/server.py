@@ -94,19 +94,19 @@ async def serve(
     metrics, events = Metrics(), EventHub(RETAINED_EVENTS)
     node = LockNode(config, store, metrics, events)
     links = PeerTransport(
-        node.me,
+        node.hello,
         admit=node.admit,
         on_messages=node.on_messages,
-        on_broken=node.on_broken,
-        on_missing=node.on_missing,
+        on_link_broken=node.on_link_broken,
+        on_peers_unreachable=node.on_peers_unreachable,
         secret=config.cluster_secret,
         client_ssl=tls.client if tls else None,
         slow_motion=config.classroom,
     )
     stop = process.create_stop_event()
-    connections = process.raise_descriptor_limit()
+    max_connections = process.raise_descriptor_limit()
     peer_proxy = PeerProxy(node.peer_urls, tls.client if tls else None)
-    max_waiting = connections - connections // RESERVED_CONNECTIONS_DIVISOR
+    max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
     service_routes = (
         *routes(node, max_waiting, peer_proxy),
         peer_proxy.route(
@@ -116,9 +116,9 @@ async def serve(
         ),
     )
     static_files = StaticFiles("lock_manager.dashboard")
-    client_server = HttpServer(NAME, connections)
+    client_server = HttpServer(NAME, max_connections)
     peer_server = HttpServer(
-        NAME, max(MIN_PEER_CONNECTIONS, connections // PEER_CONNECTIONS_DIVISOR)
+        NAME, max(MIN_PEER_CONNECTIONS, max_connections // PEER_CONNECTIONS_DIVISOR)
     )
     client_server.serve(
         Api(

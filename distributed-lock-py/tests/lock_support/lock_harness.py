@@ -213,7 +213,7 @@ class SimulatedLockNode(RaftNode):
             locks.applied_index = entry.index
             return
         outcomes = locks.apply(entry.index, decode_batch(entry.payload))
-        invariants.check(locks, lagging=bool(outcomes.expired))
+        invariants.check(locks, allow_overdue=bool(outcomes.expired))
         if (due := locks.next_due_ms()) is not None and due <= locks.now_ms:
             self.host.cover("deferred expirations")
         follow_up: list[Command] = []

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerIdentity, PeerRegistry
+from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerIdentity, PeerRegistry
 from lock_manager.core.raft import (
     ConfigurationChanged,
     Member,
@@ -113,7 +113,7 @@ class IdentifiedNode(RaftNode):
 def hello_of(position: int, generation: int) -> Hello:
     """Return the handshake of a node that has lost its disk `generation` times."""
     return Hello(
-        protocol=PROTOCOL,
+        protocol=PROTOCOL_VERSION,
         position=position,
         node_id=f"node{position}",
         store_id=f"store {position}, generation {generation}",

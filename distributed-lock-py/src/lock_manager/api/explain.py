@@ -35,53 +35,53 @@ from lock_manager.core.raft import (
 NameLookup = Callable[[int], str]
 
 
-def describe_notification(event: Notification, name: NameLookup) -> str | None:
+def describe_notification(event: Notification, name_of: NameLookup) -> str | None:
     """Describe a Raft notification, or return `None` if it is reported elsewhere."""
     match event:
         case ElectionStarted():
-            return _describe_election(event, name)
+            return _describe_election(event, name_of)
         case VoteDecided():
-            return _describe_vote(event, name)
+            return _describe_vote(event, name_of)
         case VoteCounted():
-            return _describe_vote_reply(event, name)
+            return _describe_vote_reply(event, name_of)
         case WonElection(term, votes):
             return f"WON election for term {term} with {votes} votes"
         case SteppedDown(term, reason):
             return f"stepped down as leader of term {term}: {reason}"
         case LeaderChanged(term, leader_id):
-            description = "no leader" if leader_id is None else f"following {name(leader_id)}"
+            description = "no leader" if leader_id is None else f"following {name_of(leader_id)}"
             return f"term {term}: {description}"
         case CommitAdvanced():
-            return _describe_commit(event, name)
+            return _describe_commit(event, name_of)
         case EntriesAppended():
-            return _describe_append(event, name)
+            return _describe_append(event, name_of)
         case EntriesRejected():
-            return _describe_rejected_append(event, name)
+            return _describe_rejected_append(event, name_of)
         case _:
             return None
 
 
-def _describe_election(event: ElectionStarted, name: NameLookup) -> str:
+def _describe_election(event: ElectionStarted, name_of: NameLookup) -> str:
     """Describe the start of an election and its cause."""
     text = f"requesting {'pre-votes' if event.pre_vote else 'votes'} for term {event.term}"
     if event.leader_id is None:
         return text
     if event.transfer:
-        return f"{text}: {name(event.leader_id)} is transferring leadership"
+        return f"{text}: {name_of(event.leader_id)} is transferring leadership"
     if event.silent_ms is None:
-        return f"{text}: the connection to {name(event.leader_id)} broke"
-    return f"{text}: {name(event.leader_id)} has been silent for {event.silent_ms} ms"
+        return f"{text}: the connection to {name_of(event.leader_id)} broke"
+    return f"{text}: {name_of(event.leader_id)} has been silent for {event.silent_ms} ms"
 
 
-def _describe_vote(event: VoteDecided, name: NameLookup) -> str:
+def _describe_vote(event: VoteDecided, name_of: NameLookup) -> str:
     """Describe this node's decision on a vote or pre-vote request."""
-    candidate, log = name(event.candidate), event.candidate_log
+    candidate, log = name_of(event.candidate), event.candidate_log
     if event.reason is VoteReason.GRANTED:
         verb = "would vote" if event.pre_vote else "voted"
         same = log == event.own_log
         comparison = "as up to date as mine" if same else f"newer than mine {event.own_log}"
         return f"term {event.term}: {verb} for {candidate}, its log {log} is {comparison}"
-    other = "no node" if event.other_node is None else name(event.other_node)
+    other = "no node" if event.other_node is None else name_of(event.other_node)
     reason = {
         VoteReason.LEADER_ACTIVE: f"{other} is an active leader",
         VoteReason.STALE_TERM: "its term is out of date",
@@ -91,24 +91,24 @@ def _describe_vote(event: VoteDecided, name: NameLookup) -> str:
     return f"term {event.term}: denied vote to {candidate}: {reason}"
 
 
-def _describe_vote_reply(event: VoteCounted, name: NameLookup) -> str:
+def _describe_vote_reply(event: VoteCounted, name_of: NameLookup) -> str:
     """Describe a vote reply that this candidate received."""
     if not event.granted:
-        return f"term {event.term}: {name(event.voter)} denied its vote"
+        return f"term {event.term}: {name_of(event.voter)} denied its vote"
     verb = "would vote" if event.pre_vote else "votes"
     recipient = "itself" if event.voter == event.candidate else "me"
     tally = f"{event.votes} of {event.voters}"
-    return f"term {event.term}: {name(event.voter)} {verb} for {recipient}: {tally}"
+    return f"term {event.term}: {name_of(event.voter)} {verb} for {recipient}: {tally}"
 
 
-def _describe_commit(event: CommitAdvanced, name: NameLookup) -> str:
+def _describe_commit(event: CommitAdvanced, name_of: NameLookup) -> str:
     if event.stored_by:
-        return f"commit {event.index}: stored on {_join_names(event.stored_by, name)}"
+        return f"commit {event.index}: stored on {_join_names(event.stored_by, name_of)}"
     return f"commit {event.index}: reported by the leader"
 
 
-def _describe_append(event: EntriesAppended, name: NameLookup) -> str:
-    first, leader = event.after[1] + 1, name(event.leader_id)
+def _describe_append(event: EntriesAppended, name_of: NameLookup) -> str:
+    first, leader = event.after[1] + 1, name_of(event.leader_id)
     entries = f"entry {first}" if first == event.last else f"entries {first} to {event.last}"
     text = f"log: appended {entries} from {leader} after matching entry {event.after}"
     if event.replaced is None:
@@ -116,9 +116,9 @@ def _describe_append(event: EntriesAppended, name: NameLookup) -> str:
     return f"{text}, replacing conflicting entries from index {event.replaced}"
 
 
-def _describe_rejected_append(event: EntriesRejected, name: NameLookup) -> str:
+def _describe_rejected_append(event: EntriesRejected, name_of: NameLookup) -> str:
     return (
-        f"log: rejected entries from {name(event.leader_id)}: no match for the previous entry "
+        f"log: rejected entries from {name_of(event.leader_id)}: no match for the previous entry "
         f"{event.after}"
     )
 
@@ -160,6 +160,6 @@ def describe_expiry(expiry: Expired) -> str:
     return f"{expiry.lock_name}: revoked from {expiry.client_id}: {reason}"
 
 
-def _join_names(positions: Sequence[int], name: NameLookup) -> str:
-    *others, last = map(name, positions)
+def _join_names(positions: Sequence[int], name_of: NameLookup) -> str:
+    *others, last = map(name_of, positions)
     return f"{', '.join(others)} and {last}" if others else last

@@ -78,13 +78,13 @@ def _encode_lock(lock: Lock, now_ms: int) -> Iterator[bytes]:
 
 def encode_wait_graph(machine: LockMachine, limit: int) -> Iterator[bytes]:
     """Encode up to `limit` edges of the wait-for graph."""
-    edges = _edges(machine)
+    edges = _iter_edges(machine)
     yield b'{"edges":['
     yield from _encode_rows(islice(edges, limit))
     yield b"]}" if next(edges, None) is None else b'],"truncated":true}'
 
 
-def _edges(machine: LockMachine) -> Iterator[Edge]:
+def _iter_edges(machine: LockMachine) -> Iterator[Edge]:
     """Yield the edges of the wait-for graph for every lock that has a waiter."""
     waiters = list(machine.table.waiters.values())
     for name in dict.fromkeys(
@@ -92,10 +92,10 @@ def _edges(machine: LockMachine) -> Iterator[Edge]:
     ):
         lock = machine.table.locks.get(name)
         if lock is not None:
-            yield from _edges_of(lock)
+            yield from _iter_lock_edges(lock)
 
 
-def _edges_of(lock: Lock) -> Iterator[Edge]:
+def _iter_lock_edges(lock: Lock) -> Iterator[Edge]:
     """Yield an edge from each blocked waiter to each holder or earlier waiter that blocks it.
 
     On a plain lock, shared holders and waiters block only exclusive requests.
@@ -104,16 +104,16 @@ def _edges_of(lock: Lock) -> Iterator[Edge]:
     exclusive = [item for item in ahead if item[1] == FULL_WEIGHT]
     available = lock.capacity - lock.load
     for entry in list(lock.queue_entries()):
-        added, waiter_id = lock.added_weight(entry), entry.waiter.client_id
-        if added > max(available, 0):
+        added_weight, waiting_client = lock.added_weight(entry), entry.waiter.client_id
+        if added_weight > max(available, 0):
             blockers = ahead if lock.limit or entry.weight == FULL_WEIGHT else exclusive
             for client_id, _ in blockers:
-                if client_id != waiter_id:
-                    yield Edge(waiter_id, client_id, lock.name)
-        available -= added
-        ahead.append((waiter_id, entry.weight))
+                if client_id != waiting_client:
+                    yield Edge(waiting_client, client_id, lock.name)
+        available -= added_weight
+        ahead.append((waiting_client, entry.weight))
         if entry.weight == FULL_WEIGHT:
-            exclusive.append((waiter_id, entry.weight))
+            exclusive.append((waiting_client, entry.weight))
 
 
 def _encode_rows(rows: Iterable[msgspec.Struct]) -> Iterator[bytes]:

@@ -77,14 +77,14 @@ class MemberDirectory:
 
         Prefer its former position, then its position in `--peers`, and then the next unused one.
         """
-        taken = {member.node_id for member in configuration.members}
+        used_positions = {member.node_id for member in configuration.members}
         former_position = self._registry.former_position(name)
         if former_position is not None:
             return former_position
         peers = [str(address) for address in self._config.peers]
-        if raft_addr in peers and peers.index(raft_addr) + 1 not in taken:
+        if raft_addr in peers and peers.index(raft_addr) + 1 not in used_positions:
             return peers.index(raft_addr) + 1
-        return max(len(peers), *taken) + 1
+        return max(len(peers), *used_positions) + 1
 
     @staticmethod
     def _from_flags(addresses: tuple[Address, ...], position: int) -> str:

@@ -23,7 +23,7 @@ from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply, R
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 MAX_BATCH_COMMANDS = 1024
-MAX_INBOX = 50_000  # Further requests are rejected.
+MAX_INBOX_REQUESTS = 50_000  # Further requests are rejected.
 
 
 class GrantNotification:
@@ -32,11 +32,11 @@ class GrantNotification:
     Retries of one request can share a grant. The grant is undelivered once the count drops to 0.
     """
 
-    __slots__ = ("grant", "listeners")
+    __slots__ = ("grant", "listener_count")
 
-    def __init__(self, grant: Acquired, listeners: int) -> None:
+    def __init__(self, grant: Acquired, listener_count: int) -> None:
         self.grant = grant
-        self.listeners = listeners
+        self.listener_count = listener_count
 
 
 class Listener(Protocol):
@@ -120,7 +120,7 @@ class Proposals:
 
     def submit(self, command: Command, listener: Listener | None) -> PendingRequest:
         """Add a command to the inbox. Raise `ApiError` (503) if the inbox is full."""
-        if len(self._inbox) >= MAX_INBOX and listener is not None:
+        if len(self._inbox) >= MAX_INBOX_REQUESTS and listener is not None:
             raise ApiError(503, "Too many requests are waiting", headers={"Retry-After": "1"})
         request = PendingRequest(command, listener)
         self._inbox.append(request)
@@ -182,10 +182,10 @@ class Proposals:
         """Deliver the replies to requests that were waiting, and return any follow-up commands."""
         follow_up: list[Command] = []
         for resolution in resolutions:
-            waiting = [
+            requests = [
                 request for ticket in resolution.tickets for request in self._queued.pop(ticket, ())
             ]
-            follow_up.extend(self._deliver(waiting, resolution.reply))
+            follow_up.extend(self._deliver(requests, resolution.reply))
         return follow_up
 
     def _deliver(self, requests: list[PendingRequest], reply: Reply) -> list[Command]:
@@ -193,7 +193,7 @@ class Proposals:
 
         Report a grant as undelivered if there are none.
         """
-        listening = [
+        connected_requests = [
             request
             for request in requests
             if not request.abandoned
@@ -201,14 +201,16 @@ class Proposals:
             and not request.listener.done()
         ]
         notification = (
-            GrantNotification(reply, len(listening)) if isinstance(reply, Acquired) else None
+            GrantNotification(reply, len(connected_requests))
+            if isinstance(reply, Acquired)
+            else None
         )
-        for request in listening:
+        for request in connected_requests:
             request.notification = notification
             if request.listener is not None:
                 request.listener.set_result(reply)
-        if notification is not None and not listening and requests:
-            return [_undelivered(notification.grant)]
+        if notification is not None and not connected_requests and requests:
+            return [_undelivered_command(notification.grant)]
         return []
 
     # Failing
@@ -219,16 +221,18 @@ class Proposals:
             return []
         request.abandoned = True
         if request.notification is not None:
-            request.notification.listeners -= 1
+            request.notification.listener_count -= 1
             return (
-                [] if request.notification.listeners else [_undelivered(request.notification.grant)]
+                []
+                if request.notification.listener_count
+                else [_undelivered_command(request.notification.grant)]
             )
         return self._withdraw(request) if request.ticket else []
 
     def _withdraw(self, request: PendingRequest) -> list[Command]:
         """Cancel a wait, unless a retry of the request is still listening on the same ticket."""
-        waiting = self._queued.get(request.ticket, [])
-        if all(other.abandoned for other in waiting) and waiting:
+        requests = self._queued.get(request.ticket, [])
+        if all(other.abandoned for other in requests) and requests:
             return [Cancel(request.ticket)]
         return []
 
@@ -261,6 +265,6 @@ def leadership_lost_error(*, definite: bool) -> ApiError:
     return ApiError(503, "Leadership lost", headers={"Retry-After": "1"}, definite=definite)
 
 
-def _undelivered(grant: Acquired) -> Undelivered:
+def _undelivered_command(grant: Acquired) -> Undelivered:
     tokens = {granted.lock_name: granted.fencing_token for granted in grant.locks}
     return Undelivered(grant.client_id, tokens)

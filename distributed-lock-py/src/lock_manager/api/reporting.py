@@ -136,11 +136,11 @@ class Reporter:
             self._explain(batch, outcomes)
         if self._events.has_subscribers or self._has_retained_event:
             self._has_retained_event = False
-            wants_all = self._events.wants(*FREQUENT_EVENTS)
+            wants_frequent = self._events.wants(*FREQUENT_EVENTS)
             for command, reply in zip(batch.commands, outcomes.replies, strict=True):
-                if wants_all or isinstance(reply, Deadlock | ReleasedMany):
+                if wants_frequent or isinstance(reply, Deadlock | ReleasedMany):
                     self._publish(command, reply)
-            for resolution in outcomes.resolutions if wants_all else ():
+            for resolution in outcomes.resolutions if wants_frequent else ():
                 self._publish(None, resolution.reply)
 
     def _explain(self, batch: Batch, outcomes: Outcomes) -> None:

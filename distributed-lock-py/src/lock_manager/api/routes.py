@@ -260,14 +260,14 @@ class Handlers:
     # Reads
 
     def _respond_to_read(
-        self, request: Request, consistency: str, view: Callable[[], object]
+        self, request: Request, consistency: str, build_body: Callable[[], object]
     ) -> None:
         """Respond with the result of `build_body` once the requested consistency is reached."""
         if consistency == "stale":
-            request.respond(_encode(view()))
+            request.respond(_encode(build_body()))
             return
         try:
-            confirmed = self._service.confirm_read()
+            confirmation = self._service.confirm_read()
         except NotLeaderError as error:
             respond_with_error(request, error)
             return
@@ -277,12 +277,12 @@ class Handlers:
                 return
             error = future.exception()
             if error is None:
-                request.respond(_encode(view()))
+                request.respond(_encode(build_body()))
             else:
                 respond_with_error(request, error)
 
-        request.on_disconnect = confirmed.cancel
-        confirmed.add_done_callback(on_confirmed)
+        request.on_disconnect = confirmation.cancel
+        confirmation.add_done_callback(on_confirmed)
 
     async def _respond_with_list(
         self,
@@ -302,8 +302,8 @@ class Handlers:
     def validate(self, request: Request) -> None:
         """Handle `GET /validate`."""
         query = _parse_query(request, ValidateQuery)
-        valid = partial(self._service.validate, query.lock_name, query.fencing_token)
-        self._respond_to_read(request, "linearizable", lambda: {"valid": valid()})
+        is_valid = partial(self._service.validate, query.lock_name, query.fencing_token)
+        self._respond_to_read(request, "linearizable", lambda: {"valid": is_valid()})
 
     async def locks(self, request: Request) -> None:
         """Handle `GET /locks`."""

@@ -20,7 +20,7 @@ from lock_manager.vendor.nodekit.http.json_body import decode as decode_json
 
 __all__ = ["decode_json"]
 
-MAX_LOCKS = 64
+MAX_LOCKS_PER_REQUEST = 64
 MAX_NAME_BYTES = 256
 MAX_WAIT_MS = 86_400_000
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]
@@ -50,7 +50,9 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lock_type: LockType = LockType.EXCLUSIVE
     permits: Permits | None = None
     limit: Permits | None = None
-    locks: Annotated[list[LockItem], Meta(min_length=1, max_length=MAX_LOCKS)] | None = None
+    locks: (
+        Annotated[list[LockItem], Meta(min_length=1, max_length=MAX_LOCKS_PER_REQUEST)] | None
+    ) = None
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 10_000
     ttl_ms: Ttl | None = None
     request_id: Name | None = None
@@ -108,7 +110,7 @@ class MembersBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /admin/recover`. `lost` names the permanently lost nodes."""
 
-    lost: Annotated[list[Name], Meta(min_length=1, max_length=MAX_LOCKS)]
+    lost: Annotated[list[Name], Meta(min_length=1, max_length=MAX_LOCKS_PER_REQUEST)]
 
 
 class ConsistencyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

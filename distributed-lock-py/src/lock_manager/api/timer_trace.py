@@ -17,12 +17,12 @@ class TimerTrace:
         self,
         core: RaftCore,
         heartbeat_ms: int,
-        name: Callable[[int], str],
+        name_of: Callable[[int], str],
         emit: Callable[[str], None],
     ) -> None:
         self._core = core
-        self._late_ms = heartbeat_ms + heartbeat_ms // 2
-        self._name = name
+        self._heartbeat_overdue_ms = heartbeat_ms + heartbeat_ms // 2
+        self._name_of = name_of
         self._emit = emit
         self._deadline_ms = 0
         self._timer_set_ms = 0
@@ -35,7 +35,7 @@ class TimerTrace:
             return
         deadline_ms = core.next_deadline_ms
         remaining_s = max(0, deadline_ms - now_ms + 999) // 1000
-        leader = None if core.leader_id is None else self._name(core.leader_id)
+        leader = None if core.leader_id is None else self._name_of(core.leader_id)
         if deadline_ms != self._deadline_ms:
             self._deadline_ms = deadline_ms
             self._timer_set_ms = now_ms
@@ -50,5 +50,5 @@ class TimerTrace:
             self._remaining_s = remaining_s
             if leader is None:
                 self._emit(f"no leader: election in {remaining_s} s")
-            elif now_ms - self._timer_set_ms >= self._late_ms:
+            elif now_ms - self._timer_set_ms >= self._heartbeat_overdue_ms:
                 self._emit(f"no heartbeat from {leader}: election in {remaining_s} s")

@@ -34,7 +34,7 @@ RESPONSE_TIMEOUT_S = 5.0  # In addition to the time that the request may wait fo
 RESEND_INTERVAL_S = (1.0, 4.0)  # The first and the longest interval between resends.
 # How often one attempt returns to a URL that redirected it. If the URL is a load balancer, a new
 # connection may reach a different node.
-MAX_ROUNDS = 4
+MAX_REDIRECT_ROUNDS = 4
 DEADLINE_GRACE_S = 0.05  # Extra time to find out whether the request was ever sent.
 AVOID_URL_S = (
     1.0,
@@ -57,7 +57,7 @@ class _Request:
         self.path = path
         self.body = msgspec.json.encode(body)
         self.started_s = started_s
-        self.timeout_s = timeout_s
+        self.response_timeout_s = timeout_s
         self.max_interval_s = RESEND_INTERVAL_S[1]  # The longest interval between resends.
         self.definite = True  # Whether the request is known to have had no effect.
         self.last_error = ""
@@ -73,13 +73,13 @@ class _Request:
         self.definite = self.definite and definite
         self.last_error = f" ({url}: {reason})"
 
-    def record_disconnect(self, lasted_s: float) -> None:
+    def record_disconnect(self, connection_age_s: float) -> None:
         """Shorten the resend interval after a connection was closed while the request waited.
 
         If a proxy closes idle connections, the next one must be open before that happens again.
         """
-        if lasted_s >= RESEND_INTERVAL_S[0]:
-            self.max_interval_s = min(self.max_interval_s, lasted_s / 2)
+        if connection_age_s >= RESEND_INTERVAL_S[0]:
+            self.max_interval_s = min(self.max_interval_s, connection_age_s / 2)
 
 
 class Cluster:
@@ -156,7 +156,7 @@ class Cluster:
         """
         loop = asyncio.get_running_loop()
         attempts: list[asyncio.Task[Reply | None]] = []  # Oldest first.
-        next_s = request.started_s
+        next_attempt_s = request.started_s
         interval_s, backoff_s = RESEND_INTERVAL_S[0], BACKOFF_S[0]
         if exchange_in_flight is not None:
             attempts.append(
@@ -164,13 +164,13 @@ class Cluster:
             )
             # Disconnect even if the task is canceled before it starts.
             attempts[0].add_done_callback(lambda _: exchange_in_flight.disconnect())
-            next_s += interval_s
+            next_attempt_s += interval_s
             interval_s *= 2
         try:
             while (now_s := loop.time()) < deadline_s or (
                 attempts and request.definite and now_s < deadline_s + DEADLINE_GRACE_S
             ):
-                if next_s <= now_s < deadline_s:
+                if next_attempt_s <= now_s < deadline_s:
                     if not attempts:
                         interval_s = RESEND_INTERVAL_S[0]
                     if any(request.is_awaiting_response(later, now_s) for later in attempts[1:]):
@@ -178,11 +178,13 @@ class Cluster:
                         request.definite = False
                     attempt = self._attempt(request, is_parallel=bool(attempts))
                     attempts.append(asyncio.create_task(attempt))
-                    next_s = now_s + min(interval_s, request.max_interval_s)
+                    next_attempt_s = now_s + min(interval_s, request.max_interval_s)
                     interval_s *= 2
                 past_deadline = now_s >= deadline_s
                 pause_s = (
-                    deadline_s + DEADLINE_GRACE_S if past_deadline else min(next_s, deadline_s)
+                    deadline_s + DEADLINE_GRACE_S
+                    if past_deadline
+                    else min(next_attempt_s, deadline_s)
                 ) - now_s
                 if not attempts:
                     await asyncio.sleep(pause_s)
@@ -195,7 +197,7 @@ class Cluster:
                     if (reply := finished.result()) is not None:
                         return reply
                     jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter is not security sensitive
-                    next_s = min(next_s, loop.time() + backoff_s * jitter)
+                    next_attempt_s = min(next_attempt_s, loop.time() + backoff_s * jitter)
                     backoff_s = min(backoff_s * 2, BACKOFF_S[1])
             self._rotate_leader(self._leader)
             raise Unavailable(
@@ -227,28 +229,28 @@ class Cluster:
             else exchange_in_flight and exchange_in_flight.url
         )
         candidates = deque(url for url in (leader, self._leader, *self._configured_urls) if url)
-        tried: set[str] = set()
-        redirecting: list[str] = []
+        tried_urls: set[str] = set()
+        redirecting_urls: list[str] = []
         rounds = 0
         while True:
             while candidates:
                 url = candidates.popleft()
-                if url in tried:
+                if url in tried_urls:
                     continue
-                tried.add(url)
+                tried_urls.add(url)
                 reply = await self._try_node(url, request, exchange_in_flight)
                 exchange_in_flight = None
                 if isinstance(reply, Reply):
                     return reply
                 if reply is not None:
-                    redirecting.append(url)
+                    redirecting_urls.append(url)
                     if self._may_try(reply):
                         candidates.appendleft(reply)
             rounds += 1
-            if redirecting and rounds < MAX_ROUNDS:
-                tried.difference_update(redirecting)
-                candidates.extend(redirecting)
-                redirecting.clear()
+            if redirecting_urls and rounds < MAX_REDIRECT_ROUNDS:
+                tried_urls.difference_update(redirecting_urls)
+                candidates.extend(redirecting_urls)
+                redirecting_urls.clear()
             elif rounds == 1:
                 candidates.extend(url for url in self._discovered_urls if self._may_try(url))
             else:
@@ -271,10 +273,10 @@ class Cluster:
                 self._avoid(url)
             return None
         try:
-            response = await exchange.wait_for_response(request.timeout_s)
+            response = await exchange.wait_for_response(request.response_timeout_s)
             if response is None:
                 exchange.disconnect()
-                raise TimeoutError(f"no response within {request.timeout_s:g} s")
+                raise TimeoutError(f"no response within {request.response_timeout_s:g} s")
         except OSError as error:
             request.record_failure(url, error, definite=False)
             request.record_disconnect(self._clock() - exchange.sent_s)

@@ -315,27 +315,27 @@ class Session:
     async def _acquire(self, claim: Claim, wait_ms: int) -> Lease:
         """Send the acquire request and return the lease. Clean up on the cluster if it fails."""
         started_s = self._background.now()
-        acquire = {
+        acquire_body = {
             **claim.fields,
             "client_id": claim.actor.client_id,
             "request_id": self._new_request_id(),
             "wait_ms": wait_ms,
         }
         if claim.ttl_ms is not None:
-            acquire["ttl_ms"] = claim.ttl_ms
+            acquire_body["ttl_ms"] = claim.ttl_ms
         try:
             reply = await self._cluster.request(
-                "/acquire", acquire, wait_s=wait_ms / 1000, persist_s=self._persist_s
+                "/acquire", acquire_body, wait_s=wait_ms / 1000, persist_s=self._persist_s
             )
             lease = await self._begin_lease(claim, reply) if reply.status == 200 else None
         except asyncio.CancelledError:
-            await self._abort_acquire(claim.names, acquire)
+            await self._abort_acquire(claim.names, acquire_body)
             raise
         except Unavailable as error:
             claim.is_acquiring = False
             claim.fail(error)  # Report it now, because aborting may take a long time.
             if not error.definite:
-                await self._abort_acquire(claim.names, acquire)
+                await self._abort_acquire(claim.names, acquire_body)
             raise
         if reply.body.get("status") == "deadlock" and not claim.holds_other_locks:
             # The cluster treats all tasks that share a client ID as one client. This task holds no
@@ -347,7 +347,7 @@ class Session:
             return await self._acquire(claim, max(1, wait_ms - int(waited_ms)))
         claim.is_acquiring = False
         if lease is None:
-            await self._release_remaining(claim.names, acquire, reply)
+            await self._release_remaining(claim.names, acquire_body, reply)
             raise_for_response(reply.status, reply.body)
         if lease.lost:
             await self._release_tokens(lease.owner, lease.tokens)
@@ -389,14 +389,14 @@ class Session:
         return all_held
 
     async def _release_remaining(
-        self, names: tuple[str, ...], acquire: Mapping[str, Any], rejection: Reply
+        self, names: tuple[str, ...], acquire_body: Mapping[str, Any], rejection: Reply
     ) -> None:
         """Release the rest of a multi-lock grant if part of it was lost before it was delivered."""
         if rejection.body.get("status") == "lost":
             for name in sorted(set(names).difference(rejection.body.get("lost", ()))):
-                await self._release(acquire["client_id"], name)
+                await self._release(acquire_body["client_id"], name)
 
-    async def _abort_acquire(self, names: tuple[str, ...], acquire: dict[str, Any]) -> None:
+    async def _abort_acquire(self, names: tuple[str, ...], acquire_body: dict[str, Any]) -> None:
         """Abort an acquire whose outcome is unknown.
 
         A release with the acquire's own request ID consumes that ID, so any copy of the acquire
@@ -404,19 +404,19 @@ class Session:
         The acquire is then either still waiting, until the leader notices that its connections are
         closed, or it has a result. Resend it to get that result, and release whatever was granted.
         """
-        owner, request_id = acquire["client_id"], acquire["request_id"]
+        owner, request_id = acquire_body["client_id"], acquire_body["request_id"]
         timeout_s = BACKOFF_S[0]
         while (reply := await self._release(owner, names[0], request_id)).status == 422:
             try:
                 acquire_reply = await self._cluster.request(
-                    "/acquire", acquire, persist_s=timeout_s
+                    "/acquire", acquire_body, persist_s=timeout_s
                 )
             except Unavailable:
                 timeout_s = min(timeout_s * 2, BACKOFF_S[1])
                 continue
             if acquire_reply.status == 200:
                 await self._release_tokens(owner, _tokens_by_name(acquire_reply.body))
-            await self._release_remaining(names, acquire, acquire_reply)
+            await self._release_remaining(names, acquire_body, acquire_reply)
             return
         # The acquire succeeded so long ago that its request ID has expired.
         if reply.status == 200:
@@ -426,11 +426,11 @@ class Session:
     async def _release(self, owner: str, name: str, request_id: str = "", **extra: int) -> Reply:
         """Release a lock, and retry for as long as the outcome is unknown."""
         request_id = request_id or self._new_request_id()
-        release = {"lock_name": name, "client_id": owner, "request_id": request_id, **extra}
+        release_body = {"lock_name": name, "client_id": owner, "request_id": request_id, **extra}
         while True:
             try:
                 reply = await self._cluster.request(
-                    "/release", release, persist_s=RELEASE_TIMEOUT_S
+                    "/release", release_body, persist_s=RELEASE_TIMEOUT_S
                 )
             except Unavailable as error:
                 log.warning("could not release %s, retrying: %s", name, error)

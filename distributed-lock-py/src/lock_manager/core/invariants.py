@@ -152,7 +152,7 @@ class RaftChecker:
         self.committed_index = 0
         self.committed_term = 0
         self.committed_by_term = 0
-        self.committed_in = Configuration()
+        self.committed_configuration = Configuration()
         self._lost_disks: dict[int, DiskImage] = {}  # The last disk image of each wiped node.
         # Node -> (term, commit index) last seen in the node's current incarnation.
         self._last_seen: dict[int, tuple[int, int]] = {}
@@ -282,7 +282,7 @@ class RaftChecker:
             self.committed_index = index
             self.committed_term = core.entry_term(index) or 0
             self.committed_by_term = core.term
-            self.committed_in = core.configuration
+            self.committed_configuration = core.configuration
             self.check_durable()
         if core.role is Role.LEADER and core.term >= self.committed_by_term:
             _require(
@@ -293,7 +293,7 @@ class RaftChecker:
 
     def check_durable(self) -> None:
         """Check that the last committed entry, and thus every earlier one, is on a majority."""
-        voters = self.committed_in.voters
+        voters = self.committed_configuration.voters
         if not voters:
             return
         replicas = sum(
@@ -321,11 +321,14 @@ def check_logs_match(cores: Mapping[int, RaftCore]) -> None:
     for position, first in enumerate(nodes):
         for second in nodes[position + 1 :]:
             first_core, second_core = cores[first], cores[second]
-            low = max(first_core.state.log.base_index, second_core.state.log.base_index) + 1
-            agree = False
-            for index in range(min(first_core.last_index, second_core.last_index), low - 1, -1):
-                same = first_core.entry_term(index) == second_core.entry_term(index)
+            first_index = max(first_core.state.log.base_index, second_core.state.log.base_index) + 1
+            matched_above = False
+            for index in range(
+                min(first_core.last_index, second_core.last_index), first_index - 1, -1
+            ):
+                terms_match = first_core.entry_term(index) == second_core.entry_term(index)
                 _require(
-                    same or not agree, f"logs of {first} and {second} differ below {index + 1}"
+                    terms_match or not matched_above,
+                    f"logs of {first} and {second} differ below {index + 1}",
                 )
-                agree = agree or same
+                matched_above = matched_above or terms_match

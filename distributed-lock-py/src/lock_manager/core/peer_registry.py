@@ -22,7 +22,7 @@ import msgspec
 
 from lock_manager.core.raft import Configuration, Member
 
-PROTOCOL = 1
+PROTOCOL_VERSION = 1
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
@@ -100,8 +100,8 @@ class PeerRegistry:
             The reason for rejecting the peer, or `None` if it is accepted.
         """
         position = hello.position
-        if hello.protocol != PROTOCOL:
-            return f"the peer uses protocol version {hello.protocol}, but this node uses {PROTOCOL}"
+        if hello.protocol != PROTOCOL_VERSION:
+            return f"the peer uses protocol version {hello.protocol}, but this node uses {PROTOCOL_VERSION}"
         if position == self._me.position:
             return (
                 f"the peer claims this node's own position {position}: --peers must have the same "
@@ -177,12 +177,12 @@ class PeerRegistry:
 
     def former_position(self, name: str) -> int | None:
         """Return the position that a removed node used to have, if it is known."""
-        members = self._configuration
+        configuration = self._configuration
         return next(
             (
                 position
                 for position, peer in self._bindings.items()
-                if peer.node_id == name and members.get(position) is None
+                if peer.node_id == name and configuration.get(position) is None
             ),
             None,
         )

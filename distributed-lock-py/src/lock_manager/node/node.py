@@ -42,7 +42,7 @@ from lock_manager.core.locks.commands import (
     encode_batch,
 )
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerRegistry
+from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerRegistry
 from lock_manager.core.raft import (
     Accepted,
     BootstrapStatus,
@@ -96,12 +96,12 @@ class LockNode:
         # Resolves to (exit code, reason) when the node must stop.
         self.halted: asyncio.Future[tuple[int, str]] = asyncio.get_running_loop().create_future()
         self._loop = asyncio.get_running_loop()
-        self.me = build_hello(config, store)
+        self.hello = build_hello(config, store)
         members = tuple(Member(node_id=i + 1) for i in range(len(config.peers)))
         raft_config = RaftConfig(
             node_id=config.position,
             bootstrap=Configuration(() if config.join else members),
-            me=member_from_hello(self.me),
+            me=member_from_hello(self.hello),
             election_timeout_ms=config.election_timeout_ms,
             heartbeat_ms=config.heartbeat_ms,
             # No client waits for a follower to apply an entry, so the commit index can go with the
@@ -115,7 +115,7 @@ class LockNode:
             raft_config, store.restored, random.SystemRandom().randrange, self._now_ms()
         )
         self._machine = LockMachine()
-        self._applied = 0
+        self._applied_index = 0
         self._unapplied: deque[LogEntry] = deque()  # Committed entries, in log order.
         self._clock = ClusterClock()
         self._proposals = Proposals()
@@ -128,12 +128,12 @@ class LockNode:
         self._snapshots = SnapshotManager(self._loop, self._on_snapshot_encoded)
         self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = 0.0
+        self._timer_at_s = 0.0
         self._stopping = False
         self._disk_full = False
         self._next_transfer_s = 0.0
-        self._transfer: asyncio.Task[None] | None = None
-        self.registry = PeerRegistry(self.me, store.peers, store.bind_peer)
+        self._transfer_task: asyncio.Task[None] | None = None
+        self.registry = PeerRegistry(self.hello, store.peers, store.bind_peer)
         self._directory = MemberDirectory(config, self.registry)
         self._reporter = Reporter(config, metrics, events, self._directory)
         self.admin = AdminOperations(
@@ -202,13 +202,13 @@ class LockNode:
             self._core.step(message, now)
         self._flush()
 
-    def on_missing(self) -> None:
+    def on_peers_unreachable(self) -> None:
         """Log which peers are unreachable and why, at most once per minute."""
         missing = self.links.missing if self.links is not None else {}
         if missing and self._rate_limiter.filter(str(list(missing)), self._loop.time()) is not None:
             log.warning("%s", no_leader_reason(self._core, self._directory, missing))
 
-    def on_broken(self, position: int) -> None:
+    def on_link_broken(self, position: int) -> None:
         """Handle a broken connection to or from the peer at `position`."""
         self._core.peer_disconnected(position, self._now_ms())
         self._wake()
@@ -243,7 +243,7 @@ class LockNode:
         ):
             # If every disk is full, the interval keeps leadership from rotating constantly.
             self._next_transfer_s = now_s + MIN_TRANSFER_INTERVAL_S
-            self._transfer = self._loop.create_task(self._transfer_leadership())
+            self._transfer_task = self._loop.create_task(self._transfer_leadership())
 
     async def _transfer_leadership(self) -> None:
         try:
@@ -304,7 +304,7 @@ class LockNode:
         deadline_s = perf_counter() + CATCH_UP_BUDGET_S
         if self._unapplied or self._snapshots.is_reading:
             self._catch_up(deadline_s)
-            self._reads.serve(self._applied)
+            self._reads.serve(self._applied_index)
             self._snapshot_if_needed()
         self._propose()
         self._reads.flush(core.read_index)
@@ -321,7 +321,7 @@ class LockNode:
             self._catch_up(deadline_s)
             for ready in effects.reads_ready:
                 self._reads.confirm(ready.read_id, ready.index)
-            self._reads.serve(self._applied)
+            self._reads.serve(self._applied_index)
             for read_id in effects.reads_rejected:
                 self._reads.reject(read_id, self.admin.not_leader_error())
             if effects.committed:
@@ -343,7 +343,7 @@ class LockNode:
             requests = self._proposals.take_batch()
             if requests and not self._propose_batch(requests, cluster_ms):
                 return
-        due = self._stamp_due_ms()
+        due = self._empty_batch_due_ms()
         if due is not None and cluster_ms >= due:
             self._propose_batch([], cluster_ms)
 
@@ -363,7 +363,7 @@ class LockNode:
         self._last_stamp_ms = self._clock.now_ms
         self._proposals.put_back([PendingRequest(LeaderStarted(), None)])
 
-    def _stamp_due_ms(self) -> int | None:
+    def _empty_batch_due_ms(self) -> int | None:
         """Return the cluster time at which an empty batch is needed to advance time.
 
         Return `None` if no deadline is pending or a batch in flight will advance time anyway.
@@ -392,7 +392,7 @@ class LockNode:
     # Applying
 
     def _apply(self, entry: LogEntry) -> None:
-        self._applied = entry.index
+        self._applied_index = entry.index
         proposed = self._proposals.take_proposed(entry.index, entry.term)
         self.admin.on_applied(entry)
         if entry.kind is not EntryKind.COMMAND:
@@ -433,7 +433,7 @@ class LockNode:
                 self._apply(self._unapplied.popleft())
             elif (restored := self._snapshots.read_step()) is not None:
                 self._snapshots.dispose(self._machine)
-                self._applied, self._machine = restored
+                self._applied_index, self._machine = restored
                 self._clock.advance_to(self._machine.now_ms)
             if perf_counter() > deadline_s:
                 self._wake()
@@ -441,7 +441,7 @@ class LockNode:
 
     def _snapshot_if_needed(self) -> None:
         """Start a snapshot if enough entries have been applied since the last one."""
-        entries_since_snapshot = self._applied - self._core.snapshot_index
+        entries_since_snapshot = self._applied_index - self._core.snapshot_index
         if (
             entries_since_snapshot >= self._config.snapshot_entries
             and not self._snapshots.is_writing
@@ -449,8 +449,8 @@ class LockNode:
             self._snapshots.start_writing(self._machine)
 
     def _on_snapshot_encoded(self, index: int, data: bytes) -> None:
-        keep = self._config.snapshot_entries // KEPT_ENTRIES_DIVISOR
-        self._core.snapshot_taken(index, data, keep)
+        keep_entries = self._config.snapshot_entries // KEPT_ENTRIES_DIVISOR
+        self._core.snapshot_taken(index, data, keep_entries)
         self._metrics.snapshots += 1
         log.info("snapshot at index %d, %d bytes", index, len(data))
         self._wake()
@@ -502,14 +502,14 @@ class LockNode:
     def _set_timer(self) -> None:
         when_s = self._core.next_deadline_ms / 1000
         if self._is_leader:
-            due = self._stamp_due_ms()
+            due = self._empty_batch_due_ms()
             if due is not None:
                 when_s = min(when_s, self._loop.time() + max(0, due - self._clock.now_ms) / 1000)
         if self._timer is not None:
-            if self._timer_at <= when_s:
+            if self._timer_at_s <= when_s:
                 return  # The existing timer fires first, and its flush sets the timer again.
             self._timer.cancel()
-        self._timer_at = when_s
+        self._timer_at_s = when_s
         # Add half a millisecond, so that the truncated time in _now_ms has reached the deadline.
         self._timer = self._loop.call_at(when_s + 0.0005, self._on_timer)
 
@@ -577,7 +577,7 @@ class LockNode:
             "id": self._config.node_id,
             "leader_id": leader_id,
             "leader": leader,
-            "applied_index": self._applied,
+            "applied_index": self._applied_index,
             "cluster_time_ms": self._cluster_ms(),
             "locks": len(self._machine.table.locks),
             "waiters": len(self._machine.table.waiters),
@@ -605,7 +605,7 @@ class LockNode:
         metrics = self._metrics
         metrics.is_leader = int(self._is_leader)
         metrics.term = self._core.term
-        metrics.applied_index = self._applied
+        metrics.applied_index = self._applied_index
         metrics.locks = len(self._machine.table.locks)
         metrics.waiters = len(self._machine.table.waiters)
         if self.links is not None:
@@ -658,7 +658,7 @@ def build_hello(config: Config, store: Store) -> Hello:
         raft_addr = raft_addr or (None if config.raft_addr.is_wildcard else config.raft_addr)
         http_addr = http_addr or (None if config.http_addr.is_wildcard else config.http_addr)
     return Hello(
-        protocol=PROTOCOL,
+        protocol=PROTOCOL_VERSION,
         position=config.position,
         node_id=config.node_id,
         store_id=store.store_id,
@@ -668,12 +668,12 @@ def build_hello(config: Config, store: Store) -> Hello:
     )
 
 
-def member_from_hello(me: Hello) -> Member:
+def member_from_hello(hello: Hello) -> Member:
     """Convert a handshake to the corresponding configuration member."""
     return Member(
-        node_id=me.position,
-        name=me.node_id,
-        store_id=me.store_id,
-        raft_addr=me.raft_addr,
-        http_addr=me.http_addr,
+        node_id=hello.position,
+        name=hello.node_id,
+        store_id=hello.store_id,
+        raft_addr=hello.raft_addr,
+        http_addr=hello.http_addr,
     )

@@ -351,23 +351,28 @@ class Store:
                     blocked = False
                     _call_on_loop(self._loop, self._set_blocked, False)
                 self._charge_wal_budget(writes)
-                saving = self._snapshot_job is not None
-                checkpoint = self._wal_budget < 0
+                is_saving_snapshot = self._snapshot_job is not None
+                needs_checkpoint = self._wal_budget < 0
                 # Report the commit before the checkpoint, but leave one item in flight so that the
                 # event loop does not commit inline until the checkpoint is done.
-                deferred_count = 1 if checkpoint else 0
+                deferred_count = 1 if needs_checkpoint else 0
                 _call_on_loop(
                     self._loop,
                     self._on_thread_progress,
                     seq,
                     batch,
-                    saving,
+                    is_saving_snapshot,
                     len(batch) - deferred_count,
                 )
-                if checkpoint:
+                if needs_checkpoint:
                     self._checkpoint()
                     _call_on_loop(
-                        self._loop, self._on_thread_progress, 0, [], saving, deferred_count
+                        self._loop,
+                        self._on_thread_progress,
+                        0,
+                        [],
+                        is_saving_snapshot,
+                        deferred_count,
                     )
             except DiskFullError as error:
                 space_errors += 1
@@ -390,11 +395,11 @@ class Store:
                 return
 
     def _on_thread_progress(
-        self, seq: int, batch: Sequence[object], saving: bool, finished: int
+        self, seq: int, batch: Sequence[object], is_saving_snapshot: bool, finished_count: int
     ) -> None:
         """Handle a commit or checkpoint completed by the thread. Runs on the event loop."""
-        self._in_flight -= finished
-        self._thread_is_saving = saving
+        self._in_flight -= finished_count
+        self._thread_is_saving = is_saving_snapshot
         self._thread_commits_left = max(0, self._thread_commits_left - 1)
         self._report_durable(seq, batch)
 
@@ -406,7 +411,7 @@ class Store:
         Raises:
             DiskFullError: The transaction was rolled back and can be retried.
         """
-        saved_state, saving = self._state.copy(), self._snapshot_job
+        saved_state, snapshot_job = self._state.copy(), self._snapshot_job
         try:
             return self._transact(batch)
         except sqlite3.Error as error:
@@ -415,8 +420,8 @@ class Store:
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
             self._state = saved_state
-            self._snapshot_job = saving and self._start_snapshot_job(
-                saving.snapshot, saving.compact_to
+            self._snapshot_job = snapshot_job and self._start_snapshot_job(
+                snapshot_job.snapshot, snapshot_job.compact_to
             )
             raise DiskFullError(str(error)) from error
 

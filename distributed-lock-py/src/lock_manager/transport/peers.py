@@ -51,8 +51,8 @@ class PeerTransport:
         *,
         admit: Callable[[Hello], str | None],
         on_messages: Callable[[int, Sequence[Message]], None],
-        on_broken: Callable[[int], None],
-        on_missing: Callable[[], None],
+        on_link_broken: Callable[[int], None],
+        on_peers_unreachable: Callable[[], None],
         secret: bytes | None = None,
         client_ssl: ssl.SSLContext | None = None,
         slow_motion: bool = False,
@@ -60,8 +60,8 @@ class PeerTransport:
         self._me = me
         self._scheme = "https" if client_ssl is not None else "http"
         self._on_messages = on_messages
-        self._on_broken = on_broken
-        self._on_missing = on_missing
+        self._on_link_broken = on_link_broken
+        self._on_peers_unreachable = on_peers_unreachable
         self._secret = secret
         self._loop = asyncio.get_running_loop()
         self._urls: dict[int, tuple[str, ...]] = {}
@@ -141,7 +141,7 @@ class PeerTransport:
             now_s - since_s >= UNREACHABLE_REPORT_DELAY_S
             for since_s in self._unreachable_since_s.values()
         ):
-            self._on_missing()
+            self._on_peers_unreachable()
 
     def update_metrics(self, metrics: Metrics) -> None:
         """Copy the link counters to `metrics`."""
@@ -182,4 +182,4 @@ class PeerTransport:
 
     def _on_down(self, link: RaftLink) -> None:
         if not self._stopped:
-            self._on_broken(link.key)
+            self._on_link_broken(link.key)

@@ -171,7 +171,7 @@ async def test_overwritten_batch_fails_definitely_and_in_flight_batch_indefinite
 
 
 async def test_batch_and_inbox_sizes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lock_manager.api.pending.MAX_INBOX", MAX_BATCH_COMMANDS + 1)
+    monkeypatch.setattr("lock_manager.api.pending.MAX_INBOX_REQUESTS", MAX_BATCH_COMMANDS + 1)
     harness = Harness()
     requests = [harness.acquire(f"c{i}") for i in range(MAX_BATCH_COMMANDS + 1)]
     with pytest.raises(ApiError) as raised:

@@ -6,7 +6,7 @@ import msgspec
 
 from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.config import parse
-from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerIdentity, PeerRegistry
+from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello, PeerIdentity, PeerRegistry
 from lock_manager.core.raft import Configuration, Member
 
 MEMBERS = Configuration(tuple(Member(node_id=position) for position in (1, 2, 3)))
@@ -14,7 +14,10 @@ MEMBERS = Configuration(tuple(Member(node_id=position) for position in (1, 2, 3)
 
 def hello(position: int, **changes: object) -> Hello:
     default = Hello(
-        protocol=PROTOCOL, position=position, node_id=f"node{position}", store_id=f"store{position}"
+        protocol=PROTOCOL_VERSION,
+        position=position,
+        node_id=f"node{position}",
+        store_id=f"store{position}",
     )
     return msgspec.structs.replace(default, **changes)
 
@@ -120,7 +123,7 @@ def test_invalid_handshakes_are_rejected() -> None:
     registry = PeerRegistry(hello(1), {}, lambda peer: None)
     registry.update_configuration(MEMBERS)
     for invalid in (
-        hello(2, protocol=PROTOCOL + 1),
+        hello(2, protocol=PROTOCOL_VERSION + 1),
         hello(1, node_id="node2"),  # This node's own position.
         hello(2, node_id="node1"),
         hello(2, node_id=""),

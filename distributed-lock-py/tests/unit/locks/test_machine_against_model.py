@@ -135,7 +135,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.model.resolved.clear()
         self.model.ended.clear()
         batch = Batch(self.at_ms, list(commands), delay, RULES_VERSION)
-        before = self.machine.table.token
+        before = self.machine.table.last_token
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", self.max_expirations)
             outcomes = self.machine.apply(self.index, decode_batch(encode_batch(batch)))

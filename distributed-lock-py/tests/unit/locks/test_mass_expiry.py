@@ -61,7 +61,7 @@ class ExpiringLocks:
         self.index += 1
         batch = Batch(at_ms, list(commands), lock_delay_ms, self.rules)
         outcomes = self.machine.apply(self.index, batch)
-        invariants.check(self.machine, lagging=len(outcomes.expired) >= MAX_EXPIRATIONS)
+        invariants.check(self.machine, allow_overdue=len(outcomes.expired) >= MAX_EXPIRATIONS)
         return outcomes
 
 

@@ -137,7 +137,7 @@ def replay(restored: RestoredState) -> LockMachine:
 
 def assert_expected_state(machine: LockMachine, last_index: int) -> None:
     assert describe_locks(machine) == EXPECTED
-    assert machine.table.token == 22
+    assert machine.table.last_token == 22
 
     # The reply cache is intact: a retry gets its original reply or its position in the queue.
     left, right = LockRequest("left"), LockRequest("right", LockType.SHARED)

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from lock_manager.core.peer_registry import PROTOCOL, Hello
+from lock_manager.core.peer_registry import PROTOCOL_VERSION, Hello
 from lock_manager.core.raft import AppendEntries, EntryKind, LogEntry, Message
 from lock_manager.metrics import Metrics
 from lock_manager.transport import peers as peers_module
@@ -41,15 +41,15 @@ class Endpoint:
         self.missed: list[dict[int, str]] = []
         self.peers = PeerTransport(
             Hello(
-                protocol=PROTOCOL,
+                protocol=PROTOCOL_VERSION,
                 position=position,
                 node_id=f"node{position}",
                 store_id=f"store{position}",
             ),
             admit=lambda hello: None,
             on_messages=lambda position, messages: self.received.extend(messages),
-            on_broken=self.broken.append,
-            on_missing=lambda: self.missed.append(self.peers.missing),
+            on_link_broken=self.broken.append,
+            on_peers_unreachable=lambda: self.missed.append(self.peers.missing),
         )
         self.address = ""
 

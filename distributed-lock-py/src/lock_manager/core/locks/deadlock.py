@@ -142,8 +142,8 @@ class _ResourceGraph:
     def reduce(self) -> None:
         """Remove clients that can make progress until none is left."""
         for queue in self._queues.values():
-            for client, extra in zip(queue.clients, queue.added_weights, strict=True):
-                if not extra:
+            for client, added_weight in zip(queue.clients, queue.added_weights, strict=True):
+                if not added_weight:
                     self._unsatisfied[client] -= 1
         ready = deque(client for client, waits in self._unsatisfied.items() if not waits)
         for queue in self._queues.values():

@@ -10,7 +10,7 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import Lock, weight_of
 
 
-def check(machine: LockMachine, *, lagging: bool = False) -> None:
+def check(machine: LockMachine, *, allow_overdue: bool = False) -> None:
     """Raise `AssertionError` for the first invariant that is violated.
 
     Set `allow_overdue` if the last batch hit the limit on expirations, which leaves overdue holds.
@@ -19,7 +19,7 @@ def check(machine: LockMachine, *, lagging: bool = False) -> None:
         assert lock.name == name
         _check_exclusion(lock)
         _check_queue(machine, lock)
-    _check_index(machine, lagging=lagging)
+    _check_index(machine, allow_overdue=allow_overdue)
     _check_tickets(machine)
     _check_no_grantable_waiters(machine)
     _check_no_deadlock(machine)
@@ -60,7 +60,7 @@ def _check_queue(machine: LockMachine, lock: Lock) -> None:
         assert machine.table.waiter_of(waiter.client_id, lock.name) is waiter
 
 
-def _check_index(machine: LockMachine, *, lagging: bool) -> None:
+def _check_index(machine: LockMachine, *, allow_overdue: bool) -> None:
     """Check that locks and clients index the same holds, with valid tokens (guarantee 2)."""
     table = machine.table
     by_lock = {
@@ -81,10 +81,12 @@ def _check_index(machine: LockMachine, *, lagging: bool) -> None:
             assert table.waiters[waiter.waiter_id] is waiter
             assert any(request.lock_name == name for request in waiter.lock_requests)
     for hold in by_lock.values():
-        assert 0 < hold.origin <= hold.token <= table.token
+        assert 0 < hold.origin <= hold.token <= table.last_token
         due = [deadline_ms for deadline_ms in (hold.expires_ms, hold.reap_ms) if deadline_ms]
         assert hold.due_ms == (min(due) if due else 0)
-        assert lagging or not table.is_overdue(hold), f"{hold.lock_name}: a hold outlived its lease"
+        assert allow_overdue or not table.is_overdue(hold), (
+            f"{hold.lock_name}: a hold outlived its lease"
+        )
         assert bool(hold.ttl_ms) == bool(hold.expires_ms)
         assert bool(hold.reap_ms) == (hold.deliveries == 0), (
             "exactly the undelivered grants must be scheduled for reaping"
@@ -114,8 +116,10 @@ def _check_no_grantable_waiters(machine: LockMachine) -> None:
     """Check guarantee 6: no waiter that could be granted its locks is still waiting."""
     table = machine.table
     for lock in table.locks.values():
-        ready = table.first_grantable(lock)
-        assert ready is None, f"{lock.name}: {ready.client_id} is waiting although its request fits"
+        waiter = table.first_grantable(lock)
+        assert waiter is None, (
+            f"{lock.name}: {waiter.client_id} is waiting although its request fits"
+        )
 
 
 def _check_no_deadlock(machine: LockMachine) -> None:

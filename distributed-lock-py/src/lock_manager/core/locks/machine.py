@@ -83,11 +83,11 @@ class LockMachine:
         # (time, epoch): at that time, tickets from earlier epochs are canceled.
         self.sweeps: deque[tuple[int, int]] = deque()
         # (expiry time, client, lock) for each lost hold that keepalives report, oldest first.
-        self.lost: deque[tuple[int, str, str]] = deque()
+        self.lost_holds: deque[tuple[int, str, str]] = deque()
         self._outcomes = Outcomes([], [], [])
         # These two values come from the batch that is being applied.
         self._lock_delay_ms = 0
-        self._rules = 0
+        self._rules_version = 0
 
     @property
     def now_ms(self) -> int:
@@ -99,13 +99,13 @@ class LockMachine:
 
         An idle leader proposes an empty batch at that time.
         """
-        dues = (
+        deadlines = (
             self.deadlines.next_ms(),
             self.table.expirations.next_ms(),
             self.table.delays.next_ms(),
             self.sweeps[0][0] if self.sweeps and self.tickets else None,
         )
-        return min((due for due in dues if due is not None), default=None)
+        return min((due for due in deadlines if due is not None), default=None)
 
     def apply(self, index: int, batch: Batch) -> Outcomes:
         """Apply the log entry at `index`.
@@ -114,7 +114,7 @@ class LockMachine:
         """
         self._outcomes = outcomes = Outcomes([], [], [])
         self._lock_delay_ms = batch.lock_delay_ms
-        self._rules = batch.rules
+        self._rules_version = batch.rules
         self._advance_time(batch.at_ms)
         for command in batch.commands:
             if self._has_overdue_holds:
@@ -174,7 +174,7 @@ class LockMachine:
         for hold in table.expirations.take_due(now, MAX_EXPIRATIONS_PER_BATCH):
             self._expire(hold)
         # The first release also limited how many lock delays end in one batch.
-        max_delays = NO_LIMIT if self._rules >= 1 else MAX_EXPIRATIONS_PER_BATCH
+        max_delays = NO_LIMIT if self._rules_version >= 1 else MAX_EXPIRATIONS_PER_BATCH
         for lock in table.delays.take_due(now, max_delays):
             table.end_delay(lock)
         self._grant_to_waiters()
@@ -233,12 +233,12 @@ class LockMachine:
         if client.lost is None:
             client.lost = {}
         client.lost[hold.lock_name] = until_ms
-        self.lost.append((until_ms, hold.client_id, hold.lock_name))
+        self.lost_holds.append((until_ms, hold.client_id, hold.lock_name))
         self._drop_hold(hold, delay_ms)
 
     def _evict_lost_records(self, now_ms: int, limit: int) -> None:
-        while self.lost and self.lost[0][0] <= now_ms and limit:
-            until_ms, client_id, lock_name = self.lost.popleft()
+        while self.lost_holds and self.lost_holds[0][0] <= now_ms and limit:
+            until_ms, client_id, lock_name = self.lost_holds.popleft()
             client = self.table.clients.get(client_id)
             if client is not None and client.lost and client.lost.get(lock_name) == until_ms:
                 # Stale records do not count toward the limit. Snapshots omit them, so counting them
@@ -392,7 +392,7 @@ class LockMachine:
         """Grant locks to every waiter that now fits."""
         while (waiter := self.table.next_grantable()) is not None:
             if (
-                self._rules >= 1
+                self._rules_version >= 1
                 and self._has_overdue_holds
                 and self._expire_overdue((waiter.client_id,))
             ):
@@ -525,10 +525,10 @@ class LockMachine:
     def _force_release(self, command: ForceRelease) -> Reply:
         lock = self.table.locks.get(command.lock_name)
         holds = list(lock.iter_holds()) if lock is not None else []
-        chosen = [hold for hold in holds if command.client_id in ("", hold.client_id)]
-        for hold in chosen:
+        revoked_holds = [hold for hold in holds if command.client_id in ("", hold.client_id)]
+        for hold in revoked_holds:
             self._revoke(hold)
-        return ReleasedMany(len(chosen))
+        return ReleasedMany(len(revoked_holds))
 
     def _leader_started(self) -> Reply:
         self.epoch += 1

@@ -24,7 +24,7 @@ from lock_manager.core.locks.dedup import CacheRow
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import Hold, Lock, Ticket, Waiter, WaitQueueEntry, weight_of
 
-FORMAT = 1
+FORMAT_VERSION = 1
 
 
 class SnapshotError(ValueError):
@@ -85,10 +85,10 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Snapshot)
-_lock_rows = msgspec.msgpack.Decoder(list[_LockRow])
-_request_rows = msgspec.msgpack.Decoder(list[CacheRow])
+_lock_rows_decoder = msgspec.msgpack.Decoder(list[_LockRow])
+_cache_rows_decoder = msgspec.msgpack.Decoder(list[CacheRow])
 
-STEP_ROWS = 500
+ROWS_PER_STEP = 500
 
 
 class SnapshotWriter:
@@ -110,13 +110,15 @@ class SnapshotWriter:
         self._preserved_locks: dict[Lock, _LockRow] = {}
         self._expiry_queue, self._cached_replies = machine.reply_cache.freeze()
         self._lock_chunks: list[bytes] = []
-        waiting = [ticket.request_key for ticket in machine.tickets.values() if ticket.request_key]
-        self._request_chunks = [_encoder.encode(machine.reply_cache.waiting_rows(waiting))]
+        waiting_keys = [
+            ticket.request_key for ticket in machine.tickets.values() if ticket.request_key
+        ]
+        self._request_chunks = [_encoder.encode(machine.reply_cache.waiting_rows(waiting_keys))]
         self._header = _Snapshot(
-            FORMAT,
+            FORMAT_VERSION,
             machine.applied_index,
             table.now_ms,
-            table.token,
+            table.last_token,
             machine.next_ticket,
             machine.epoch,
             [],  # Filled in from _lock_chunks.
@@ -143,17 +145,17 @@ class SnapshotWriter:
             ],
             [],  # Filled in from _request_chunks.
             list(machine.sweeps),
-            [row for row in machine.lost if _still_lost(machine, row)],
+            [row for row in machine.lost_holds if _is_current_loss(machine, row)],
         )
         self._offset = 0
         # The `(ttl_ms, expires_ms)` of holds before their first renewal. Leases are preserved
         # separately because one keepalive can renew a very large number of them, and copying all
         # those locks would take most of a second.
         self._preserved_leases: dict[Hold, tuple[int, int]] = {}
-        table.before_change = self._preserve
+        table.before_change = self._preserve_lock
         table.before_renewal = self._preserve_lease
 
-    def _preserve(self, lock: Lock) -> None:
+    def _preserve_lock(self, lock: Lock) -> None:
         if lock not in self._preserved_locks:
             self._preserved_locks[lock] = _lock_row(lock, self._preserved_leases)
 
@@ -163,7 +165,7 @@ class SnapshotWriter:
 
     def step(self) -> bool:
         """Encode the next chunk of rows. Return false if there was nothing left to encode."""
-        start, self._offset = self._offset, self._offset + STEP_ROWS
+        start, self._offset = self._offset, self._offset + ROWS_PER_STEP
         if start < len(self._locks):
             preserved, leases = self._preserved_locks, self._preserved_leases
             rows = [
@@ -173,13 +175,13 @@ class SnapshotWriter:
             self._lock_chunks.append(_encoder.encode(rows))
             return True
         # The cached replies follow the last step of locks, which may be a partial one.
-        lock_steps = (len(self._locks) + STEP_ROWS - 1) // STEP_ROWS
-        start -= lock_steps * STEP_ROWS
+        lock_steps = (len(self._locks) + ROWS_PER_STEP - 1) // ROWS_PER_STEP
+        start -= lock_steps * ROWS_PER_STEP
         if start < len(self._expiry_queue):
             cached_replies = self._cached_replies
             cache_rows = [
                 (until_ms, key, cached_replies[key])
-                for until_ms, key in self._expiry_queue[start : start + STEP_ROWS]
+                for until_ms, key in self._expiry_queue[start : start + ROWS_PER_STEP]
             ]
             self._request_chunks.append(_encoder.encode(cache_rows))
             return True
@@ -248,14 +250,16 @@ class SnapshotReader:
             raise SnapshotError(f"cannot decode the lock machine snapshot: {error}") from error
 
     def _rebuild(self, data: bytes) -> Iterator[bool]:
-        rows = _decoder.decode(data)
-        if rows.format != FORMAT:
-            raise SnapshotError(f"the snapshot has format {rows.format}, expected {FORMAT}")
+        snapshot = _decoder.decode(data)
+        if snapshot.format != FORMAT_VERSION:
+            raise SnapshotError(
+                f"the snapshot has format {snapshot.format}, expected {FORMAT_VERSION}"
+            )
         machine, table = self.machine, self.machine.table
-        machine.applied_index = rows.applied_index
-        machine.next_ticket, machine.epoch = rows.next_ticket, rows.epoch
-        table.now_ms, table.token = rows.now_ms, rows.token
-        for waiter_row in rows.waiters:
+        machine.applied_index = snapshot.applied_index
+        machine.next_ticket, machine.epoch = snapshot.next_ticket, snapshot.epoch
+        table.now_ms, table.last_token = snapshot.now_ms, snapshot.token
+        for waiter_row in snapshot.waiters:
             table.waiters[waiter_row.waiter_id] = Waiter(
                 waiter_row.waiter_id,
                 waiter_row.client_id,
@@ -264,13 +268,13 @@ class SnapshotReader:
                 waiter_row.ttl_ms,
                 dict.fromkeys(waiter_row.tickets),
             )
-        for chunk in rows.locks:
-            rebuilt = [_rebuild_lock(machine, row) for row in _lock_rows.decode(chunk)]
+        for chunk in snapshot.locks:
+            locks = [_rebuild_lock(machine, row) for row in _lock_rows_decoder.decode(chunk)]
             yield True
             # Update the client indexes in a separate step. If one client holds every lock, its dict
             # is resized at the same row as the dict of locks, and each resize takes 25 ms at a
             # million entries.
-            for lock in rebuilt:
+            for lock in locks:
                 for hold in lock.iter_holds():
                     table.clients[hold.client_id].add(hold)
             yield True
@@ -278,7 +282,7 @@ class SnapshotReader:
             client = table.get_or_create_client(waiter.client_id)
             client.waits = client.waits or {}
             client.waits.update({request.lock_name: waiter for request in waiter.lock_requests})
-        for ticket_row in rows.tickets:
+        for ticket_row in snapshot.tickets:
             ticket = Ticket(
                 ticket_row.ticket_id,
                 ticket_row.waiter_id,
@@ -288,15 +292,15 @@ class SnapshotReader:
             )
             machine.tickets[ticket_row.ticket_id] = ticket
             machine.deadlines.schedule(ticket)
-        for chunk in rows.requests:
-            machine.reply_cache.load(_request_rows.decode(chunk))
+        for chunk in snapshot.requests:
+            machine.reply_cache.load(_cache_rows_decoder.decode(chunk))
             yield True
-        machine.sweeps.extend(rows.sweeps)
-        for until_ms, client_id, lock_name in rows.lost:
+        machine.sweeps.extend(snapshot.sweeps)
+        for until_ms, client_id, lock_name in snapshot.lost:
             client = table.get_or_create_client(client_id)
             client.lost = client.lost or {}
             client.lost[lock_name] = until_ms
-            machine.lost.append((until_ms, client_id, lock_name))
+            machine.lost_holds.append((until_ms, client_id, lock_name))
 
 
 def restore(data: bytes) -> LockMachine:
@@ -318,12 +322,12 @@ def dispose(machine: LockMachine) -> Iterator[None]:
     """
     table = machine.table
     while table.locks:
-        for _ in range(min(STEP_ROWS, len(table.locks))):
+        for _ in range(min(ROWS_PER_STEP, len(table.locks))):
             _, lock = table.locks.popitem()
             for hold in lock.iter_holds():
                 table.clients[hold.client_id].remove(hold)
         yield
-    while table.expirations.discard_entries(STEP_ROWS):
+    while table.expirations.discard_entries(ROWS_PER_STEP):
         yield
 
 
@@ -345,7 +349,7 @@ def _lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _LockRow:
     return _LockRow(lock.name, lock.limit, lock.free_from_ms, holds, conversions, queue)
 
 
-def _still_lost(machine: LockMachine, row: tuple[int, str, str]) -> bool:
+def _is_current_loss(machine: LockMachine, row: tuple[int, str, str]) -> bool:
     """Return whether the client's record still reports this lost hold."""
     until_ms, client_id, lock_name = row
     client = machine.table.clients.get(client_id)

@@ -27,7 +27,7 @@ class LockTable:
 
     def __init__(self) -> None:
         self.now_ms = 0  # Cluster time.
-        self.token = 0  # The last fencing token that was issued.
+        self.last_token = 0  # The last fencing token that was issued.
         self.locks: dict[str, Lock] = {}
         self.clients: dict[str, Client] = {}
         self.waiters: dict[int, Waiter] = {}
@@ -77,12 +77,12 @@ class LockTable:
         if lock is None:
             return True
         hold = lock.hold_of(client_id)
-        extra = weight_of(request) - (hold.weight if hold else 0)
-        if hold and extra <= 0:
+        added_weight = weight_of(request) - (hold.weight if hold else 0)
+        if hold and added_weight <= 0:
             return True
         if lock.free_from_ms:
             return False
-        available = lock.capacity - lock.load - extra
+        available = lock.capacity - lock.load - added_weight
         ahead = iter((lock.conversions or {}).values()) if hold else lock.queue_entries()
         return self._available_after(lock, available, ahead) >= 0
 
@@ -90,10 +90,10 @@ class LockTable:
         """Return whether a queued waiter fits alongside the holders and the waiters ahead of it."""
         available = lock.capacity - lock.load
         for entry in (lock.conversions or {}).values():
-            extra = lock.added_weight(entry)
+            added_weight = lock.added_weight(entry)
             if entry.waiter is waiter:
-                return extra == 0 or (extra <= available and not lock.free_from_ms)
-            available -= extra
+                return added_weight == 0 or (added_weight <= available and not lock.free_from_ms)
+            available -= added_weight
         for entry in (lock.queue or {}).values():
             if available <= 0 or lock.free_from_ms:
                 break
@@ -137,11 +137,11 @@ class LockTable:
         """Return the first waiter for `lock` that fits in all the locks that it requested."""
         available = lock.capacity - lock.load
         for entry in (lock.conversions or {}).values():
-            extra = lock.added_weight(entry)
-            fits = extra == 0 or (extra <= available and not lock.free_from_ms)
+            added_weight = lock.added_weight(entry)
+            fits = added_weight == 0 or (added_weight <= available and not lock.free_from_ms)
             if fits and self._fits_other_locks(lock, entry.waiter):
                 return entry.waiter
-            available -= extra
+            available -= added_weight
         for entry in (lock.queue or {}).values():
             if available <= 0 or lock.free_from_ms:
                 break
@@ -173,19 +173,19 @@ class LockTable:
         theirs.
         """
         client = self.get_or_create_client(client_id)
-        grows = False
+        needs_new_token = False
         for request in lock_requests:
             hold = self.hold_of(request.lock_name, client_id)
-            grows = grows or hold is None or hold.weight < weight_of(request)
-        if grows:
-            self.token += 1
+            needs_new_token = needs_new_token or hold is None or hold.weight < weight_of(request)
+        if needs_new_token:
+            self.last_token += 1
         return tuple(
             [self._grant_one(client, request, ttl_ms, deliveries) for request in lock_requests]
         )
 
     def grant_unused(self, client_id: str, request: LockRequest, ttl_ms: int) -> Granted:
         """Grant a single lock that is not in the table. This is a fast path for `grant`."""
-        self.token = token = self.token + 1
+        self.last_token = token = self.last_token + 1
         name, weight = request.lock_name, weight_of(request)
         hold = Hold(name, client_id, weight, token, token, deliveries=1)
         self.locks[name] = Lock(name, request.limit, weight, hold)
@@ -205,7 +205,12 @@ class LockTable:
         weight = weight_of(request)
         if hold is None:
             hold = Hold(
-                lock.name, client.client_id, weight, self.token, self.token, deliveries=deliveries
+                lock.name,
+                client.client_id,
+                weight,
+                self.last_token,
+                self.last_token,
+                deliveries=deliveries,
             )
             lock.add(hold)
             client.add(hold)
@@ -216,7 +221,7 @@ class LockTable:
             if weight < hold.weight:
                 self._dirty.append(lock.name)
             elif weight > hold.weight:
-                hold.token = self.token
+                hold.token = self.last_token
             hold.weight = weight
             self.claim(hold, deliveries)
         if ttl_ms:

@@ -54,7 +54,7 @@ class RaftCore:
         now_ms: int,
     ) -> None:
         self.state = RaftState(config, restored, randrange, now_ms)
-        self.has_effects = self.state.restore is not None
+        self.has_effects = self.state.snapshot_to_restore is not None
 
     # Inputs
 
@@ -141,14 +141,14 @@ class RaftCore:
         """
         state = self.state
         timeout = state.config.election_timeout_ms
-        since_ms = quorum.majority_value(
+        majority_contact_ms = quorum.majority_value(
             state.now_ms
             if voter == state.me
             else leader_state.peers[voter].last_contact_ms
             + (0 if leader_state.peers[voter].disconnected else timeout)
             for voter in state.members.voters
         )
-        return state.now_ms - since_ms >= timeout
+        return state.now_ms - majority_contact_ms >= timeout
 
     def campaign(self, now_ms: int) -> None:
         """Fire the election timer now. This has no effect on a leader or a non-voter."""
@@ -294,14 +294,14 @@ class RaftCore:
         effects = Effects(
             messages=state.messages,
             persist=persist,
-            restore=state.restore,
+            restore=state.snapshot_to_restore,
             committed=committed,
             reads_ready=state.reads_ready,
             reads_rejected=state.reads_rejected,
             notifications=state.notifications,
         )
         state.messages = []
-        state.restore = None
+        state.snapshot_to_restore = None
         state.reads_ready = []
         state.reads_rejected = []
         state.notifications = []

@@ -42,8 +42,8 @@ def on_append(state: RaftState, append: AppendEntries) -> None:
     roles.follow(state, append.sender)
     state.update_stamp(append.stamp_ms)
     log, follower_state = state.log, state.follower_state
-    new_round = append.read_round > follower_state.round_echoed
-    follower_state.round_echoed = max(follower_state.round_echoed, append.read_round)
+    is_new_round = append.read_round > follower_state.latest_read_round
+    follower_state.latest_read_round = max(follower_state.latest_read_round, append.read_round)
     if prev_index < log.base_index:
         # Entries covered by the snapshot are committed, so they must match (scylladb #9552).
         entries = entries[log.base_index - prev_index :]
@@ -56,7 +56,7 @@ def on_append(state: RaftState, append: AppendEntries) -> None:
             state.notifications.append(EntriesRejected(append.sender, (prev_term, prev_index)))
         reject(state, append.sender, append.prev_index, append.read_round, prev_term)
         return
-    last_new = prev_index + len(entries)
+    last_new_index = prev_index + len(entries)
     new_entries = (
         list(entries) if prev_index == log.last_index else _missing_entries(state, entries)
     )
@@ -69,16 +69,18 @@ def on_append(state: RaftState, append: AppendEntries) -> None:
             previous_index = new_entries[0].index - 1
             replaced = new_entries[0].index if new_entries[0].index <= log.last_index else None
             after = (log.term_at(previous_index) or 0, previous_index)
-            state.notifications.append(EntriesAppended(append.sender, after, last_new, replaced))
+            state.notifications.append(
+                EntriesAppended(append.sender, after, last_new_index, replaced)
+            )
         _append_entries(state, new_entries)
-    follower_state.matched_index = max(follower_state.matched_index, last_new)
+    follower_state.matched_index = max(follower_state.matched_index, last_new_index)
     if append.commit > state.commit_index:
-        index = min(append.commit, last_new)
+        index = min(append.commit, last_new_index)
         if index > state.commit_index:
             commit_to(state, index)
-    if last_new > log.durable_index:
+    if last_new_index > log.durable_index:
         follower_state.ack_due = True
-        if new_entries and not new_round:
+        if new_entries and not is_new_round:
             return  # Reply once the entries are durable.
     acknowledge(state, force=True)
 
@@ -93,8 +95,8 @@ def acknowledge(state: RaftState, *, force: bool) -> None:
         return
     if not force and not follower_state.ack_due:
         return
-    durable = min(state.log.durable_index, follower_state.matched_index)
-    if durable == follower_state.matched_index:
+    durable_index = min(state.log.durable_index, follower_state.matched_index)
+    if durable_index == follower_state.matched_index:
         follower_state.ack_due = False
     state.send(
         AppendReply(
@@ -102,8 +104,8 @@ def acknowledge(state: RaftState, *, force: bool) -> None:
             to=state.leader_id,
             term=state.term,
             success=True,
-            match_index=durable,
-            read_round=follower_state.round_echoed,
+            match_index=durable_index,
+            read_round=follower_state.latest_read_round,
         )
     )
 

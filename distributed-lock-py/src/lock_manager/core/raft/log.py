@@ -30,7 +30,7 @@ class RaftLog:
     __slots__ = (
         "_compact_to",
         "_snapshot_unsaved",
-        "_starts",
+        "_term_starts",
         "_terms",
         "_truncate_from",
         "_unsaved_from",
@@ -51,7 +51,7 @@ class RaftLog:
         self.entries: list[LogEntry] = []
         # Parallel lists of the terms in the log and the first index of each term.
         self._terms: list[int] = []
-        self._starts: list[int] = []
+        self._term_starts: list[int] = []
         self.seq = 0  # The sequence number of the last write returned by take_write().
         self.durable_seq = 0  # The sequence number of the last synced write.
         # Writes in flight, as (seq, the last index that the write makes durable).
@@ -82,7 +82,7 @@ class RaftLog:
             return self.base_term
         if index < self.base_index or index > self.last_index:
             return None
-        return self._terms[bisect_right(self._starts, index) - 1]
+        return self._terms[bisect_right(self._term_starts, index) - 1]
 
     def last_index_not_above(self, index: int, term: int) -> int:
         """Return the largest index up to `index` whose term is at most `term`.
@@ -91,10 +91,10 @@ class RaftLog:
         """
         index = min(index, self.last_index)
         while index > self.base_index:
-            slot = bisect_right(self._starts, index) - 1
+            slot = bisect_right(self._term_starts, index) - 1
             if self._terms[slot] <= term:
                 return index
-            index = self._starts[slot] - 1
+            index = self._term_starts[slot] - 1
         return self.base_index
 
     def slice(self, first: int, last: int) -> list[LogEntry]:
@@ -125,7 +125,7 @@ class RaftLog:
             if entry.term != last_term or not self._terms:
                 last_term = entry.term
                 self._terms.append(entry.term)
-                self._starts.append(entry.index)
+                self._term_starts.append(entry.index)
         self.entries.extend(entries)
 
     def truncate_from(self, index: int) -> None:
@@ -136,8 +136,8 @@ class RaftLog:
         as durable before they are on disk.
         """
         del self.entries[index - self.base_index - 1 :]
-        while self._starts and self._starts[-1] >= index:
-            self._starts.pop()
+        while self._term_starts and self._term_starts[-1] >= index:
+            self._term_starts.pop()
             self._terms.pop()
         self._clamp_durable(index - 1)
         if index < self._unsaved_from:
@@ -165,7 +165,7 @@ class RaftLog:
             return
         self.entries.clear()
         self._terms.clear()
-        self._starts.clear()
+        self._term_starts.clear()
         self.base_index, self.base_term = snapshot.index, snapshot.term
         self._clamp_durable(0)
         self._unsaved_from = snapshot.index + 1
@@ -179,14 +179,16 @@ class RaftLog:
             raise IndexError(f"cannot compact the log to index {index}: there is no such entry")
         del self.entries[: index - self.base_index]
         self.base_index, self.base_term = index, term
-        keep = bisect_right(self._starts, index)
-        del self._starts[: max(0, keep - 1)], self._terms[: max(0, keep - 1)]
-        if keep and self._starts and self._starts[0] <= index:
-            next_term_start = self._starts[1] if len(self._starts) > 1 else self.last_index + 1
+        started_terms = bisect_right(self._term_starts, index)
+        del self._term_starts[: max(0, started_terms - 1)], self._terms[: max(0, started_terms - 1)]
+        if started_terms and self._term_starts and self._term_starts[0] <= index:
+            next_term_start = (
+                self._term_starts[1] if len(self._term_starts) > 1 else self.last_index + 1
+            )
             if next_term_start == index + 1:  # No entry of this term remains.
-                del self._starts[0], self._terms[0]
+                del self._term_starts[0], self._terms[0]
             else:
-                self._starts[0] = index + 1
+                self._term_starts[0] = index + 1
         self._unsaved_from = max(self._unsaved_from, index + 1)
         self._compact_to = index
 

@@ -55,11 +55,11 @@ def _confirm(state: RaftState, leader_state: LeaderState) -> None:
     """Mark the reads of every round that a majority has echoed as ready."""
     if not leader_state.rounds:
         return
-    confirmed = quorum.majority_value(
+    confirmed_round = quorum.majority_value(
         leader_state.read_round if voter == state.me else leader_state.peers[voter].acked_round
         for voter in state.members.voters
     )
-    while leader_state.rounds and leader_state.rounds[0].number <= confirmed:
+    while leader_state.rounds and leader_state.rounds[0].number <= confirmed_round:
         read_round = leader_state.rounds.popleft()
         state.reads_ready.extend(
             ReadReady(read_id, read_round.index) for read_id in read_round.read_ids

@@ -86,7 +86,7 @@ def _needs_update(state: RaftState, progress: Progress, *, eager: bool) -> bool:
         case PeerState.PROBE:
             # The probe may have been lost. Repeat it without entries whenever the log or the commit
             # index changes.
-            return progress.probed_at != (state.log.last_index, state.commit_index)
+            return progress.indexes_at_last_send != (state.log.last_index, state.commit_index)
         case PeerState.SNAPSHOT:
             return False
 
@@ -146,7 +146,7 @@ def send_entries(
         progress.record_sent(last_index, size)
         progress.sent_round = leader_state.read_round
         progress.sent_commit = min(state.commit_index, last_index)
-        progress.probed_at = (log.last_index, state.commit_index)
+        progress.indexes_at_last_send = (log.last_index, state.commit_index)
     if progress.state is not PeerState.SNAPSHOT and log.term_at(progress.next_index - 1) is None:
         progress.start_snapshot(log.snapshot)
     if progress.state is PeerState.SNAPSHOT:
@@ -176,7 +176,7 @@ def send_empty(state: RaftState, leader_state: LeaderState, peer: int, progress:
     )
     progress.sent_round = leader_state.read_round
     progress.sent_commit = min(state.commit_index, prev_index)
-    progress.probed_at = (state.log.last_index, state.commit_index)
+    progress.indexes_at_last_send = (state.log.last_index, state.commit_index)
 
 
 # Replies
@@ -216,7 +216,7 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
         # An immediate retry would be rejected again in a tight loop, so wait for the next
         # heartbeat.
         progress.probe_sent = True
-        progress.probed_at = (state.log.last_index, state.commit_index)
+        progress.indexes_at_last_send = (state.log.last_index, state.commit_index)
         state.notifications.append(PeerLostEntries(reply.sender, progress.match_index, hint_index))
 
 

@@ -27,7 +27,9 @@ def on_install_snapshot(state: RaftState, chunk: InstallSnapshot) -> None:
         return
     roles.follow(state, chunk.sender)
     state.update_stamp(chunk.stamp_ms)
-    state.follower_state.round_echoed = max(state.follower_state.round_echoed, chunk.read_round)
+    state.follower_state.latest_read_round = max(
+        state.follower_state.latest_read_round, chunk.read_round
+    )
     if chunk.index <= state.commit_index:
         follower.acknowledge(state, force=True)
         return
@@ -86,7 +88,7 @@ def _install(state: RaftState, snapshot: Snapshot) -> None:
     state.members.install(snapshot, keep_later=matches)
     state.commit_index = snapshot.index
     state.delivered_index = snapshot.index
-    state.restore = snapshot
+    state.snapshot_to_restore = snapshot
     state.follower_state.matched_index = max(state.follower_state.matched_index, snapshot.index)
     state.follower_state.ack_due = True
     if state.members.configuration != previous:

@@ -89,8 +89,8 @@ class FollowerState:
         "has_yielded",
         "incoming",
         "last_contact_ms",
+        "latest_read_round",
         "matched_index",
-        "round_echoed",
     )
 
     def __init__(self, matched_index: int) -> None:
@@ -100,7 +100,7 @@ class FollowerState:
         # The log matches the leader's up to this index. Committed entries always match (§5.4).
         self.matched_index = matched_index
         self.ack_due = False  # Whether an acknowledgment is waiting for the disk.
-        self.round_echoed = 0  # The leader's latest ReadIndex round, echoed in replies.
+        self.latest_read_round = 0  # The leader's latest ReadIndex round, echoed in replies.
         self.incoming: IncomingSnapshot | None = None
         self.has_yielded = False  # Whether this node has already yielded to another candidate.
 
@@ -163,8 +163,8 @@ class RaftState:
         "randrange",
         "reads_ready",
         "reads_rejected",
-        "restore",
         "role",
+        "snapshot_to_restore",
         "stamp_ms",
         "stamp_term",
         "term",
@@ -220,7 +220,9 @@ class RaftState:
         self.notifications: list[Notification] = []
         self.reads_ready: list[ReadReady] = []
         self.reads_rejected: list[int] = []
-        self.restore: Snapshot | None = restored.snapshot if restored.snapshot.index else None
+        self.snapshot_to_restore: Snapshot | None = (
+            restored.snapshot if restored.snapshot.index else None
+        )
         # Messages that depend on the term and vote, each with the write that it must wait for.
         self.deferred: deque[tuple[int, Message]] = deque()
 

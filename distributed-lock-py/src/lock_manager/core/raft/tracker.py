@@ -50,13 +50,13 @@ class Progress:
         "chunk_offset",
         "chunk_sent",
         "disconnected",
+        "indexes_at_last_send",
         "inflight",
         "inflight_bytes",
         "last_contact_ms",
         "match_index",
         "next_index",
         "probe_sent",
-        "probed_at",
         "sent_commit",
         "sent_round",
         "snapshot",
@@ -71,7 +71,7 @@ class Progress:
         self.disconnected = False  # Whether the connection broke after the last reply.
         self.probe_sent = False  # In PROBE, whether a message with entries is awaiting a reply.
         # The leader's last index and commit index at the time of the last message to this peer.
-        self.probed_at = (0, 0)
+        self.indexes_at_last_send = (0, 0)
         # The last index and the size of each unacknowledged message.
         self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
