@@ -231,10 +231,7 @@ class _Caller:
             self._fail_queued_jobs()  # Other callers may be waiting for this thread's jobs.
 
     def _fail_queued_jobs(self) -> None:
-        """Drain the queue.
-
-        Each job fails without running, because the caller has stopped waiting.
-        """
+        """Drain the queue. Each job fails, because the calling thread has stopped waiting."""
         with suppress(Empty):
             while True:
                 if (job := self._jobs.get_nowait()) is not None:

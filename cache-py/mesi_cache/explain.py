@@ -33,7 +33,7 @@ _REASONS = {
     "erased": "deleted locally",
     "refused": "the home rejected the write",
     "ask_home": "the home must check the idempotency key",
-    "passed": "the value is about to expire",
+    "ttl_reached": "the value is about to expire",
     "lost": "the home restarted",
     "give_up": "the request was abandoned",
     "data_dead": "invalidated before the grant arrived",

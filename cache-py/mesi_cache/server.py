@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 
-from mesi_cache import config as configuration
+from mesi_cache import config
 from mesi_cache.node.member import Member, MemberResources, open_member
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.system import process
@@ -25,12 +25,12 @@ def main(argv: Sequence[str]) -> int:
 
 def run(argv: Sequence[str]) -> int:
     """Parse `argv`, open the node's resources and serve. Return the exit status."""
-    config = configuration.read(argv)
-    config.check_tokens("--addr", config.addr)
-    logs.configure(config.node_id, config.log_format, config.log_level)
-    configuration.warn(config)
+    node_config = config.read(argv)
+    node_config.check_tokens("--addr", node_config.addr)
+    logs.configure(node_config.node_id, node_config.log_format, node_config.log_level)
+    config.warn(node_config)
     max_connections = process.raise_descriptor_limit()
-    resources = open_member(config)
+    resources = open_member(node_config)
     try:
         with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
             return runner.run(serve(resources, max_connections))

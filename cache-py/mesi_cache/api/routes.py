@@ -73,12 +73,10 @@ class Handlers:
     def read(self, request: Request) -> None:
         """Handle `GET /read`."""
         # Fast path: a short key of safe characters needs no decoding or validation.
-        simple_read = _SIMPLE_READ.fullmatch(request.target)
-        key = (
-            simple_read[1]
-            if simple_read
-            else check_key(convert(request.query(), schemas.KeyQuery).key)
-        )
+        if simple_read := _SIMPLE_READ.fullmatch(request.target):
+            key = simple_read[1]
+        else:
+            key = check_key(convert(request.query(), schemas.KeyQuery).key)
         found = self._service.lookup(key)
         if found is not None:
             request.respond(_encode(read_body(key, found)))

@@ -34,9 +34,8 @@ KeyOperation = tuple[str, records.Operation]
 T = TypeVar("T")
 _VISIBLE_ASCII = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
-_LONG_DIGIT_RUN = b"0" * (
-    MAX_DIGITS + 1
-)  # Searching for this first lets most values skip the regex.
+# Searching for a long run of digits first lets most values skip the slower regex.
+_LONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
 _LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_DIGIT_RUN))
 
 

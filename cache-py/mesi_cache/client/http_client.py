@@ -88,12 +88,9 @@ class CacheClient:
         tls: ssl.SSLContext | None = None,
         timeout_s: float = admin_client.REQUEST_TIMEOUT_S,
     ) -> None:
-        joined = strip_markdown_links(urls if isinstance(urls, str) else ",".join(urls)).replace(
-            ",", " "
-        )
-        self._urls = [
-            (url if "://" in url else f"http://{url}").rstrip("/") for url in joined.split()
-        ]
+        joined = urls if isinstance(urls, str) else ",".join(urls)
+        addresses = strip_markdown_links(joined).replace(",", " ").split()
+        self._urls = [(url if "://" in url else f"http://{url}").rstrip("/") for url in addresses]
         if not self._urls or not all(url.startswith(("http://", "https://")) for url in self._urls):
             raise ValueError(f"urls: expected http://host:port, got {urls!r}")
         self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}

@@ -36,7 +36,7 @@ def check_machine(machine: Machine) -> None:
     # A line occupies a slot if and only if it is readable.
     for key, line in cache.table.items():
         has_slot = cache.lines.get(key) is line
-        assert has_slot == (line.state in READABLE), f"{key}: {line.state}, slot {has_slot}"
+        assert has_slot == (line.state in READABLE), f"{key} in {line.state}: has_slot={has_slot}"
         _check_line(line)
     assert all(key in cache.table for key in cache.lines), (
         "a cached line is missing from the line table"

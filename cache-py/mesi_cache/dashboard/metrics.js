@@ -50,7 +50,7 @@ export class NodeMetrics {
     }
     const now = history.at(-1);
     const ratios = hitRatios(history);
-    const requestRate = history.length > 1 ? now.hits + now.misses + now.writes - history.at(-2).hits - history.at(-2).misses - history.at(-2).writes : 0;
+    const requestRate = history.length > 1 ? requestCount(now) - requestCount(history.at(-2)) : 0;
     return html`
       <tr key=${id}>
         ${name}
@@ -63,6 +63,11 @@ export class NodeMetrics {
         <td class="number secondary">${formatNumber(requestRate)}</td>
       </tr>`;
   }
+}
+
+/** Return the number of reads and writes that a node had served at the time of a sample. */
+function requestCount({ hits, misses, writes }) {
+  return hits + misses + writes;
 }
 
 /** Return the hit ratio in percent over a sliding window, skipping windows without reads. */

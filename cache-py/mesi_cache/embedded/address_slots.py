@@ -160,16 +160,19 @@ class StandIns:
                         else:  # It has handed over its keys.
                             await self._release(stand_in)
                             await asyncio.to_thread(archive_data_dir, slot)
-                elif url in (
-                    self._member.url,
-                    *self._member.connected,
-                ) or not await asyncio.to_thread(_is_free, slot):
+                elif not await self._is_vacant(slot):
                     vacant.discard(url)
                 elif url not in vacant:
                     vacant.add(url)
                 else:
                     vacant.discard(url)
                     await self._start_stand_in(slot)
+
+    async def _is_vacant(self, slot: Config) -> bool:
+        """Return whether no process is serving `slot` or holding its port."""
+        if slot.url == self._member.url or slot.url in self._member.connected:
+            return False
+        return await asyncio.to_thread(_is_free, slot)
 
     def _removed_slots(self, members: set[str]) -> list[Config]:
         """Return the members that are no longer in the list but have data on this machine."""

@@ -29,9 +29,8 @@ from typing import Any, ParamSpec, Self, TypeVar, overload
 
 import msgspec
 
-from mesi_cache import config as config_module
 from mesi_cache.clock import seconds
-from mesi_cache.config import Config, ConfigError
+from mesi_cache.config import Config, ConfigError, parse
 from mesi_cache.core.cache.line import Line
 from mesi_cache.core.cache.slots import Slots, next_use
 from mesi_cache.core.counters import Counters
@@ -116,7 +115,7 @@ class CacheNode:
             raise ConfigError("addr: expected at least one address")
 
         def config_for(addr: str) -> Config:
-            return config_module.parse(
+            return parse(
                 _argv(
                     {
                         "addr": addr,

@@ -79,13 +79,10 @@ class EmbeddedMember:
             member.config.url for member in running_members if isinstance(member, EmbeddedMember)
         }
         all_held_locally = local_urls.issuperset(slot.url for slot in self._slots)
-        timeout_s = (
-            0.0
-            if all_held_locally
-            else SLOT_TIMEOUT_S
-            if has_several_slots
-            else SINGLE_SLOT_TIMEOUT_S
-        )
+        if all_held_locally:
+            timeout_s = 0.0
+        else:
+            timeout_s = SLOT_TIMEOUT_S if has_several_slots else SINGLE_SLOT_TIMEOUT_S
         try:
             await self._serve(await claim_slot(self._slots, timeout_s))
         except SlotInUseError:

@@ -206,13 +206,10 @@ def _mapping_text(value: Mapping[Any, Any], expected: ExpectedTypes) -> str:
     is_annotated = expected.object is dict and len(expected.item_types) == 2
     key_type, value_type = expected.item_types if is_annotated else (Any, Any)
     expected_key, expected_value = expected_types(key_type), expected_types(value_type)
-    untagged_key_type = (
-        expected_key.text
-        if expected_key.text is not str
-        else expected_key.number
-        if key_type is int
-        else str
-    )
+    if expected_key.text is not str:
+        untagged_key_type = expected_key.text
+    else:
+        untagged_key_type = expected_key.number if key_type is int else str
     if any(type(key) is not untagged_key_type for key in value):
         pairs = sorted((canonical_text(key), canonical_text(item)) for key, item in value.items())
         return f"dict([{','.join(f'[{key},{item}]' for key, item in pairs)}])"

@@ -185,7 +185,7 @@ def memoize(
 def _decode_stored(
     results: ResultCodec[Any], found: Found | None
 ) -> tuple[StoredResult[Any, Any], int]:
-    """Return the stored result and its version. An absent or undecodable one is unclaimed."""
+    """Return the stored result and its version. Treat a missing or invalid value as unclaimed."""
     if found is None:
         return StoredResult(pending=""), 0
     try:

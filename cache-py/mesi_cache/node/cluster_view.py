@@ -187,9 +187,8 @@ class ClusterView:
             self._select_buffers()
             return
         loop.call_later(REPORT_INTERVAL_S, self._send_reports)
-        self._report_number = (self._report_number + 1) % round(
-            STATS_INTERVAL_S / REPORT_INTERVAL_S
-        )
+        reports_per_stats = round(STATS_INTERVAL_S / REPORT_INTERVAL_S)
+        self._report_number = (self._report_number + 1) % reports_per_stats
         stats = None if self._report_number else self._collect_stats(self._remote_sampler)
         changes, omitted = self._remote_buffer.drain()
         if changes or omitted or stats is not None:

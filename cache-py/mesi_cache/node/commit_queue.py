@@ -67,12 +67,9 @@ class CommitQueue:
         independent = Step(step.now_ms, step.wall_ms)
         independent.send = [item for item in step.send if not must_wait(item[1])]
         step.send = [item for item in step.send if must_wait(item[1])]
-        independent.responses, independent.load, independent.transitions = (
-            step.responses,
-            step.load,
-            step.transitions,
-        )
-        step.responses, step.load, step.transitions = [], [], []
+        independent.responses, step.responses = step.responses, []
+        independent.load, step.load = step.load, []
+        independent.transitions, step.transitions = step.transitions, []
         return independent
 
     def discard_messages(self) -> None:

@@ -138,7 +138,7 @@ class MembershipChanges:
     def on_up(self, hello: PeerHello) -> None:
         """Send the member list to a newly connected peer, and check for a lost disk."""
         self._require_peers().send(hello.name, MemberList(self._machine.membership.members))
-        if hello.known and self.may_reveal_disk_loss(hello.name):
+        if hello.knows_receiver and self.may_reveal_disk_loss(hello.name):
             self._disk_loss_task = self._disk_loss_task or self._spawn(
                 self._recover_from_disk_loss(hello)
             )
@@ -156,9 +156,8 @@ class MembershipChanges:
     async def _record_peer_after(
         self, disk_loss_task: asyncio.Task[None], hello: PeerHello
     ) -> None:
-        await (
-            disk_loss_task
-        )  # Store the version floor first, because known peers are not checked again.
+        # Store the version floor first, because known peers are not checked again.
+        await disk_loss_task
         self._record_peer(hello)
 
     def _record_peer(self, hello: PeerHello) -> None:

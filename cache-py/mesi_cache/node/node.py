@@ -22,8 +22,7 @@ from mesi_cache.config import Config
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.directory.idempotency import FULL, REUSED
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import GetM, GetS, MemberList, Message, Recalled
-from mesi_cache.core.messages import Hello as CoreHello
+from mesi_cache.core.messages import GetM, GetS, Hello, MemberList, Message, Recalled
 from mesi_cache.core.records import Claim, IdempotencyKey, Operation
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import (
@@ -102,7 +101,8 @@ class NodeDriver:
         self._metrics = node_metrics
         self._events = events
         self._on_halt = on_halt
-        wait_ms, self._me = memory.lease_wait_ms, memory.members_file.state.me
+        wait_ms = memory.lease_wait_ms
+        self._me = memory.members_file.state.me
         settings = Settings(
             self._me,
             config.capacity,
@@ -340,15 +340,11 @@ class NodeDriver:
 
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
-        links, node_metrics = self._require_peers().links, self._metrics
-        node_metrics.peer_frames_sent, node_metrics.peer_messages_sent = (
-            links.frames_sent,
-            links.messages_sent,
-        )
-        node_metrics.peer_messages_dropped, node_metrics.peers_connected = (
-            links.dropped,
-            len(links.outgoing),
-        )
+        links = self._require_peers().links
+        self._metrics.peer_frames_sent = links.frames_sent
+        self._metrics.peer_messages_sent = links.messages_sent
+        self._metrics.peer_messages_dropped = links.dropped
+        self._metrics.peers_connected = len(links.outgoing)
         return self._inspection.metrics_json()
 
     def metrics_prometheus(self) -> bytes:
@@ -400,10 +396,10 @@ class NodeDriver:
         if not self.conflicts:
             return None
         cutoff_ms = now_ms() - CONFLICT_TTL_S * 1000
-        for reason in [
-            reason for reason, seen_ms in self.conflicts.items() if seen_ms <= cutoff_ms
-        ]:
+        expired = [reason for reason, seen_ms in self.conflicts.items() if seen_ms <= cutoff_ms]
+        for reason in expired:
             del self.conflicts[reason]
+        # Merge the mismatches into one message that lists all of their URLs.
         return ", ".join(sorted(self.conflicts)).replace(f", {PEERS_MISMATCH}", ",") or None
 
     # --- Peer callbacks ---
@@ -411,7 +407,8 @@ class NodeDriver:
     def on_batch(self, hello: PeerHello, messages: Sequence[WireMessage]) -> None:
         """Dispatch a batch of messages from one peer, and execute the resulting step."""
         self._node_ids[hello.name] = hello.node_id
-        step, may_reveal_disk_loss = self.step(), self.membership.may_reveal_disk_loss(hello.name)
+        step = self.step()
+        may_reveal_disk_loss = self.membership.may_reveal_disk_loss(hello.name)
         self.machine.directory.write_block_reason = self._memory.write_block_reason
         for message in messages:
             match message:
@@ -434,7 +431,7 @@ class NodeDriver:
                 case LinesResponse():
                     self._cluster_view.on_response(message)
                 case GetS() | GetM() | Recalled() if may_reveal_disk_loss:
-                    pass  # Drop it until this peer has reported whether this node lost its disk.
+                    pass  # Drop the message, because this peer may yet reveal a lost disk.
                 case MemberList(members):
                     self.membership.on_member_list(hello, members)
                     self.machine.receive(step, hello.name, hello.incarnation, message)
@@ -446,11 +443,11 @@ class NodeDriver:
         """Handle a new connection to a peer."""
         self._node_ids[hello.name] = hello.node_id
         self.conflicts.clear()
-        self._events.publish("peer_up", url=hello.at, id=hello.node_id)
+        self._events.publish("peer_up", url=hello.url, id=hello.node_id)
         step = self.step()
         self._cache.mark_home_reachable(hello.name)
         self.membership.on_up(hello)
-        self.machine.receive(step, hello.name, hello.incarnation, CoreHello())
+        self.machine.receive(step, hello.name, hello.incarnation, Hello())
         self.execute(step)
 
     def on_down(self, name: str) -> None:

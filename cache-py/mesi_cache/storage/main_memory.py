@@ -161,9 +161,8 @@ class MainMemory:
                 write_log, logged = WriteLog.recover(directory, strict=config.fsync == "always")
             me = own_name(config)
             store = _open_store(config, me, reader, writer, logged)
-            sources = {row[0] for row in store.restored().applied} | {
-                entry.source for entry in logged
-            }
+            sources = {row[0] for row in store.restored().applied}
+            sources |= {entry.source for entry in logged}
             members_file = MembersFile.open(config, me, sources - {""})
             # This must be durable before the first grant. It keeps the longest earlier lease until
             # `reset_longest_lease` is called, because such a lease may still be valid.

@@ -107,9 +107,8 @@ class OriginStore(FileStore):
             self._record_sent(key, record, int(time.time() * 1000))
 
     def _record_sent(self, key: str, record: Record, now_ms: int) -> None:
-        self._maybe_sent.setdefault(key, {})[digest(record.value) or ABSENT_DIGEST] = (
-            now_ms + LATE_WRITE_WINDOW_MS
-        )
+        value_digest = digest(record.value) or ABSENT_DIGEST
+        self._maybe_sent.setdefault(key, {})[value_digest] = now_ms + LATE_WRITE_WINDOW_MS
 
     @property
     def _retain_ms(self) -> float:
@@ -239,7 +238,7 @@ class OriginStore(FileStore):
 
     def _is_own_value(self, pending: PendingWriteBack, origin_value: OriginValue | None) -> bool:
         """Return whether the origin has one of this node's writes, or has lost the value."""
-        current = digest(origin_value.value) if origin_value is not None else None
+        current = _digest_of(origin_value)
         if current is None and pending.record.value is not None and self._keep_until_durable:
             return True
         sent = {value_digest for value_digest, _ in pending.sent}
@@ -316,16 +315,13 @@ class OriginStore(FileStore):
         """
         file = self._file
         due = file.due_writes(wall_ms, PUT_CHUNK_SIZE) | file.pending_writes(list(changed))
-        records = {key: item.record for key, item in due.items()} | dict(changed)
+        records = {key: write.record for key, write in due.items()} | dict(changed)
         origin_versions = file.origin_versions(
             [key for key, record in records.items() if _is_expiry(record)]
         )
         expired = file.expired_at_origin(wall_ms)
-        return (
-            due,
-            origin_versions,
-            {key: item for key, item in expired.items() if key not in changed},
-        )
+        expired = {key: version for key, version in expired.items() if key not in changed}
+        return due, origin_versions, expired
 
     async def _verify_accepted(
         self, writes: Mapping[str, PendingWriteBack], result: _SaveResult, now_ms: int
@@ -342,9 +338,7 @@ class OriginStore(FileStore):
                 result.origin_versions.append(
                     (key, _reconcile(previous, origin_value)[1] or previous)
                 )
-            elif digest(origin_value.value if origin_value else None) != digest(
-                pending.record.value
-            ):
+            elif _digest_of(origin_value) != digest(pending.record.value):
                 log.warning("the store has lost the newest value of %s: writing it again", key)
                 to_send[key] = pending
             else:
@@ -477,7 +471,7 @@ class OriginStore(FileStore):
             self._registered = True
 
     async def _update_outage(self, results: Sequence[object]) -> None:
-        """If every request failed, probe the origin to tell an outage from per-key errors."""
+        """If every request failed, probe the origin to check whether it is down as a whole."""
         failed = [error for error in results if isinstance(error, StoreUnavailableError)]
         if len(failed) < len(results):
             self.outage_reason = ""
@@ -535,6 +529,10 @@ def _reconcile(
         else OriginVersion(previous.version + 1, value_digest, expires_ms)
     )
     return Record(origin_value.value, (new_version or previous).version, expires_ms), new_version
+
+
+def _digest_of(origin_value: OriginValue | None) -> bytes | None:
+    return None if origin_value is None else digest(origin_value.value)
 
 
 def _is_expiry(record: Record) -> bool:

@@ -207,9 +207,8 @@ class RedisOrigin:
 def _assess_durability(description: str, settings: Mapping[str, str]) -> tuple[list[str], float]:
     """Return warnings about `settings`, and how long an accepted write can still be lost."""
     if not settings:
-        return [f"{description} does not reveal its settings, so its durability is unknown"], (
-            INFINITE
-        )
+        warning = f"{description} does not reveal its settings, so its durability is unknown"
+        return [warning], INFINITE
     warnings, loss_window_ms = [], 0.0
     policy = settings.get("maxmemory-policy", "noeviction")
     if settings.get("maxmemory", "0") != "0" and policy != "noeviction":

@@ -135,8 +135,8 @@ class PendingWriteBack:
 
 
 NEVER_MS = 1 << 62
-# The rows of an origin's file that may be garbage collected: reserved keys, and accepted writes that
-# have no further check scheduled.
+# The rows of an origin's file that may be garbage collected: reserved keys, and accepted writes
+# that have no further check scheduled.
 _COLLECTIBLE = (
     f"(key < '{chr(ord(RESERVED_PREFIX) + 1)}' OR "  # noqa: S608 - constants
     f"(SELECT again_ms FROM owed WHERE owed.key = main_memory.key) >= {NEVER_MS})"
@@ -314,9 +314,8 @@ class SqliteFile:
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # The estimate also counts overwritten rows.
                 self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
-            if (
-                self._origin_version_count > MAX_ORIGIN_VERSIONS
-            ):  # Remove the least recently written rows.
+            if self._origin_version_count > MAX_ORIGIN_VERSIONS:
+                # Remove the least recently written rows.
                 oldest = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
                 self._origin_version_count -= self._remove_rows(
                     "known", f"key IN ({oldest})", (SWEEP_BATCH_SIZE,)
@@ -387,9 +386,8 @@ class SqliteFile:
         table, _, last = after.partition(":")
         if not table:
             floors = self._reader.execute("SELECT bucket, version FROM floors").fetchall()
-            return msgspec.msgpack.encode(
-                ("floors", [(-1, self._version_floor), *floors])
-            ), f"{_TABLES[0]}:"
+            floors.insert(0, (-1, self._version_floor))  # Bucket -1 stands for all keys.
+            return msgspec.msgpack.encode(("floors", floors)), f"{_TABLES[0]}:"
         query = f"SELECT * FROM {table} WHERE key > ? ORDER BY key"  # noqa: S608 - checked
         with closing(self._reader.execute(query, (last,))) as cursor:
             scanned, more = take_page(cursor, lambda row: row[1])
@@ -435,9 +433,8 @@ class SqliteFile:
                 rows_to_delete = [row for row in keys if not should_keep(row[0])]
                 if rows_to_delete:
                     with self._transaction():
-                        self._writer.executemany(
-                            f"DELETE FROM {table} WHERE key = ?", rows_to_delete
-                        )  # noqa: S608 - constants
+                        query = f"DELETE FROM {table} WHERE key = ?"  # noqa: S608 - constants
+                        self._writer.executemany(query, rows_to_delete)
         self._recount()
 
     def set_version_floor(self, version: int) -> None:
@@ -654,7 +651,10 @@ class FileStore:
 class SqliteStore(FileStore):
     """A `Store` that keeps all of its data in the node's own SQLite file."""
 
-    outage_reason, pending_count, is_lagging, needs_save = "", 0, False, False
+    outage_reason = ""
+    pending_count = 0
+    is_lagging = False
+    needs_save = False
     warnings: Sequence[str] = ()
 
     async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:

@@ -155,7 +155,10 @@ class Store(Protocol):
 class MemoryStore:
     """A `Store` that keeps its data only in memory."""
 
-    outage_reason, pending_count, is_lagging, needs_save = "", 0, False, False
+    outage_reason = ""
+    pending_count = 0
+    is_lagging = False
+    needs_save = False
     warnings: Sequence[str] = ()
 
     def __init__(self) -> None:

@@ -40,8 +40,9 @@ class PeerHello(msgspec.Struct):
     node_id: str
     cluster: str  # The cluster ID. Empty while the node is waiting to join.
     incarnation: int  # Increases with every restart and membership change.
-    at: str  # The URL at which the sender can be reached.
-    known: bool = False  # In a response: the sender knows an earlier incarnation of the receiver.
+    url: str = msgspec.field(name="at")  # The URL at which the sender can be reached.
+    # In a response: the sender knows an earlier incarnation of the receiver.
+    knows_receiver: bool = msgspec.field(name="known", default=False)
 
 
 class PeerListener(Protocol):
@@ -131,8 +132,8 @@ class Peers:
         self._untried &= {*addresses}
         self.addresses, self._proxied = dict(addresses), proxied
         for name, link in self.links.incoming.items():  # These may predate the member list.
-            if addresses.get(name, link.hello.at) != link.hello.at and name not in proxied:
-                self._record_move(name, link.hello.at)
+            if addresses.get(name, link.hello.url) != link.hello.url and name not in proxied:
+                self._record_move(name, link.hello.url)
         self._hints = [url for url in dict.fromkeys(hints) if url not in addresses.values()]
         self._dial()
         self._mark_tried("")  # Sets `all_dialed` if no member is left to dial.
@@ -177,26 +178,32 @@ class Peers:
     # --- Admission ---
 
     def _rejection_reason(self, hello: PeerHello) -> str | None:
-        """Return the reason to reject `hello`, or None. Also set `me.known` for the response."""
-        self.me.known = self.known_peers.get(hello.name, hello.incarnation) < hello.incarnation
+        """Return the reason to reject `hello`, or None.
+
+        This also sets `me.knows_receiver` for the handshake response.
+        """
+        first_incarnation = self.known_peers.get(hello.name, hello.incarnation)
+        self.me.knows_receiver = first_incarnation < hello.incarnation
         if not self.me.cluster and hello.cluster:
             return None  # This node is joining, so it accepts any cluster.
         if hello.cluster and hello.cluster != self.me.cluster:
             self._listener.on_cluster_mismatch(hello.name)
-            return f"{hello.at} {REJECT_OTHER_CLUSTER} ({self.me.at})"
+            return f"{hello.url} {REJECT_OTHER_CLUSTER} ({self.me.url})"
         if hello.name not in self.addresses:
             # A node that knows no peers may have lost its disk, and with it the member list that
             # includes this peer.
-            return None if hello.cluster and not self.known_peers else f"{hello.at} is not a member"
+            return (
+                None if hello.cluster and not self.known_peers else f"{hello.url} is not a member"
+            )
         address = self.addresses[hello.name]
-        if hello.name in self._proxied or hello.at == address:
+        if hello.name in self._proxied or hello.url == address:
             latest = max(
                 self.known_peers.get(hello.name, 0), self._listener.latest_epoch(hello.name)
             )
             return f"{hello.node_id} {REJECT_CLOCK_BEHIND}" if hello.incarnation < latest else None
         if hello.name in self.links.outgoing:  # Probably started from a copied data directory.
             return f"{hello.node_id} {REJECT_DUPLICATE} {address}"
-        self._record_move(hello.name, hello.at)
+        self._record_move(hello.name, hello.url)
         return None
 
     def _record_move(self, name: str, url: str) -> None:

@@ -98,8 +98,6 @@ class Flattener:
         self.out += [*sorted(membership._storing), *sorted(membership._fetching)]
         self.out += sorted(map(self._renaming.__getitem__, membership._complete))
 
-    _LINE = frozenset(Line.__slots__)
-
     def _line(self, me: str, line: Line) -> None:
         record = line.record
         self.out += [
@@ -124,7 +122,7 @@ class Flattener:
 
     def _pending_write(self, me: str, write: PendingWrite) -> None:
         self.out += [
-            "change",
+            "pending_write",
             repr(write.outcome),
             repr(write.record),
             self._time_left(write.ttl_deadline_ms),
@@ -146,8 +144,6 @@ class Flattener:
         if request.call is not None:
             self._call(me, request.call)
 
-    _CALL = frozenset(ClientCall.__slots__)
-
     def _call(self, me: str, call: ClientCall) -> None:
         self.out += [
             self._tag(_TOKEN, me, call.token),
@@ -168,7 +164,7 @@ class Flattener:
             session.line_count,
             self._time_left(session.until_ms),
         ]
-        self.out += [self._offset(session.renew_sent_ms), "renewing"]
+        self.out += [self._offset(session.renew_sent_ms), "renewals_in_flight"]
         for request, sent_ms in session.renewals_in_flight.items():
             self.out += [self._tag(_REQUEST, me, request), self._offset(sent_ms)]
         self.out += ["waiting", *session.waiting]
@@ -189,16 +185,16 @@ class Flattener:
             for key, message in sorted(directory.unacked[source].items()):
                 self.out += [self._renaming[source], key]
                 self._message(me, source, message)
-        self.out.append("held")
+        self.out.append("deferred")
         for request in directory._deferred.values():
             self._queued_request(request)
         self.out.append("timers")
-        for at_ms, number, key in sorted(directory._timers):
+        for at_ms, sequence, key in sorted(directory._timers):
             entry = directory.entries.get(key)
-            if entry is not None and entry.sequence == number:
+            if entry is not None and entry.sequence == sequence:
                 self.out += [self._time_left(at_ms), key]
         self._applied(directory.applied)
-        self.out.append("retries")
+        self.out.append("idempotency")
         for name, _, until_ms, outcome in directory.idempotency.rows():
             self.out += [name, until_ms, repr(outcome)]
 
@@ -221,7 +217,7 @@ class Flattener:
         self.out.append("queue")
         for request in entry.queue.values():
             self._queued_request(request)
-        self.out.append("waits")
+        self.out.append("awaiting_ack")
         for source in sorted(entry.awaiting_ack, key=self._renaming.__getitem__):
             self.out += [self._renaming[source], self._time_left(entry.awaiting_ack[source])]
         self._unknown_fields(entry, _ENTRY_FIELDS)

@@ -27,8 +27,8 @@ class FakeOrigin:
         self.delayed_writes: list[OriginWrite] = []
         self.homes: set[str] | None = None  # Set to a set to support registration.
         self.warnings: Sequence[str] = ()
-        self.loss_window_ms = 0.0
-        self.marker = 0
+        self.loss_window_ms = 0.0  # See `Origin.loss_window_ms`.
+        self.marker = 0  # The last marker stored. Lower it to simulate a rollback.
         self.keys_read: list[str] = []
         self.keys_written: list[str] = []
 
@@ -48,12 +48,12 @@ class FakeOrigin:
 
     async def check(self) -> None:
         if self.unavailable:
-            raise StoreUnavailableError("away")
+            raise StoreUnavailableError("connection refused")
 
     async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         self.keys_read.extend(keys)
         if self.unavailable:
-            return [StoreUnavailableError("away")] * len(keys)
+            return [StoreUnavailableError("connection refused")] * len(keys)
         return [self._lookup(key) for key in keys]
 
     def _lookup(self, key: str) -> OriginValue | None:
@@ -68,7 +68,7 @@ class FakeOrigin:
     def _put(self, change: OriginWrite) -> PutResult:
         self.keys_written.append(change.key)
         if self.unavailable or change.key in self.failing_keys:
-            return StoreUnavailableError("away", may_take_effect=False)
+            return StoreUnavailableError("connection refused", may_take_effect=False)
         if self.read_only:
             return WriteRejectedError("405")
         if self.times_out:

@@ -146,13 +146,7 @@ class Load:
         if not isinstance(reply, Reply):
             return None
         if reply.status < 500:
-            assert (reply.status, reply.json) == first_response, (
-                path,
-                body,
-                idempotency_key,
-                first_response,
-                reply,
-            )
+            assert (reply.status, reply.json) == first_response, (path, body, idempotency_key)
         return reply
 
     async def wait_for_requests(self, count: int) -> None:

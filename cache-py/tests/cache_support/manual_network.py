@@ -87,10 +87,8 @@ class ManualNetwork:
     def key_with_home(self, home: str, index: int = 0) -> str:
         """Return the key at position `index` among those whose home is `home`."""
         placement = self.machines[self.names[0]].placement
-        keys = (f"k{i}" for i in range(10_000))
-        return [key for key in (next(keys) for _ in range(200)) if placement.home(key) == home][
-            index
-        ]
+        keys = (f"k{i}" for i in range(200))
+        return [key for key in keys if placement.home(key) == home][index]
 
     def step(self) -> Step:
         return Step(self.now_ms, self.wall_ms)

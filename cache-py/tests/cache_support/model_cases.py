@@ -23,8 +23,8 @@ X2, Y2 = (_key(home, "a", "b") for home in "ab")
 X3, Y3 = (_key(home, "a", "b", "c") for home in "ab")
 ONE, TWO, READ = Write(b"1"), Write(b"2"), None
 INCR = Incr(1)
-IDEMPOTENT_INCR = Idempotent("mine", Incr(1))
-IDEMPOTENT_CAS = Idempotent("mine", Cas(1, b"9"))  # Has an effect only in some orders.
+IDEMPOTENT_INCR = Idempotent("once", Incr(1))
+IDEMPOTENT_CAS = Idempotent("once", Cas(1, b"9"))  # Has an effect only in some orders.
 
 
 def two_nodes(a: Operations, b: Operations) -> dict[str, Script]:

@@ -109,7 +109,7 @@ class World:
     budget: FaultBudget
     now_ms: float = 1_000.0
     script_position: dict[str, int] = field(default_factory=dict)  # Operations started per node.
-    packed: dict[str, bytes] = field(default_factory=dict)
+    packed: dict[str, bytes] = field(default_factory=dict)  # Pickled machines, by node.
     in_flight: list[Envelope] = field(default_factory=list)
     memory: dict[str, dict[str, Record]] = field(default_factory=dict)
     logs: dict[str, list[LogEntry]] = field(default_factory=dict)
@@ -298,10 +298,8 @@ class World:
         machine = self._mutable_machine(name)
         idempotency_key, operation = None, scripted
         if isinstance(scripted, Idempotent):
-            idempotency_key, operation = (
-                IdempotencyKey.for_operation(scripted.name, key, scripted.operation),
-                scripted.operation,
-            )
+            operation = scripted.operation
+            idempotency_key = IdempotencyKey.for_operation(scripted.name, key, operation)
         min_version = self.acknowledged.get(key, 0)
         if operation is None:
             line = machine.cache.lookup(key, self.now_ms)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cache_support.processes import LEASE_MS, argv, until, wait_connected
-from testkit.cluster import Cluster, Reply
+from testkit.cluster import Cluster, NodeView, Reply
 
 pytestmark = pytest.mark.cluster
 
@@ -99,9 +99,8 @@ async def test_walkthrough(tmp_path: Path) -> None:
             metrics = (await expect_ok(await b.get("/metrics"))).json
             assert metrics["misses"] == 1
             assert metrics["invalidations_received"] == 1
-            assert (await expect_ok(await b.get("/read?key=nama-kota"))).json[
-                "value"
-            ] == "Samarinda"
+            reread = await expect_ok(await b.get("/read?key=nama-kota"))
+            assert reread.json["value"] == "Samarinda"
         assert await cluster.terminate_all() == [0, 0, 0]
 
 
@@ -205,10 +204,8 @@ class LatencyMonitor:
 
 async def test_every_request_gets_result_or_503_within_five_seconds(cluster: Cluster) -> None:
     """Node 1 is killed, and messages from node 0 to node 2 are dropped."""
-    partitioned_key, dead_home_keys = (
-        await key_at(cluster, 0),
-        [await key_at(cluster, 1) for _ in range(6)],
-    )
+    partitioned_key = await key_at(cluster, 0)
+    dead_home_keys = [await key_at(cluster, 1) for _ in range(6)]
     async with cluster.client(0) as a, cluster.client(2) as c:
         for key in (partitioned_key, dead_home_keys[0]):
             await expect_ok(await a.post("/write", {"key": key, "value": "old"}))
@@ -217,34 +214,16 @@ async def test_every_request_gets_result_or_503_within_five_seconds(cluster: Clu
         cluster.kill(1)
         await expect_ok(await a.post("/write", {"key": partitioned_key, "value": "new"}))
         calls: list[tuple[int, str, object, str]] = [(2, f"/read?key={partitioned_key}", None, "")]
-        for node, idempotency_key in ((0, ""), (0, "name"), (2, "")):
-            calls += [
-                (
-                    node,
-                    "/write",
-                    {"key": dead_home_keys[1], "value": 1},
-                    idempotency_key and f"{idempotency_key}1",
-                ),
-                (
-                    node,
-                    "/incr",
-                    {"key": dead_home_keys[2]},
-                    idempotency_key and f"{idempotency_key}2",
-                ),
-                (
-                    node,
-                    "/delete",
-                    {"key": dead_home_keys[3]},
-                    idempotency_key and f"{idempotency_key}3",
-                ),
-                (
-                    node,
-                    "/cas",
-                    {"key": dead_home_keys[4], "expected_version": 0, "value": 1},
-                    idempotency_key,
-                ),
-            ]
-            if not idempotency_key:
+        writes = {
+            "/write": {"key": dead_home_keys[1], "value": 1},
+            "/incr": {"key": dead_home_keys[2]},
+            "/delete": {"key": dead_home_keys[3]},
+            "/cas": {"key": dead_home_keys[4], "expected_version": 0, "value": 1},
+        }
+        for node, is_idempotent in ((0, False), (0, True), (2, False)):
+            for path, body in writes.items():
+                calls.append((node, path, body, f"retry{path}" if is_idempotent else ""))
+            if not is_idempotent:
                 calls += [
                     (node, f"/read?key={key}", None, "") for key in (*dead_home_keys, "other")
                 ]
@@ -314,9 +293,9 @@ async def test_lru_line_is_evicted_and_reloaded(tmp_path: Path) -> None:
 
 
 async def test_node_with_wrong_peers_is_rejected(tmp_path: Path) -> None:
-    def argv_with_wrong_peers(view: object) -> list[str]:
-        command = argv()(view)  # type: ignore[arg-type]  # a NodeView
-        if view.index == 2:  # type: ignore[attr-defined]
+    def argv_with_wrong_peers(view: NodeView) -> list[str]:
+        command = argv()(view)
+        if view.index == 2:
             command = [flag for flag in command if not flag.startswith("--dial")]
             peers = next(flag for flag in command if flag.startswith("--peers"))
             command[command.index(peers)] = peers.split(",")[0]  # Keep only the first peer.

@@ -29,7 +29,7 @@ RECORD_ARROW = """cell => new MutationObserver(() => {
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     # Use a long lease, so that copies do not expire on a busy machine.
     flags = argv("--capacity=20000", "--lease_ms=3000")
-    async with Cluster(flags, 3, root=tmp_path_factory.mktemp("page")) as nodes:
+    async with Cluster(flags, 3, root=tmp_path_factory.mktemp("dashboard")) as nodes:
         await wait_connected(nodes)
         yield nodes
 

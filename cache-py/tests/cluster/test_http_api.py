@@ -22,8 +22,8 @@ PROMETHEUS_ACCEPT = (
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    cluster = Cluster(argv("--capacity=2000"), 3, root=tmp_path_factory.mktemp("rows"))
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(argv("--capacity=2000"), 3, root=tmp_path_factory.mktemp("http_api"))
     cluster.prepare()
     try:
         yield cluster
@@ -54,19 +54,20 @@ def post_idempotent(client: HttpClient, path: str, body: object, idempotency_key
 
 async def test_idempotent_write_gets_same_response_on_every_node(nodes: list[HttpClient]) -> None:
     calls: list[tuple[str, dict[str, object]]] = [
-        ("/incr", {"key": "named-n", "by": 5}),
-        ("/write", {"key": "named-w", "value": [1]}),
-        ("/cas", {"key": "named-c", "expected_version": 0, "value": "x"}),
-        ("/delete", {"key": "named-w"}),
+        ("/incr", {"key": "retried-incr", "by": 5}),
+        ("/write", {"key": "retried-write", "value": [1]}),
+        ("/cas", {"key": "retried-cas", "expected_version": 0, "value": "x"}),
+        ("/delete", {"key": "retried-write"}),
     ]
     for number, (path, body) in enumerate(calls):
         responses = [
-            await json_of(post_idempotent(each, path, body, f"name-{number}")) for each in nodes * 2
+            await json_of(post_idempotent(client, path, body, f"key-{number}"))
+            for client in nodes * 2
         ]
-        assert all(each == responses[0] for each in responses), responses
-    assert (await json_of(nodes[0].get("/read?key=named-n")))["value"] == 5
-    assert (await json_of(nodes[1].get("/read?key=named-c")))["version"] == 1
-    await json_of(nodes[0].get("/read?key=named-w"), 404)
+        assert all(response == responses[0] for response in responses), responses
+    assert (await json_of(nodes[0].get("/read?key=retried-incr")))["value"] == 5
+    assert (await json_of(nodes[1].get("/read?key=retried-cas")))["version"] == 1
+    await json_of(nodes[0].get("/read?key=retried-write"), 404)
 
 
 async def test_idempotency_key_reuse_returns_422(nodes: list[HttpClient]) -> None:
@@ -92,17 +93,17 @@ async def test_invalid_idempotency_key_returns_400(
     idempotency_key: str, nodes: list[HttpClient]
 ) -> None:
     error = await json_of(
-        post_idempotent(nodes[0], "/incr", {"key": "bad-name"}, idempotency_key), 400
+        post_idempotent(nodes[0], "/incr", {"key": "bad-header"}, idempotency_key), 400
     )
     assert error["field"] == "Idempotency-Key"
-    await json_of(nodes[0].get("/read?key=bad-name"), 404)
+    await json_of(nodes[0].get("/read?key=bad-header"), 404)
 
 
 async def test_mwrite_rejects_idempotency_key(nodes: list[HttpClient]) -> None:
-    batch = {"items": [{"key": "batch-name", "value": 1}]}
+    batch = {"items": [{"key": "batch-header", "value": 1}]}
     error = await json_of(post_idempotent(nodes[0], "/mwrite", batch, "x"), 400)
     assert error["field"] == "Idempotency-Key"
-    await json_of(nodes[0].get("/read?key=batch-name"), 404)
+    await json_of(nodes[0].get("/read?key=batch-header"), 404)
 
 
 async def test_idempotency_key_survives_killing_all_nodes(
@@ -116,7 +117,7 @@ async def test_idempotency_key_survives_killing_all_nodes(
         ("/incr", {"key": "killed-text"}, 409),
     ]
     first_responses = [
-        await json_of(post_idempotent(nodes[0], path, body, f"over-death{number}"), status)
+        await json_of(post_idempotent(nodes[0], path, body, f"before-kill-{number}"), status)
         for number, (path, body, status) in enumerate(calls)
     ]
     for _, body, _ in calls[1:]:  # After these writes, the requests would have an effect.
@@ -128,7 +129,7 @@ async def test_idempotency_key_survives_killing_all_nodes(
 
         async def replays(number: int) -> bool:
             path, body, status = calls[number]
-            reply = await post_idempotent(c, path, body, f"over-death{number}")
+            reply = await post_idempotent(c, path, body, f"before-kill-{number}")
             assert isinstance(reply, Reply)
             assert reply.status in (status, 503), reply
             return reply.status == status and bool(reply.json == first_responses[number])
@@ -363,8 +364,8 @@ async def test_ttl_expires_on_all_nodes_and_survives_restart(
     await nodes[1].get("/read?key=long")  # Create a copy, unless it has already expired.
 
     async def is_gone(key: str) -> bool:
-        replies = [await item.get(f"/read?key={key}") for item in nodes]
-        return all(isinstance(item, Reply) and item.status == 404 for item in replies)
+        replies = [await client.get(f"/read?key={key}") for client in nodes]
+        return all(isinstance(reply, Reply) and reply.status == 404 for reply in replies)
 
     await until(lambda: is_gone("brief"), "the value has expired")
     written = await json_of(nodes[1].post("/write", {"key": "brief", "value": 2}))

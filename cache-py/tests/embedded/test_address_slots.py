@@ -102,7 +102,9 @@ def test_extra_worker_waits_for_free_address(workers: Workers) -> None:
 def test_restarted_home_waits_for_outstanding_leases(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         home, other = [await workers.start(cache) for cache in nodes(2, tmp_path)]
-        await until(lambda: bool(other.cache.status()["peers_connected"]), "they are connected")
+        await until(
+            lambda: bool(other.cache.status()["peers_connected"]), "the nodes are connected"
+        )
         key = next(key for key in KEYS if other.cache.home(key) == home.cache.url)
         await home.call(home.cache.set(key, "old"))
         assert await other.call(other.cache.get(key)) == "old"

@@ -19,6 +19,7 @@ from cache_support.origin_servers import (
 )
 from mesi_cache import CacheNode, CacheUnavailable
 from mesi_cache.core.settings import Settings
+from mesi_cache.storage.store import StoreUnavailableError
 
 
 @pytest.fixture
@@ -57,7 +58,7 @@ async def test_http_origin_read_through_and_write_back(
         await a.set("a/b ?", [2])
         await a.delete("text")
         expected = {"city": b'"Samarinda"', "a/b ?": b"[2]"}
-        await until(lambda: origin.values == expected, "it is written back")
+        await until(lambda: origin.values == expected, "the origin has the writes")
         await restart(a, b)
         read = await b.entry("city")
         assert read is not None
@@ -69,7 +70,7 @@ async def test_ttl_is_stored_locally_for_http_origin(
 ) -> None:
     async with nodes(1, tmp_path, store=origin.url, lease_ms=200) as (a,):
         await a.set("k", 1, ttl=600)
-        await until(lambda: "k" in origin.values, "it is written back")
+        await until(lambda: "k" in origin.values, "the origin has the writes")
         await restart(a)
         remaining = await a.ttl("k")
         assert remaining is not None
@@ -159,8 +160,6 @@ async def test_log_is_recovered_after_switch_to_back_unsafe(tmp_path: Path) -> N
 
 
 async def _fail_save(_: object) -> None:
-    from mesi_cache.storage.store import StoreUnavailableError
-
     raise StoreUnavailableError("simulated outage")
 
 
@@ -184,7 +183,7 @@ async def test_redis_read_through_and_write_back(tmp_path: Path) -> None:
                     and await redis_command(port, "GET", "app:n") == b"$2\r\n42\r\n"
                 )
 
-            await until_async(stored, "it is written back")
+            await until_async(stored, "the origin has the writes")
             await a.delete("city")
             await restart(a, b)
 

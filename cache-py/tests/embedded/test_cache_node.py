@@ -60,7 +60,7 @@ async def test_hit_sends_no_message_and_returns_a_copy(tmp_path: Path) -> None:
 async def test_basic_operations(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (a, b):
         assert await a.get("absent") is None
-        assert await a.get("absent", "instead") == "instead"
+        assert await a.get("absent", "default") == "default"
         assert await a.entry("absent") is None
         assert await a.cas("k", 0, "one") == 1
         with pytest.raises(VersionMismatch) as mismatch:
@@ -81,7 +81,7 @@ async def test_basic_operations(tmp_path: Path) -> None:
         many = await b.get_many([*(f"m{n}" for n in range(50)), "absent"])
         assert many == {f"m{n}": n for n in range(50)}
         await a.set("none", None)
-        assert await b.get("none", "instead") is None
+        assert await b.get("none", "default") is None
 
 
 async def test_idempotency_key_applies_write_once_across_nodes(tmp_path: Path) -> None:
@@ -261,7 +261,7 @@ async def test_each_node_claims_first_free_address(
     addrs = [f"127.0.0.1:{port}" for port in free_ports(2)]
     async with CacheNode(addr=addrs) as a, CacheNode(addr=addrs) as b:
         assert [a.url, b.url] == [f"http://{addr}" for addr in addrs]
-        await until(lambda: bool(a.status()["peers_connected"]), "they are connected")
+        await until(lambda: bool(a.status()["peers_connected"]), "the nodes are connected")
         await a.set("k", 1)
         assert await b.get("k") == 1
         with pytest.raises(ConfigError, match="already in use"):

@@ -25,7 +25,7 @@ from mesi_cache.cli import main
 from mesi_cache.client import Row
 
 REFUSED = Row(definite=True, reason="refused")
-DISCONNECTED = Row(definite=False, reason="cut off")
+DISCONNECTED = Row(definite=False, reason="connection reset")
 DONE = Row(key="k", version=7)
 
 
@@ -61,11 +61,11 @@ async def test_large_batches_are_split(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 async def test_read_token_cannot_write(tmp_path: Path) -> None:
-    tokens = [{"name": "shop", "right": "read", "sha256": hashlib.sha256(b"hush").hexdigest()}]
+    tokens = [{"name": "shop", "right": "read", "sha256": hashlib.sha256(b"secret").hexdigest()}]
     (tmp_path / "tokens").write_text(json.dumps(tokens), encoding="utf-8")
     async with (
         nodes(1, tmp_path, tokens_file=tmp_path / "tokens") as (node,),
-        CacheClient(node.url, token="hush") as cache,
+        CacheClient(node.url, token="secret") as cache,
     ):
         assert await cache.get("k") is None
         with pytest.raises(CacheError) as caught:
@@ -113,8 +113,8 @@ class ScriptedClient(CacheClient):
         ((REFUSED, DONE), None, "ab", 7),
         ((REFUSED, REFUSED), None, "ab", True),
         ((DISCONNECTED, DONE), None, "a", False),
-        ((DISCONNECTED, DONE), "mine", "AB", 7),
-        ((DISCONNECTED, REFUSED), "mine", "AB", False),
+        ((DISCONNECTED, DONE), "request-1", "AB", 7),
+        ((DISCONNECTED, REFUSED), "request-1", "AB", False),
     ],
 )
 async def test_write_fails_over_only_when_safe(
@@ -149,7 +149,7 @@ async def test_batch_retries_only_definite_failures() -> None:
     cache = ScriptedClient(partial_failure, Row(results=(DONE,)), DISCONNECTED)
     assert await cache.set_many({"j": 1, "k": 2}) == {"j": 1, "k": 7}
     assert len(cache.body["items"]) == 1
-    with pytest.raises(CacheUnavailable, match="cut off"):
+    with pytest.raises(CacheUnavailable, match="connection reset"):
         await cache.set_many({"k": 2})
     assert cache.contacted == "abb"
 

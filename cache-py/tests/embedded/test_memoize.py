@@ -99,7 +99,7 @@ async def test_none_is_cached(pair: list[CacheNode]) -> None:
 
 async def test_exception_reaches_waiters_and_is_not_cached(pair: list[CacheNode]) -> None:
     source = Source()
-    source.value = LookupError("no such thing")
+    source.value = LookupError("not found")
     load = pair[0].memoize()(source.load)
     source.proceed.clear()
     calls = [asyncio.ensure_future(load("x")) for _ in range(5)]
@@ -108,8 +108,8 @@ async def test_exception_reaches_waiters_and_is_not_cached(pair: list[CacheNode]
     source.proceed.set()
     errors = await asyncio.gather(*calls, return_exceptions=True)
     assert all(isinstance(error, LookupError) for error in errors)
-    source.value = "now there"
-    assert await load("x") == "now there"
+    source.value = "recovered"
+    assert await load("x") == "recovered"
 
 
 async def test_canceling_one_caller_does_not_affect_others(pair: list[CacheNode]) -> None:
@@ -166,9 +166,9 @@ async def test_function_is_called_directly_while_home_is_down(
     monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
     async with nodes(2, tmp_path, lease_ms=300) as (a, b):
         source = Source()
-        text = key_at([a, b], 1, prefix="away:").removeprefix("away:")
-        load = a.memoize(prefix="away", key=lambda name: name)(source.load)
-        assert load.key(text) == f"away:{text}"
+        text = key_at([a, b], 1, prefix="down:").removeprefix("down:")
+        load = a.memoize(prefix="down", key=lambda name: name)(source.load)
+        assert load.key(text) == f"down:{text}"
         await b.stop()
         assert await asyncio.gather(load(text), load(text)) == ["first"] * 2
         assert source.calls == 2

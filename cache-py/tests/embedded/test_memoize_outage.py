@@ -37,7 +37,7 @@ class TimedFunction:
 async def start_pair(workers: Workers, root: Path) -> tuple[Worker, Worker]:
     """Start two connected nodes."""
     one, two = [await workers.start(cache) for cache in nodes(2, root)]
-    await until(lambda: bool(one.cache.status()["peers_connected"]), "they are connected")
+    await until(lambda: bool(one.cache.status()["peers_connected"]), "the nodes are connected")
     return one, two
 
 
@@ -151,7 +151,7 @@ def test_function_is_called_while_node_waits_for_slot(
         f = TimedFunction(three.cache)
         assert await three.call(f.time_calls(range(50))) < REQUEST_TIMEOUT_S + 0.5
         await one.call(one.cache.stop())
-        await until(lambda: three.cache._member.node is not None, "it has claimed a slot")
+        await until(lambda: three.cache._member.node is not None, "the node has claimed a slot")
         await asyncio.sleep(5)
         await three.call(f.time_calls(range(50)))
         f.calls = 0

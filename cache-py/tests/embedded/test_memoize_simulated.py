@@ -131,7 +131,7 @@ def test_results_are_linearizable_without_faults(workers: Workers, tmp_path: Pat
 def test_function_runs_only_after_claim_is_stored(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         one, two = [await workers.start(cache) for cache in nodes(2, tmp_path)]
-        await until(lambda: bool(one.cache.status()["peers_connected"]), "they are connected")
+        await until(lambda: bool(one.cache.status()["peers_connected"]), "the nodes are connected")
         value = "old"
 
         async def load(i: int) -> str:

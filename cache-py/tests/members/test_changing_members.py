@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -53,10 +54,11 @@ async def start_cluster(workers: Workers, root: Path, count: int = 3) -> list[Wo
 
 
 async def wait_connected(*nodes: Worker) -> None:
+    def is_connected(worker: Worker) -> bool:
+        return len(_status(worker)["peers_connected"]) == len(nodes) - 1
+
     for member in nodes:
-        await until(
-            lambda e=member: len(_status(e)["peers_connected"]) == len(nodes) - 1, "connected"
-        )  # type: ignore[misc]
+        await until(partial(is_connected, member), "the node is connected to all peers")
 
 
 def _status(worker: Worker) -> Mapping[str, Any]:
@@ -129,7 +131,8 @@ def test_copied_data_directory_is_rejected(workers: Workers, tmp_path: Path) -> 
         copy_node = copy.cache._member.node
         assert copy_node is not None
         await until(
-            lambda: "a copy of its data" in str(copy_node.not_ready_reason()), "it is rejected"
+            lambda: "a copy of its data" in str(copy_node.not_ready_reason()),
+            "the node is rejected",
         )
         own_key = next(key for key in KEYS if _home(copy, key) == b.cache.url)
         with pytest.raises(CacheUnavailable, match="a copy of its data"):
@@ -189,7 +192,7 @@ def test_stop_cancels_timers_of_restarted_node(
         b = await workers.start(node(tmp_path, "b", 2, 1, 3), "b")
         stopped = b.cache._member.require_node()
         if leases_expired:
-            await until(lambda: not _not_ready_reason(b), "its old leases have expired")
+            await until(lambda: not _not_ready_reason(b), "the old leases have expired")
             await b.call(b.cache.get_many(KEYS))
         await b.call(b.cache.stop())
         callback = Mock()
@@ -225,7 +228,7 @@ def test_disk_loss_is_detected_when_empty_node_starts_first(
         restarted: list[Worker] = []
         for node_id, port in (("b", 2), ("c", 3), ("a", 1)):
             restarted.append(await workers.start(node(tmp_path, node_id, port, 1, 2, 3), node_id))
-            await until(lambda: not _not_ready_reason(restarted[-1]), "it is ready")
+            await until(lambda: not _not_ready_reason(restarted[-1]), "the node is ready")
         await assert_no_version_reused(restarted[-1])
 
     workers.run(main, seed=9)
@@ -238,7 +241,7 @@ def test_empty_node_with_slow_clock_is_rejected(workers: Workers, tmp_path: Path
         shutil.rmtree(tmp_path / "b")
         workers.clock_behind_s = 7 * 3600
         b = await workers.start(node(tmp_path, "b", 2, 1), "b")
-        await until(lambda: "set the clock" in _not_ready_reason(b), "it is rejected")
+        await until(lambda: "set the clock" in _not_ready_reason(b), "the node is rejected")
         assert not _not_ready_reason(a)
         await b.call(b.cache.stop())
         workers.clock_behind_s = 0
@@ -328,7 +331,7 @@ def test_nodes_started_without_peers_can_be_merged(
         if nodes_with_data == "ab":
             await until(
                 lambda: all("except one" in _not_ready_reason(worker) for worker in (a, b)),
-                "both report it",
+                "both nodes report the conflict",
             )
             workers.kill(a)
             shutil.rmtree(tmp_path / "a")
@@ -342,7 +345,7 @@ def test_nodes_started_without_peers_can_be_merged(
 def test_graceful_stop_keeps_lease_wait_of_previous_run(workers: Workers, tmp_path: Path) -> None:
     async def main(loop: StreamLoop) -> None:
         a, b = await start_cluster(workers, tmp_path, 2)
-        workers.kill(a)  # b cannot tell this from a partition in which a keeps its copies.
+        workers.kill(a)  # To b, this looks like a partition in which a keeps its copies.
         workers.kill(b)
         b = await workers.start(node(tmp_path, "b", 2, 1), "b")
         await b.call(b.cache.stop())

@@ -74,17 +74,17 @@ class ReferenceS3Fifo:
 @given(
     capacity=st.sampled_from([1, 2, 3, 4, 5, 21]),
     seed=st.integers(0, 1 << 32),
-    keys=st.integers(2, 30),
+    key_count=st.integers(2, 30),
 )
 @settings(max_examples=150, deadline=None)
-def test_s3fifo_matches_reference_model(capacity: int, seed: int, keys: int) -> None:
+def test_s3fifo_matches_reference_model(capacity: int, seed: int, key_count: int) -> None:
     rng = random.Random(seed)
-    kinds = rng.choices(("use", "lose"), (9, 1), k=150)
-    events = [(kind, rng.randrange(keys)) for kind in kinds]
+    kinds = rng.choices(("use", "invalidate"), (9, 1), k=150)
+    events = [(kind, rng.randrange(key_count)) for kind in kinds]
     slots, model, session = S3Fifo(capacity), ReferenceS3Fifo(capacity), Session(1)
     for kind, key_index in events:
         key = f"k{key_index}"
-        if kind == "lose":
+        if kind == "invalidate":
             model.invalidate(key)
             if key in slots:
                 slots.remove(slots[key])

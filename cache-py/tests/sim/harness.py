@@ -143,7 +143,7 @@ class SimNode:
             applied=applied,
             idempotency_rows=idempotency_rows,
             grants_from_ms=self.now_ms + wait_ms if wait_ms else 0.0,
-            received_from=disk.get("taken", ()),
+            received_from=disk.get("received_from", ()),
         )
         if self.harness.fsync_always:
             self._sync_count += 1
@@ -293,7 +293,7 @@ class SimNode:
             disk.append(placement)
             self._drop_foreign_keys(placement)
         disk.put("members", members)
-        disk.put("taken", ())
+        disk.put("received_from", ())
         disk.flush()
         self.host.cover("adopted")
         if needs_reset:  # Pending loads may return stale records.
@@ -324,7 +324,7 @@ class SimNode:
                 self.host.disk.append(LogEntry(key, record))
                 self.host.cover("handed_over")
         if page.next_cursor is None:
-            self.host.disk.put("taken", (*self.host.disk.get("taken", ()), source))
+            self.host.disk.put("received_from", (*self.host.disk.get("received_from", ()), source))
         self.host.disk.flush()
         step = self._step()
         self.machine.page_stored(step, source, page)
@@ -401,11 +401,11 @@ class CacheHarness(Harness[SimNode]):
             name, home = world.rng.sample(self.names, 2)
             world.submit(
                 name, lambda node, home=home: node.set_reachability(home, unreachable=True)
-            )  # type: ignore[misc]
+            )
             await world.sleep_ms(world.rng.uniform(1, 60))
             world.submit(
                 name, lambda node, home=home: node.set_reachability(home, unreachable=False)
-            )  # type: ignore[misc]
+            )
 
     async def kill_nodes(self) -> None:
         """Kill and restart one node or all nodes at random times. The logs survive."""

@@ -101,7 +101,7 @@ def test_write_rejected_for_full_disk_has_no_effect() -> None:
 
 def test_invariants_hold_with_ttls_and_clock_jumps() -> None:
     coverage = run_many(harness.DEADLINES, seeds(30))
-    for event in ("entry S outdated", "entry EM outdated", "entry U outdated", "line S passed"):
+    for event in ("entry S expired", "entry EM expired", "entry U expired", "line S ttl_reached"):
         coverage.require(event, 1)
 
 

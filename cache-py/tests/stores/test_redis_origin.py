@@ -56,10 +56,10 @@ async def test_expiry_uses_redis_ttl_and_spares_foreign_values(
 ) -> None:
     store = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
     soon_ms = int(time.time() * 1000) + 100_000
-    await _save(store, ("k", Record(b"1", 1, soon_ms)), ("ever", Record(b"1", 1)))
+    await _save(store, ("k", Record(b"1", 1, soon_ms)), ("no_ttl", Record(b"1", 1)))
     pttl = await redis_command(port, "PTTL", "mesi_cache:k")
     assert 0 < int(pttl.strip()[1:]) <= 100_000
-    assert await redis_command(port, "PTTL", "mesi_cache:ever") == b":-1\r\n"
+    assert await redis_command(port, "PTTL", "mesi_cache:no_ttl") == b":-1\r\n"
     record = await _load_one(store, "k")
     assert isinstance(record, Record)
     assert abs(record.expires_ms - soon_ms) < 5_000

@@ -41,7 +41,7 @@ class FakeNode:
 
 
 def _response_for(key: str, operation: Operation | None) -> Response:
-    if key.startswith("away"):
+    if key.startswith("unavailable"):
         return Unavailable(operation is None, "The key's home is not responding")
     if operation is None:
         return Missing() if key.startswith("none") else Found(b"1", 2, "E", False)
@@ -62,7 +62,7 @@ def post(path: str, body: str) -> bytes:
 
 
 REQUESTS = [
-    *(get(f"/read?key={key}") for key in ("hit", "miss", "none", "away", "hit%20a%C3%A9")),
+    *(get(f"/read?key={key}") for key in ("hit", "miss", "none", "unavailable", "hit%20a%C3%A9")),
     get("/read?key=hit.-:/@"),
     get(f"/read?key={'hit' + 'k' * 253}"),
     get(f"/read?key={'k' * 257}"),
@@ -72,7 +72,7 @@ REQUESTS = [
     get("/read?key=a%00b"),
     get("/read?kay=a"),
     post("/write", '{"key":"k","value":{"a": [1, 2]}}'),
-    post("/write", '{"key":"away","value":1}'),
+    post("/write", '{"key":"unavailable","value":1}'),
     post("/write", '{"key":"k"}'),
     post("/write", '{"key":"k","value":1,"ttl_ms":0}'),
     post("/write", '{"key":"k","value":12345678901234567890123}'),
@@ -121,7 +121,7 @@ async def test_fast_path_matches_aiohttp() -> None:
         await server.stop(1.0)
 
 
-@pytest.mark.parametrize("secret", [None, b"hush"])
+@pytest.mark.parametrize("secret", [None, b"secret"])
 async def test_membership_change_requires_cluster_secret(secret: bytes | None) -> None:
     class FakeCoordinator(FakeNode):
         async def change_members(self, *_: object, lost: bool) -> tuple[int, dict[str, object]]:
@@ -137,7 +137,7 @@ async def test_membership_change_requires_cluster_secret(secret: bytes | None) -
         leave = post("/admin/leave", '{"addr":"a:1","lost":true}')
         response = await _send(address, leave, b"")
         assert (b" 403 " if secret else b" 202 ") in response
-        assert b" 202 " in await _send(address, leave, b"X-Cluster-Secret: hush\r\n")
+        assert b" 202 " in await _send(address, leave, b"X-Cluster-Secret: secret\r\n")
         await server.stop(1.0)
 
 
@@ -161,9 +161,9 @@ async def test_mread_response_size_is_bounded(sizes: list[int], expected_count: 
     request = FakeReadRequest(sizes)
     await handlers.mread(cast("Request", request))
     assert [result["key"] for result in request.results] == [str(size) for size in sizes]
-    assert [result.get("error") for result in request.results] == [None] * expected_count + [
-        "Answer is full"
-    ] * (len(sizes) - expected_count)
+    omitted_count = len(sizes) - expected_count
+    expected_errors = [None] * expected_count + ["Answer is full"] * omitted_count
+    assert [result.get("error") for result in request.results] == expected_errors
 
 
 def test_non_ascii_secret_is_accepted_in_both_encodings() -> None:

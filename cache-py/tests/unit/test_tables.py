@@ -20,7 +20,7 @@ def test_every_line_action_is_implemented() -> None:
 
 @pytest.mark.parametrize("event", [lines.Event.INV, lines.Event.FETCH_KEEP, lines.Event.FETCH_DROP])
 def test_every_state_acknowledges_revocations(event: lines.Event) -> None:
-    """Without an acknowledgment, the home would have to wait for the lease."""
+    """Each state must acknowledge, or the home would have to wait for the lease to expire."""
     acknowledgments = {lines.Action.ACK_INV, lines.Action.ACK_GONE, lines.Action.ACK_KEPT}
     for state in lines.State:
         _, actions = lines.TABLE[state, event]

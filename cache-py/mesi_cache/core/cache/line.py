@@ -138,7 +138,7 @@ class Line:
         self.session = session
         self.state = State.I
         self.record = ABSENT  # Logged by the home, and therefore safe to serve.
-        self.sequence = 0  # Of the grant, or of the fetch that downgraded the line.
+        self.sequence = 0  # From the grant, or from the fetch that downgraded the line.
         self.until_ms = 0.0  # End of the grant's lease. The session may extend it.
         self.ttl_deadline_ms = NEVER  # Slightly before the value expires.
         self.put_until_ms = 0.0  # An evicted line resends its Put until this time.

@@ -53,7 +53,7 @@ class Event(StrEnum):
     DATA_NONE = "data_none"  # No copy was granted: absent key, or a write without effect.
     PUT_ACK = "put_ack"
     ASK_HOME = "ask_home"  # A write has an idempotency key, which only the home can check.
-    TTL_REACHED = "passed"  # The value is about to expire, so only the home may serve it.
+    TTL_REACHED = "ttl_reached"  # The value is about to expire, so only the home serves it.
     LOST = "lost"  # The home restarted.
     GIVE_UP = "give_up"  # No call is waiting any longer, or an evicted line's lease has expired.
 
@@ -65,7 +65,7 @@ class Action(StrEnum):
     SEND_GETM = "send_getm"
     SEND_PUT = "send_put"
     RESEND = "resend"
-    MARK_DEAD = "kill"  # Record the sequence number, so that older grants are treated as dead.
+    MARK_DEAD = "mark_dead"  # Record the sequence number, which makes older grants dead.
     DROP = "drop"  # Drop the copy, free its slot and resubmit pending writes.
     ACK_INV = "ack_inv"
     ACK_GONE = "ack_gone"  # Acknowledge a Fetch without keeping a copy.
@@ -73,7 +73,7 @@ class Action(StrEnum):
     INSTALL = "install"
     SERVE_ONCE = "serve_once"  # Serve a dead grant to readers that predate the invalidation.
     SERVE_NONE = "serve_none"  # Report a missing key to readers that predate the request.
-    FINISH = "settle"  # Clear the line's request.
+    FINISH = "finish"  # Clear the line's request.
     WRITE = "write"  # Store the logged value in the line.
 
 

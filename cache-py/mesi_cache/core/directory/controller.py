@@ -445,12 +445,11 @@ class Directory:
         if record is None and message.idempotency_key is None:
             return
         entry.record = record or entry.record
-        idempotency_key = message.idempotency_key
-        until_ms = (
-            self.idempotency.add(idempotency_key, step.now_ms, step.wall_ms, outcome)
-            if idempotency_key
-            else 0
-        )
+        until_ms = 0
+        if message.idempotency_key:
+            until_ms = self.idempotency.add(
+                message.idempotency_key, step.now_ms, step.wall_ms, outcome
+            )
         step.log.append(
             LogEntry(
                 entry.key,

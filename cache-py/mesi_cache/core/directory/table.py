@@ -33,14 +33,14 @@ class Event(StrEnum):
     """An input to the transition table."""
 
     # Classifications of the current request:
-    REQUEST = "ask"  # Any request for a key that is not loaded.
+    REQUEST = "request"  # Any request for a key that is not loaded.
     READ = "read"  # GetS for an existing key.
     READ_NONE = "read_none"  # GetS for an absent key.
     CHANGE = "change"  # GetM that takes effect, unless the requester is the only sharer.
     CHANGE_ALONE = "change_alone"  # GetM that takes effect, sent by the only sharer.
     ERASE = "erase"  # GetM that leaves no copy, such as a delete.
     NO_CHANGE = "no_change"  # GetM without effect, such as a failed compare-and-set.
-    EXPIRED = "outdated"  # The value's TTL has expired.
+    EXPIRED = "expired"  # The value's TTL has expired.
     RETURN = "return"  # A request from the owner, which implies that it has lost its copy.
     # Other events:
     LOADED = "loaded"
@@ -59,9 +59,9 @@ class Action(StrEnum):
     GRANT_S = "grant_s"
     GRANT_E = "grant_e"
     GRANT_M = "grant_m"
-    RESPOND = "answer"  # Respond without granting a copy.
+    RESPOND = "respond"  # Respond without granting a copy.
     LOG = "log"  # Apply the operation and record its outcome.
-    LOG_EXPIRY = "log_deadline"  # Delete the expired value.
+    LOG_EXPIRY = "log_expiry"  # Delete the expired value.
     INVALIDATE = "invalidate"
     FETCH_KEEP = "fetch_keep"
     FETCH_DROP = "fetch_drop"

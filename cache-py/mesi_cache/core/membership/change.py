@@ -235,7 +235,6 @@ class Membership:
 
     def _report_complete(self, step: Step) -> None:
         members = self.members
-        for name in (
-            (members.coordinator,) if members.coordinator in members.names else members.participants
-        ):
+        coordinator_stays = members.coordinator in members.names
+        for name in (members.coordinator,) if coordinator_stays else members.participants:
             step.send.append((name, HandoverComplete(members.version)))

@@ -46,10 +46,11 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
         """Return the members that hand over keys to `me`."""
         if me not in self.names or not self.previous:
             return ()
+        # A joining member receives keys from every old member, and any other member only from
+        # those that are leaving.
         leaving = {*self.previous} - {*self.names}
-        return tuple(
-            sorted(({*self.previous} if me not in self.previous else leaving) - {*self.lost})
-        )
+        old_homes = leaving if me in self.previous else {*self.previous}
+        return tuple(sorted(old_homes - {*self.lost}))
 
     def with_member(self, name: str, url: str) -> "Members":
         """Return the next list, which adds member `name` at `url`."""

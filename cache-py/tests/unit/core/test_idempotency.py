@@ -35,7 +35,7 @@ def test_retry_on_any_node_is_applied_once(owner: str | None) -> None:
         net.deliver_all()
     calls = []
     for name in ("b", "c", "b", "a"):
-        calls.append(net.submit(name, key, Incr(1), once="mine"))
+        calls.append(net.submit(name, key, Incr(1), once="request-1"))
         net.deliver_all()
     assert len({outcome(net, call) for call in calls}) == 1
     assert outcome(net, calls[0]).value == (b"101" if owner else b"1")
@@ -47,8 +47,8 @@ def test_owner_commits_pending_writes_before_idempotent_write() -> None:
     net.submit("b", key, Incr(1))
     net.deliver_all()
     first = net.submit("b", key, Incr(10))  # Its Backup is now in flight.
-    second = net.submit("b", key, Incr(100), once="mine")
-    retry = net.submit("b", key, Incr(100), once="mine")
+    second = net.submit("b", key, Incr(100), once="request-1")
+    retry = net.submit("b", key, Incr(100), once="request-1")
     net.deliver_all()
     assert outcome(net, first).value == b"11"
     assert outcome(net, second) == outcome(net, retry) == Outcome("done", 3, b"111")
@@ -57,14 +57,14 @@ def test_owner_commits_pending_writes_before_idempotent_write() -> None:
 def test_outcome_survives_home_restart() -> None:
     net = ManualNetwork("a", "b", "c")
     key = net.key_with_home("a")
-    net.submit("b", key, Incr(1), once="mine")
+    net.submit("b", key, Incr(1), once="request-1")
     net.deliver("b", "a", GetM)
     net.drop_all()  # Drop the grant.
     net.start("a", 2)
     net.advance(LEASE_MS + 100)
     net.deliver_all()
     net.advance(100)
-    retry = net.submit("c", key, Incr(1), once="mine")
+    retry = net.submit("c", key, Incr(1), once="request-1")
     net.deliver_all()
     net.advance(300)
     net.deliver_all()
@@ -74,11 +74,11 @@ def test_outcome_survives_home_restart() -> None:
 def test_reuse_for_different_write_has_no_effect() -> None:
     net = ManualNetwork("a", "b", "c")
     key = net.key_with_home("a")
-    net.submit("b", key, Incr(1), once="mine")
+    net.submit("b", key, Incr(1), once="request-1")
     net.deliver_all()
     others: list[Operation] = [Incr(2), Write(b"1"), Cas(1, b"7")]
     for operation in others:
-        other = net.submit("c", key, operation, once="mine")
+        other = net.submit("c", key, operation, once="request-1")
         net.deliver_all()
         assert outcome(net, other).status == "reused"
     assert net.memory["a"][key].value == b"1"
@@ -87,9 +87,9 @@ def test_reuse_for_different_write_has_no_effect() -> None:
 def test_outcome_without_effect_is_replayed() -> None:
     net = ManualNetwork("a", "b")
     key = net.key_with_home("a")
-    first = net.submit("b", key, Cas(5, b"x"), once="mine")
+    first = net.submit("b", key, Cas(5, b"x"), once="request-1")
     net.deliver_all()
-    retry = net.submit("a", key, Cas(5, b"x"), once="mine")
+    retry = net.submit("a", key, Cas(5, b"x"), once="request-1")
     net.deliver_all()
     assert outcome(net, first) == outcome(net, retry) == Outcome("mismatch", 0)
 
@@ -110,7 +110,7 @@ def test_outcome_without_effect_survives_restart_of_all_nodes(
     if first_outcome.version:
         net.submit("b", key, Write(b'"text"'))
         net.deliver_all()
-    original = net.submit("b", key, operation, once="mine")
+    original = net.submit("b", key, operation, once="request-1")
     net.deliver_all()
     assert outcome(net, original) == first_outcome
     for number in range(5):  # After these writes, the operation would have an effect.
@@ -121,7 +121,7 @@ def test_outcome_without_effect_survives_restart_of_all_nodes(
     net.share_epochs()
     net.advance(LEASE_MS + 100)
     before = net.memory["a"][key]
-    retry = net.submit("c", key, operation, once="mine")
+    retry = net.submit("c", key, operation, once="request-1")
     net.deliver_all()
     assert outcome(net, retry) == first_outcome
     assert net.memory["a"][key] == before
@@ -129,7 +129,7 @@ def test_outcome_without_effect_survives_restart_of_all_nodes(
 
 def test_key_expires_after_retention_time() -> None:
     table, wall_ms = IdempotencyTable(), 1e12
-    key = IdempotencyKey.for_operation("mine", "k", Incr(1))
+    key = IdempotencyKey.for_operation("request-1", "k", Incr(1))
     done = Outcome("done", 1, b"1")
     table.add(key, 0, wall_ms, done)
     restarted = IdempotencyTable(table.rows())
@@ -142,7 +142,7 @@ def test_key_expires_after_retention_time() -> None:
 
 
 def test_restored_key_with_far_future_expiry_expires_normally() -> None:
-    key, done = IdempotencyKey.for_operation("mine", "k", Incr(1)), Outcome("done", 1)
+    key, done = IdempotencyKey.for_operation("request-1", "k", Incr(1)), Outcome("done", 1)
     table = IdempotencyTable([(key.name, key.fingerprint, 10**15, done)])
     assert table.outcome(key, 5, 1e12) == done
     assert table.outcome(key, 5 + RETENTION_MS, 1e12) is None
@@ -176,7 +176,7 @@ def test_first_claim_wins_and_leaves_no_copy() -> None:
 def test_idempotent_write_grants_ownership() -> None:
     net = ManualNetwork("a", "b")
     key = net.key_with_home("a")
-    net.submit("b", key, Write(b"1"), once="mine")
+    net.submit("b", key, Write(b"1"), once="request-1")
     net.deliver("b", "a", GetM)
     grant = net.deliver("a", "b", Grant)
     assert isinstance(grant, Grant)

@@ -260,12 +260,12 @@ async def test_idempotency_key_is_recovered_from_log_and_store(
 ) -> None:
     settings = _config(tmp_path)
     idempotency_key, outcome = (
-        IdempotencyKey.for_operation("mine", "k", Incr(1)),
+        IdempotencyKey.for_operation("request-1", "k", Incr(1)),
         Outcome("done", 1, b"1"),
     )
     until_ms = int(time.time() * 1000) + 60_000
     entry = LogEntry("k", record, "a", 7, 0, outcome, idempotency_key, until_ms)
-    row = ("mine", idempotency_key.fingerprint, until_ms, outcome)
+    row = ("request-1", idempotency_key.fingerprint, until_ms, outcome)
     first = RunningMemory(settings)
     first.memory.append([entry])
     await first.crash()
@@ -302,7 +302,7 @@ class SimulatedCrash(BaseException):
     """Raised to stop a checkpoint as kill -9 would."""
 
 
-@pytest.mark.parametrize("crash_point", ["prepare", "rotate", "save", "drop", "in drop"])
+@pytest.mark.parametrize("crash_point", ["prepare", "rotate", "save", "drop", "unlink"])
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 async def test_crash_at_any_checkpoint_step_loses_nothing(
     crash_point: str, after: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -313,7 +313,7 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
     for task in memory._tasks:
         task.cancel()  # The test runs the checkpoints itself.
     idempotency_key, until_ms = (
-        IdempotencyKey.for_operation("mine", "k", Incr(1)),
+        IdempotencyKey.for_operation("request-1", "k", Incr(1)),
         int(time.time() * 1000) + 60_000,
     )
     mismatch = Outcome("mismatch", 1)
@@ -333,7 +333,7 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
 
     if crash_point == "save":
         crash_in(SqliteFile, "save")
-    elif crash_point == "in drop":
+    elif crash_point == "unlink":
         crash_in(Path, "unlink")
     else:
         crash_in(WriteLog, crash_point)
@@ -347,7 +347,7 @@ async def test_crash_at_any_checkpoint_step_loses_nothing(
         assert await restarted.load("k") == Record(b"3", 3)
         assert await restarted.load("other") == Record(b"1", 1)
         assert restarted.memory.restored.idempotency_rows[-1] == (
-            "mine",
+            "request-1",
             idempotency_key.fingerprint,
             until_ms,
             mismatch,

@@ -83,13 +83,13 @@ async def test_collected_tombstones_raise_version_floor(
 
 async def test_long_expired_value_is_removed_and_keeps_version(backend: Store) -> None:
     expires_ms = int(NOW_MS) + 1000
-    await save(backend, ("short", Record(b"1", 7, expires_ms)), ("ever", Record(b"1", 1)))
+    await save(backend, ("short", Record(b"1", 7, expires_ms)), ("no_ttl", Record(b"1", 1)))
     await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS - 1)
     # Still within the grace period.
     assert await load_one(backend, "short") == Record(b"1", 7, expires_ms)
     await save(backend, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert await load_one(backend, "short") == Record(None, 7)
-    assert await load_one(backend, "ever") == Record(b"1", 1)
+    assert await load_one(backend, "no_ttl") == Record(b"1", 1)
 
 
 async def test_overwritten_value_ignores_old_expiry(backend: Store) -> None:
@@ -113,7 +113,9 @@ async def test_idempotency_rows_are_kept_until_they_expire(
     tmp_path: Path, threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 ) -> None:
     file = SqliteFile(tmp_path / "m.db", "me", "sqlite")
-    rows = [(f"n{number}", "print", int(NOW_MS) + number, Outcome("done", 1)) for number in (5, 9)]
+    rows = [
+        (f"n{number}", "fingerprint", int(NOW_MS) + number, Outcome("done", 1)) for number in (5, 9)
+    ]
     await SqliteStore(file, *threads).save(SaveBatch([], [], rows, NOW_MS))
     assert file.restored().idempotency_rows == rows
     await SqliteStore(file, *threads).save(SaveBatch([], [], [], NOW_MS + 6))
@@ -236,7 +238,8 @@ async def test_outage_keeps_writes_locally_and_fails_other_reads(
     await save(backend, ("k", Record(b"2", 2)))
     assert await load_one(backend, "k") == Record(b"2", 2)
     assert isinstance(await load_one(backend, "unread"), StoreUnavailableError)
-    assert (backend.outage_reason, backend.pending_count, origin.values["k"]) == ("away", 1, b"1")
+    assert backend.outage_reason == "connection refused"
+    assert (backend.pending_count, origin.values["k"]) == (1, b"1")
     await save(backend, ("later", Record(b"3", 1)))  # The outage is already known.
     origin.unavailable = False
     await save(backend, wall_ms=NOW_MS + 1_000)
@@ -333,17 +336,17 @@ async def test_late_write_from_canceled_save_is_recognized(
     assert await load_one(backend, "k") == Record(b"2", 2)
 
 
-@pytest.mark.parametrize("failure", ["a late change", "an outage"])
+@pytest.mark.parametrize("failure", ["late write", "outage"])
 async def test_expired_value_is_deleted_despite_failure(
     failure: str, origin_store: tuple[OriginStore, FakeOrigin]
 ) -> None:
     backend, origin = origin_store
     expires_ms = int(NOW_MS) + 500
-    origin.times_out = failure == "a late change"
+    origin.times_out = failure == "late write"
     await save(backend, ("k", Record(b"1", 1)))
     origin.times_out = False
     await save(backend, ("k", Record(b"2", 2, expires_ms)))
-    origin.unavailable = failure == "an outage"
+    origin.unavailable = failure == "outage"
     await save(backend, ("k", Record(None, 3, expires_ms)), wall_ms=expires_ms)
     origin.unavailable = False
     await save(backend, wall_ms=expires_ms + 5_000)
@@ -357,10 +360,10 @@ async def test_origin_failures_are_reported_without_reads(
     monkeypatch.setattr(origin, "register", AsyncMock(return_value=False))  # Like an HTTP origin.
     origin.unavailable = True
     await save(backend)
-    assert backend.outage_reason == "away"
+    assert backend.outage_reason == "connection refused"
     origin.unavailable, origin.failing_keys = False, {"k"}
     await save(backend, ("k", Record(b"1", 1)))
-    assert backend.warnings == ["writes are waiting for the store: away"]
+    assert backend.warnings == ["writes are waiting for the store: connection refused"]
 
 
 # --- Origins shared with other applications ---
@@ -386,14 +389,14 @@ async def test_ttl_is_written_to_and_read_from_origin(
 ) -> None:
     backend, origin = origin_store
     origin.ttls_ms = {}
-    await save(backend, ("k", Record(b"1", 1, int(NOW_MS) + 7_000)), ("ever", Record(b"1", 1)))
-    assert origin.ttls_ms == {"k": 7_000, "ever": 0}
+    await save(backend, ("k", Record(b"1", 1, int(NOW_MS) + 7_000)), ("no_ttl", Record(b"1", 1)))
+    assert origin.ttls_ms == {"k": 7_000, "no_ttl": 0}
     origin.values["theirs"], origin.ttls_ms["theirs"] = b"1", 50_000
     before_ms = time.time() * 1000
     record = await load_one(backend, "theirs")
     assert isinstance(record, Record)
     assert before_ms + 49_000 < record.expires_ms < before_ms + 60_000
-    assert await load_one(backend, "ever") == Record(b"1", 1)
+    assert await load_one(backend, "no_ttl") == Record(b"1", 1)
 
 
 async def test_versions_start_higher_after_disk_loss(
