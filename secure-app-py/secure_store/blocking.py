@@ -5,6 +5,7 @@ It has the same methods, arguments and errors as `secure_store.client`.
 Example:
     ```python
     from secure_store.blocking import SecureClient, Trust
+
     store = SecureClient(["https://127.0.0.1:8000"], token, trust=Trust(cert=["server.crt"]))
     password = store.get("app/password").value
     ```

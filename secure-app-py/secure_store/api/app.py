@@ -38,7 +38,7 @@ SECURITY_HEADERS = (
     ("Strict-Transport-Security", "max-age=31536000"),
     ("Cache-Control", "no-store"),
 )
-CONTEXT_KEY = web.RequestKey("asked", RequestContext)
+CONTEXT_KEY = web.RequestKey("context", RequestContext)
 _UNKNOWN_ROUTE = Route("*", "", lambda _: Response(b""), "", is_public=True, action="unknown")
 
 
@@ -60,7 +60,6 @@ class SecureApi(Api):
         self._routes = {(route.method, route.path): route for route in all_routes}
 
     def _to_nodekit_route(self, route: Route) -> routes.Route:
-
         def handle(request: Request) -> Coroutine[Any, Any, None] | None:
             return self._handle(route, request)
 

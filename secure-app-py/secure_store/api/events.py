@@ -24,7 +24,7 @@ class Subscriber(events.Subscriber):
         kinds: The requested event kinds. None selects all except the dashboard's.
     """
 
-    farewell = b"event: end\ndata: {}\n\n"
+    final_message = b"event: end\ndata: {}\n\n"
 
     def __init__(
         self,
@@ -44,15 +44,15 @@ class Subscriber(events.Subscriber):
             self.ended = True
             self.wake.set()
 
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Return whether the stream must end."""
         return self.ended or not self._is_valid()
 
-    async def take(self, within_s: float) -> bytes:
+    async def take(self, timeout_s: float) -> bytes:
         """Wait for data, but no longer than the token is valid."""
         if expires_ms := self.principal.expires_ms:
-            within_s = min(within_s, expires_ms / 1000 - time.time())
-        return await super().take(within_s)
+            timeout_s = min(timeout_s, expires_ms / 1000 - time.time())
+        return await super().take(timeout_s)
 
 
 class EventHub(events.Streams[Subscriber]):

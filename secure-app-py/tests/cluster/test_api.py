@@ -92,7 +92,7 @@ async def test_body_encodings_and_json_errors(admin: HttpClient) -> None:
         b"key=a&value=b": "form",
         b'{"key":"a","value":1,5}': "byte",
         b"{key:a}": "quotes",
-        rb'{"key":"a","value":"\ud800"}': "surrogate",
+        rb'{"key":"a","value":"\ud800"}': "half of a surrogate pair",
     }
     for body, expected_detail in invalid_bodies.items():
         reply = await admin.request("POST", "/set", body=body)
@@ -115,9 +115,7 @@ async def test_duplicate_keys_in_policy_or_token_are_rejected(admin: HttpClient)
     assert (await admin.request("POST", "/tokens", body=roles)).status == 400
 
 
-async def test_duplicate_fields_are_rejected_outside_values(
-    admin: HttpClient,
-) -> None:
+async def test_duplicate_fields_are_rejected_outside_values(admin: HttpClient) -> None:
     for path, body in (
         ("/set", b'{"key":"a","key":"b","value":1}'),
         ("/set", rb'{"key":"a","\u006bey":"b","value":1}'),
@@ -132,7 +130,8 @@ async def test_duplicate_fields_are_rejected_outside_values(
 
 
 async def test_large_value_is_accepted_by_all_write_routes(admin: HttpClient) -> None:
-    many = {f"name{n}": [n] for n in range(5000)}
+    # The Terraform route accepts only documents that look like a state.
+    many = {"version": 4, **{f"name{n}": [n] for n in range(5000)}}
     check = {"op": "check", "key": "many/1", "expected_version": 1}
     for method, path, body, key in (
         ("POST", "/set", {"key": "many/1", "value": many}, "many/1"),
@@ -326,9 +325,7 @@ async def test_list_is_filtered_by_permissions(cluster: Cluster, admin) -> None:
     assert "l/secret/x" in (await http_get(admin, "/list?prefix=l/")).json["keys"]
 
 
-async def test_token_paging_is_stable_under_revocation(
-    admin: HttpClient,
-) -> None:
+async def test_token_paging_is_stable_under_revocation(admin: HttpClient) -> None:
     for _ in range(5):
         await http_request(admin, "POST", "/tokens", {"roles": ["user"], "name": "paged"})
     all_tokens = (await http_get(admin, "/tokens")).json["tokens"]

@@ -39,9 +39,7 @@ async def last_seq(client: HttpClient) -> int:
     return int((await http_get(client, "/status")).json["last_seq"])
 
 
-async def test_secrets_do_not_leak_into_files_logs_or_responses(
-    tmp_path: Path,
-) -> None:
+async def test_secrets_do_not_leak_into_files_logs_or_responses(tmp_path: Path) -> None:
     value, guess = "canary-of-a-value-7f3a", "canary-of-a-token-91bc"
     responses: list[bytes] = []
     async with make_pair(tmp_path, "--log_level=debug") as cluster, cluster.client(0) as admin:
@@ -90,9 +88,7 @@ async def test_secrets_do_not_leak_into_files_logs_or_responses(
             assert secret.encode() not in raw, (secret, path)
 
 
-async def test_fuzzed_requests_are_rejected_without_effect(
-    tmp_path: Path,
-) -> None:
+async def test_fuzzed_requests_are_rejected_without_effect(tmp_path: Path) -> None:
     rng = random.Random(4)
     letters = [chr(c) for c in range(33, 127)] + ["é", "\t", " ", "token-admin-123", "Bearer"]
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
@@ -208,9 +204,7 @@ async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
     assert [e["record"] for e in own if e["outcome"] == "allowed"] == [before + 1]
 
 
-async def test_bootstrapping_write_is_idempotent(
-    tmp_path: Path,
-) -> None:
+async def test_bootstrapping_write_is_idempotent(tmp_path: Path) -> None:
     """The first write creates the token key, which its own idempotency hash depends on."""
     single_node = make_pair(tmp_path)
     single_node.prepare()

@@ -18,9 +18,7 @@ from store_support.cluster import (
 pytestmark = pytest.mark.cluster
 
 
-async def test_promotion_works_with_wildcard_addresses(
-    tmp_path: Path,
-) -> None:
+async def test_promotion_works_with_wildcard_addresses(tmp_path: Path) -> None:
     """A node on `0.0.0.0` does not know its own address, so its peer must observe it."""
     created = run_command(tmp_path, "token", "bootstrap", "tokens.json")
     for args in (["cert"], ["key", "make", "m.key"]):

@@ -57,9 +57,7 @@ async def test_plain_http_gets_explanatory_error(tmp_path: Path) -> None:
         assert "Traceback" not in cluster.nodes[0].output()
 
 
-async def test_certificates_are_renewed_without_restart(
-    tmp_path: Path,
-) -> None:
+async def test_certificates_are_renewed_without_restart(tmp_path: Path) -> None:
     """Install a broken file, then renew each node's certificate while old and new are pinned."""
     for name in ("a", "b", "a2", "b2"):
         created = run_command(

@@ -63,9 +63,7 @@ async def test_walkthrough_with_openssl_certificate(tmp_path: Path) -> None:
         await run_walkthrough(cluster)
 
 
-async def test_rejections_follow_rfc_6750_and_have_security_headers(
-    tmp_path: Path,
-) -> None:
+async def test_rejections_follow_rfc_6750_and_have_security_headers(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster, HttpClient.from_url(cluster.url(0)) as client:
         no_token = await http_get(client, "/get?key=a")
         assert no_token.headers["www-authenticate"] == 'Bearer realm="secure-store"'
@@ -100,9 +98,7 @@ async def test_rejections_follow_rfc_6750_and_have_security_headers(
             assert redirect.json == {"error": "Not the primary", "primary": cluster.url(0)}
 
 
-async def test_tls_min_flag_and_peer_route_authentication(
-    tmp_path: Path,
-) -> None:
+async def test_tls_min_flag_and_peer_route_authentication(tmp_path: Path) -> None:
     async with make_pair(tmp_path, "--tls_min=1.3") as cluster:
         host, port = cluster.views[0].bind().split(":")
         tls12_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -264,9 +264,7 @@ def test_unresponsive_primary_delays_only_one_request() -> None:
     run_scenario(play)
 
 
-def test_closed_or_forked_client_fails_immediately(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_closed_or_forked_client_fails_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     async def play(pair: Any, loop: StreamLoop) -> None:
         store = make_client()
         with pytest.raises(RuntimeError, match="async with"):

@@ -110,9 +110,7 @@ def test_mounted_master_key_is_not_replaced(
     assert snapshot_files(tmp_path) == before
 
 
-def test_nodes_that_share_master_key_rotate_to_same_key(
-    tmp_path: Path,
-) -> None:
+def test_nodes_that_share_master_key_rotate_to_same_key(tmp_path: Path) -> None:
     master = tmp_path / "master.key"
     make_master_key(master)
     keyrings = [Keyring.open_or_create(tmp_path / n, read_master_key(master)) for n in ("a", "b")]

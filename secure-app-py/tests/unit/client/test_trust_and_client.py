@@ -82,9 +82,7 @@ def json_response(status: int, body: str = "{}", **headers: str) -> web.Response
 SET_RESPONSE = '{"status":"ok","key":"k","value":1}'
 
 
-async def test_write_is_retried_with_same_idempotency_key(
-    tmp_path: Path,
-) -> None:
+async def test_write_is_retried_with_same_idempotency_key(tmp_path: Path) -> None:
     async with ScriptedNode(tmp_path, "a") as node:
         node.responses = [
             ConnectionResetError(),

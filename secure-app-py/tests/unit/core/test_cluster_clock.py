@@ -40,9 +40,7 @@ def test_lasting_forward_jump_and_backward_jump_are_followed() -> None:
     assert clock.update(NOON_MS - HOUR_MS, later) == NOON_MS - HOUR_MS
 
 
-def test_wrong_clock_during_write_and_restart_is_ignored(
-    tmp_path: Path,
-) -> None:
+def test_wrong_clock_during_write_and_restart_is_ignored(tmp_path: Path) -> None:
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
     wrong_ms = NOON_MS + HOUR_MS
     with closing(Database(tmp_path / "store.db", keyring, writable=True)) as database:

@@ -34,9 +34,7 @@ async def test_unencodable_write_does_not_affect_others(tmp_path: Path) -> None:
     database.close()
 
 
-async def test_head_view_includes_records_decided_on_append(
-    tmp_path: Path,
-) -> None:
+async def test_head_view_includes_records_decided_on_append(tmp_path: Path) -> None:
     """A restarted primary decides its replica's tail in the same step that appends it.
 
     Planning must see these records, even if older records of the same keys are not applied yet.

@@ -92,9 +92,7 @@ async def test_rollback_is_detected_from_later_audit_entries(
     assert "refers to record 4 of epoch 1" in node.detect()
 
 
-async def test_shorter_log_of_higher_epoch_is_not_rollback(
-    node: NodeFiles,
-) -> None:
+async def test_shorter_log_of_higher_epoch_is_not_rollback(node: NodeFiles) -> None:
     """A former primary with records 1 to 5 installs a snapshot at record 3 of epoch 2."""
     node.write(5, save_watermark=False)  # Killed before it saved the watermark.
     database = Database(node.path, node.keyring, writable=True)

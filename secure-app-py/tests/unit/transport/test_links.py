@@ -243,9 +243,7 @@ def renewal_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-async def test_reload_accepts_any_key_type_and_rejects_unusable_files(
-    renewal_dir: Path,
-) -> None:
+async def test_reload_accepts_any_key_type_and_rejects_unusable_files(renewal_dir: Path) -> None:
     def install(cert: str, key: str) -> None:
         for source, name in ((f"{key}.key", "a.key"), (f"{cert}.crt", "a.crt")):
             (renewal_dir / "scratch").write_bytes((renewal_dir / source).read_bytes())
