@@ -12,10 +12,10 @@ pytestmark = pytest.mark.sim
 HOUR_S = 3600
 
 
-@pytest.mark.parametrize("founders", [1, 3])
+@pytest.mark.parametrize("initial_nodes", [1, 3])
 @pytest.mark.parametrize("power_failure", [False, True])
 def test_time_passes_while_cluster_is_stopped(
-    tmp_path: Path, founders: int, power_failure: bool
+    tmp_path: Path, initial_nodes: int, power_failure: bool
 ) -> None:
     async def scenario(world: World) -> None:
         async def produce(body: str, **fields: int | str) -> dict[str, object]:
@@ -47,4 +47,4 @@ def test_time_passes_while_cluster_is_stopped(
         assert (await world.request("GET", "/queues/q"))["delayed"] == 1
         assert await world.consume_all("kept") == []
 
-    simulate(3, tmp_path, scenario, initial_nodes=founders)
+    simulate(3, tmp_path, scenario, initial_nodes=initial_nodes)

@@ -66,8 +66,8 @@ class Cluster:
 
     def __init__(self, config: dict[str, Any]) -> None:
         self.node_count = int(config.get("nodes", 3))
-        self.founders = int(config.get("founders", self.node_count))
-        self.uses_ring = bool(config.get("ring", self.founders < self.node_count))
+        self.initial_nodes = int(config.get("founders", self.node_count))
+        self.uses_ring = bool(config.get("ring", self.initial_nodes < self.node_count))
         self.copies = int(config.get("copies", COPIES))
         self.rings: dict[int, Membership] = {}
         self.majority_bootstrap_ms = int(
@@ -87,7 +87,7 @@ class Cluster:
         self.pending: dict[str, tuple[int, int, int]] = {}  # Operation -> (node, epoch, seq)
         self.outcomes: dict[str, str] = {}
         self.committed_seqs: dict[int, int] = {}
-        for i in range(self.founders):
+        for i in range(self.initial_nodes):
             self.restart(i)
 
     def run(self, i: int, effects: Effects) -> None:
@@ -252,7 +252,7 @@ class Cluster:
                     self.run(i, node.core.peer_connected(j, self.now_ms))
 
     def _initial_ring(self) -> Membership:
-        return initial_ring(tuple(str(i) for i in range(self.founders)), 1, self.copies)
+        return initial_ring(tuple(str(i) for i in range(self.initial_nodes)), 1, self.copies)
 
     def _place(self, ring: Membership) -> dict[int, tuple[int, ...]]:
         """Place the partition on the last members, so that a joining node replaces the first."""

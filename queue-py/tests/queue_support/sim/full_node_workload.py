@@ -392,7 +392,7 @@ class FullNodeWorkload:
                 return
             await self.cluster.sleep(0.05)
         raise AssertionError(
-            f"cluster did not recover: {len(leader_counts)} partitions have a leader, rings: {rings}"
+            f"no recovery: {len(leader_counts)} partitions have a leader, rings: {rings}"
         )
 
     # The ring
