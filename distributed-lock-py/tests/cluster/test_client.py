@@ -65,7 +65,7 @@ async def _check_contention_and_renewal(
         assert both.fencing_token > held.fencing_token
         async with ann.lock("c"):
             waiting = asyncio.create_task(_use_lock(ann, "a"))
-            path = f"/locks/{'a'}"
+            path = "/locks/a"
             leader = await cluster.leader()
 
             async def queued() -> bool:

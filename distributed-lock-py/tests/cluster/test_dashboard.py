@@ -105,12 +105,12 @@ async def test_force_release_by_keyboard_logs_reason(
     await page.keyboard.press("Escape")  # Cancel the dialog once.
     await expect(dialog).to_be_hidden()
     await page.get_by_role("button", name="Release…").press("Enter")
-    await page.keyboard.type("its host burnt down")
+    await page.keyboard.type("its host is down")
     await page.keyboard.press("Enter")
     assert (await next_acquire).status == 200
     await expect(page.get_by_text("Released backup from a-dead-host", exact=True)).to_be_visible()
     await expect(page.get_by_role("row", name="backup")).to_contain_text("cat")
-    assert "its host burnt down" in cluster.nodes[leader].log.read_text("utf-8")
+    assert "its host is down" in cluster.nodes[leader].log.read_text("utf-8")
 
 
 async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockCluster) -> None:

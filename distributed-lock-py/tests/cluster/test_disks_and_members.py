@@ -113,9 +113,8 @@ async def test_node_survives_full_disk_and_recovers(tmp_path: Path) -> None:
         full_node = await cluster.leader()
         others = tuple(index for index in range(3) if index != full_node)
         token = (await cluster.request(full_node, "/acquire", LOCK)).json["fencing_token"]
-        limit_file_size(
-            cluster.nodes[full_node].pid, 16_000
-        )  # Leave enough for the node's log output.
+        # The limit leaves enough space for the node's log output.
+        limit_file_size(cluster.nodes[full_node].pid, 16_000)
         attempt = {"lock_name": "more", "client_id": "c", "request_id": "r"}
         await until(lambda: try_acquire(cluster, attempt, (full_node, *others)))
         await until(lambda: "is full: rejecting new locks" in cluster.nodes[full_node].output())

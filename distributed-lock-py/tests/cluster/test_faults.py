@@ -180,12 +180,14 @@ async def _state_is(cluster: LockCluster, index: int, states: set[str]) -> bool:
 
 
 async def _follows(cluster: LockCluster, index: int, leader: int | None) -> bool:
+    """Return whether a node follows `leader`, or any leader if that is `None`."""
     status = await cluster.status(index)
     leader_id = status.get("leader_id")
     return leader_id is not None and (leader is None or leader_id == f"node{leader + 1}")
 
 
 async def _local_holder_token(cluster: LockCluster, index: int) -> int | None:
+    """Return the token of lock `a`'s holder according to a stale read from one node."""
     holders = (await cluster.request(index, "/locks/a?consistency=stale")).json["holders"]
     return holders[0]["fencing_token"] if holders else None
 

@@ -49,11 +49,13 @@ class LockApi:
         return {"lock_name": name, "lock_type": "semaphore", **semaphore}
 
     async def token(self, client: str, *locks: str, **options: Any) -> int:
+        """Acquire locks, assert that they are granted, and return the fencing token."""
         reply = await self.acquire(client, *locks, **options)
         assert reply.status == 200, reply
         return int(reply.json["fencing_token"])
 
     async def expect_error(self, status: int, error: str, reply: Reply) -> Any:
+        """Assert that `reply` is the given error, and return its body."""
         assert (reply.status, reply.json["error"]) == (status, error), reply
         return reply.json
 

@@ -73,7 +73,10 @@ class ManualCluster:
             shutil.rmtree(self.root / "data" / name)
 
     async def request(self, url: str, body: str | None = None) -> Any:
-        """Send a request and follow redirects like `curl -L`. Return no response as an error."""
+        """Send a request and follow redirects like `curl -L`.
+
+        A connection failure is returned as a body with an `error` field.
+        """
         url = self.rewrite(url)
         while True:
             host, _, path = url.removeprefix("http://").partition("/")

@@ -242,7 +242,7 @@ class ChaosClient(RecordingClient):
 async def use_lock_client(
     cluster: LockCluster, name: str, history: History, stop: asyncio.Event, counts: dict[str, int]
 ) -> None:
-    """Acquire a lock repeatedly through `LockClient`, and record each block as a hold.
+    """Acquire a lock repeatedly through `LockClient`, and record each `async with` block as a hold.
 
     The recorded lease ends when the library considers it ended, so a slow event loop in the test
     cannot cause a false violation.
@@ -259,9 +259,9 @@ async def use_lock_client(
                         remaining_s = held._lease.expires_s - lease_time() + time.monotonic()
                         remaining_ms = remaining_s * 1e3 - operation.invoked_us / 1e3
                         operation.argument = {"ttl_ms": max(0.0, remaining_ms)}
-                        # The library does not expose the result.
+                        # The client library does not expose the result of the release.
                         history.invoke(name, "release", "k")
-                counts["blocks"] = counts.get("bodies", 0) + 1
+                counts["blocks"] = counts.get("blocks", 0) + 1
             except LeaseLost:
                 counts["LeaseLost"] = counts.get("LeaseLost", 0) + 1
             except (LockHeld, LockTimeout):

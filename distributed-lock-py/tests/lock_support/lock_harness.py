@@ -379,6 +379,7 @@ class LockHarness(Harness[SimulatedLockNode]):
         return None
 
     def probable_leader(self) -> str:
+        """Return the name of a leader, or occasionally of a random node."""
         leaders = [name for name in sorted(self.world.nodes) if self.world.nodes[name].is_leader]
         if leaders and self.world.rng.random() < 0.95:
             return self.world.rng.choice(leaders)
@@ -432,9 +433,10 @@ class VanishingHarness(LockHarness):
     def begin(self) -> None:
         super().begin()
         for name in LOCKS:
-            self.world.spawn(self.vanish(f"gone, wanted {name}", LockRequest(name)))
+            self.world.spawn(self.vanish(f"vanished-{name}", LockRequest(name)))
 
     async def vanish(self, client_id: str, request: LockRequest) -> None:
+        """Send an acquire at a random time from a client that never reads the response."""
         world = self.world
         await world.sleep_ms(world.rng.uniform(0, 3_000))
         connection = DeadConnection(self, client_id)

@@ -133,8 +133,8 @@ class ClientSimulation:
     async def run_crashing_application(self) -> None:
         """Repeatedly start an application, pause and resume all its threads, and then kill it."""
         while not self.stopped:
-            process = self.loop.process("mortal")
-            client = LockClient(self.service.urls, client_id=f"mortal{self.attempts}")
+            process = self.loop.process("crashing")
+            client = LockClient(self.service.urls, client_id=f"crashing{self.attempts}")
             process.spawn(self.run_application(client, leased=True))
             await asyncio.sleep(self.rng.uniform(0.1, 2))
             processes = [process, *THREADS.get(process, ())]
@@ -169,6 +169,7 @@ class ClientSimulation:
             await asyncio.sleep(self.rng.uniform(0, 0.05))
 
     async def attempt(self, client: LockClient, leased: bool) -> None:
+        """Acquire one or two random locks, run a block, and record the outcome in the history."""
         rng = self.rng
         self.attempts += 1
         holder_id = f"{client.client_id}/{self.attempts}"
@@ -219,6 +220,7 @@ class ClientSimulation:
             self.history.invoke(holder_id, "release", operation.key)
 
     async def run_block(self, client: LockClient, held: locks.LockHandle) -> None:
+        """Spend some time in a block. Occasionally block the event loop or outlast the lease."""
         rng = self.rng
         roll = rng.random()
         if roll < 0.1:
@@ -318,5 +320,5 @@ def run_client_simulation(seed: int) -> Coverage:
     return simulations[0].coverage
 
 
-if __name__ == "__main__":  # Usage: lock_programs.py SEED
+if __name__ == "__main__":  # The only argument is the seed.
     print(run_client_simulation(int(sys.argv[1])).table())

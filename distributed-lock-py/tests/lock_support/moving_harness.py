@@ -67,6 +67,7 @@ class MovingHarness(RegisterHarness):
         self.flags = {node: self.flags_for(node, self.addresses) for node in self.voters}
 
     def flags_for(self, me: int, known: dict[int, str]) -> Config:
+        """Return the config of a node whose flags list `known_addresses` for its peers."""
         peers = ",".join({**known, me: self.addresses[me]}[node] for node in self.voters)
         flags = {
             "id": f"node{me}",
@@ -128,6 +129,7 @@ class MovingHarness(RegisterHarness):
         )
 
     def move(self, generation: int, nodes: list[int], known: dict[int, str]) -> None:
+        """Restart nodes at new addresses, with `known_addresses` in their flags."""
         for node in nodes:
             self.world.crash(f"n{node}")
             self.addresses[node] = f"10.0.{node}.{generation}:7000"

@@ -35,7 +35,7 @@ from testkit.sim import Disk, Host
 
 NOT_LEADER = "not leader"
 LOST = "lost"  # Another entry was committed at the proposal's index.
-UNKNOWN = "unknown"
+UNKNOWN = "unknown"  # The leader stepped down, so the proposal may or may not be committed.
 
 
 class Machine(Protocol):

@@ -113,8 +113,8 @@ class ScriptedCluster:
             heartbeat_ms=settings.heartbeat_ticks,
             pre_vote=settings.pre_vote,
             check_quorum=settings.check_quorum,
-            # A broken connection ends a follower's trust in its leader, but only a timeout starts
-            # an election.
+            # After a broken connection, a follower stops denying votes on its leader's behalf, but
+            # only a timeout starts an election.
             reset_campaign_ms=None,
             eager_commit=True,  # After stabilize(), every node knows the commit index.
             max_read_rounds=1_000,
@@ -217,7 +217,7 @@ class ScriptedCluster:
             self._report_disconnect(source, target)
 
     def _report_disconnect(self, node_id: int, peer_id: int) -> None:
-        """Tell a node that its connection to a peer broke.
+        """Notify a node that its connection to a peer broke.
 
         A follower stops denying votes on its leader's behalf. A leader marks the peer as
         disconnected but does not resend, because its earlier messages may still have arrived.

@@ -198,7 +198,8 @@ class WipeHarness(RegisterHarness):
 class MajorityWipeHarness(WipeHarness):
     """A cluster that loses two of its three disks, together or one after the other.
 
-    The wiped nodes must not form a new cluster if the third node remembers the old one.
+    The wiped nodes must not form a new cluster if the third node still stores the old
+    configuration.
     """
 
     def __init__(self, world: World[Any]) -> None:

@@ -128,6 +128,7 @@ class Player:
         self.cluster.check()
 
     def _running(self, node_id: int) -> bool:
+        """Return whether a node is running. Raise `ScenarioError` if it does not exist."""
         node = self.cluster.nodes.get(node_id)
         if node is None:
             raise ScenarioError(f"there is no node {node_id}")
@@ -200,7 +201,7 @@ class Player:
 
     def send(self, fields: dict[str, Any]) -> None:
         message = msgspec.convert(fields, SentMessage)
-        self._running(message.to)
+        self._running(message.to)  # Check that the node exists.
         self.cluster.deliver_message(message.as_message())
 
     # Expectations
@@ -221,7 +222,7 @@ class Player:
                     self._expect_node(int(key), value)
 
     def _expect_node(self, node_id: int, expected: dict[str, Any]) -> None:
-        self._running(node_id)
+        self._running(node_id)  # Check that the node exists.
         core = self.cluster.nodes[node_id].core
         for field, value in expected.items():
             match field:

@@ -61,6 +61,7 @@ class RecordedCluster(ScriptedCluster):
             self.frame(str(describe(message)))
 
     def frame(self, event: str) -> None:
+        """Record one frame: the event, the new log lines, the messages in flight and all nodes."""
         for node_id, notification in self.notifications:
             if line := explain.describe_notification(notification, node_name):
                 self.recording.note(f"{node_name(node_id)}: {line}")

@@ -259,8 +259,8 @@ def test_deadlock_is_reported_only_to_tasks_that_hold_locks() -> None:
                 await asyncio.sleep(0.1)
                 waiting = asyncio.create_task(use_lock(bob, "a"))
                 await asyncio.sleep(0.1)
-                # To the cluster, ann and bob wait for each other. It is not a real deadlock,
-                # because the task of bob that holds "b" is not waiting.
+                # The cluster sees ann and bob waiting for each other. It is not a real deadlock,
+                # because bob's task that holds "b" is not waiting.
                 independent = asyncio.create_task(use_lock(ann, "b"), context=Context())
                 assert await independent > await holding
                 async with LockClient(service.urls) as cyd, cyd.lock("c"):
@@ -349,7 +349,8 @@ def test_partitioned_client_detects_expiry_by_its_own_clock() -> None:
     async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
             await use_lock(client, "a")
-            service.loop.net.delay_ms = (100, 150)  # The lease must count from the request.
+            # With a slow network, it matters that the lease is measured from the request.
+            service.loop.net.delay_ms = (100, 150)
             started_s = service.loop.time()
             with pytest.raises(LeaseLost):
                 await hold(service, client)

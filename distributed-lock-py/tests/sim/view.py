@@ -12,6 +12,7 @@ LEGEND = (
     "node knows that it is committed. Pairs are (term, index)."
 )
 ENTRIES_SHOWN = 12
+# The color of each role, as an index into the viewer's palette.
 TONES = {"leader": 3, "candidate": 2, "pre_candidate": 6}
 
 

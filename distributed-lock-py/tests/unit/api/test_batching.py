@@ -8,7 +8,7 @@ from lock_manager.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchSch
 
 
 class Inbox:
-    """A fake inbox that can receive one request in each of `arriving` event loop iterations."""
+    """An inbox with one request, which receives one more per event loop iteration."""
 
     def __init__(self, arriving: int) -> None:
         self.waiting, self.arriving, self.flushes = 1, arriving, 0

@@ -27,6 +27,7 @@ from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedResponses
 
 PLAIN_HEADERS = b"Host: x\r\nX-Request-Id: r-1\r\n"
+# The server's fast path handles only common headers, so it passes this request to aiohttp.
 UNUSUAL_HEADERS = (
     PLAIN_HEADERS + b"X-Other: 1\r\n"
 )  # The extra header routes the request through aiohttp.

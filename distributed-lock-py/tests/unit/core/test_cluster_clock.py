@@ -45,7 +45,7 @@ def test_new_leadership_discards_unshared_time() -> None:
 
 @given(
     st.lists(
-        st.tuples(st.sampled_from(["lead", "follow", "hear", "observe"]), st.integers(0, 10_000))
+        st.tuples(st.sampled_from(["lead", "follow", "receive", "observe"]), st.integers(0, 10_000))
     )
 )
 def test_time_never_decreases_within_a_leadership(steps: list[tuple[str, int]]) -> None:
@@ -58,7 +58,7 @@ def test_time_never_decreases_within_a_leadership(steps: list[tuple[str, int]]) 
                 previous_ms = value
             case "follow":
                 clock.stop_leading()
-            case "hear":
+            case "receive":
                 clock.advance_to(value)
             case _:
                 clock.observe(value)

@@ -56,7 +56,7 @@ def test_no_peer_is_bound_before_bootstrap() -> None:
     stored: list[PeerIdentity] = []
     registry = PeerRegistry(hello(1, initial_size=3), {}, stored.append)
     registry.update_configuration(Configuration())
-    # Its --peers is in the wrong order.
+    # This peer lists --peers in the wrong order, so it claims the wrong position.
     assert registry.validate(hello(2, node_id="node3", initial_size=3)) is None
     assert registry.validate(hello(3, node_id="node3", initial_size=3)) is None
     assert registry.validate(hello(2, initial_size=3)) is None

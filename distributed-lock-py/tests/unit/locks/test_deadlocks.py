@@ -45,6 +45,11 @@ from lock_support.machine_driver import Driver
 def test_acquire_that_closes_cycle_is_rejected(
     locks: Driver, held: str, waiting: str, last_request: str, cycle: str
 ) -> None:
+    """Each string lists requests as a client followed by its locks, in `parse_lock` syntax.
+
+    `held` is granted and `waiting` is queued before `last_request` is sent. `cycle` is the expected
+    deadlock, or empty if the last request should wait.
+    """
     for client, *requested in map(str.split, held.split(", ")):
         locks.token(client, *requested)
     for client, *requested in map(str.split, filter(None, waiting.split(", "))):

@@ -57,7 +57,8 @@ CLIENTS = ["ann", "bob", "cyd", "dan"]
 LOCKS = ["a", "b", "c"]
 clients = st.sampled_from(CLIENTS)
 lock_names = st.sampled_from(LOCKS)
-# Lock "c" is usually a semaphore, but is sometimes requested as a plain lock.
+# Repeating a value in a strategy makes it more likely. Lock "c" is usually a semaphore, but is
+# sometimes requested as a plain lock.
 plain = st.tuples(
     st.sampled_from(["a", "a", "b", "b", "c"]),
     st.sampled_from(["exclusive", "shared"]),
@@ -253,7 +254,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         token_choice=st.dictionaries(lock_names, st.sampled_from("ftts"), min_size=1),
     )
     def keepalive_with_tokens(self, client: str, ttl: int, token_choice: dict[str, str]) -> None:
-        """Renew by each hold's first token (f), its current token (t) or a stale token (s)."""
+        """Renew with each hold's first token, its current token or a stale token."""
         tokens, current = {}, {}
         for lock, token in token_choice.items():
             hold = self.machine.table.hold_of(lock, client)

@@ -41,7 +41,10 @@ def locks(monkeypatch: pytest.MonkeyPatch) -> ExpiringLocks:
 
 
 class ExpiringLocks:
-    """Locks l0, l1, ..., held by c0, c1, ... until time 1000 and awaited by w0, w1, and so on."""
+    """A machine with many locks whose leases all end at time 1000.
+
+    Lock `l0` is held by client `c0` and awaited by client `w0`, and so on.
+    """
 
     def __init__(self) -> None:
         self.machine = LockMachine()
@@ -88,7 +91,7 @@ def test_overdue_hold_expires_before_command_that_touches_it(locks: ExpiringLock
         ReleaseAll(f"c{last - 2}"),
         locks.leased(last - 3),
         Acquire(f"c{last - 4}", (LockRequest(f"l{last - 4}"),), 5_000),
-        Acquire("somebody", (LockRequest(f"l{last - 5}"),), 5_000),
+        Acquire("newcomer", (LockRequest(f"l{last - 5}"),), 5_000),
     )
     renewed, released, all_released, retried, reacquired, newcomer = outcomes.replies
     assert renewed == Renewed(0, (f"l{last}",))

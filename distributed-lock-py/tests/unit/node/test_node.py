@@ -47,6 +47,8 @@ OWNER = Owner("node1", 1, "127.0.0.1:7000", "127.0.0.1:8000")
 
 
 class NoPeers:
+    """A stand-in for the peer transport of a node that has no peers."""
+
     connected: frozenset[int] = frozenset()
     missing: Mapping[int, str] = MappingProxyType({})
 

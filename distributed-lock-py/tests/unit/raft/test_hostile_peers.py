@@ -63,10 +63,8 @@ def test_committed_entries_are_never_overwritten() -> None:
     [
         (LogEntry(2, 1, EntryKind.COMMAND, b""),),  # A gap.
         (LogEntry(1, 9, EntryKind.COMMAND, b""),),  # A term above the sender's.
-        (
-            LogEntry(1, 2, EntryKind.COMMAND, b""),
-            LogEntry(2, 1, EntryKind.COMMAND, b""),
-        ),  # Decreasing terms.
+        # Decreasing terms.
+        (LogEntry(1, 2, EntryKind.COMMAND, b""), LogEntry(2, 1, EntryKind.COMMAND, b"")),
         (LogEntry(1, 2, EntryKind.CONFIGURATION, b"\xc1"),),  # An undecodable configuration.
     ],
 )

@@ -9,6 +9,9 @@ from lock_manager.core.invariants import DiskImage
 from lock_manager.core.raft import Configuration, EntryKind, LogEntry, Snapshot
 from lock_manager.core.raft.log import RaftLog
 
+# Each step is (operation, number, extra). The number is an entry count or an index. The extra
+# value is the term increase for "append", the number of entries to keep for "compact", and
+# whether the snapshot matches the log for "install".
 steps = st.lists(
     st.one_of(
         st.tuples(st.just("append"), st.integers(1, 4), st.integers(0, 2)),
@@ -27,7 +30,7 @@ class Model:
 
     def __init__(self) -> None:
         self.terms: dict[int, int] = {}  # The term of each retained entry, by index.
-        self.base = (0, 0)
+        self.base = (0, 0)  # The index and term of the last compacted entry.
 
     @property
     def last(self) -> int:

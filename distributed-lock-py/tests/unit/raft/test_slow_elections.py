@@ -117,7 +117,8 @@ class SlowCluster:
 
 def test_slow_followers_do_not_split_vote() -> None:
     outages = sorted(SlowCluster(seed, 1, 1, 100).measure_failover() for seed in range(60))
-    # If the higher ID did not yield, these values would be 126, 445 and 835.
+    # These are the median, the 90th percentile and the maximum. If the node with the higher ID did
+    # not yield, they would be 126, 445 and 835 ms.
     assert outages[30] < 150
     assert outages[54] < 300
     assert outages[59] < 450

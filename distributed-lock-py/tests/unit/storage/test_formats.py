@@ -61,6 +61,7 @@ def open_store(path: Path) -> Store:
 def retry(
     client: str, request_id: str, *lock_requests: LockRequest, wait_ms: int = 10_000
 ) -> Acquire:
+    """Rebuild an acquire command that is in the archive's reply cache."""
     command = Acquire(client, lock_requests, wait_ms, 0, request_id)
     return Acquire(client, lock_requests, wait_ms, 0, request_id, fingerprint(command))
 

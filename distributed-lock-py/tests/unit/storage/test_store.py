@@ -212,8 +212,8 @@ async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
 @pytest.mark.parametrize(
     ("failing_statement", "write"),
     [
-        pytest.param("INSERT", Persist(seq=1, entries=(entry(1, 1),)), id="lone entry"),
-        pytest.param("COMMIT", Persist(seq=1, entries=(entry(1, 1), entry(2, 1))), id="loop"),
+        pytest.param("INSERT", Persist(seq=1, entries=(entry(1, 1),)), id="single-append"),
+        pytest.param("COMMIT", Persist(seq=1, entries=(entry(1, 1), entry(2, 1))), id="inline"),
         pytest.param("COMMIT", Persist(seq=1, snapshot=Snapshot(1, 1, MEMBERS, b"")), id="thread"),
     ],
 )
