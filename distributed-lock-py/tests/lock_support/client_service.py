@@ -23,7 +23,6 @@ from lock_manager.api.schemas import (
     KeepaliveBody,
     ReleaseBody,
     acquire_command,
-    decode_json,
     keepalive_command,
     release_command,
 )
@@ -38,6 +37,7 @@ from lock_manager.core.locks.commands import (
 )
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Outcomes, Reply
+from lock_manager.vendor.nodekit.http import json_body
 from testkit.sim.coverage import Coverage
 from testkit.sim.streams import StreamLoop
 
@@ -49,9 +49,9 @@ _acquire_decoder = msgspec.json.Decoder(AcquireBody)
 _release_decoder = msgspec.json.Decoder(ReleaseBody)
 _keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
 COMMANDS: dict[str, Callable[[bytes], Command]] = {
-    "/acquire": lambda body: acquire_command(decode_json(body, _acquire_decoder)),
-    "/release": lambda body: release_command(decode_json(body, _release_decoder)),
-    "/keepalive": lambda body: keepalive_command(decode_json(body, _keepalive_decoder)),
+    "/acquire": lambda body: acquire_command(json_body.decode(body, _acquire_decoder)),
+    "/release": lambda body: release_command(json_body.decode(body, _release_decoder)),
+    "/keepalive": lambda body: keepalive_command(json_body.decode(body, _keepalive_decoder)),
 }
 
 

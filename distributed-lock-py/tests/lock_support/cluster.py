@@ -151,7 +151,8 @@ class RecordingClient:
         if reply is None:
             self.history.unknown(operation)
             return False
-        (self.history.ok if reply.status == 200 else self.history.fail)(operation, reply.json)
+        record = self.history.ok if reply.status == 200 else self.history.fail
+        record(operation, reply.json)
         return reply.status == 200
 
     async def _send_with_retries(self, path: str, body: dict[str, Any]) -> Reply | None:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from lock_manager.api.pending import PendingRequest, Proposals, ProposedBatch
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.invariants import RaftChecker
@@ -352,12 +354,7 @@ class LockHarness(Harness[SimulatedLockNode]):
         """Retry a command on any node until it gets a reply. Return `None` after 200 attempts."""
         world = self.world
         if not isinstance(command, Keepalive):
-            command = type(command)(
-                **{
-                    **{field: getattr(command, field) for field in command.__struct_fields__},
-                    "fingerprint": fingerprint(command),
-                }
-            )
+            command = replace(command, fingerprint=fingerprint(command))
         for _ in range(200):
             target = self.probable_leader()
             promise = world.promise(timeout_ms=world.rng.choice([150, 700, 4_000]))

@@ -6,6 +6,7 @@ stale reads. The lock state machine is simulated in `lock_harness`.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -159,7 +160,7 @@ class RegisterHarness(Harness[RaftNode]):
                 continue
             other = node_number(rng.choice(world.names))
             action = rng.choice(["transfer", "add", "add", "remove"])
-            world.submit(leader, lambda node, a=action, o=other: self.operate(node, a, o))
+            world.submit(leader, partial(self.operate, action=action, other=other))
 
     def operate(self, node: RaftNode, action: str, other: int) -> None:
         core = node.core
@@ -201,6 +202,12 @@ class MembershipHarness(RegisterHarness):
     """Five nodes, three of them initial members, with frequent membership changes."""
 
     operator_every_ms = 150.0
+
+
+class FiveNodeHarness(RegisterHarness):
+    """A cluster of five voters."""
+
+    voters = (1, 2, 3, 4, 5)
 
 
 def scenario(name: str, harness: type[Harness[Any]], faults: Faults, **options: Any) -> Scenario:
@@ -257,7 +264,7 @@ MEMBERSHIP = scenario(
 
 FIVE = scenario(
     "five",
-    type("FiveHarness", (RegisterHarness,), {"voters": (1, 2, 3, 4, 5)}),
+    FiveNodeHarness,
     ALL_FAULTS,
     nodes=FIVE_NODES,
     duration_ms=2_500,

@@ -51,7 +51,7 @@ from lock_manager.core.locks.replies import (
     RequestReused,
     TimedOut,
 )
-from lock_support.reference_model import ReferenceModel
+from lock_support.reference_model import LockSpec, ReferenceModel
 
 CLIENTS = ["ann", "bob", "cyd", "dan"]
 LOCKS = ["a", "b", "c"]
@@ -59,24 +59,27 @@ clients = st.sampled_from(CLIENTS)
 lock_names = st.sampled_from(LOCKS)
 # Repeating a value in a strategy makes it more likely. Lock "c" is usually a semaphore, but is
 # sometimes requested as a plain lock.
-plain = st.tuples(
+plain = st.builds(
+    LockSpec,
     st.sampled_from(["a", "a", "b", "b", "c"]),
     st.sampled_from(["exclusive", "shared"]),
     st.just(0),
     st.just(0),
 )
-semaphore = st.tuples(
-    st.just("c"), st.just("semaphore"), st.integers(1, 3), st.sampled_from([3, 3, 3, 4])
+semaphore = st.builds(
+    LockSpec, st.just("c"), st.just("semaphore"), st.integers(1, 3), st.sampled_from([3, 3, 3, 4])
 )
 lock_spec = st.one_of(plain, plain, semaphore)
 specs = st.one_of(
     lock_spec.map(lambda one: (one,)),
     lock_spec.map(lambda one: (one,)),
-    st.lists(lock_spec, min_size=2, max_size=3, unique_by=lambda one: one[0]).map(tuple),
+    st.lists(lock_spec, min_size=2, max_size=3, unique_by=lambda spec: spec.lock).map(tuple),
 )
 requests = st.sampled_from(["", "", "", "r1", "r2"])
 waits = st.sampled_from([0, 300, 5_000, 30_000, 30_000])
 ttls = st.sampled_from([0, 0, 200, 2_000])
+release_token_kinds = st.sampled_from(["none", "none", "current", "stale"])
+keepalive_token_kinds = st.sampled_from(["first", "current", "current", "stale"])
 
 
 def to_model_reply(reply: Any) -> tuple[Any, ...]:
@@ -206,7 +209,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     def acquire(self, client: str, specs: Any, wait: int, ttl: int, request: str) -> None:
         lock_requests = tuple(
-            LockRequest(name, LockType(kind), p, limit) for name, kind, p, limit in specs
+            LockRequest(spec.lock, LockType(spec.type), spec.permits, spec.limit) for spec in specs
         )
         command = Acquire(client, lock_requests, wait, ttl, request)
         command = replace(command, fingerprint=fingerprint(command))
@@ -216,7 +219,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.compare(reply, expected)
         self.compare_side_effects()
         if isinstance(reply, Deadlock) and request:
-            self.model.cached_replies[client, request][1] = ("deadlock", expected[1])
+            self.model.cached_replies[client, request].reply = ("deadlock", expected[1])
 
         if request:
             self.sent = [*self.sent[-3:], (client, specs, wait, ttl, request)]
@@ -226,15 +229,17 @@ class MachineAgainstModel(RuleBasedStateMachine):
         if self.sent:
             self.acquire(*data.draw(st.sampled_from(self.sent)))
 
-    @rule(client=clients, lock=lock_names, token_choice=st.sampled_from("aacs"), request=requests)
+    @rule(client=clients, lock=lock_names, token_choice=release_token_kinds, request=requests)
     def release(self, client: str, lock: str, token_choice: str, request: str) -> None:
         hold = self.machine.table.hold_of(lock, client)
-        token = {"a": 0, "c": hold.token if hold else 999_999, "s": 999_999}[token_choice]
+        token = {"none": 0, "current": hold.token if hold else 999_999, "stale": 999_999}[
+            token_choice
+        ]
         command = Release(client, lock, token, request)
         command = replace(command, fingerprint=fingerprint(command))
         reply = self.apply(command)[0]
-        hold_after = self.model.held(lock, client)
-        current = token_choice == "c" and hold is not None and hold_after is not None
+        hold_after = self.model.find_holding(lock, client)
+        current = token_choice == "current" and hold is not None and hold_after is not None
         self.compare(reply, self.model.release(client, lock, token, current, request))
         self.compare_side_effects()
 
@@ -251,16 +256,20 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule(
         client=clients,
         ttl=ttls,
-        token_choice=st.dictionaries(lock_names, st.sampled_from("ftts"), min_size=1),
+        token_choice=st.dictionaries(lock_names, keepalive_token_kinds, min_size=1),
     )
     def keepalive_with_tokens(self, client: str, ttl: int, token_choice: dict[str, str]) -> None:
         """Renew with each hold's first token, its current token or a stale token."""
         tokens, current = {}, {}
         for lock, token in token_choice.items():
             hold = self.machine.table.hold_of(lock, client)
-            known = {"f": hold.origin, "t": hold.token, "s": hold.origin - 1} if hold else {}
+            known = (
+                {"first": hold.origin, "current": hold.token, "stale": hold.origin - 1}
+                if hold
+                else {}
+            )
             tokens[lock] = known.get(token, 1)
-            current[lock] = bool(hold) and token != "s"
+            current[lock] = bool(hold) and token != "stale"
         reply = self.apply(Keepalive(client, ttl, tokens))[0]
         self.compare(reply, self.model.keepalive_listed(client, ttl, current))
         self.compare_side_effects()
@@ -349,7 +358,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         assert actual == expected
         for name in LOCKS:
             lock = self.machine.table.locks.get(name)
-            queue = [p.waiter.client_id for p in lock.queue_entries()] if lock else []
+            queue = [entry.waiter.client_id for entry in lock.queue_entries()] if lock else []
             assert queue == [wait.client for wait in self.model.queue(name)]
 
 
@@ -377,11 +386,7 @@ class LaggingMachineAgainstModel(MachineAgainstModel):
             for hold in self.model.holdings
             if 0 < hold.expires <= now or 0 < hold.reap <= now
         }
-        return any(
-            lock_spec[0] in overdue_locks
-            for wait in self.model.waits
-            for lock_spec in wait.lock_requests
-        )
+        return any(spec.lock in overdue_locks for wait in self.model.waits for spec in wait.specs)
 
 
 MachineAgainstModel.TestCase.settings = LaggingMachineAgainstModel.TestCase.settings = settings(

@@ -176,7 +176,8 @@ def test_no_leader_until_first_entry_is_durable_everywhere(isolated: int) -> Non
     for node in (1, 2, 3):
         cluster.start(node)
     cluster.run()
-    assert [cluster.disks[node].last_index for node in (1, isolated, 5 - isolated)] == [1, 0, 1]
+    (reachable,) = {2, 3} - {isolated}
+    assert [cluster.disks[node].last_index for node in (1, isolated, reachable)] == [1, 0, 1]
     assert cluster.leader is None
     cluster.drops_messages_to = 0
     cluster.run()

@@ -236,7 +236,7 @@ def test_transfer_probes_target_immediately() -> None:
     core = make_leader()
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1), 1)
-    core.propose([b"lost on the way"])
+    core.propose([b"never delivered"])
     settle(core)
     assert core.transfer(2, 2) is None
     (probe,) = [m for m in core.drain().messages if m.to == 2]

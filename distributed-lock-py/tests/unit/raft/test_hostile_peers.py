@@ -203,7 +203,7 @@ def test_arbitrary_messages_preserve_local_invariants(
 def test_peer_that_lost_entries_is_reported_and_not_probed_in_a_loop() -> None:
     core = make_leader()
     settle(core)
-    core.propose([b"kept on its disk, it says"])
+    core.propose([b"acknowledged and then lost"])
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=2), 1)
     core.peer_disconnected(2, 2)  # The peer restarts without the end of its log.

@@ -64,10 +64,10 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
                 term += 1
             case "compact":
                 index = min(log.snapshot.index + number, model.last)
-                at = model.term(index)
-                if index <= log.snapshot.index or at is None:
+                at_term = model.term(index)
+                if index <= log.snapshot.index or at_term is None:
                     continue
-                log.compact(Snapshot(index, at, Configuration(), b""), keep_entries=extra)
+                log.compact(Snapshot(index, at_term, Configuration(), b""), keep_entries=extra)
                 base = max(model.base[0], index - extra)
                 model.base = (base, model.term(base) or 0)
                 model.terms = {at: t for at, t in model.terms.items() if at > base}
