@@ -10,6 +10,16 @@ import pytest
 # Methods without a leading underscore that are nevertheless not part of the blocking API.
 ASYNC_ONLY_METHODS = {
     "QueueClient": {
+        "flush_credit",
+        "handle_cancellation",
+        "mark_finished",
+        "mark_started",
+        "remove_subscription",
+        "request",
+        "send_item",
+        "settle_in_background",
+        "wait_until_idle",
+        # Aliases of the same methods, kept for compatibility.
         "ask",
         "began",
         "done",

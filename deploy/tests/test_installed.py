@@ -153,8 +153,10 @@ async def test_compose_file_forms_cluster(
 ) -> None:
     """Run the setup commands from the file's comment, then start its nodes without containers."""
     text = (SERVICES[name] / "deploy" / "compose.yaml").read_text()
-    script = [line[4:] for line in text.splitlines() if line.startswith("#   ")]
-    installation.run("sh", "-ec", "\n".join(script), cwd=tmp_path)
+    if name == "secure-store":  # The other services need no setup.
+        script = "\n".join(line[4:] for line in text.splitlines() if line.startswith("#   "))
+        assert "docker" not in script, "the indented comment lines must contain only the setup"
+        installation.run("sh", "-ec", script, cwd=tmp_path)
     services = yaml.safe_load(text)["services"]
     (published,) = services.pop("network")["ports"]
     assert published == "127.0.0.1:8000-{0}:8000-{0}".format(7999 + len(services))
@@ -230,8 +232,9 @@ async def test_commands_trust_ca_from_tls_manual(
             await node.wait_url(f"{url}/readyz", tls=strict)
             main = import_module(f"{name.replace('-', '_')}.cli.main").main
             for command in scenarios[name][1:]:
-                arguments = [*command.split(), f"--url={url}", f"--ca={ca}"]
-                if arguments[0] == "run":  # `run` installs signal handlers, so it needs a process.
+                subcommand, *operands = command.split()
+                arguments = [subcommand, f"--url={url}", f"--ca={ca}", *operands]
+                if subcommand == "run":  # `run` installs signal handlers, so it needs a process.
                     installation.run(name, *arguments)
                 else:
                     result = await asyncio.to_thread(CliRunner().invoke, main, arguments)

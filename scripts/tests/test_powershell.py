@@ -75,7 +75,10 @@ def test_scripts_follow_powershell_conventions(sandbox: Sandbox) -> None:
     results: dict[str, Any] = json.loads((sandbox.root / "results.json").read_text())
 
     for script in ("start", "stop", "demo", "test", "break", "exercise"):
-        assert len(results[f"help {script}"]) > 30
+        # Without a help comment, the synopsis is just the script's name and parameters.
+        synopsis = results[f"help {script}"]
+        assert synopsis.endswith(".")
+        assert not synopsis.startswith(f"{script}.ps1")
     assert results["tab start.ps1 "] == "all lock queue cache secure"
     assert results["tab stop.ps1 LO"] == "lock"
     assert results["tab demo.ps1 -Service Qu"] == "queue"
@@ -92,7 +95,7 @@ def test_scripts_follow_powershell_conventions(sandbox: Sandbox) -> None:
     assert session.stderr.count('error: unknown service "kunci"') == 3
     assert results["test"]["code"] == 0
     assert results["exercise"]["code"] == 1
-    assert "begin with: ./scripts/exercise.ps1 7" in session.stderr
+    assert "has not been started. Run: ./scripts/exercise.ps1 7" in session.stderr
 
     start = results["start"]
     assert start["code"] == 0

@@ -94,6 +94,6 @@ def test_suppression_needs_matching_code_and_reason(
     monkeypatch.setattr(findings, "ROOT", tmp_path)
     (tmp_path / "a.py").write_text(f"a = 1\n{line}\n")
     finding = {"test_id": "B608", "filename": "a.py", "line_number": 2, "line_range": [2]}
-    assert findings.is_answered(finding, {}) is expected
-    assert findings.is_answered(finding, {"**/a.py": {"S608"}})
-    assert findings.is_answered(finding, {"**/core/**/a.py": {"S608"}}) is expected
+    assert findings.is_justified(finding, {}) is expected
+    assert findings.is_justified(finding, {"**/a.py": {"S608"}})
+    assert findings.is_justified(finding, {"**/core/**/a.py": {"S608"}}) is expected

@@ -80,20 +80,20 @@ async def run_consumer_examples(runner):
 async def test_queue_membership_changes(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
         await runner.follow("queue-py/README.md", "Run it")
-        await runner.run("""curl -d '{"queue":"kept","body":"a"}' 127.0.0.1:8000/produce""")
+        await runner.run("""curl -d '{"queue":"durable","body":"a"}' 127.0.0.1:8000/produce""")
         await runner.poll("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
-        await runner.follow("queue-py/docs/operating.md", "Is it well?")
+        await runner.follow("queue-py/docs/operating.md", "Check health")
         assert "--virtual_nodes" in await runner.follow("queue-py/docs/operating.md", "Flags")
         assert "nodeD" in await runner.follow("queue-py/docs/operating.md", "Add a node")
         await runner.wait_for_membership("/ring", 3)
-        members = await runner.follow("queue-py/docs/operating.md", "Take a node out")
+        members = await runner.follow("queue-py/docs/operating.md", "Remove a node")
         assert members.count("127.0.0.1:") == 3
         await runner.wait_for_membership("/ring", 5)
         await runner.stop("nodeD", "nodeB")
-        await runner.follow("queue-py/docs/operating.md", "One node moves")
+        await runner.follow("queue-py/docs/operating.md", "Move a node")
         await runner.stop(*INITIAL_NODES)
-        await runner.follow("queue-py/docs/operating.md", "All nodes get new addresses")
-        await runner.poll("curl 127.0.0.1:9101/queues/kept/peek", '"body":"a"')
+        await runner.follow("queue-py/docs/operating.md", "Change all addresses")
+        await runner.poll("curl 127.0.0.1:9101/queues/durable/peek", '"body":"a"')
 
 
 async def test_cache_readme_and_membership_changes(tmp_path):
@@ -194,7 +194,7 @@ async def test_store_operations_manual(tmp_path):
         assert "--audit_keys" in help_text
         assert "Examples:" in help_text
         await set_up_pair(a, b)
-        assert await a.follow("secure-app-py/docs/operating.md", "Is it well?") == "ok\n"
+        assert await a.follow("secure-app-py/docs/operating.md", "Checking health") == "ok\n"
         await renew_certificates(a, b)
         await a.follow("secure-app-py/docs/operating.md", "Changing keys")
         await a.run("mv master.key.old ..")
@@ -207,7 +207,7 @@ async def test_store_operations_manual(tmp_path):
         failed = set(re.findall(r"^FAIL +(\S+)", report, re.MULTILINE))
         assert failed - {"disk"} == {"tls", "audit"}, report  # The disk check depends on the host.
 
-        await a.follow("secure-app-py/docs/operating.md", "Another primary")
+        await a.follow("secure-app-py/docs/operating.md", "Promoting the replica")
         await a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
 
 
@@ -251,7 +251,7 @@ async def renew_certificates(a, b):
         await a.run(install)
         show_certificate = "openssl s_client -connect 127.0.0.1:8000 </dev/null"
         await a.poll(show_certificate, await a.run("cat node.crt"))
-    await a.nodes["a"].wait_log("took over the changed certificate files")
+    await a.nodes["a"].wait_log("reloaded the changed certificate files")
 
 
 async def archive_audit_segment(a):

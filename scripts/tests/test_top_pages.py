@@ -65,5 +65,5 @@ def test_make_help_and_make_check(checkout):
 
 def test_make_nodekit_updates_all_copies(checkout):
     (checkout.root / "nodekit/edited.py").touch()
-    checkout.follow("nodekit/README.md", "nodekit")
+    checkout.follow("nodekit/README.md", "Changing nodekit")
     assert len(list(checkout.root.glob("*-py/**/vendor/nodekit/edited.py"))) == 4

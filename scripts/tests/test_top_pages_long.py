@@ -62,12 +62,13 @@ def test_exercise_fails_until_fixed(checkout):
 
 
 def test_seed_replay_and_mutation_examples(checkout):
-    assert checkout.follow("CONTRIBUTING.md", "A failed simulation").count("\n") > 1000
-    assert "caught" in checkout.follow("CONTRIBUTING.md", "Mutations")
+    replay, mutation = shell_lines("CONTRIBUTING.md", "Tests")
+    assert checkout.shell(replay).count("\n") > 1000
+    assert "caught" in checkout.shell(mutation)
 
 
 def test_http_server_benchmark(checkout):
-    assert "aiohttp" in checkout.follow("nodekit/README.md", "Speed")
+    assert "aiohttp" in checkout.follow("nodekit/README.md", "Performance")
 
 
 def test_lock_benchmarks(checkout):
@@ -111,6 +112,6 @@ def test_installed_testkit_provides_cluster_fixtures(checkout, tmp_path):
 def test_queue_test_commands(checkout):
     suite, seeds, soak, mutations = shell_lines("queue-py/tests/README.md")
     assert " passed" in checkout.shell(f"{suite} -k test_replicator")
-    assert " passed" in checkout.shell(f"{seeds.replace('=500', '=40')} -k crashes_pauses_and_cuts")
+    assert " passed" in checkout.shell(f"{seeds.replace('=500', '=40')} -k faults_lose_no_message")
     assert " passed" in checkout.shell(soak.replace("SOAK=5", "SOAK=0"))
     assert "caught" in checkout.shell(f"{mutations} promise-before-fsync --workers 1")
