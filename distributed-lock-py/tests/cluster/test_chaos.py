@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from lock_support.chaos_clients import SEMAPHORE, UNLEASED, ChaosClient, use_lock_client
+from lock_support.chaos_clients import SEMAPHORE, UNLEASED_LOCKS, ChaosClient, use_lock_client
 from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.checkers import linearizable, locks
 from testkit.cluster.waiting import TIMEOUT_SCALE
@@ -136,7 +136,7 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
         stop = asyncio.Event()
         clients = [ChaosClient(cluster, f"c{i}", history, seed) for i in range(5)]
         reader = ChaosClient(cluster, "watcher", history, seed)
-        chaos = FaultInjector(cluster, seed, history)
+        injector = FaultInjector(cluster, seed, history)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for client in clients:
@@ -145,7 +145,7 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
                 for name in ("ann", "bob"):
                     tasks.create_task(use_lock_client(cluster, name, history, stop, counts))
                 await until(lambda: len(history) > 100, PROGRESS_TIMEOUT_S)
-                await chaos.run_for(SOAK_S)
+                await injector.run_for(SOAK_S)
                 history_size = len(history)
                 await until(lambda: len(history) > history_size + 100, PROGRESS_TIMEOUT_S)
                 stop.set()
@@ -154,10 +154,14 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
             await wait_until_nodes_agree(cluster)
         finally:
             history.save(tmp_path / "chaos.jsonl")
-            print(f"seed {seed}: {len(history)} operations, {dict(chaos.counts)}, {dict(counts)}")
+            print(
+                f"seed {seed}: {len(history)} operations, {dict(injector.counts)}, {dict(counts)}"
+            )
     locks.check(history, slack_ms=2).require()
-    checked = [operation for operation in history if operation.key in (*UNLEASED, SEMAPHORE)]
-    linearizable.check(checked, linearizable.Lock()).require()
+    operations = [
+        operation for operation in history if operation.key in (*UNLEASED_LOCKS, SEMAPHORE)
+    ]
+    linearizable.check(operations, linearizable.Lock()).require()
     required = ("exclusive", "shared", "semaphore", "exclusive and exclusive", "retries", "reads")
     assert all(counts[label] for label in (*required, "renewals", "blocks")), counts
 
@@ -165,20 +169,20 @@ async def test_exclusion_and_linearizability_hold_under_chaos(
 async def wait_until_nodes_agree(cluster: LockCluster) -> None:
     """Wait until all nodes have applied the same entries and report the same holders."""
 
-    async def agreed() -> bool:
-        states = [await cluster.status(index) for index in sorted(ALL_NODES)]
-        if len({state.get("applied_index") for state in states}) != 1 or not states[0]:
+    async def nodes_agree() -> bool:
+        statuses = [await cluster.status(index) for index in sorted(ALL_NODES)]
+        if len({state.get("applied_index") for state in statuses}) != 1 or not statuses[0]:
             return False
-        held = []
+        holds_by_node = []
         for index in sorted(ALL_NODES):
             lock_views = (await cluster.request(index, "/locks?consistency=stale")).json["locks"]
-            held.append(
+            holds_by_node.append(
                 {
                     (lock["lock_name"], hold["client_id"], hold["fencing_token"])
                     for lock in lock_views
                     for hold in lock["holders"]
                 }
             )
-        return held[0] == held[1] == held[2]
+        return holds_by_node[0] == holds_by_node[1] == holds_by_node[2]
 
-    await until(agreed)
+    await until(nodes_agree)

@@ -14,18 +14,25 @@ pytestmark = pytest.mark.cluster
 async def test_classroom_mode_logs_election_steps(tmp_path: Path) -> None:
     flags = ("--classroom", "--heartbeat_ms=200", "--election_timeout_ms=1500")
     async with make_cluster(tmp_path, extra_flags=flags) as cluster:
-        first = await cluster.leader()
-        reply = await cluster.request(first, "/acquire", {"lock_name": "a", "client_id": "klien-A"})
+        old_leader = await cluster.leader()
+        reply = await cluster.request(
+            old_leader, "/acquire", {"lock_name": "a", "client_id": "klien-A"}
+        )
         assert reply.status == 200
-        cluster.kill(first)
-        others = tuple(index for index in range(3) if index != first)
-        second = await cluster.leader(others)
+        cluster.kill(old_leader)
+        others = tuple(index for index in range(3) if index != old_leader)
+        new_leader = await cluster.leader(others)
 
         def commit_is_logged() -> bool:
-            return ": stored on node" in cluster.nodes[second].output().partition("WON election")[2]
+            return (
+                ": stored on node"
+                in cluster.nodes[new_leader].output().partition("WON election")[2]
+            )
 
         await until(commit_is_logged)
-        await cluster.nodes[second].wait_log("a (exclusive): granted to klien-A, fencing token 1")
-        lines = cluster.nodes[second].output()
-    assert f"no heartbeat from node{first + 1}: election in 1 s" in lines
-    assert "would vote for me: 2 of 3" in lines
+        await cluster.nodes[new_leader].wait_log(
+            "a (exclusive): granted to klien-A, fencing token 1"
+        )
+        output = cluster.nodes[new_leader].output()
+    assert f"no heartbeat from node{old_leader + 1}: election in 1 s" in output
+    assert "would vote for me: 2 of 3" in output

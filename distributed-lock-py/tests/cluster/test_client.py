@@ -68,10 +68,10 @@ async def _check_contention_and_renewal(
             path = "/locks/a"
             leader = await cluster.leader()
 
-            async def queued() -> bool:
+            async def has_waiters() -> bool:
                 return bool((await cluster.request(leader, path)).json["waiters"])
 
-            await until(queued)
+            await until(has_waiters)
             with pytest.raises(DeadlockDetected) as deadlock:
                 async with bob.lock("c"):
                     pass
@@ -146,10 +146,10 @@ async def _check_leader_failure(cluster: LockCluster, ann: LockClient, bob: Lock
         waiting = asyncio.create_task(_use_lock(bob, "k", wait_ms=20_000))
         leader = await cluster.leader()
 
-        async def queued() -> bool:
+        async def has_waiters() -> bool:
             return bool((await cluster.request(leader, "/locks/k")).json["waiters"])
 
-        await until(queued)
+        await until(has_waiters)
         cluster.kill(leader)
         await cluster.leader(tuple(i for i in range(3) if i != leader))
         assert not held.lost
@@ -168,6 +168,6 @@ async def _check_cluster_outage(cluster: LockCluster, ann: LockClient) -> None:
 
     with pytest.raises(LeaseLost):
         await asyncio.wait_for(hold(), 15)
-    async with LockClient(cluster.urls, persist_s=0.3) as impatient:
+    async with LockClient(cluster.urls, persist_s=0.3) as client:
         with pytest.raises(Unavailable):
-            await _use_lock(impatient, "m", wait_ms=0)
+            await _use_lock(client, "m", wait_ms=0)

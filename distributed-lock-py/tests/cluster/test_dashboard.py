@@ -29,8 +29,8 @@ NAMES_FIT_JS = """clients => clients.every((client) =>
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LockCluster]:
     directory = tmp_path_factory.mktemp("locks")
     tokens = tokens_file(directory, **{TOKEN: "admin"})
-    async with make_cluster(directory, extra_flags=(tokens,), token=TOKEN) as started:
-        yield started
+    async with make_cluster(directory, extra_flags=(tokens,), token=TOKEN) as cluster:
+        yield cluster
 
 
 async def open_dashboard(
@@ -137,8 +137,8 @@ async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockC
 
     # Create more waits than the graph can show, and then a deadlock with a long name. The graph
     # ignores the search.
-    held = [{"lock_name": name} for name in ("..", LONG_NAME)]
-    await cluster.request(leader, "/acquire", {"client_id": LONG_NAME, "locks": held})
+    lock_requests = [{"lock_name": name} for name in ("..", LONG_NAME)]
+    await cluster.request(leader, "/acquire", {"client_id": LONG_NAME, "locks": lock_requests})
     await asyncio.gather(*(acquire(cluster, leader, f"has{n}", f"desk{n}") for n in range(41)))
     waiting = [
         asyncio.create_task(acquire(cluster, leader, client, lock, wait_ms=60_000))
@@ -169,12 +169,12 @@ async def test_shows_election_and_reconnects(visitor: Visitor, cluster: LockClus
     viewed_node = (leader + 1) % cluster.size
     cluster.pause(leader)
     others = tuple(i for i in range(cluster.size) if i != leader)
-    elected = await cluster.leader(among=others)
+    new_leader = await cluster.leader(among=others)
     events = page.get_by_role("region", name="Recent events")
     await expect(events).to_contain_text("No leader in term")
-    await expect(events).to_contain_text(f"node{elected + 1} is the leader in term")
+    await expect(events).to_contain_text(f"node{new_leader + 1} is the leader in term")
     nodes = page.get_by_role("table", name="nodes").locator("tbody tr")
-    await expect(nodes.filter(has_text=f"node{elected + 1}")).to_contain_text("Leader")
+    await expect(nodes.filter(has_text=f"node{new_leader + 1}")).to_contain_text("Leader")
     await expect(nodes.filter(has_text=f"node{leader + 1}")).to_contain_text("Unreachable")
     cluster.resume(leader)
 

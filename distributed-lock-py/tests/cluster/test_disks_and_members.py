@@ -13,7 +13,7 @@ from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit
 
 pytestmark = pytest.mark.cluster
 
-LOCK = {"lock_name": "kept", "client_id": "keeper"}
+ACQUIRE_BODY = {"lock_name": "kept", "client_id": "keeper"}
 
 
 async def try_acquire(
@@ -35,40 +35,47 @@ async def test_wiped_node_does_not_count_until_added_again(
 ) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
-        wiped, other = (index for index in range(3) if index != leader)
-        token = (await cluster.request(leader, "/acquire", LOCK)).json["fencing_token"]
+        wiped_node, other_node = (index for index in range(3) if index != leader)
+        token = (await cluster.request(leader, "/acquire", ACQUIRE_BODY)).json["fencing_token"]
         await until(lambda: is_fully_replicated(cluster, leader))
-        cluster.kill(wiped)
-        shutil.rmtree(cluster.views[wiped].data_dir)
-        cluster.start(wiped)
-        await until(lambda: "its disk was lost" in cluster.nodes[wiped].output())
+        cluster.kill(wiped_node)
+        shutil.rmtree(cluster.views[wiped_node].data_dir)
+        cluster.start(wiped_node)
+        await until(lambda: "its disk was lost" in cluster.nodes[wiped_node].output())
         # The leader and the wiped node are two of three, but must not form a majority.
-        cluster.kill(other)
+        cluster.kill(other_node)
         await until(lambda: has_stepped_down(cluster, leader))
-        assert not await try_acquire(cluster, {"lock_name": "x", "client_id": "c"}, (leader, wiped))
-        cluster.start(other)
-        leader = await cluster.leader((leader, other))
+        assert not await try_acquire(
+            cluster, {"lock_name": "x", "client_id": "c"}, (leader, wiped_node)
+        )
+        cluster.start(other_node)
+        leader = await cluster.leader((leader, other_node))
         assert await try_acquire(cluster, {"lock_name": "x", "client_id": "c"}, (leader,))
         # After it is removed and added again, the node catches up and becomes a voter.
-        name, view = f"node{wiped + 1}", cluster.views[wiped]
-        members = "/admin/members"
-        removed = await cluster.request(leader, members, {"action": "remove", "id": name})
+        name, view = f"node{wiped_node + 1}", cluster.views[wiped_node]
+        members_path = "/admin/members"
+        removed = await cluster.request(leader, members_path, {"action": "remove", "id": name})
         assert removed.status == 200, removed
         addresses = {"raft_addr": view.bind("raft"), "http_addr": view.bind("http")}
-        added = await cluster.request(leader, members, {"action": "add", "id": name, **addresses})
-        assert added.status == 200, added
-        await until(lambda: is_voter(cluster, leader, wiped))
-        other = next(index for index in range(3) if index not in (leader, wiped))
-        cluster.kill(other)
-        assert await until(
-            lambda: try_acquire(cluster, {"lock_name": "y", "client_id": "c"}, (leader, wiped))
+        added = await cluster.request(
+            leader, members_path, {"action": "add", "id": name, **addresses}
         )
-        leader = await cluster.leader((leader, wiped))
-        view_of_lock = (await cluster.request(leader, "/locks/kept")).json
-        assert [holder["fencing_token"] for holder in view_of_lock["holders"]] == [token]
-        for index in (other, leader):  # A leader that removes itself must respond before it stops.
+        assert added.status == 200, added
+        await until(lambda: is_voter(cluster, leader, wiped_node))
+        other_node = next(index for index in range(3) if index not in (leader, wiped_node))
+        cluster.kill(other_node)
+        assert await until(
+            lambda: try_acquire(cluster, {"lock_name": "y", "client_id": "c"}, (leader, wiped_node))
+        )
+        leader = await cluster.leader((leader, wiped_node))
+        lock_view = (await cluster.request(leader, "/locks/kept")).json
+        assert [holder["fencing_token"] for holder in lock_view["holders"]] == [token]
+        for index in (
+            other_node,
+            leader,
+        ):  # A leader that removes itself must respond before it stops.
             removal = await cluster.request(
-                leader, members, {"action": "remove", "id": f"node{index + 1}"}
+                leader, members_path, {"action": "remove", "id": f"node{index + 1}"}
             )
             assert removal.status == 200, removal
 
@@ -76,21 +83,21 @@ async def test_wiped_node_does_not_count_until_added_again(
 async def test_corrupt_store_prevents_startup_with_one_line_error(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
-        await cluster.request(leader, "/acquire", LOCK)
+        await cluster.request(leader, "/acquire", ACQUIRE_BODY)
         victim = (leader + 1) % 3
         store = cluster.views[victim].data_dir / "raft.sqlite3"
         wal = store.with_name(store.name + "-wal")
         cluster.kill(victim)
-        intact = {path: path.read_bytes() for path in (store, wal)}
-        used = len(intact[wal].rstrip(b"\0"))  # Ignore the zero padding at the end.
+        intact_files = {path: path.read_bytes() for path in (store, wal)}
+        used_bytes = len(intact_files[wal].rstrip(b"\0"))  # Ignore the zero padding at the end.
         for damage in (
-            lambda: cut_tail(wal, len(intact[wal]) - used * 2 // 3),
+            lambda: cut_tail(wal, len(intact_files[wal]) - used_bytes * 2 // 3),
             lambda: wal.write_bytes(b""),
-            lambda: flip_bit(wal, 1, start=used // 2, end=used - 4_000),
+            lambda: flip_bit(wal, 1, start=used_bytes // 2, end=used_bytes - 4_000),
             lambda: store.write_bytes(b""),
             lambda: store.unlink(),
         ):
-            for path, content in intact.items():
+            for path, content in intact_files.items():
                 path.write_bytes(content)
             damage()
             log = cluster.root / f"node{victim}.log"
@@ -101,7 +108,7 @@ async def test_corrupt_store_prevents_startup_with_one_line_error(tmp_path: Path
             assert len(output.splitlines()) == 1, output
             assert "raft.sqlite3" in output
             assert "corrupt" in output
-        for path, content in intact.items():
+        for path, content in intact_files.items():
             path.write_bytes(content)
         cluster.start(victim)
         await cluster.ready(victim)
@@ -112,11 +119,11 @@ async def test_node_survives_full_disk_and_recovers(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         full_node = await cluster.leader()
         others = tuple(index for index in range(3) if index != full_node)
-        token = (await cluster.request(full_node, "/acquire", LOCK)).json["fencing_token"]
+        token = (await cluster.request(full_node, "/acquire", ACQUIRE_BODY)).json["fencing_token"]
         # The limit leaves enough space for the node's log output.
         limit_file_size(cluster.nodes[full_node].pid, 16_000)
-        attempt = {"lock_name": "more", "client_id": "c", "request_id": "r"}
-        await until(lambda: try_acquire(cluster, attempt, (full_node, *others)))
+        body = {"lock_name": "more", "client_id": "c", "request_id": "r"}
+        await until(lambda: try_acquire(cluster, body, (full_node, *others)))
         await until(lambda: "is full: rejecting new locks" in cluster.nodes[full_node].output())
         assert await cluster.leader(others) in others  # Leadership moves to a node with free space.
         limit_file_size(cluster.nodes[full_node].pid, None)
@@ -124,10 +131,10 @@ async def test_node_survives_full_disk_and_recovers(tmp_path: Path) -> None:
         leader = await cluster.leader()
         # The majority now depends on the recovered node.
         cluster.kill(next(index for index in others if index != leader))
-        attempt["lock_name"], attempt["request_id"] = "again", "r2"
-        await until(lambda: try_acquire(cluster, attempt, (full_node, *others)))
-        view_of_lock = (await cluster.request(await cluster.leader(), "/locks/kept")).json
-        assert [holder["fencing_token"] for holder in view_of_lock["holders"]] == [token]
+        body["lock_name"], body["request_id"] = "again", "r2"
+        await until(lambda: try_acquire(cluster, body, (full_node, *others)))
+        lock_view = (await cluster.request(await cluster.leader(), "/locks/kept")).json
+        assert [holder["fencing_token"] for holder in lock_view["holders"]] == [token]
 
 
 # Conditions

@@ -17,13 +17,13 @@ from testkit.history import History
 pytestmark = pytest.mark.cluster
 
 
-async def work(client: RecordingClient, stop: asyncio.Event, names: tuple[str, ...]) -> int:
+async def run_workload(client: RecordingClient, stop: asyncio.Event, names: tuple[str, ...]) -> int:
     """Acquire and release locks until `stop` is set, and return the number of releases."""
     releases = 0
     while not stop.is_set():
         for name in names:
             lock_type = "shared" if releases % 3 == 2 else "exclusive"
-            if await client.acquire(name, type=lock_type) is not None:
+            if await client.acquire(name, lock_type=lock_type) is not None:
                 releases += await client.release(name)
     client.close()
     return releases
@@ -34,10 +34,10 @@ async def test_leader_crash_preserves_locks_and_token_order(tmp_path: Path) -> N
     async with make_cluster(tmp_path) as cluster:
         stop = asyncio.Event()
         clients = [RecordingClient(cluster, f"c{i}", history) for i in range(6)]
-        keeper = RecordingClient(cluster, "keeper", history)
-        kept_token = await keeper.acquire("kept")
+        holder = RecordingClient(cluster, "keeper", history)
+        token = await holder.acquire("kept")
         tasks = [
-            asyncio.create_task(work(client, stop, ("a", "b") if i % 2 else ("b",)))
+            asyncio.create_task(run_workload(client, stop, ("a", "b") if i % 2 else ("b",)))
             for i, client in enumerate(clients)
         ]
         for _ in range(2):
@@ -52,8 +52,8 @@ async def test_leader_crash_preserves_locks_and_token_order(tmp_path: Path) -> N
         stop.set()
         assert sum(await asyncio.gather(*tasks)) > 50
         reply = await cluster.request(await cluster.leader(), "/locks/kept")
-        assert [h["fencing_token"] for h in reply.json["holders"]] == [kept_token]
-        keeper.close()
+        assert [h["fencing_token"] for h in reply.json["holders"]] == [token]
+        holder.close()
     history.save(tmp_path / "history.jsonl")
     lock_checker.check(history).require()
 
@@ -61,10 +61,10 @@ async def test_leader_crash_preserves_locks_and_token_order(tmp_path: Path) -> N
 async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
-        held = (await cluster.request(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
-        leased = await cluster.request(leader, "/acquire", _body("b", "bob", ttl_ms=60_000))
+        token = (await cluster.request(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
+        leased_grant = await cluster.request(leader, "/acquire", _body("b", "bob", ttl_ms=60_000))
         leased_at = asyncio.get_running_loop().time()
-        released = await cluster.request(leader, "/acquire", _body("c", "cyd"))
+        released_grant = await cluster.request(leader, "/acquire", _body("c", "cyd"))
         await cluster.request(leader, "/release", {"lock_name": "c", "client_id": "cyd"})
         first = asyncio.create_task(_post(cluster, leader, _body("a", "dan", request_id="r1")))
         await until(lambda: _has_waiters(cluster, leader, 1))
@@ -78,10 +78,10 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         await cluster.start_all()
         leader = await cluster.leader()
         view = (await cluster.request(leader, "/locks/a")).json
-        assert [h["fencing_token"] for h in view["holders"]] == [held]
+        assert [h["fencing_token"] for h in view["holders"]] == [token]
         assert [w["client_id"] for w in view["waiters"]] == ["dan", "eve"]
         lease = (await cluster.request(leader, "/locks/b")).json["holders"][0]
-        assert lease["fencing_token"] == leased.json["fencing_token"]
+        assert lease["fencing_token"] == leased_grant.json["fencing_token"]
         # The remaining time is preserved to within a second, because cluster time is in the log and
         # does not advance without a leader.
         assert 40_000 < lease["expires_in_ms"] <= before_ms + 1_000
@@ -89,9 +89,9 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
         first = asyncio.create_task(_post(cluster, leader, _body("a", "dan", request_id="r1")))
         await cluster.request(leader, "/release", {"lock_name": "a", "client_id": "ann"})
-        granted = await first
-        assert isinstance(granted, Reply)
-        assert granted.json["fencing_token"] > released.json["fencing_token"]
+        reply = await first
+        assert isinstance(reply, Reply)
+        assert reply.json["fencing_token"] > released_grant.json["fencing_token"]
         assert not second.done()
         await cluster.request(leader, "/release", {"lock_name": "a", "client_id": "dan"})
         assert (await second).status == 200
@@ -100,66 +100,68 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
 async def test_lagging_and_restarted_nodes_recover_from_snapshot(tmp_path: Path) -> None:
     async with make_cluster(tmp_path, extra_flags=("--snapshot_entries=40",)) as cluster:
         leader = await cluster.leader()
-        lagging = (leader + 1) % 3
-        cluster.kill(lagging)
-        held = (await cluster.request(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
+        lagging_node = (leader + 1) % 3
+        cluster.kill(lagging_node)
+        token = (await cluster.request(leader, "/acquire", _body("a", "ann"))).json["fencing_token"]
         for i in range(60):
             await cluster.request(leader, "/acquire", _body(f"lock-{i}", "ann", ttl_ms=600_000))
             await cluster.request(
                 leader, "/release", {"lock_name": f"lock-{i}", "client_id": "ann"}
             )
         assert (await cluster.status(leader))["snapshot_index"] >= 40
-        cluster.start(lagging)
-        await cluster.ready(lagging)
-        await until(lambda: _local_holder_token(cluster, lagging))
-        assert (await cluster.status(lagging))["snapshot_index"] >= 40
+        cluster.start(lagging_node)
+        await cluster.ready(lagging_node)
+        await until(lambda: _local_holder_token(cluster, lagging_node))
+        assert (await cluster.status(lagging_node))["snapshot_index"] >= 40
         cluster.power_cut()
         await cluster.start_all()
-        after = await cluster.request(await cluster.leader(), "/acquire", _body("b", "bob"))
-        assert after.json["fencing_token"] == held + 61
+        reply = await cluster.request(await cluster.leader(), "/acquire", _body("b", "bob"))
+        assert reply.json["fencing_token"] == token + 61
         for index in range(3):
-            assert await until(lambda index=index: _local_holder_token(cluster, index)) == held
+            assert await until(lambda index=index: _local_holder_token(cluster, index)) == token
 
 
 async def test_resumed_leader_serves_no_stale_read(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
-        old = await cluster.leader()
-        first = await cluster.request(old, "/acquire", _body("a", "ann", ttl_ms=30_000))
-        async with cluster.client(old) as client:
+        old_leader = await cluster.leader()
+        first = await cluster.request(old_leader, "/acquire", _body("a", "ann", ttl_ms=30_000))
+        async with cluster.client(old_leader) as client:
             await client.get("/healthz")
-            cluster.pause(old)
+            cluster.pause(old_leader)
             read = asyncio.create_task(client.get("/locks/a", timeout_s=30))
-            others = tuple(i for i in range(3) if i != old)
-            new = await cluster.leader(others)
-            await cluster.request(new, "/release", {"lock_name": "a", "client_id": "ann"})
-            second = await cluster.request(new, "/acquire", _body("a", "bob"))
+            others = tuple(i for i in range(3) if i != old_leader)
+            new_leader = await cluster.leader(others)
+            await cluster.request(new_leader, "/release", {"lock_name": "a", "client_id": "ann"})
+            second = await cluster.request(new_leader, "/acquire", _body("a", "bob"))
             assert second.json["fencing_token"] > first.json["fencing_token"]
-            cluster.resume(old)
+            cluster.resume(old_leader)
             outcome = await read
             assert isinstance(outcome, Reply)
             assert outcome.status in (307, 503), outcome.text
-        await until(lambda: _follows(cluster, old, new))
+        await until(lambda: _follows(cluster, old_leader, new_leader))
 
 
 async def test_partitioned_leader_serves_no_writes_or_reads(tmp_path: Path) -> None:
     async with make_cluster(tmp_path, proxied=True) as cluster:
-        old = await cluster.leader()
-        others = tuple(i for i in range(3) if i != old)
-        cluster.partition({old}, set(others))
-        async with cluster.client(old) as client:
+        old_leader = await cluster.leader()
+        others = tuple(i for i in range(3) if i != old_leader)
+        cluster.partition({old_leader}, set(others))
+        async with cluster.client(old_leader) as client:
             minority_reply = await client.post("/acquire", _body("a", "ann"), timeout_s=20)
             assert isinstance(minority_reply, Reply)
             assert minority_reply.status == 503, minority_reply.text
-        new = await cluster.leader(others)
-        token = (await cluster.request(new, "/acquire", _body("a", "bob"))).json["fencing_token"]
-        await until(lambda: _state_is(cluster, old, {"FOLLOWER", "CANDIDATE"}))
-        reply = await cluster.request(old, "/locks/a")
+        new_leader = await cluster.leader(others)
+        token = (await cluster.request(new_leader, "/acquire", _body("a", "bob"))).json[
+            "fencing_token"
+        ]
+        await until(lambda: _state_is(cluster, old_leader, {"FOLLOWER", "CANDIDATE"}))
+        reply = await cluster.request(old_leader, "/locks/a")
         assert (reply.status, reply.json["error"]) == (503, "No leader")
         assert "retry-after" in reply.headers
         cluster.heal()
-        await until(lambda: _follows(cluster, old, None))
-        stale = await until(lambda: _local_holder_token(cluster, old))
-        assert stale == token
+        await until(lambda: _follows(cluster, old_leader, None))
+        local_token = await until(lambda: _local_holder_token(cluster, old_leader))
+        assert local_token == token
 
 
 def _body(lock: str, client: str, **fields: object) -> dict[str, object]:

@@ -48,7 +48,7 @@ class LockApi:
         semaphore = {"permits": int(permits), "limit": int(limit)}
         return {"lock_name": name, "lock_type": "semaphore", **semaphore}
 
-    async def token(self, client: str, *locks: str, **options: Any) -> int:
+    async def acquire_token(self, client: str, *locks: str, **options: Any) -> int:
         """Acquire locks, assert that they are granted, and return the fencing token."""
         reply = await self.acquire(client, *locks, **options)
         assert reply.status == 200, reply
@@ -95,20 +95,20 @@ async def test_lock_api(tmp_path) -> None:
 
 async def _check_deadlocks(api: LockApi) -> None:
     # A deadlock through a semaphore that has a free permit, but not enough of them.
-    await api.token("ann", "s:2/3")
-    await api.token("bob", "x")
+    await api.acquire_token("ann", "s:2/3")
+    await api.acquire_token("bob", "x")
     first = await api.start_waiting("ann", "x")
     error = await api.expect_error(409, "Deadlock detected", await api.acquire("bob", "s:2/3"))
     assert (error["status"], error["cycle"]) == ("deadlock", ["bob", "ann"])
     # A request for one permit fits, so there is no deadlock.
-    await api.token("bob", "s:1/3")
+    await api.acquire_token("bob", "s:1/3")
     await api.release_all("bob")
     assert (await first).status == 200
     await api.release_all("ann", "bob")
     # A deadlock through multi-lock requests and a third client.
-    await api.token("ann", "a")
-    await api.token("bob", "b")
-    await api.token("cyd", "c")
+    await api.acquire_token("ann", "a")
+    await api.acquire_token("bob", "b")
+    await api.acquire_token("cyd", "c")
     both = await api.start_waiting("ann", "b", "d")
     single = await api.start_waiting("bob", "c")
     error = await api.expect_error(409, "Deadlock detected", await api.acquire("cyd", "a", "d"))
@@ -126,9 +126,9 @@ async def _check_deadlocks(api: LockApi) -> None:
 
 
 async def _check_conversions(api: LockApi) -> None:
-    shared = await api.token("ann", "a:s")
-    assert await api.token("ann", "a:s") == shared
-    assert await api.token("bob", "a:s") > shared
+    shared_token = await api.acquire_token("ann", "a:s")
+    assert await api.acquire_token("ann", "a:s") == shared_token
+    assert await api.acquire_token("bob", "a:s") > shared_token
     queued = await api.start_waiting("eve", "a")
     upgrade = await api.start_waiting("ann", "a")  # An upgrade is queued ahead of eve.
     positions = [w["client_id"] for w in (await api.get("/locks/a"))["waiters"]]
@@ -138,7 +138,7 @@ async def _check_conversions(api: LockApi) -> None:
     await api.release_all("bob")
     upgraded = (await upgrade).json
     assert upgraded["lock_type"] == "exclusive"
-    assert upgraded["fencing_token"] > shared
+    assert upgraded["fencing_token"] > shared_token
     assert not queued.done()
     downgraded = (await api.acquire("ann", "a:s")).json
     assert (downgraded["lock_type"], downgraded["fencing_token"]) == (
@@ -170,7 +170,7 @@ async def _check_retries(api: LockApi) -> None:
     assert released.json == {"status": "released", "lock_name": "r", "client_id": "ann"}
     retry = await api.acquire("bob", "r", request_id="1", wait_ms=0)
     assert retry.json["status"] == "held", "the retry of a failed acquire must fail too"
-    await api.token("bob", "r")
+    await api.acquire_token("bob", "r")
     assert (await api.post("/release", **release)).json == released.json
     assert [h["client_id"] for h in (await api.get("/locks/r"))["holders"]] == ["bob"]
     lost = await api.expect_error(409, "Lease lost", await api.acquire("ann", "r", request_id="1"))
@@ -188,15 +188,15 @@ async def _check_retries(api: LockApi) -> None:
 
 
 async def _check_fencing(api: LockApi) -> None:
-    old = await api.token("ann", "f")
+    old_token = await api.acquire_token("ann", "f")
     await api.post("/release", lock_name="f", client_id="ann")
-    new = await api.token("ann", "f")
-    stale = await api.post("/release", lock_name="f", client_id="ann", fencing_token=old)
+    new_token = await api.acquire_token("ann", "f")
+    stale = await api.post("/release", lock_name="f", client_id="ann", fencing_token=old_token)
     await api.expect_error(409, "Lock not held", stale)
-    for token, valid in ((old, False), (new, True), (new + 1_000, False)):
+    for token, valid in ((old_token, False), (new_token, True), (new_token + 1_000, False)):
         path = f"/validate?lock_name=f&fencing_token={token}"
         assert (await api.get(path)) == {"valid": valid}
-    current = await api.post("/release", lock_name="f", client_id="ann", fencing_token=new)
+    current = await api.post("/release", lock_name="f", client_id="ann", fencing_token=new_token)
     assert current.status == 200
 
 
@@ -205,8 +205,8 @@ async def _check_keepalive(api: LockApi) -> None:
         "status": "renewed",
         "locks": 0,
     }
-    await api.token("ann", "k1", ttl_ms=60_000)
-    await api.token("ann", "k2")
+    await api.acquire_token("ann", "k1", ttl_ms=60_000)
+    await api.acquire_token("ann", "k2")
     longer = await api.post("/keepalive", client_id="ann", ttl_ms=120_000)
     assert longer.json == {"status": "renewed", "locks": 1}  # k2 has no lease and does not get one.
     (lease,) = (await api.get("/locks/k1"))["holders"]
@@ -219,7 +219,7 @@ async def _check_keepalive(api: LockApi) -> None:
     assert released.json == {"status": "released", "count": 1}
     lost = await api.expect_error(409, "Lease lost", await api.post("/keepalive", client_id="ann"))
     assert lost["lost"] == ["k1"]
-    k3 = await api.token("ann", "k3")  # An acquire clears the record of lost locks.
+    k3 = await api.acquire_token("ann", "k3")  # An acquire clears the record of lost locks.
     assert (await api.post("/keepalive", client_id="ann")).status == 200
     tokens = {"k1": 1, "k3": k3}  # A keepalive that lists tokens still reports the loss.
     reply = await api.post("/keepalive", client_id="ann", fencing_tokens=tokens)
@@ -295,7 +295,7 @@ async def _check_invalid_requests(api: LockApi) -> None:
 
 async def _check_admin_operations(api: LockApi) -> None:
     for client in ("ann", "bob"):
-        await api.token(client, "o:s")
+        await api.acquire_token(client, "o:s")
     waiting = await api.start_waiting("cyd", "o")
     all_released = await api.post("/admin/force_release", lock_name="o", reason="both are gone")
     assert all_released.json == {"status": "released", "count": 2}
@@ -324,14 +324,14 @@ async def test_event_stream_and_lock_delay(
         listener = asyncio.create_task(_listen(api.cluster.url(api.leader), events))
         try:
             await until(lambda: _stream_is_open(api, events))
-            await api.token("ann", "e", ttl_ms=150)
+            await api.acquire_token("ann", "e", ttl_ms=150)
             queued = await api.start_waiting("bob", "e")
             await until(lambda: any(kind == "expired" for kind, _ in events))
             # During the lock delay, neither the waiter nor a new request gets the lock.
             free = await api.acquire("cyd", "e", wait_ms=0)
             assert (free.json["status"], free.json["holders"]) == ("held", [])
             assert (await queued).status == 200
-            await api.token("ann", "g")
+            await api.acquire_token("ann", "g")
             blocked = await api.start_waiting("bob", "g")
             await api.expect_error(409, "Deadlock detected", await api.acquire("ann", "e"))
             await api.post("/release", lock_name="g", client_id="ann")

@@ -30,7 +30,7 @@ FIXTURE = SERVICE_DIR / "tests" / "fixtures" / "first-format.zip"
 _ADDRESS = re.compile(r"127\.0\.0\.1:[78]0\d\d\b")  # Real test ports have five digits.
 
 
-def commands(page: Path) -> Iterator[tuple[str, str, str]]:
+def parse_commands(page: Path) -> Iterator[tuple[str, str, str]]:
     """Yield `(heading, command, expected output)` for each command on a page."""
     heading, lines = "", [*page.read_text(encoding="utf-8").splitlines(), ""]
     for line, next_line in pairwise(lines):
@@ -51,12 +51,12 @@ class ManualCluster:
     def rewrite(self, text: str) -> str:
         """Replace the manual's addresses in `text` with the real ones."""
 
-        def port(match: re.Match[str]) -> str:
+        def real_address(match: re.Match[str]) -> str:
             if match[0] not in self._ports:
                 self._ports[match[0]] = Reservation()
             return self._ports[match[0]].address
 
-        return _ADDRESS.sub(port, text)
+        return _ADDRESS.sub(real_address, text)
 
     def start(self, command: str) -> None:
         _, _, *flags = shlex.split(self.rewrite(command))
@@ -102,11 +102,11 @@ class ManualCluster:
         args = [arg for arg in shlex.split(self.rewrite(command)) if arg not in ("curl", "-L")]
         url, body = args[0], args[2] if args[1:2] == ["-d"] else None
 
-        async def accepted() -> Any:  # Retry while an earlier change is in progress.
+        async def try_request() -> Any:  # Retry while an earlier change is in progress.
             result = await self.request(url, body)
             return None if "error" in result else result
 
-        assert await until(accepted) == msgspec.json.decode(expected), command
+        assert await until(try_request) == msgspec.json.decode(expected), command
 
     def close(self) -> None:
         for node in self.nodes.values():
@@ -124,20 +124,20 @@ def cluster(tmp_path: Path) -> Iterator[ManualCluster]:
 
 
 async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualCluster) -> None:
-    first = "http://127.0.0.1:8000"
+    node1_url = "http://127.0.0.1:8000"
     start_commands = {f"node{i}": line for i, (_, line, _) in enumerate(readme_start_commands(), 1)}
     manual: dict[str, list[tuple[str, str]]] = {}
-    for heading, command, expected in commands(SERVICE_DIR / "docs" / "operating.md"):
+    for heading, command, expected in parse_commands(SERVICE_DIR / "docs" / "operating.md"):
         manual.setdefault(heading, []).append((command, expected))
 
     async def members() -> dict[str, dict[str, Any]]:
         """Return the members from the leader's status, by name."""
-        status = await cluster.request(f"{first}/status")
+        status = await cluster.request(f"{node1_url}/status")
         leader = status.get("leader")
         leader_status = await cluster.request(f"{leader}/status") if leader else status
         return {peer["id"]: peer for peer in leader_status.get("peers", [])}
 
-    async def full_member(name: str, http_addr: str = "") -> bool:
+    async def is_caught_up_voter(name: str, http_addr: str = "") -> bool:
         peer = (await members()).get(name, {})
         address_matches = cluster.rewrite(http_addr) in ("", peer.get("http_addr"))
         return bool(
@@ -145,14 +145,14 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualClust
         )
 
     async def tokens() -> dict[str, list[int]] | None:
-        locks = (await cluster.request(f"{first}/locks")).get("locks")
+        locks = (await cluster.request(f"{node1_url}/locks")).get("locks")
         if locks is None:
             return None
         return {lock["lock_name"]: [h["fencing_token"] for h in lock["holders"]] for lock in locks}
 
     for command in start_commands.values():
         cluster.start(command)
-    await cluster.nodes["node1"].wait_url(cluster.rewrite(f"{first}/readyz"))
+    await cluster.nodes["node1"].wait_url(cluster.rewrite(f"{node1_url}/readyz"))
     original_tokens = await until(tokens)
     assert original_tokens["exclusive"] == [1]
     assert original_tokens["leased-after"] == [22]
@@ -161,19 +161,19 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualClust
     for command, expected in manual.pop("A node moves"):
         start_commands["node2"] = command
         await cluster.run(command, expected)
-    await until(lambda: full_member("node2", "127.0.0.1:8011"))
+    await until(lambda: is_caught_up_voter("node2", "127.0.0.1:8011"))
 
     cluster.wipe("node3")
     cluster.start(start_commands["node3"])
     await until(lambda: "its disk was lost" in cluster.nodes["node3"].output())
-    replace = manual.pop("A disk is lost, or a machine is replaced")
-    for command, expected in replace:
+    replace_commands = manual.pop("A disk is lost, or a machine is replaced")
+    for command, expected in replace_commands:
         await cluster.run(command, expected)
-    await until(lambda: full_member("node3"))
+    await until(lambda: is_caught_up_voter("node3"))
 
     for command, expected in (*manual.pop("Add a node"), *manual.pop("Remove a node")):
         if '"remove"' in command:
-            await until(lambda: full_member("node4"))
+            await until(lambda: is_caught_up_voter("node4"))
         await cluster.run(command, expected)
     assert await cluster.nodes["node4"].wait() == 0
     assert await until(tokens) == original_tokens
@@ -191,12 +191,12 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualClust
     for command, expected in manual.pop("A majority is lost"):
         await cluster.run(command, expected)
     assert await until(tokens) == original_tokens
-    await cluster.run(*replace[1])
-    await until(lambda: full_member("node3"))
+    await cluster.run(*replace_commands[1])
+    await until(lambda: is_caught_up_voter("node3"))
     assert not manual, "these sections of the manual were not run"
 
 
 def readme_start_commands() -> list[tuple[str, str, str]]:
     """Return the README's commands that start the three nodes."""
-    page = commands(SERVICE_DIR / "README.md")
+    page = parse_commands(SERVICE_DIR / "README.md")
     return [item for item in page if item[1].startswith("python main.py --id")]

@@ -20,11 +20,11 @@ from testkit.history import History
 
 # These locks have no lease, so only acquire and release change them. That allows a full
 # linearizability check.
-UNLEASED = ("x0", "x1")
+UNLEASED_LOCKS = ("x0", "x1")
 SEMAPHORE = "s"
-LEASED = ("l0", "l1")
+LEASED_LOCKS = ("l0", "l1")
 TTL_MS = 1_500
-LIMIT = 3
+SEMAPHORE_LIMIT = 3
 
 
 class ChaosClient(RecordingClient):
@@ -38,7 +38,7 @@ class ChaosClient(RecordingClient):
         self.rng = random.Random(f"{seed}/{name}")
         self.counts: dict[str, int] = {}
 
-    def cover(self, label: str) -> None:
+    def count(self, label: str) -> None:
         self.counts[label] = self.counts.get(label, 0) + 1
 
     async def work(self, stop: asyncio.Event) -> None:
@@ -58,7 +58,7 @@ class ChaosClient(RecordingClient):
     # Actions
 
     async def use_plain_lock(self) -> None:
-        name = self.rng.choice(UNLEASED)
+        name = self.rng.choice(UNLEASED_LOCKS)
         lock_type = self.rng.choice(("exclusive", "exclusive", "shared"))
         token = await self.try_acquire([{"lock_name": name, "lock_type": lock_type}])
         if token is None:
@@ -71,10 +71,10 @@ class ChaosClient(RecordingClient):
 
     async def use_two_locks(self) -> None:
         """Acquire two locks, either atomically or one at a time, which often causes a deadlock."""
-        requests = [{"lock_name": name, "lock_type": "exclusive"} for name in UNLEASED]
+        requests = [{"lock_name": name, "lock_type": "exclusive"} for name in UNLEASED_LOCKS]
         if self.rng.random() < 0.5:
             if await self.try_acquire(requests) is not None:
-                for name in UNLEASED:
+                for name in UNLEASED_LOCKS:
                     await self.release_and_check(name)
             return
         acquired = []
@@ -86,14 +86,14 @@ class ChaosClient(RecordingClient):
             await self.release_and_check(name)
 
     async def use_semaphore(self) -> None:
-        request = {"lock_name": SEMAPHORE, "lock_type": "semaphore", "limit": LIMIT}
+        request = {"lock_name": SEMAPHORE, "lock_type": "semaphore", "limit": SEMAPHORE_LIMIT}
         request["permits"] = self.rng.choice((1, 2))
         if await self.try_acquire([request]) is not None:
             await asyncio.sleep(self.rng.uniform(0, 0.02))
             await self.release_and_check(SEMAPHORE)
 
     async def use_upgrade(self) -> None:
-        name = self.rng.choice(UNLEASED)
+        name = self.rng.choice(UNLEASED_LOCKS)
         shared_token = await self.try_acquire([{"lock_name": name, "lock_type": "shared"}])
         if shared_token is None:
             return
@@ -102,11 +102,11 @@ class ChaosClient(RecordingClient):
         )
         if exclusive_token is not None:
             assert exclusive_token > shared_token
-            self.cover("upgrades")
+            self.count("upgrades")
         await self.release_and_check(name)
 
     async def use_lease(self) -> None:
-        name = self.rng.choice(LEASED)
+        name = self.rng.choice(LEASED_LOCKS)
         lease_start_s = time.monotonic()
         token = await self.try_acquire(
             [{"lock_name": name, "lock_type": "exclusive"}], ttl_ms=TTL_MS
@@ -121,7 +121,7 @@ class ChaosClient(RecordingClient):
             )
             if reply is not None and reply.status == 200:
                 self.history.ok(operation)
-                self.cover("renewals")
+                self.count("renewals")
                 lease_start_s = sent_s
             else:
                 self.history.unknown(operation)
@@ -131,7 +131,7 @@ class ChaosClient(RecordingClient):
         if self.rng.random() < 0.8:
             await self.release_and_check(name)
         else:
-            self.cover("left to expire")
+            self.count("left to expire")
 
     # Requests
 
@@ -162,12 +162,12 @@ class ChaosClient(RecordingClient):
         assert reply is not None, "no definite response, although the cluster has recovered"
         result = reply.json
         if reply.status == 200:
-            self.cover(" and ".join(request["lock_type"] for request in requests))
+            self.count(" and ".join(request["lock_type"] for request in requests))
             for operation in operations:
                 self.history.ok(operation, result["fencing_token"])
             return int(result["fencing_token"])
         assert reply.status == 409, reply
-        self.cover(result["status"])
+        self.count(result["status"])
         for operation in operations:
             if result["status"] == "lost":  # The grant was revoked before its response arrived.
                 self.history.unknown(operation)
@@ -182,7 +182,7 @@ class ChaosClient(RecordingClient):
         assert reply is not None
         assert reply.status in (200, 409), reply
         self.history.ok(operation, reply.status == 200)
-        assert reply.status == 200 or name in LEASED, "a lock without a lease was lost"
+        assert reply.status == 200 or name in LEASED_LOCKS, "a lock without a lease was lost"
 
     async def is_valid(self, name: str, token: int) -> bool:
         reply = await self.read(f"/validate?lock_name={name}&fencing_token={token}")
@@ -203,13 +203,13 @@ class ChaosClient(RecordingClient):
     async def read_repeatedly(self, stop: asyncio.Event) -> None:
         """Read the holders of random locks until `stop` is set."""
         while not stop.is_set():
-            name = self.rng.choice(UNLEASED)
+            name = self.rng.choice(UNLEASED_LOCKS)
             operation = self.history.invoke(self.name, "read", name)
             holders = (await self.read(f"/locks/{name}")).json["holders"]
             self.history.ok(
                 operation, {holder["client_id"]: holder["fencing_token"] for holder in holders}
             )
-            self.cover("reads")
+            self.count("reads")
             await asyncio.sleep(self.rng.uniform(0, 0.03))
         self.close()
 
@@ -227,7 +227,7 @@ class ChaosClient(RecordingClient):
             )
             if isinstance(outcome, Reply) and outcome.status not in (307, 503):
                 return outcome
-            self.cover("retries")
+            self.count("retries")
             await self._switch_node(outcome)
         return None
 

@@ -41,14 +41,14 @@ from lock_manager.vendor.nodekit.http import json_body
 from testkit.sim.coverage import Coverage
 from testkit.sim.streams import StreamLoop
 
-ELECTION_S = (0.3, 0.9)
+ELECTION_DURATION_RANGE_S = (0.3, 0.9)
 TICK_S = 0.05
-COMMIT_MS = (0.5, 4.0)
+COMMIT_DELAY_RANGE_MS = (0.5, 4.0)
 
 _acquire_decoder = msgspec.json.Decoder(AcquireBody)
 _release_decoder = msgspec.json.Decoder(ReleaseBody)
 _keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
-COMMANDS: dict[str, Callable[[bytes], Command]] = {
+COMMAND_PARSERS: dict[str, Callable[[bytes], Command]] = {
     "/acquire": lambda body: acquire_command(json_body.decode(body, _acquire_decoder)),
     "/release": lambda body: release_command(json_body.decode(body, _release_decoder)),
     "/keepalive": lambda body: keepalive_command(json_body.decode(body, _keepalive_decoder)),
@@ -109,21 +109,21 @@ class SimulatedService:
             await asyncio.sleep(TICK_S)
             if self.leader is not None and self.leader.is_healthy:
                 continue
-            await asyncio.sleep(self.rng.uniform(*ELECTION_S))
+            await asyncio.sleep(self.rng.uniform(*ELECTION_DURATION_RANGE_S))
             if self.leader is None or not self.leader.is_healthy:
                 self._elect()
 
     def _elect(self) -> None:
-        old, self.leader = self.leader, None
+        old_leader, self.leader = self.leader, None
         healthy = [node for node in self.nodes.values() if node.is_healthy]
         if len(healthy) < 2:
             return
         leader = self.rng.choice(healthy)
-        if old is not None:
-            if old.in_flight is not None and self.rng.random() < 0.5:
+        if old_leader is not None:
+            if old_leader.in_flight is not None and self.rng.random() < 0.5:
                 self.coverage.hit("committed by the next leader")
-                self.apply(self.machine.now_ms, old.in_flight[1])
-            old.process.call(old.step_down)
+                self.apply(self.machine.now_ms, old_leader.in_flight[1])
+            old_leader.process.call(old_leader.step_down)
             self.coverage.hit("elections")
         self.term += 1
         self.leader = leader
@@ -185,14 +185,14 @@ class SimulatedNode:
             if request.headers.get("Authorization", "") != self.service.token:
                 raise ApiError(401, "Authorization token required or invalid")
             if request.path != "/status":
-                command = COMMANDS[request.path](await request.read())
+                command = COMMAND_PARSERS[request.path](await request.read())
                 body = response_body(await self._execute(command))
-            return _json(body)
+            return _json_response(body)
         except NotLeaderError as error:
             rejection = redirect_to_leader(request.raw_path, error)
         except ApiError as error:
             rejection = error
-        return _json({"error": rejection.error, **rejection.details}, rejection.status)
+        return _json_response({"error": rejection.error, **rejection.details}, rejection.status)
 
     def _status(self) -> dict[str, object]:
         leader = self.service.leader
@@ -219,7 +219,7 @@ class SimulatedNode:
             return await future
         except asyncio.CancelledError:
             self.service.coverage.hit("disconnects")
-            self._follow_up(self._proposals.abandon(pending))
+            self._submit_follow_up(self._proposals.abandon(pending))
             raise
 
     # Replication
@@ -228,19 +228,21 @@ class SimulatedNode:
         if self.in_flight is None and self.is_leader:
             requests = self._proposals.take_batch()
             self.in_flight = (requests, [pending.command for pending in requests])
-            self.process.later(self.service.rng.uniform(*COMMIT_MS) / 1000, self._committed)
+            self.process.later(
+                self.service.rng.uniform(*COMMIT_DELAY_RANGE_MS) / 1000, self._commit
+            )
 
-    def _committed(self) -> None:
+    def _commit(self) -> None:
         if self.in_flight is None or not self.is_leader:
             return
         (requests, commands), self.in_flight = self.in_flight, None
         outcomes = self.service.apply(self._clock.observe(self.process.now_ms()), commands)
-        self._follow_up(
+        self._submit_follow_up(
             self._proposals.complete(requests, outcomes)
             + self._proposals.resolve(outcomes.resolutions)
         )
 
-    def _follow_up(self, commands: list[Command]) -> None:
+    def _submit_follow_up(self, commands: list[Command]) -> None:
         for command in commands:
             self._proposals.submit(command, None)
         if self._proposals.has_unproposed:
@@ -255,7 +257,7 @@ class SimulatedNode:
                 self._propose()
 
 
-def _json(body: object, status: int = 200) -> web.Response:
+def _json_response(body: object, status: int = 200) -> web.Response:
     return web.Response(
         body=msgspec.json.encode(body),
         status=status,

@@ -127,11 +127,11 @@ class RecordingClient:
         *,
         wait_ms: int = 10_000,
         ttl_ms: int | None = None,
-        type: str = "exclusive",
+        lock_type: str = "exclusive",
     ) -> int | None:
         """Return the fencing token, or `None` if the acquire failed or its outcome is unknown."""
-        body: dict[str, Any] = {"lock_name": lock, "lock_type": type, "wait_ms": wait_ms}
-        argument: dict[str, Any] = {"type": type}
+        body: dict[str, Any] = {"lock_name": lock, "lock_type": lock_type, "wait_ms": wait_ms}
+        argument: dict[str, Any] = {"type": lock_type}
         if ttl_ms is not None:
             body["ttl_ms"] = argument["ttl_ms"] = ttl_ms
         operation = self.history.invoke(self.name, "acquire", lock, argument)

@@ -54,7 +54,7 @@ from lock_manager.core.raft import (
     WonElection,
 )
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import DELIVERY_TIMEOUT_S
-from lock_support.raft_node import RaftNode, small_limits
+from lock_support.raft_node import RaftNode, small_limits_config
 from lock_support.register_harness import ALL_FAULTS, round_trip, scenario
 from testkit.checkers import locks
 from testkit.sim import TIMED_OUT, Faults, Harness, Host, World
@@ -148,7 +148,7 @@ class SimulatedLockNode(RaftNode):
         super()._flush()
         if not self.host.alive:
             return
-        due = self._stamp_due_ms() if self.is_leader else None
+        due = self._empty_batch_due_ms() if self.is_leader else None
         if due is not None:
             self.host.set_timer("stamp", max(1, due - self.clock.now_ms))
 
@@ -175,7 +175,7 @@ class SimulatedLockNode(RaftNode):
         ):
             if not self._propose_batch(self.proposals.take_batch(), cluster_ms):
                 return
-        due = self._stamp_due_ms()
+        due = self._empty_batch_due_ms()
         if due is not None and cluster_ms >= due and not self.proposals.batches_in_flight:
             self._propose_batch([], cluster_ms)
             self.host.cover("stamps")
@@ -188,7 +188,7 @@ class SimulatedLockNode(RaftNode):
         self.last_stamp_ms = self.clock.now_ms
         self.proposals.put_back([PendingRequest(LeaderStarted(), None)])
 
-    def _stamp_due_ms(self) -> int | None:
+    def _empty_batch_due_ms(self) -> int | None:
         due = self.machine.locks.next_due_ms()
         if due is None:
             return None
@@ -207,8 +207,10 @@ class SimulatedLockNode(RaftNode):
         return False
 
     def _apply(self, entry: LogEntry) -> None:
-        assert entry.index == self._applied + 1, "entries must be applied in order, exactly once"
-        self._applied = entry.index
+        assert entry.index == self._applied_index + 1, (
+            "entries must be applied in order, exactly once"
+        )
+        self._applied_index = entry.index
         proposed = self.proposals.take_proposed(entry.index, entry.term)
         locks = self.machine.locks
         if entry.kind is not EntryKind.COMMAND:
@@ -256,7 +258,7 @@ class LockHarness(Harness[SimulatedLockNode]):
     def build(self, host: Host) -> SimulatedLockNode:
         return SimulatedLockNode(
             host,
-            small_limits(host, self.members),
+            small_limits_config(host, self.members),
             self.checker,
             snapshot_every=host.rng.choice([0, 10, 40]),
             keep_entries=host.rng.choice([0, 5]),
@@ -264,11 +266,11 @@ class LockHarness(Harness[SimulatedLockNode]):
 
     def begin(self) -> None:
         for client in range(4):
-            self.world.spawn(self.client(f"c{client}"))
+            self.world.spawn(self.run_client(f"c{client}"))
 
     # Clients
 
-    async def client(self, client_id: str) -> None:
+    async def run_client(self, client_id: str) -> None:
         """Repeatedly acquire one or two locks, hold them, perhaps renew them, and release them."""
         world = self.world
         rng = world.rng
@@ -390,8 +392,10 @@ class LockHarness(Harness[SimulatedLockNode]):
         nodes = list(self.world.nodes.values())
         leaders = [node for node in nodes if node.is_leader]
         assert leaders, "there is no leader although all faults have healed"
-        last_applied = max(node._applied for node in nodes)
-        snapshots = {node.machine.snapshot() for node in nodes if node._applied == last_applied}
+        last_applied = max(node._applied_index for node in nodes)
+        snapshots = {
+            node.machine.snapshot() for node in nodes if node._applied_index == last_applied
+        }
         assert len(snapshots) == 1, "machines that applied the same log differ"
 
 

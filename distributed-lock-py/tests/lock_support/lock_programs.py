@@ -60,12 +60,14 @@ class SimulatedThread:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        program = current_process()
+        application = current_process()
         assert isinstance(self._loop, StreamLoop)
-        self._process = self._loop.process(f"{program.name if program else 'test'}'s thread")
+        self._process = self._loop.process(
+            f"{application.name if application else 'test'}'s thread"
+        )
         self._calls = CallbackQueue(self._loop, self._process.context)
-        if program is not None:
-            THREADS.setdefault(program, []).append(self._process)
+        if application is not None:
+            THREADS.setdefault(application, []).append(self._process)
 
     def now(self) -> float:
         return self._loop.time()
@@ -116,13 +118,15 @@ class ClientSimulation:
 
     # Applications
 
-    async def run_application(self, client: LockClient, leased: bool = False) -> None:
+    async def run_application(self, client: LockClient, always_leased: bool = False) -> None:
         """Run several tasks on one client, which is closed and reopened from time to time."""
         while not self.stopped:
             async with client:
                 assert client._session is not None
                 self.sessions.append(client._session)
-                tasks = [asyncio.create_task(self.run_worker(client, leased)) for _ in range(3)]
+                tasks = [
+                    asyncio.create_task(self.run_worker(client, always_leased)) for _ in range(3)
+                ]
                 if self.rng.random() < 0.5:
                     await asyncio.gather(*tasks)
                     continue
@@ -135,17 +139,17 @@ class ClientSimulation:
         while not self.stopped:
             process = self.loop.process("crashing")
             client = LockClient(self.service.urls, client_id=f"crashing{self.attempts}")
-            process.spawn(self.run_application(client, leased=True))
+            process.spawn(self.run_application(client, always_leased=True))
             await asyncio.sleep(self.rng.uniform(0.1, 2))
             processes = [process, *THREADS.get(process, ())]
-            for part in processes:
-                part.pause()
+            for member_process in processes:
+                member_process.pause()
             await asyncio.sleep(self.rng.uniform(0.1, 3))
-            for part in processes:
-                part.resume()
+            for member_process in processes:
+                member_process.resume()
             await asyncio.sleep(self.rng.uniform(0.1, 2))
-            for part in (process, *THREADS.get(process, ())):
-                part.kill()
+            for member_process in (process, *THREADS.get(process, ())):
+                member_process.kill()
             for holder_id in [
                 holder_id
                 for holder_id in self.running_blocks
@@ -154,11 +158,11 @@ class ClientSimulation:
                 self.record_block_end(holder_id)
             self.coverage.hit("applications killed")
 
-    async def run_worker(self, client: LockClient, leased: bool) -> None:
+    async def run_worker(self, client: LockClient, always_leased: bool) -> None:
         for _ in range(self.rng.randrange(4, 12)):
             if self.stopped:
                 return
-            attempt = asyncio.create_task(self.attempt(client, leased))
+            attempt = asyncio.create_task(self.run_attempt(client, always_leased))
             if self.rng.random() < 0.25:
                 self.loop.call_later(self.rng.choice((0.001, 0.01, 0.3)), attempt.cancel)
             await asyncio.wait((attempt,))
@@ -168,14 +172,14 @@ class ClientSimulation:
                 attempt.result()
             await asyncio.sleep(self.rng.uniform(0, 0.05))
 
-    async def attempt(self, client: LockClient, leased: bool) -> None:
+    async def run_attempt(self, client: LockClient, always_leased: bool) -> None:
         """Acquire one or two random locks, run a block, and record the outcome in the history."""
         rng = self.rng
         self.attempts += 1
         holder_id = f"{client.client_id}/{self.attempts}"
         names = rng.sample(LOCKS, 2) if rng.random() < 0.15 else [rng.choice(LOCKS)]
         wait_ms = rng.choice((0, 200, 2_000, 8_000))
-        ttl_ms = rng.choice((600, 1_500, 5_000) if leased else (None, 600, 1_500, 5_000))
+        ttl_ms = rng.choice((600, 1_500, 5_000) if always_leased else (None, 600, 1_500, 5_000))
         requests = [{"lock_name": name, **rng.choice(LOCK_TYPES[name])} for name in names]
         operations = [
             self.history.invoke(
@@ -225,10 +229,10 @@ class ClientSimulation:
         roll = rng.random()
         if roll < 0.1:
             self.coverage.hit("blocked loops")
-            program = current_process()
-            assert program is not None
-            program.pause()
-            self.loop.call_later(rng.uniform(0, 4), program.resume, context=Context())
+            application = current_process()
+            assert application is not None
+            application.pause()
+            self.loop.call_later(rng.uniform(0, 4), application.resume, context=Context())
             await asyncio.sleep(0)
         elif roll < 0.2:
             await asyncio.sleep(rng.uniform(0, 5))
@@ -269,7 +273,7 @@ class ClientSimulation:
         shared = LockClient(self.service.urls[:2], persist_s=3)
         # A copy, like the one in a forked process, must act as a separate client.
         copied = pickle.loads(pickle.dumps(shared))  # noqa: S301 - the data is trusted
-        programs = [
+        applications = [
             self.loop.process(f"program{number}").spawn(self.run_application(client))
             for number, client in enumerate((shared, copied, LockClient(self.service.urls[2:])))
         ]
@@ -282,7 +286,7 @@ class ClientSimulation:
         net.break_chance, net.idle_limit_s = 0.0, None
         await asyncio.sleep(5)  # Let paused and unreachable processes recover.
         async with asyncio.timeout(60):
-            await asyncio.gather(*programs, crashing_task)
+            await asyncio.gather(*applications, crashing_task)
         await asyncio.sleep(15)
         lock_checker.check(self.history).require()
         remaining = {name: self.service.holders(name) for name in self.service.machine.table.locks}

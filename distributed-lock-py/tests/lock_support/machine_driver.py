@@ -40,20 +40,22 @@ def parse_lock(text: str) -> LockRequest:
     return LockRequest(name, LockType.SEMAPHORE, int(permits), int(limit))
 
 
-class Driver:
+class MachineDriver:
     """A lock state machine that runs each command in its own batch and then checks invariants."""
 
     def __init__(self) -> None:
         self.machine = LockMachine()
         self.index = 0
-        self.now = 0
-        self.delay_ms = 0
+        self.now_ms = 0
+        self.lock_delay_ms = 0
         self.resolved: dict[int, Reply] = {}  # Replies to requests that had to wait, by ticket.
         self.outcomes = Outcomes([], [], [])
 
     def apply(self, *commands: Command) -> list[Any]:
         self.index += 1
-        payload = encode_batch(Batch(self.now, list(commands), self.delay_ms, RULES_VERSION))
+        payload = encode_batch(
+            Batch(self.now_ms, list(commands), self.lock_delay_ms, RULES_VERSION)
+        )
         self.outcomes = self.machine.apply(self.index, decode_batch(payload))
         invariants.check(self.machine)
         for resolution in self.outcomes.resolutions:
@@ -62,48 +64,48 @@ class Driver:
         return self.outcomes.replies
 
     def acquire(
-        self, client: str, *locks: str, wait: int = 10_000, ttl: int = 0, request: str = ""
+        self, client: str, *locks: str, wait_ms: int = 10_000, ttl_ms: int = 0, request_id: str = ""
     ) -> Any:
-        command = Acquire(client, tuple(map(parse_lock, locks)), wait, ttl, request)
+        command = Acquire(client, tuple(map(parse_lock, locks)), wait_ms, ttl_ms, request_id)
         return self.apply(replace(command, fingerprint=fingerprint(command)))[0]
 
-    def release(self, client: str, lock: str, token: int = 0, request: str = "") -> Any:
-        command = Release(client, lock, token, request)
+    def release(self, client: str, lock: str, token: int = 0, request_id: str = "") -> Any:
+        command = Release(client, lock, token, request_id)
         return self.apply(replace(command, fingerprint=fingerprint(command)))[0]
 
     def release_all(self, client: str) -> Any:
         return self.apply(ReleaseAll(client))[0]
 
-    def keepalive(self, client: str, ttl: int = 0, **tokens: int) -> Any:
+    def keepalive(self, client: str, ttl_ms: int = 0, **tokens: int) -> Any:
         """Renew leases. `tokens` lists fencing tokens by lock name."""
-        return self.apply(Keepalive(client, ttl, tokens))[0]
+        return self.apply(Keepalive(client, ttl_ms, tokens))[0]
 
     def cancel(self, ticket: int) -> Any:
         return self.apply(Cancel(ticket))[0]
 
-    def undelivered(self, grant: Acquired) -> Any:
+    def report_undelivered(self, grant: Acquired) -> Any:
         tokens = {granted.lock_name: granted.fencing_token for granted in grant.locks}
         return self.apply(Undelivered(grant.client_id, tokens))[0]
 
     def force_release(self, lock: str, client: str = "") -> Any:
         return self.apply(ForceRelease(lock, "test", client))[0]
 
-    def new_leader(self) -> None:
+    def change_leader(self) -> None:
         self.apply(LeaderStarted())
 
     def advance_ms(self, ms: int) -> None:
-        self.now += ms
+        self.now_ms += ms
         self.apply()
 
     # Assertions and queries
 
-    def token(self, client: str, *locks: str, **options: Any) -> int:
+    def acquire_token(self, client: str, *locks: str, **options: Any) -> int:
         """Acquire locks, assert that they are granted immediately, and return the token."""
         reply = self.acquire(client, *locks, **options)
         assert isinstance(reply, Acquired), reply
         return reply.fencing_token
 
-    def ticket(self, client: str, *locks: str, **options: Any) -> int:
+    def acquire_ticket(self, client: str, *locks: str, **options: Any) -> int:
         """Acquire locks, assert that the request has to wait, and return its ticket."""
         reply = self.acquire(client, *locks, **options)
         assert isinstance(reply, Queued), reply

@@ -15,7 +15,7 @@ import msgspec
 from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.config import Config, parse
 from lock_manager.core.raft import Message, RestoredState
-from lock_support.raft_node import RaftNode, small_limits
+from lock_support.raft_node import RaftNode, small_limits_config
 from lock_support.register_harness import RegisterHarness, RegisterMachine, scenario
 from lock_support.wipe_harness import Envelope, IdentifiedNode
 from testkit.sim import Faults, Host, World
@@ -34,15 +34,15 @@ class MovingNode(IdentifiedNode):
 
     def _prepare(self, restored: RestoredState) -> None:
         super()._prepare(restored)
-        harness, me = self._harness, self._me
-        address, previous_address = harness.addresses[me], harness.last_addresses.get(me)
+        harness, node_id = self._harness, self._node_id
+        address, previous_address = harness.addresses[node_id], harness.last_addresses.get(node_id)
         if previous_address not in (None, address) and restored != RestoredState():
-            harness.moved.add(me)
-        harness.last_addresses[me] = address
-        if me in harness.moved:
+            harness.moved.add(node_id)
+        harness.last_addresses[node_id] = address
+        if node_id in harness.moved:
             self.hello = msgspec.structs.replace(self.hello, raft_addr=address)
             self._load_registry()
-        self.directory = MemberDirectory(harness.flags[me], self.registry)
+        self.directory = MemberDirectory(harness.flags[node_id], self.registry)
 
     def _send(self, message: Message) -> None:
         candidates = self.directory.raft_addresses(self.core.configuration).get(message.to, ())
@@ -66,13 +66,15 @@ class MovingHarness(RegisterHarness):
         self.moved: set[int] = set()
         self.flags = {node: self.flags_for(node, self.addresses) for node in self.voters}
 
-    def flags_for(self, me: int, known: dict[int, str]) -> Config:
+    def flags_for(self, node_id: int, known_addresses: dict[int, str]) -> Config:
         """Return the config of a node whose flags list `known_addresses` for its peers."""
-        peers = ",".join({**known, me: self.addresses[me]}[node] for node in self.voters)
+        peers = ",".join(
+            {**known_addresses, node_id: self.addresses[node_id]}[node] for node in self.voters
+        )
         flags = {
-            "id": f"node{me}",
-            "raft_addr": self.addresses[me],
-            "http_addr": self.addresses[me].replace(":7", ":8"),
+            "id": f"node{node_id}",
+            "raft_addr": self.addresses[node_id],
+            "http_addr": self.addresses[node_id].replace(":7", ":8"),
             "peers": peers,
             "peer_http_addrs": peers.replace(":7", ":8"),
         }
@@ -82,13 +84,13 @@ class MovingHarness(RegisterHarness):
         return MovingNode(
             host,
             self,
-            small_limits(host, self.members),
+            small_limits_config(host, self.members),
             self.checker,
             RegisterMachine(),
             snapshot_every=host.rng.choice([0, 7, 25]),
         )
 
-    async def operator(self) -> None:
+    async def run_operator(self) -> None:
         world = self.world
         for generation in range(1, 5):
             if not await self.wait_until_ready_to_move():
@@ -128,13 +130,13 @@ class MovingHarness(RegisterHarness):
             and core.state.log.durable_index >= core.configuration_index
         )
 
-    def move(self, generation: int, nodes: list[int], known: dict[int, str]) -> None:
+    def move(self, generation: int, nodes: list[int], known_addresses: dict[int, str]) -> None:
         """Restart nodes at new addresses, with `known_addresses` in their flags."""
         for node in nodes:
             self.world.crash(f"n{node}")
             self.addresses[node] = f"10.0.{node}.{generation}:7000"
         for node in nodes:
-            self.flags[node] = self.flags_for(node, known)
+            self.flags[node] = self.flags_for(node, known_addresses)
             self.world.start(f"n{node}")
 
 

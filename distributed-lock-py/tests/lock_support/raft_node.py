@@ -73,19 +73,19 @@ class RaftNode:
         self.machine = machine
         self.core: RaftCore
         self.removed = False
-        self._me = config.node_id
+        self._node_id = config.node_id
         self._snapshot_every = snapshot_every
         self._keep_entries = keep_entries
         self._first_index = 1  # The first index of the log on disk.
         # As in the real store, only one transaction runs at a time.
-        self._queued: list[Persist] = []
-        self._writing: list[Persist] = []
-        self._waiting: dict[int, tuple[int, Callable[[Any], None]]] = {}
+        self._queued_writes: list[Persist] = []
+        self._writes_in_flight: list[Persist] = []
+        self._pending_proposals: dict[int, tuple[int, Callable[[Any], None]]] = {}
         self._reads: dict[int, tuple[Callable[[], Any], Callable[[Any], None]]] = {}
         # Confirmed reads whose index is not applied yet, as (index, read ID).
-        self._blocked: list[tuple[int, int]] = []
-        self._next_read = 0
-        self._applied = 0
+        self._confirmed_reads: list[tuple[int, int]] = []
+        self._last_read_id = 0
+        self._applied_index = 0
         self._deadline: int | None = None
 
     # Simulator callbacks
@@ -100,7 +100,7 @@ class RaftNode:
         )
         assert not entries or entries[0].index == self._first_index
         self._prepare(restored)
-        self.checker.on_start(self._me, DiskImage(restored))
+        self.checker.on_start(self._node_id, DiskImage(restored))
         self.core = RaftCore(self.config, restored, self.host.rng.randrange, self.host.now_ms())
         self._flush()
 
@@ -121,9 +121,9 @@ class RaftNode:
         self._flush()
 
     def on_sync_done(self, token: int) -> None:
-        for write in self._writing:
-            self.checker.on_write(self._me, write)
-        self._writing = []
+        for write in self._writes_in_flight:
+            self.checker.on_write(self._node_id, write)
+        self._writes_in_flight = []
         self._write_queued()
         self.core.persisted(token, self.host.now_ms())
         self._flush()
@@ -145,17 +145,17 @@ class RaftNode:
     def propose(self, payload: bytes, callback: Callable[[Any], None]) -> None:
         match self.core.propose([payload]):
             case Accepted(term=term, first_index=index):
-                self._waiting[index] = (term, callback)
+                self._pending_proposals[index] = (term, callback)
                 self._flush()
             case Rejected(reason=reason):
                 self.host.cover(f"rejected: {reason}")
                 callback(NOT_LEADER)
 
     def read(self, view: Callable[[], Any], callback: Callable[[Any], None]) -> None:
-        self._next_read += 1
-        self._reads[self._next_read] = (view, callback)
-        self.checker.on_read(self._me, self._next_read)
-        self.core.read_index(self._next_read)
+        self._last_read_id += 1
+        self._reads[self._last_read_id] = (view, callback)
+        self.checker.on_read(self._node_id, self._last_read_id)
+        self.core.read_index(self._last_read_id)
         self._flush()
 
     def flush(self) -> None:
@@ -168,20 +168,20 @@ class RaftNode:
         core = self.core
         while core.has_effects and self.host.alive:
             effects = core.drain()
-            self.checker.on_drain(self._me, core, effects)
+            self.checker.on_drain(self._node_id, core, effects)
             for message in effects.messages:
                 self._send(message)
             if effects.persist is not None:
-                self._queued.append(effects.persist)
+                self._queued_writes.append(effects.persist)
                 self._write_queued()
             if effects.restore is not None:
                 self.machine.restore(effects.restore.data)
-                self._applied = effects.restore.index
+                self._applied_index = effects.restore.index
                 self.host.cover("snapshots restored")
             for entry in effects.committed:
                 self._apply(entry)
             for ready in effects.reads_ready:
-                self._blocked.append((ready.index, ready.read_id))
+                self._confirmed_reads.append((ready.index, ready.read_id))
             self._serve_reads()
             for read_id in effects.reads_rejected:
                 self._reads.pop(read_id)[1](NOT_LEADER)
@@ -202,11 +202,11 @@ class RaftNode:
 
         If a sync fails, no further transaction starts.
         """
-        if self._queued and not self._writing:
-            self._writing, self._queued = self._queued, []
-            for write in self._writing:
+        if self._queued_writes and not self._writes_in_flight:
+            self._writes_in_flight, self._queued_writes = self._queued_writes, []
+            for write in self._writes_in_flight:
                 self._write(write)
-            self.host.disk.sync(self._writing[-1].seq)
+            self.host.disk.sync(self._writes_in_flight[-1].seq)
 
     def _write(self, write: Persist) -> None:
         disk = self.host.disk
@@ -225,16 +225,22 @@ class RaftNode:
             disk.append(entry, "entries")
 
     def _apply(self, entry: LogEntry) -> None:
-        assert entry.index == self._applied + 1, "entries must be applied in order, exactly once"
-        self._applied = entry.index
+        assert entry.index == self._applied_index + 1, (
+            "entries must be applied in order, exactly once"
+        )
+        self._applied_index = entry.index
         reply = self.machine.apply(entry) if entry.kind is EntryKind.COMMAND else None
-        term, callback = self._waiting.pop(entry.index, (0, None))
+        term, callback = self._pending_proposals.pop(entry.index, (0, None))
         if callback is not None:
             callback(reply if term == entry.term else LOST)
 
     def _serve_reads(self) -> None:
-        ready = [read_id for index, read_id in self._blocked if index <= self._applied]
-        self._blocked = [item for item in self._blocked if item[0] > self._applied]
+        ready = [
+            read_id for index, read_id in self._confirmed_reads if index <= self._applied_index
+        ]
+        self._confirmed_reads = [
+            item for item in self._confirmed_reads if item[0] > self._applied_index
+        ]
         for read_id in ready:
             view, callback = self._reads.pop(read_id)
             callback(view())
@@ -244,7 +250,7 @@ class RaftNode:
         entries_since_snapshot = self.core.delivered_index - self.core.snapshot_index
         if self._snapshot_every and entries_since_snapshot >= self._snapshot_every:
             self.core.snapshot_taken(
-                self._applied, self.machine.snapshot(), keep_entries=self._keep_entries
+                self._applied_index, self.machine.snapshot(), keep_entries=self._keep_entries
             )
             self.host.cover("snapshots taken")
 
@@ -259,7 +265,7 @@ class RaftNode:
                 cover("step downs")
                 if "majority" in reason:
                     cover("lost quorums")
-                waiting, self._waiting = self._waiting, {}
+                waiting, self._pending_proposals = self._pending_proposals, {}
                 for _, callback in waiting.values():
                     callback(UNKNOWN)
             case ConfigurationCommitted(included=included):
@@ -269,13 +275,13 @@ class RaftNode:
                 cover("aborted transfers")
             case InvalidMessage(sender=sender, problem=problem):
                 raise AssertionError(
-                    f"n{self._me} received an invalid message from n{sender}: it {problem}"
+                    f"n{self._node_id} received an invalid message from n{sender}: it {problem}"
                 )
             case _:
                 pass
 
 
-def small_limits(host: Host, members: Configuration) -> RaftConfig:
+def small_limits_config(host: Host, members: Configuration) -> RaftConfig:
     """Return a config with limits small enough to exercise flow control and chunking."""
     rng = host.rng
     return RaftConfig(

@@ -13,7 +13,14 @@ import msgspec
 
 from lock_manager.core.invariants import RaftChecker, check_logs_match
 from lock_manager.core.raft import Configuration, LogEntry, Member, Message, Role
-from lock_support.raft_node import LOST, NOT_LEADER, UNKNOWN, RaftNode, node_number, small_limits
+from lock_support.raft_node import (
+    LOST,
+    NOT_LEADER,
+    UNKNOWN,
+    RaftNode,
+    node_number,
+    small_limits_config,
+)
 from testkit.checkers import linearizable
 from testkit.sim import (
     PERFECT,
@@ -82,7 +89,7 @@ class RegisterHarness(Harness[RaftNode]):
         bootstrap = self.members if node_number(host.name) in self.voters else Configuration()
         return RaftNode(
             host,
-            small_limits(host, bootstrap),
+            small_limits_config(host, bootstrap),
             self.checker,
             RegisterMachine(),
             snapshot_every=host.rng.choice([0, 7, 25]),
@@ -91,13 +98,13 @@ class RegisterHarness(Harness[RaftNode]):
 
     def begin(self) -> None:
         for client in range(3):
-            self.world.spawn(self.client(f"c{client}"))
+            self.world.spawn(self.run_client(f"c{client}"))
         if self.operator_every_ms:
-            self.world.spawn(self.operator())
+            self.world.spawn(self.run_operator())
 
     # Clients
 
-    async def client(self, client_id: str) -> None:
+    async def run_client(self, client_id: str) -> None:
         world = self.world
         rng, history = world.rng, world.history
         target = rng.choice(world.names)
@@ -149,7 +156,7 @@ class RegisterHarness(Harness[RaftNode]):
         ]
         return self.world.rng.choice(leaders) if leaders else None
 
-    async def operator(self) -> None:
+    async def run_operator(self) -> None:
         """Transfer leadership, add nodes and remove nodes at random times."""
         world = self.world
         rng = world.rng

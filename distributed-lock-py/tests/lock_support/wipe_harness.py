@@ -21,7 +21,7 @@ from lock_manager.core.raft import (
     RestoredState,
     Role,
 )
-from lock_support.raft_node import RaftNode, node_number, small_limits
+from lock_support.raft_node import RaftNode, node_number, small_limits_config
 from lock_support.register_harness import RegisterHarness, RegisterMachine, scenario
 from testkit.sim import Faults, Host, World
 
@@ -50,14 +50,16 @@ class IdentifiedNode(RaftNode):
         self.registry: PeerRegistry
 
     def _prepare(self, restored: RestoredState) -> None:
-        previous_disk = self.checker.disks.get(self._me)
+        previous_disk = self.checker.disks.get(self._node_id)
         empty = restored == RestoredState() and self.host.disk.get("store") is None
         if previous_disk is not None and empty and previous_disk.restored != RestoredState():
-            self._store_generations[self._me] += 1
-            self.checker.on_wipe(self._me)
+            self._store_generations[self._node_id] += 1
+            self.checker.on_wipe(self._node_id)
             self.host.cover("wiped disks")
-        self.hello = hello_of(self._me, self._store_generations[self._me])
-        member = Member(node_id=self._me, name=self.hello.node_id, store_id=self.hello.store_id)
+        self.hello = make_hello(self._node_id, self._store_generations[self._node_id])
+        member = Member(
+            node_id=self._node_id, name=self.hello.node_id, store_id=self.hello.store_id
+        )
         self.config = msgspec.structs.replace(self.config, me=member)
         self.host.disk.put("store", self.hello.store_id)
         self._load_registry()
@@ -76,7 +78,7 @@ class IdentifiedNode(RaftNode):
     def on_message(self, source: str, message: Envelope) -> None:  # type: ignore[override]
         position = node_number(source)
         hello = msgspec.structs.replace(
-            hello_of(position, 0), store_id=message.store_id, raft_addr=message.raft_addr
+            make_hello(position, 0), store_id=message.store_id, raft_addr=message.raft_addr
         )
         if self.registry.validate(hello) is not None:
             self.host.cover("rejected peers")
@@ -110,7 +112,7 @@ class IdentifiedNode(RaftNode):
         )
 
 
-def hello_of(position: int, generation: int) -> Hello:
+def make_hello(position: int, generation: int) -> Hello:
     """Return the handshake of a node that has lost its disk `generation` times."""
     return Hello(
         protocol=PROTOCOL_VERSION,
@@ -136,13 +138,13 @@ class WipeHarness(RegisterHarness):
         return IdentifiedNode(
             host,
             self.store_generations,
-            small_limits(host, self.members),
+            small_limits_config(host, self.members),
             self.checker,
             RegisterMachine(),
             snapshot_every=host.rng.choice([0, 7, 25]),
         )
 
-    async def operator(self) -> None:
+    async def run_operator(self) -> None:
         world = self.world
         for _ in range(400):
             await world.sleep_ms(world.rng.uniform(0.3, 1.7) * self.operator_every_ms)
@@ -152,13 +154,13 @@ class WipeHarness(RegisterHarness):
                     node.knows_all_stores for node in nodes.values()
                 )
                 if all_known and self.wipes < 2 and world.rng.random() < 0.3:
-                    await self.lose_a_disk()
+                    await self.wipe_random_disk()
                 continue
             leader = self.probable_leader()
             if leader is not None:
-                world.submit(leader, self.replace)
+                world.submit(leader, self.replace_wiped_node)
 
-    async def lose_a_disk(self) -> None:
+    async def wipe_random_disk(self) -> None:
         world = self.world
         name = world.rng.choice(world.names)
         self.wipes += 1
@@ -168,19 +170,19 @@ class WipeHarness(RegisterHarness):
         world.start(name)
         await world.sleep_ms(world.rng.uniform(0, 600))
 
-    def replace(self, node: IdentifiedNode) -> None:
+    def replace_wiped_node(self, node: IdentifiedNode) -> None:
         """Remove the wiped node and, once that is committed, add it again with its new store."""
-        core, other = node.core, self.to_replace
-        if other is None or core.role is not Role.LEADER:
+        core, node_id = node.core, self.to_replace
+        if node_id is None or core.role is not Role.LEADER:
             return
-        present = core.configuration.get(other)
-        new_store_id = hello_of(other, self.store_generations[other]).store_id
-        if present is None:
-            result = core.add(Member(node_id=other))
-        elif present.store_id != new_store_id and not (self.removed and not present.store_id):
-            result = core.remove(other)
+        member = core.configuration.get(node_id)
+        new_store_id = make_hello(node_id, self.store_generations[node_id]).store_id
+        if member is None:
+            result = core.add(Member(node_id=node_id))
+        elif member.store_id != new_store_id and not (self.removed and not member.store_id):
+            result = core.remove(node_id)
             self.removed = self.removed or not isinstance(result, Rejected)
-        elif present.voter and core.commit_index >= core.configuration_index:
+        elif member.voter and core.commit_index >= core.configuration_index:
             self.to_replace = None
             self.world.coverage.hit("disks replaced")
             return
@@ -207,7 +209,7 @@ class MajorityWipeHarness(WipeHarness):
         self.survivor = ""
         self.elections = 0  # The number of elections won before the second disk was lost.
 
-    async def operator(self) -> None:
+    async def run_operator(self) -> None:
         world = self.world
         first, second, self.survivor = world.rng.sample(world.names, 3)
         await world.sleep_ms(world.rng.choice([2, 20, 2_000]) * world.rng.random())
@@ -232,17 +234,17 @@ class MajorityWipeHarness(WipeHarness):
 
     def finish(self) -> None:
         members = self.world.nodes[self.survivor].core.configuration.members
-        lost = sum(
+        lost_count = sum(
             member.store_id
-            != hello_of(member.node_id, self.store_generations[member.node_id]).store_id
+            != make_hello(member.node_id, self.store_generations[member.node_id]).store_id
             for member in members
         )
         has_leader = any(node.core.role is Role.LEADER for node in self.world.nodes.values())
-        self.world.coverage.hit(f"lost disks known to the survivor: {lost}")
-        if lost == 2:
+        self.world.coverage.hit(f"lost disks known to the survivor: {lost_count}")
+        if lost_count == 2:
             assert not has_leader, "the wiped nodes formed a new cluster"
             assert len(self.checker.leaders) == self.elections
-        elif lost == 0:  # The disks were lost before the cluster was bootstrapped.
+        elif lost_count == 0:  # The disks were lost before the cluster was bootstrapped.
             assert has_leader, "no node remembers a cluster, but no new one was bootstrapped"
 
 

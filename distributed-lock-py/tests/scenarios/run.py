@@ -127,7 +127,7 @@ class Player:
         perform(self, *arguments)
         self.cluster.check()
 
-    def _running(self, node_id: int) -> bool:
+    def _is_running(self, node_id: int) -> bool:
         """Return whether a node is running. Raise `ScenarioError` if it does not exist."""
         node = self.cluster.nodes.get(node_id)
         if node is None:
@@ -135,17 +135,17 @@ class Player:
         return node.running
 
     def campaign(self, node_id: int) -> None:
-        if self._running(node_id):
+        if self._is_running(node_id):
             node = self.cluster.nodes[node_id]
             node.core.campaign(node.clock)
             self.cluster.settle(node_id)
 
     def tick(self, node_id: int, ticks: int) -> None:
-        if self._running(node_id):
+        if self._is_running(node_id):
             self.cluster.tick(node_id, ticks)
 
     def propose(self, node_id: int, data: object) -> None:
-        if self._running(node_id):
+        if self._is_running(node_id):
             self.cluster.nodes[node_id].core.propose([msgspec.json.encode(data)])
             self.cluster.settle(node_id)
 
@@ -165,43 +165,43 @@ class Player:
             link.append(link[0])
 
     def crash(self, node_id: int) -> None:
-        if self._running(node_id):
+        if self._is_running(node_id):
             self.cluster.crash(node_id)
 
     def restart(self, node_id: int) -> None:
-        if not self._running(node_id):
+        if not self._is_running(node_id):
             self.cluster.restart(node_id)
 
     def compact(self, node_id: int) -> None:
-        if self._running(node_id):
+        if self._is_running(node_id):
             self.cluster.compact(node_id)
 
     def read(self, node_id: int, name: str) -> None:
         read_id = self.read_ids[name] = len(self.read_ids) + 1
         self.cluster.reads[read_id] = None
-        if self._running(node_id):
+        if self._is_running(node_id):
             self.cluster.checker.on_read(node_id, read_id)
             self.cluster.nodes[node_id].core.read_index(read_id)
             self.cluster.settle(node_id)
 
     def transfer(self, node_id: int, target: int) -> None:
-        if self._running(node_id):
+        if self._is_running(node_id):
             node = self.cluster.nodes[node_id]
             node.core.transfer(target, node.clock)
             self.cluster.settle(node_id)
 
     def add(self, leader: int, member: int) -> None:
-        if self._running(leader):
+        if self._is_running(leader):
             self.cluster.add(leader, member)
 
     def remove(self, leader: int, member: int) -> None:
-        if self._running(leader):
+        if self._is_running(leader):
             self.cluster.nodes[leader].core.remove(member)
             self.cluster.settle(leader)
 
     def send(self, fields: dict[str, Any]) -> None:
         message = msgspec.convert(fields, SentMessage)
-        self._running(message.to)  # Check that the node exists.
+        self._is_running(message.to)  # Check that the node exists.
         self.cluster.deliver_message(message.as_message())
 
     # Expectations
@@ -222,7 +222,7 @@ class Player:
                     self._expect_node(int(key), value)
 
     def _expect_node(self, node_id: int, expected: dict[str, Any]) -> None:
-        self._running(node_id)  # Check that the node exists.
+        self._is_running(node_id)  # Check that the node exists.
         core = self.cluster.nodes[node_id].core
         for field, value in expected.items():
             match field:

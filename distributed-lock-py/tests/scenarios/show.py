@@ -17,7 +17,7 @@ view = load(str(HERE.parent / "sim" / "view.py"))
 node_name = "node{}".format
 
 # Captions for steps. Steps that deliver messages are described by the messages instead.
-EVENTS = {
+STEP_CAPTIONS = {
     "campaign": "node{}'s election timer fires",
     "tick": "node{}'s clock advances by {}",
     "propose": "a client sends node{} the command {!r}",
@@ -100,8 +100,8 @@ class RecordedPlayer(runner.Player):
         action, *args = step
         if action == "say":
             self.recording.add_caption(args[0], self.cluster.rows())
-        elif action in EVENTS:
-            self.cluster.frame(EVENTS[action].format(*args))
+        elif action in STEP_CAPTIONS:
+            self.cluster.frame(STEP_CAPTIONS[action].format(*args))
         for read, read_id in self.read_ids.items():
             index = self.cluster.reads[read_id]
             if index is not None and read not in self.completed_reads:

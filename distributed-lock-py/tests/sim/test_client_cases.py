@@ -22,7 +22,7 @@ from lock_manager.client import (
     Unavailable,
 )
 from lock_manager.core.locks.commands import Release
-from lock_support.client_service import COMMANDS, Balancer, SimulatedService
+from lock_support.client_service import COMMAND_PARSERS, Balancer, SimulatedService
 from lock_support.lock_programs import simulated_threads
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import current_process
@@ -209,13 +209,13 @@ def test_canceled_acquire_leaves_no_waiter() -> None:
 
 def test_delayed_acquire_has_no_effect_after_abort(monkeypatch) -> None:
     delayed = []
-    parse = COMMANDS["/acquire"]
+    parse = COMMAND_PARSERS["/acquire"]
 
     def delay_request(body: bytes):
         delayed.append(parse(body))
         raise web.HTTPGatewayTimeout
 
-    monkeypatch.setitem(COMMANDS, "/acquire", delay_request)
+    monkeypatch.setitem(COMMAND_PARSERS, "/acquire", delay_request)
 
     async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
@@ -234,17 +234,17 @@ def test_rest_of_partially_lost_grant_is_released() -> None:
         async with LockClient(service.urls) as client:
             await use_lock(client, "a")
             net.delay_ms = (100, 100)
-            both = asyncio.create_task(take_both(client))
+            task = asyncio.create_task(use_both_locks(client))
             await asyncio.sleep(0.15)
             assert service.holders("a") == [client.client_id]
             service.force_release("a")
             net.reset()  # Drop the response while it is in flight.
             net.delay_ms = (0.05, 1)
             with pytest.raises(LeaseLost):
-                await both
+                await task
             assert service.holders("b") == []
 
-    async def take_both(client: LockClient) -> None:
+    async def use_both_locks(client: LockClient) -> None:
         async with client.locks(["a", "b"], ttl_ms=None):
             pass
 
@@ -255,21 +255,21 @@ def test_deadlock_is_reported_only_to_tasks_that_hold_locks() -> None:
     async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as ann, LockClient(service.urls) as bob:
             async with ann.lock("a"), asyncio.timeout(20):
-                holding = asyncio.create_task(use_lock(bob, "b", 3.0))
+                holder_task = asyncio.create_task(use_lock(bob, "b", 3.0))
                 await asyncio.sleep(0.1)
-                waiting = asyncio.create_task(use_lock(bob, "a"))
+                waiter_task = asyncio.create_task(use_lock(bob, "a"))
                 await asyncio.sleep(0.1)
                 # The cluster sees ann and bob waiting for each other. It is not a real deadlock,
                 # because bob's task that holds "b" is not waiting.
                 independent = asyncio.create_task(use_lock(ann, "b"), context=Context())
-                assert await independent > await holding
+                assert await independent > await holder_task
                 async with LockClient(service.urls) as cyd, cyd.lock("c"):
                     blocked = asyncio.create_task(use_lock(cyd, "a"))
                     await asyncio.sleep(0.1)
                     with pytest.raises(DeadlockDetected):
                         await use_lock(ann, "c")
                     blocked.cancel()
-            await waiting
+            await waiter_task
 
     simulate(main)
 

@@ -14,9 +14,9 @@ from testkit.sim.streams import StreamLoop, run_streaming
 
 pytestmark = pytest.mark.sim
 
-GRANTED = b'{"status":"acquired"}'
-LENGTH = b"Content-Length: %d\r\n" % len(GRANTED)
-RESPONSE = b"HTTP/1.1 200 OK\r\nServer: lock_manager\r\n" + LENGTH + b"\r\n" + GRANTED
+GRANT_BODY = b'{"status":"acquired"}'
+LENGTH_HEADER = b"Content-Length: %d\r\n" % len(GRANT_BODY)
+RESPONSE = b"HTTP/1.1 200 OK\r\nServer: lock_manager\r\n" + LENGTH_HEADER + b"\r\n" + GRANT_BODY
 
 
 class ScriptedServer:
@@ -69,7 +69,7 @@ async def post(pool: ConnectionPool) -> Response | None:
         (b"HTTP/1.1 100 Continue\r\n\r\n" + RESPONSE, True),
         (
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-            b"8\r\n" + GRANTED[:8] + b"\r\nd\r\n" + GRANTED[8:] + b"\r\n0\r\n\r\n",
+            b"8\r\n" + GRANT_BODY[:8] + b"\r\nd\r\n" + GRANT_BODY[8:] + b"\r\n0\r\n\r\n",
             False,
         ),
     ],
@@ -95,7 +95,7 @@ def test_body_may_end_when_connection_closes() -> None:
         for _ in range(2):
             assert await post(pool) == Response(200, {"status": "acquired"}, from_lock_node=False)
 
-    response = b"HTTP/1.0 200 OK\r\n\r\n" + GRANTED
+    response = b"HTTP/1.0 200 OK\r\n\r\n" + GRANT_BODY
     simulate(ScriptedServer(response, response, close_after_response=True), main)
 
 

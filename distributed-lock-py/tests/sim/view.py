@@ -18,10 +18,14 @@ TONES = {"leader": 3, "candidate": 2, "pre_candidate": 6}
 
 def row(core: RaftCore, prefix: str) -> Row:
     """Describe the state of a core. Node names are `prefix` followed by the node's ID."""
-    hidden = max(core.snapshot_index, core.last_index - ENTRIES_SHOWN)
-    label = "snapshot" if hidden == core.snapshot_index else "entries"
-    log = [Box(f"{label} 1-{hidden}", 0, hidden <= core.commit_index)] if hidden else []
-    for index in range(hidden + 1, core.last_index + 1):
+    last_hidden_index = max(core.snapshot_index, core.last_index - ENTRIES_SHOWN)
+    label = "snapshot" if last_hidden_index == core.snapshot_index else "entries"
+    log = (
+        [Box(f"{label} 1-{last_hidden_index}", 0, last_hidden_index <= core.commit_index)]
+        if last_hidden_index
+        else []
+    )
+    for index in range(last_hidden_index + 1, core.last_index + 1):
         term = core.entry_term(index) or 0
         log.append(Box(str(term), term, index <= core.commit_index))
     role = str(core.role)
@@ -39,27 +43,33 @@ def node_row(node: Any) -> Row:
     return row(node.core, "n")
 
 
-def message(source: str, target: str, sent: Any) -> Message:
+def message(source: str, target: str, raft_message: Any) -> Message:
     """Describe a Raft message."""
-    sent = getattr(sent, "message", sent)  # Unwrap an Envelope from wipe_harness.
-    kind = type(sent).__name__
-    match sent:
+    raft_message = getattr(
+        raft_message, "message", raft_message
+    )  # Unwrap an Envelope from wipe_harness.
+    kind = type(raft_message).__name__
+    match raft_message:
         case RequestVote():
-            kind = "PreVote" if sent.pre_vote else kind
-            detail = f"my log ends at ({sent.last_term}, {sent.last_index})"
+            kind = "PreVote" if raft_message.pre_vote else kind
+            detail = f"my log ends at ({raft_message.last_term}, {raft_message.last_index})"
         case VoteReply():
-            kind = "PreVoteReply" if sent.pre_vote else kind
-            detail = "granted" if sent.granted else "denied"
+            kind = "PreVoteReply" if raft_message.pre_vote else kind
+            detail = "granted" if raft_message.granted else "denied"
         case AppendEntries():
-            entries = " ".join(f"({entry.term}, {entry.index})" for entry in sent.entries[:3])
-            if len(sent.entries) > 3:
-                entries += f" and {len(sent.entries) - 3} more"
-            after = f"({sent.prev_term}, {sent.prev_index})"
-            detail = f"{entries or 'no entries'} after {after}, commit {sent.commit}"
+            entries = " ".join(
+                f"({entry.term}, {entry.index})" for entry in raft_message.entries[:3]
+            )
+            if len(raft_message.entries) > 3:
+                entries += f" and {len(raft_message.entries) - 3} more"
+            after = f"({raft_message.prev_term}, {raft_message.prev_index})"
+            detail = f"{entries or 'no entries'} after {after}, commit {raft_message.commit}"
         case AppendReply():
-            detail = f"matches up to {sent.match_index}" if sent.success else "rejected"
+            detail = (
+                f"matches up to {raft_message.match_index}" if raft_message.success else "rejected"
+            )
         case _:
             detail = format_fields(
-                sent, "sender", "to", "term", "data", "configuration", "stamp_ms"
+                raft_message, "sender", "to", "term", "data", "configuration", "stamp_ms"
             )
-    return Message(source, target, kind, f"term {sent.term}: {detail}".removesuffix(": "))
+    return Message(source, target, kind, f"term {raft_message.term}: {detail}".removesuffix(": "))

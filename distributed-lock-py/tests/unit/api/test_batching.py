@@ -7,21 +7,21 @@ import asyncio
 from lock_manager.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchScheduler
 
 
-class Inbox:
+class FakeInbox:
     """An inbox with one request, which receives one more per event loop iteration."""
 
-    def __init__(self, arriving: int) -> None:
-        self.waiting, self.arriving, self.flushes = 1, arriving, 0
+    def __init__(self, arrivals: int) -> None:
+        self.request_count, self.arrivals_left, self.flush_count = 1, arrivals, 0
         self.loop = asyncio.get_running_loop()
-        self.batching = BatchScheduler(self.loop, lambda: self.waiting, self.flush)
+        self.batching = BatchScheduler(self.loop, lambda: self.request_count, self.flush)
 
     def flush(self) -> None:
-        self.flushes += 1
+        self.flush_count += 1
 
     def arrive(self) -> None:
-        if self.arriving:
-            self.arriving -= 1
-            self.waiting += 1
+        if self.arrivals_left:
+            self.arrivals_left -= 1
+            self.request_count += 1
             self.loop.call_soon(self.arrive)
 
 
@@ -31,31 +31,31 @@ async def run_iterations(count: int) -> None:
 
 
 async def test_no_delay_after_batch_of_one() -> None:
-    inbox = Inbox(arriving=0)
+    inbox = FakeInbox(arrivals=0)
     assert inbox.batching.is_ready()
     inbox.batching.record_batch(1)
     assert inbox.batching.is_ready()
 
 
 async def test_batch_is_flushed_once_when_requests_stop_arriving() -> None:
-    inbox = Inbox(arriving=5)
+    inbox = FakeInbox(arrivals=5)
     inbox.batching.record_batch(2)
     inbox.arrive()
     assert not inbox.batching.is_ready()
     assert not inbox.batching.is_ready()  # A second call must not start a second wait.
     await run_iterations(4)
-    assert inbox.flushes == 0
+    assert inbox.flush_count == 0
     await run_iterations(10)
-    assert (inbox.flushes, inbox.waiting) == (1, 6)
+    assert (inbox.flush_count, inbox.request_count) == (1, 6)
     assert inbox.batching.is_ready()
     inbox.batching.record_batch(6)
     assert not inbox.batching.is_ready()
 
 
 async def test_continuous_requests_do_not_delay_batch_forever() -> None:
-    inbox = Inbox(arriving=10 * MAX_ITERATIONS)
+    inbox = FakeInbox(arrivals=10 * MAX_ITERATIONS)
     inbox.batching.record_batch(2)
     inbox.arrive()
     assert not inbox.batching.is_ready()
     await run_iterations(MAX_ITERATIONS + 2)
-    assert inbox.flushes == 1
+    assert inbox.flush_count == 1

@@ -152,9 +152,9 @@ async def test_retry_that_races_with_cancel_is_proposed_again() -> None:
     assert reply_type(retry) == "Acquired"
 
 
-async def test_overwritten_batch_fails_definitely_and_in_flight_batch_indefinitely() -> None:
+async def test_error_is_definite_only_if_batch_was_overwritten() -> None:
     harness = Harness()
-    displaced = harness.acquire("ann")
+    overwritten = harness.acquire("ann")
     harness.propose()
     harness.commit(term=2)
     in_flight = harness.acquire("bob")
@@ -162,7 +162,7 @@ async def test_overwritten_batch_fails_definitely_and_in_flight_batch_indefinite
     in_inbox = harness.acquire("cyd")
     harness.proposals.on_leadership_lost()
     harness.proposals.reject_unproposed(NotLeaderError("node2", "http://127.0.0.1:1"))
-    for pending, definite in ((displaced, True), (in_flight, False)):
+    for pending, definite in ((overwritten, True), (in_flight, False)):
         error = pending.listener.exception()
         assert isinstance(error, ApiError)
         assert (error.status, error.details) == (503, {"definite": definite})

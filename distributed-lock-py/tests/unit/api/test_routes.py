@@ -68,9 +68,9 @@ class FakeNode:
             call_soon(listener.set_result, Released(name, command.client_id))
         elif name.startswith("wait"):
             pending.ticket = len(self.submitted)
-            self.waiting.append((pending, partial(listener.set_result, granted(name))))
+            self.waiting.append((pending, partial(listener.set_result, make_grant(name))))
         else:
-            call_soon(listener.set_result, granted(name))
+            call_soon(listener.set_result, make_grant(name))
         return pending
 
     def abandon(self, pending: PendingRequest) -> None:
@@ -96,7 +96,7 @@ class FakeNode:
         return False
 
 
-def granted(name: str) -> Acquired:
+def make_grant(name: str) -> Acquired:
     return Acquired("a", (Granted(name, LockType.EXCLUSIVE, 7, 7, 0, 0),), 7, None)
 
 
@@ -242,17 +242,19 @@ async def test_waiter_limit_does_not_block_releases(
         for count, connection in enumerate(waiting, 1):  # One at a time, to fix their order.
             connection.writer.write(post("/acquire", lock_body("wait")))
             await until(lambda count=count: len(node.waiting) == count)
-        late = await server.connect()
-        status, _, body = await late.request(post("/acquire", lock_body("wait")))
+        extra_connection = await server.connect()
+        status, _, body = await extra_connection.request(post("/acquire", lock_body("wait")))
         assert (status, body["error"]) == (503, "Too many clients are waiting")
         assert "rejecting clients: 3 are already waiting" in caplog.text
-        assert (await late.request(post("/acquire", lock_body("free", wait_ms=0))))[0] == 200
-        assert (await late.request(post("/release", lock_body("wait"))))[0] == 200
+        assert (await extra_connection.request(post("/acquire", lock_body("free", wait_ms=0))))[
+            0
+        ] == 200
+        assert (await extra_connection.request(post("/release", lock_body("wait"))))[0] == 200
         waiting[0].writer.close()  # Free two slots: one waiter disconnects and one is granted.
         node.waiting[1][1]()
         assert (await waiting[1].read_response())[0] == 200
         await until(lambda: node.abandoned)
-        for connection in (late, waiting[1]):
+        for connection in (extra_connection, waiting[1]):
             connection.writer.write(post("/acquire", lock_body("wait")))
         await until(lambda: len(node.waiting) == 5)
 
@@ -316,8 +318,10 @@ async def test_large_lock_is_encoded_like_any_other() -> None:
         assert view == msgspec.to_builtins(node.lock("crowded"))
         _, _, graph = await (await server.connect()).request(get("/wait-graph"))
     # Each shared request waits for the holder, and the last request waits for all others.
-    sharers = [f"s{i}" for i in range(900)]
-    edges = {(sharer, "x") for sharer in sharers} | {("y", other) for other in ("x", *sharers)}
+    shared_waiters = [f"s{i}" for i in range(900)]
+    edges = {(waiter, "x") for waiter in shared_waiters} | {
+        ("y", other) for other in ("x", *shared_waiters)
+    }
     assert {(edge["waiter"], edge["blocker"]) for edge in graph["edges"]} == edges
     assert len(graph["edges"]) == len(edges)
     assert "truncated" not in graph

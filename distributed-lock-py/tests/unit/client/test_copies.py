@@ -28,7 +28,7 @@ URL = "http://127.0.0.1:1"
 @pytest.mark.parametrize("client_class", [LockClient, blocking.LockClient])
 def test_forked_child_gets_new_client_id(client_class: Any) -> None:
     clients = [client_class([URL]), client_class([URL], client_id="ann")]
-    parents = [client.client_id for client in clients]
+    parent_ids = [client.client_id for client in clients]
 
     def child(results: Any) -> None:
         results.put([client.client_id for client in clients])
@@ -37,10 +37,10 @@ def test_forked_child_gets_new_client_id(client_class: Any) -> None:
     results = fork.SimpleQueue()
     process = fork.Process(target=child, args=(results,))
     process.start()
-    ids = results.get()
+    child_ids = results.get()
     process.join()
-    assert len({*ids, *parents}) == 4
-    assert ids[1].startswith("ann.")
+    assert len({*child_ids, *parent_ids}) == 4
+    assert child_ids[1].startswith("ann.")
 
 
 def test_pickled_or_copied_client_gets_new_id() -> None:

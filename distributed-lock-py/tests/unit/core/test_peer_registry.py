@@ -66,12 +66,12 @@ def test_no_peer_is_bound_before_bootstrap() -> None:
 
 def test_removed_node_can_be_added_at_another_position() -> None:
     registry = PeerRegistry(hello(1), {}, lambda peer: None)
-    named = [Member(node_id=i, name=f"node{i}", store_id=f"store{i}") for i in (1, 2, 3)]
-    registry.update_configuration(Configuration(tuple(named)))
-    registry.update_configuration(Configuration((named[0], named[2])))
+    members = [Member(node_id=i, name=f"node{i}", store_id=f"store{i}") for i in (1, 2, 3)]
+    registry.update_configuration(Configuration(tuple(members)))
+    registry.update_configuration(Configuration((members[0], members[2])))
     assert registry.former_position("node2") == 2
     registry.update_configuration(
-        Configuration((named[0], named[2], Member(node_id=4, name="node2")))
+        Configuration((members[0], members[2], Member(node_id=4, name="node2")))
     )
     assert registry.validate(hello(4, node_id="node2", store_id="fresh")) is None
     assert "not a member" in (registry.validate(hello(2)) or "")
@@ -79,14 +79,14 @@ def test_removed_node_can_be_added_at_another_position() -> None:
 
 def test_announced_address_is_proposed_for_configuration() -> None:
     registry = PeerRegistry(hello(1), {}, lambda peer: None)
-    named = [Member(node_id=i, name=f"node{i}", store_id=f"store{i}") for i in (1, 2)]
-    registry.update_configuration(Configuration(tuple(named)))
+    members = [Member(node_id=i, name=f"node{i}", store_id=f"store{i}") for i in (1, 2)]
+    registry.update_configuration(Configuration(tuple(members)))
     assert registry.validate(hello(2)) is None
     assert registry.unrecorded_member() is None
     assert registry.validate(hello(2, raft_addr="b:1", http_addr="b:2")) is None
-    moved = msgspec.structs.replace(named[1], raft_addr="b:1", http_addr="b:2")
+    moved = msgspec.structs.replace(members[1], raft_addr="b:1", http_addr="b:2")
     assert registry.unrecorded_member() == moved
-    registry.update_configuration(Configuration((named[0], moved)))
+    registry.update_configuration(Configuration((members[0], moved)))
     assert registry.unrecorded_member() is None
 
 
@@ -112,8 +112,8 @@ def test_unrecorded_identities_are_reported() -> None:
     registry = PeerRegistry(hello(1), {}, lambda peer: None)
     registry.update_configuration(MEMBERS)
     assert registry.unrecorded_member() == Member(node_id=1, name="node1", store_id="store1")
-    named = Member(node_id=1, name="node1", store_id="store1")
-    registry.update_configuration(Configuration((named, *MEMBERS.members[1:])))
+    own_member = Member(node_id=1, name="node1", store_id="store1")
+    registry.update_configuration(Configuration((own_member, *MEMBERS.members[1:])))
     assert registry.unrecorded_member() is None
     assert registry.validate(hello(3)) is None
     assert registry.unrecorded_member() == Member(node_id=3, name="node3", store_id="store3")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lock_support.machine_driver import Driver
+from lock_support.machine_driver import MachineDriver
 
 
 @pytest.fixture
-def locks() -> Driver:
+def locks() -> MachineDriver:
     """Return a driver for a new state machine in which a leader has started."""
-    driver = Driver()
-    driver.new_leader()
+    driver = MachineDriver()
+    driver.change_leader()
     return driver

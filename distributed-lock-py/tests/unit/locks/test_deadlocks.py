@@ -13,7 +13,7 @@ from lock_manager.core.locks.replies import (
     LockBusy,
     Queued,
 )
-from lock_support.machine_driver import Driver
+from lock_support.machine_driver import MachineDriver
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ from lock_support.machine_driver import Driver
     ],
 )
 def test_acquire_that_closes_cycle_is_rejected(
-    locks: Driver, held: str, waiting: str, last_request: str, cycle: str
+    locks: MachineDriver, held: str, waiting: str, last_request: str, cycle: str
 ) -> None:
     """Each string lists requests as a client followed by its locks, in `parse_lock` syntax.
 
@@ -51,9 +51,9 @@ def test_acquire_that_closes_cycle_is_rejected(
     deadlock, or empty if the last request should wait.
     """
     for client, *requested in map(str.split, held.split(", ")):
-        locks.token(client, *requested)
+        locks.acquire_token(client, *requested)
     for client, *requested in map(str.split, filter(None, waiting.split(", "))):
-        locks.ticket(client, *requested)
+        locks.acquire_ticket(client, *requested)
     client, *requested = last_request.split()
     queues_before = {lock: locks.queue(lock) for lock in "abcs"}
     reply = locks.acquire(client, *requested)
@@ -64,25 +64,25 @@ def test_acquire_that_closes_cycle_is_rejected(
         assert isinstance(reply, Queued)
 
 
-def test_acquire_without_wait_never_deadlocks(locks: Driver) -> None:
-    locks.token("ann", "a")
-    locks.token("bob", "b")
-    locks.ticket("ann", "b")
-    assert isinstance(locks.acquire("bob", "a", wait=0), LockBusy)
+def test_acquire_without_wait_never_deadlocks(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a")
+    locks.acquire_token("bob", "b")
+    locks.acquire_ticket("ann", "b")
+    assert isinstance(locks.acquire("bob", "a", wait_ms=0), LockBusy)
 
 
-def test_wait_graph_lists_holders_and_conflicting_earlier_waiters(locks: Driver) -> None:
-    locks.token("ann", "a:s")
-    locks.ticket("bob", "a")
-    locks.ticket("cyd", "a:s")
+def test_wait_graph_lists_holders_and_conflicting_earlier_waiters(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a:s")
+    locks.acquire_ticket("bob", "a")
+    locks.acquire_ticket("cyd", "a:s")
     graph = json.loads(b"".join(listing.encode_wait_graph(locks.machine, 100)))
     assert [(e["waiter"], e["blocker"]) for e in graph["edges"]] == [("bob", "ann"), ("cyd", "bob")]
     first = json.loads(b"".join(listing.encode_wait_graph(locks.machine, 1)))
     assert first == {"edges": graph["edges"][:1], "truncated": True}
 
 
-def test_long_cycle_is_detected(locks: Driver) -> None:
-    locks.token("c0", "l0")
+def test_long_cycle_is_detected(locks: MachineDriver) -> None:
+    locks.acquire_token("c0", "l0")
     for i in range(1, 300):
         locks.machine.apply(0, _batch(f"c{i}", f"l{i}"))
         assert locks.machine.apply(0, _batch(f"c{i}", f"l{i - 1}")).replies

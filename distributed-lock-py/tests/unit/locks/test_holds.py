@@ -15,7 +15,7 @@ from lock_manager.core.locks.replies import (
     ReleasedMany,
     Renewed,
 )
-from lock_support.machine_driver import Driver
+from lock_support.machine_driver import MachineDriver
 
 # Mutual exclusion
 
@@ -33,17 +33,17 @@ from lock_support.machine_driver import Driver
     ],
 )
 def test_only_compatible_requests_are_held_together(
-    locks: Driver, first: str, second: str, compatible: bool
+    locks: MachineDriver, first: str, second: str, compatible: bool
 ) -> None:
-    locks.token("ann", first)
-    reply = locks.acquire("bob", second, wait=0)
+    locks.acquire_token("ann", first)
+    reply = locks.acquire("bob", second, wait_ms=0)
     assert isinstance(reply, Acquired if compatible else LockBusy)
 
 
-def test_busy_reply_lists_holders(locks: Driver) -> None:
-    token = locks.token("ann", "a", ttl=5_000)
+def test_busy_reply_lists_holders(locks: MachineDriver) -> None:
+    token = locks.acquire_token("ann", "a", ttl=5_000)
     locks.advance_ms(1_000)
-    reply = locks.acquire("bob", "a", wait=0)
+    reply = locks.acquire("bob", "a", wait_ms=0)
     assert [
         (h.client_id, h.lock_type, h.fencing_token, h.expires_in_ms) for h in reply.holders
     ] == [("ann", "exclusive", token, 4_000)]
@@ -51,73 +51,77 @@ def test_busy_reply_lists_holders(locks: Driver) -> None:
 
 
 @pytest.mark.parametrize("other", ["a", "a:s", "a:1/4"])
-def test_kind_and_limit_are_fixed_while_held(locks: Driver, other: str) -> None:
-    locks.token("ann", "a:1/3")
+def test_kind_and_limit_are_fixed_while_held(locks: MachineDriver, other: str) -> None:
+    locks.acquire_token("ann", "a:1/3")
     assert locks.acquire("bob", other) == KindMismatch("a", 3)
     locks.release("ann", "a")
-    locks.token("bob", other)
+    locks.acquire_token("bob", other)
 
 
 # Fencing tokens
 
 
-def test_tokens_increase_with_every_grant(locks: Driver) -> None:
-    tokens = [locks.token("ann", "a"), locks.token("bob", "b:s"), locks.token("cyd", "b:s")]
+def test_tokens_increase_with_every_grant(locks: MachineDriver) -> None:
+    tokens = [
+        locks.acquire_token("ann", "a"),
+        locks.acquire_token("bob", "b:s"),
+        locks.acquire_token("cyd", "b:s"),
+    ]
     locks.release("ann", "a")
-    tokens.append(locks.token("ann", "a"))
+    tokens.append(locks.acquire_token("ann", "a"))
     assert tokens == sorted(set(tokens))
 
 
 def test_only_upgrade_changes_token(
-    locks: Driver,
+    locks: MachineDriver,
 ) -> None:
-    shared = locks.token("ann", "a:s", ttl=1_000)
-    assert locks.token("ann", "a:s", ttl=1_000) == shared
+    shared = locks.acquire_token("ann", "a:s", ttl=1_000)
+    assert locks.acquire_token("ann", "a:s", ttl=1_000) == shared
     locks.keepalive("ann")
-    assert locks.token("ann", "a:s") == shared
-    exclusive = locks.token("ann", "a")
+    assert locks.acquire_token("ann", "a:s") == shared
+    exclusive = locks.acquire_token("ann", "a")
     assert exclusive > shared
-    assert locks.token("ann", "a:s") == exclusive
+    assert locks.acquire_token("ann", "a:s") == exclusive
 
 
-def test_token_is_valid_only_while_held(locks: Driver) -> None:
-    def valid(token: int) -> bool:
+def test_token_is_valid_only_while_held(locks: MachineDriver) -> None:
+    def is_valid(token: int) -> bool:
         return views.validate(locks.machine, "a", token)
 
-    first = locks.token("ann", "a:s")
-    second = locks.token("ann", "a")
-    assert (valid(first), valid(second), valid(second + 1)) == (False, True, False)
+    first = locks.acquire_token("ann", "a:s")
+    second = locks.acquire_token("ann", "a")
+    assert (is_valid(first), is_valid(second), is_valid(second + 1)) == (False, True, False)
     locks.release("ann", "a")
-    assert not valid(second)
+    assert not is_valid(second)
 
 
 # Conversions
 
 
 def test_upgrade_waits_for_other_holders_ahead_of_queue(
-    locks: Driver,
+    locks: MachineDriver,
 ) -> None:
-    locks.token("ann", "a:s")
-    locks.token("bob", "a:s")
-    locks.ticket("cyd", "a")
-    ticket = locks.ticket("ann", "a")
+    locks.acquire_token("ann", "a:s")
+    locks.acquire_token("bob", "a:s")
+    locks.acquire_ticket("cyd", "a")
+    ticket = locks.acquire_ticket("ann", "a")
     assert locks.queue("a") == ["ann", "cyd"]
     locks.release("bob", "a")
     assert isinstance(locks.resolved[ticket], Acquired)
     assert (locks.holders("a"), locks.queue("a")) == (["ann"], ["cyd"])
 
 
-def test_downgrade_is_immediate_and_grants_shared_waiters(locks: Driver) -> None:
-    locks.token("ann", "a")
-    locks.ticket("bob", "a:s")
-    locks.token("ann", "a:s")
+def test_downgrade_is_immediate_and_grants_shared_waiters(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a")
+    locks.acquire_ticket("bob", "a:s")
+    locks.acquire_token("ann", "a:s")
     assert locks.holders("a") == ["ann", "bob"]
 
 
-def test_upgrade_fails_when_its_hold_expires(locks: Driver) -> None:
-    locks.token("ann", "a:s", ttl=1_000)
-    locks.token("bob", "a:s")
-    ticket = locks.ticket("ann", "a")
+def test_upgrade_fails_when_its_hold_expires(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a:s", ttl=1_000)
+    locks.acquire_token("bob", "a:s")
+    ticket = locks.acquire_ticket("ann", "a")
     locks.advance_ms(1_000)
     assert locks.resolved[ticket] == LeaseLost(("a",))
     assert locks.queue("a") == []
@@ -126,12 +130,14 @@ def test_upgrade_fails_when_its_hold_expires(locks: Driver) -> None:
 # Multi-lock requests
 
 
-def test_multiple_locks_are_granted_atomically(locks: Driver) -> None:
-    locks.token("ann", "b")
-    assert isinstance(locks.acquire("bob", "a", "b", wait=0), LockBusy)
-    ticket = locks.ticket("bob", "a", "b")
+def test_multiple_locks_are_granted_atomically(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "b")
+    assert isinstance(locks.acquire("bob", "a", "b", wait_ms=0), LockBusy)
+    ticket = locks.acquire_ticket("bob", "a", "b")
     assert locks.holders("a") == []
-    assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)  # bob is queued for both locks.
+    assert isinstance(
+        locks.acquire("cyd", "a", wait_ms=0), LockBusy
+    )  # bob is queued for both locks.
     locks.release("ann", "b")
     grant = locks.resolved[ticket]
     assert [granted.lock_name for granted in grant.locks] == ["a", "b"]
@@ -141,8 +147,8 @@ def test_multiple_locks_are_granted_atomically(locks: Driver) -> None:
 # Releases and views
 
 
-def test_release_fails_if_not_held(locks: Driver) -> None:
-    token = locks.token("ann", "a")
+def test_release_fails_if_not_held(locks: MachineDriver) -> None:
+    token = locks.acquire_token("ann", "a")
     for reply in (
         locks.release("bob", "a"),
         locks.release("ann", "b"),
@@ -152,19 +158,19 @@ def test_release_fails_if_not_held(locks: Driver) -> None:
     assert locks.release("ann", "a", token=token) == Released("a", "ann")
 
 
-def test_release_all_returns_count_and_keeps_waits(locks: Driver) -> None:
+def test_release_all_returns_count_and_keeps_waits(locks: MachineDriver) -> None:
     for lock in ("a", "b:s", "c:1/2"):
-        locks.token("ann", lock)
-    locks.token("bob", "d")
-    locks.ticket("ann", "d")
+        locks.acquire_token("ann", lock)
+    locks.acquire_token("bob", "d")
+    locks.acquire_ticket("ann", "d")
     assert locks.release_all("ann") == ReleasedMany(3)
     assert locks.release_all("ann") == ReleasedMany(0)
     assert locks.queue("d") == ["ann"]
 
 
-def test_force_release_revokes_one_or_all_holders(locks: Driver) -> None:
+def test_force_release_revokes_one_or_all_holders(locks: MachineDriver) -> None:
     for client in ("ann", "bob", "cyd"):
-        locks.token(client, "a:s", ttl=9_000)
+        locks.acquire_token(client, "a:s", ttl=9_000)
     assert locks.force_release("a", "bob") == ReleasedMany(1)
     assert locks.holders("a") == ["ann", "cyd"]
     assert locks.force_release("a") == ReleasedMany(2)
@@ -172,12 +178,12 @@ def test_force_release_revokes_one_or_all_holders(locks: Driver) -> None:
     assert locks.keepalive("ann") == Renewed(0, ("a",))
 
 
-def test_view_shows_unknown_lock_as_free_and_lists_waiters(locks: Driver) -> None:
+def test_view_shows_unknown_lock_as_free_and_lists_waiters(locks: MachineDriver) -> None:
     assert views.lock_view(locks.machine, "x", 0) == views.LockView("x", [], [])
-    locks.token("ann", "a:2/3")
-    locks.ticket("bob", "a:2/3")
+    locks.acquire_token("ann", "a:2/3")
+    locks.acquire_ticket("bob", "a:2/3")
     locks.advance_ms(250)
-    view = views.lock_view(locks.machine, "a", locks.now)
+    view = views.lock_view(locks.machine, "a", locks.now_ms)
     waiter = view.waiters[0]
     assert (waiter.client_id, waiter.position, waiter.waiting_ms, waiter.permits) == (
         "bob",
@@ -191,11 +197,11 @@ def test_view_shows_unknown_lock_as_free_and_lists_waiters(locks: Driver) -> Non
 # Snapshots
 
 
-def test_restored_machine_keeps_tokens_queues_leases_and_replies(locks: Driver) -> None:
-    token = locks.token("ann", "a", ttl=3_000, request="r1")
-    ticket = locks.ticket("bob", "a")
+def test_restored_machine_keeps_tokens_queues_leases_and_replies(locks: MachineDriver) -> None:
+    token = locks.acquire_token("ann", "a", ttl=3_000, request="r1")
+    ticket = locks.acquire_ticket("bob", "a")
     locks.machine = snapshot.restore(snapshot.encode(locks.machine))
-    retried = locks.acquire("ann", "a", ttl=3_000, request="r1")
+    retried = locks.acquire("ann", "a", ttl_ms=3_000, request_id="r1")
     assert (retried.fencing_token, retried.expires_in_ms) == (token, 3_000)
     locks.advance_ms(3_000)
     assert locks.resolved[ticket].fencing_token == token + 1
@@ -208,10 +214,12 @@ def test_corrupt_snapshot_is_rejected(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("next_action", ["nothing", "renew again", "shorter", "release", "expire"])
-def test_snapshot_in_progress_is_unaffected_by_renewals(locks: Driver, next_action: str) -> None:
+def test_snapshot_in_progress_is_unaffected_by_renewals(
+    locks: MachineDriver, next_action: str
+) -> None:
     for name in ("a", "b", "c:s", "d:2/3"):
-        locks.token("ann", name, ttl=3_000)
-    locks.token("bob", "e", ttl=9_000)
+        locks.acquire_token("ann", name, ttl=3_000)
+    locks.acquire_token("bob", "e", ttl=9_000)
     expected = snapshot.encode(locks.machine)
     writer = snapshot.SnapshotWriter(locks.machine)
     locks.advance_ms(1_000)
@@ -221,10 +229,10 @@ def test_snapshot_in_progress_is_unaffected_by_renewals(locks: Driver, next_acti
             locks.advance_ms(500)
             assert locks.keepalive("ann").locks == 4
         case "shorter":
-            assert locks.keepalive("ann", ttl=700).locks == 4
+            assert locks.keepalive("ann", ttl_ms=700).locks == 4
         case "release":
             assert isinstance(locks.release("ann", "b"), Released)
-            locks.token("bob", "b", ttl=100)
+            locks.acquire_token("bob", "b", ttl=100)
         case "expire":
             locks.advance_ms(5_000)
     while writer.step():

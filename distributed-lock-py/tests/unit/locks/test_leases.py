@@ -6,12 +6,12 @@ from lock_manager.core.locks.replies import (
     LockBusy,
     Renewed,
 )
-from lock_support.machine_driver import Driver
+from lock_support.machine_driver import MachineDriver
 
 
-def test_lease_expires_on_time_and_next_waiter_is_granted(locks: Driver) -> None:
-    locks.token("ann", "a", ttl=2_000)
-    ticket = locks.ticket("bob", "a", ttl=1_000)
+def test_lease_expires_on_time_and_next_waiter_is_granted(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a", ttl=2_000)
+    ticket = locks.acquire_ticket("bob", "a", ttl=1_000)
     locks.advance_ms(1_999)
     assert locks.holders("a") == ["ann"]
     locks.advance_ms(1)
@@ -19,13 +19,13 @@ def test_lease_expires_on_time_and_next_waiter_is_granted(locks: Driver) -> None
     assert [(e.client_id, e.reaped) for e in locks.outcomes.expired] == [("ann", False)]
 
 
-def test_keepalive_renews_only_holds_with_leases(locks: Driver) -> None:
-    locks.token("ann", "a", ttl=2_000)
-    locks.token("ann", "b")
+def test_keepalive_renews_only_holds_with_leases(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a", ttl=2_000)
+    locks.acquire_token("ann", "b")
     locks.advance_ms(1_500)
     assert locks.keepalive("ann") == Renewed(1)
     locks.advance_ms(1_500)
-    assert locks.keepalive("ann", ttl=9_000) == Renewed(1)
+    assert locks.keepalive("ann", ttl_ms=9_000) == Renewed(1)
     locks.advance_ms(8_999)
     assert locks.holders("a") == ["ann"]
     locks.advance_ms(1)
@@ -33,10 +33,10 @@ def test_keepalive_renews_only_holds_with_leases(locks: Driver) -> None:
     assert locks.keepalive("nobody") == Renewed(0)
 
 
-def test_keepalive_can_shorten_lease(locks: Driver) -> None:
-    locks.token("ann", "a", ttl=5_000)
-    ticket = locks.ticket("bob", "a")
-    assert locks.keepalive("ann", ttl=700) == Renewed(1)
+def test_keepalive_can_shorten_lease(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a", ttl=5_000)
+    ticket = locks.acquire_ticket("bob", "a")
+    assert locks.keepalive("ann", ttl_ms=700) == Renewed(1)
     assert locks.machine.next_due_ms() == locks.machine.now_ms + 700
     locks.advance_ms(699)
     assert ticket not in locks.resolved
@@ -44,24 +44,24 @@ def test_keepalive_can_shorten_lease(locks: Driver) -> None:
     assert locks.resolved[ticket].client_id == "bob"
 
 
-def test_late_keepalive_does_not_revive_lease(locks: Driver) -> None:
-    locks.token("ann", "a", ttl=1_000)
-    locks.token("ann", "b", ttl=9_000)
-    locks.now += 1_000  # Time advances in the same batch as the keepalive.
+def test_late_keepalive_does_not_revive_lease(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a", ttl=1_000)
+    locks.acquire_token("ann", "b", ttl=9_000)
+    locks.now_ms += 1_000  # Time advances in the same batch as the keepalive.
     assert locks.keepalive("ann") == Renewed(1, ("a",))
     assert locks.keepalive("ann") == Renewed(1, ("a",))
-    locks.token("ann", "c")
+    locks.acquire_token("ann", "c")
     assert locks.keepalive("ann") == Renewed(1)
 
 
-def test_keepalive_with_tokens_always_reports_loss(locks: Driver) -> None:
-    lost_token = locks.token("ann", "a", ttl=1_000)
-    held_token = locks.token("ann", "b")
+def test_keepalive_with_tokens_always_reports_loss(locks: MachineDriver) -> None:
+    lost_token = locks.acquire_token("ann", "a", ttl=1_000)
+    held_token = locks.acquire_token("ann", "b")
     locks.force_release("a")
-    locks.token("ann", "c", ttl=1_000)
+    locks.acquire_token("ann", "c", ttl=1_000)
     assert locks.keepalive("ann") == Renewed(1)  # The acquire cleared the record of the loss.
     assert locks.keepalive("ann", a=lost_token, b=held_token) == Renewed(0, ("a",))
-    new_token = locks.token("ann", "a")
+    new_token = locks.acquire_token("ann", "a")
     assert locks.keepalive("ann", a=lost_token) == Renewed(0, ("a",))
     assert locks.keepalive("ann", a=new_token) == Renewed(0)
     locks.release_all("ann")
@@ -69,58 +69,58 @@ def test_keepalive_with_tokens_always_reports_loss(locks: Driver) -> None:
     assert locks.keepalive("ann", a=new_token) == Renewed(0, ("a",))
 
 
-def test_keepalive_with_tokens_renews_only_listed_holds(locks: Driver) -> None:
-    locks.token("ann", "forgotten", ttl=1_000)
-    token = locks.token("ann", "a", ttl=1_000)
+def test_keepalive_with_tokens_renews_only_listed_holds(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "forgotten", ttl=1_000)
+    token = locks.acquire_token("ann", "a", ttl=1_000)
     locks.advance_ms(900)
     assert locks.keepalive("ann", a=token) == Renewed(1)
     locks.advance_ms(100)
     assert (locks.holders("a"), locks.holders("forgotten")) == (["ann"], [])
 
 
-def test_keepalive_accepts_token_from_before_upgrade(locks: Driver) -> None:
-    shared = locks.token("ann", "a:s", ttl=1_000)
-    locks.token("bob", "b")
-    exclusive = locks.token("ann", "a", ttl=1_000)
+def test_keepalive_accepts_token_from_before_upgrade(locks: MachineDriver) -> None:
+    shared = locks.acquire_token("ann", "a:s", ttl=1_000)
+    locks.acquire_token("bob", "b")
+    exclusive = locks.acquire_token("ann", "a", ttl=1_000)
     assert exclusive > shared + 1
     assert locks.keepalive("ann", a=shared) == locks.keepalive("ann", a=exclusive) == Renewed(1)
 
 
-def test_keepalive_with_token_claims_undelivered_grant(locks: Driver) -> None:
+def test_keepalive_with_token_claims_undelivered_grant(locks: MachineDriver) -> None:
     grant = locks.acquire("ann", "a")
-    locks.undelivered(grant)  # The connection broke, but the response did arrive.
+    locks.report_undelivered(grant)  # The connection broke, but the response did arrive.
     locks.advance_ms(9_000)
     assert locks.keepalive("ann", a=grant.fencing_token) == Renewed(0)
     locks.advance_ms(9_000)
     assert locks.holders("a") == ["ann"]
 
 
-def test_earlier_timestamp_does_not_move_time_back(locks: Driver) -> None:
-    locks.token("ann", "a", ttl=1_000)
+def test_earlier_timestamp_does_not_move_time_back(locks: MachineDriver) -> None:
+    locks.acquire_token("ann", "a", ttl=1_000)
     locks.advance_ms(900)
-    locks.now -= 500
+    locks.now_ms -= 500
     locks.advance_ms(0)
     assert locks.machine.now_ms == 900
-    locks.now = 1_000
+    locks.now_ms = 1_000
     locks.advance_ms(0)
     assert locks.holders("a") == []
 
 
-def test_lock_delay_blocks_grants_after_expiry(locks: Driver) -> None:
-    locks.delay_ms = 500
-    locks.token("ann", "a", ttl=1_000)
-    ticket = locks.ticket("bob", "a")
+def test_lock_delay_blocks_grants_after_expiry(locks: MachineDriver) -> None:
+    locks.lock_delay_ms = 500
+    locks.acquire_token("ann", "a", ttl=1_000)
+    ticket = locks.acquire_ticket("bob", "a")
     locks.advance_ms(1_000)
     assert (locks.holders("a"), locks.queue("a")) == ([], ["bob"])
-    assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)
+    assert isinstance(locks.acquire("cyd", "a", wait_ms=0), LockBusy)
     locks.advance_ms(499)
     assert ticket not in locks.resolved
     locks.advance_ms(1)
     assert locks.holders("a") == ["bob"]
 
 
-def test_lock_delay_does_not_apply_to_release(locks: Driver) -> None:
-    locks.delay_ms = 500
-    locks.token("ann", "a", ttl=1_000)
+def test_lock_delay_does_not_apply_to_release(locks: MachineDriver) -> None:
+    locks.lock_delay_ms = 500
+    locks.acquire_token("ann", "a", ttl=1_000)
     locks.release("ann", "a")
-    locks.token("bob", "a")
+    locks.acquire_token("bob", "a")

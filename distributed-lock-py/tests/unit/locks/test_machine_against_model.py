@@ -149,13 +149,13 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.outcomes, self.previous_token = outcomes, before
         return outcomes.replies
 
-    def catch_up(self, outcomes: Any, stamp: Batch) -> None:
+    def catch_up(self, outcomes: Any, empty_batch: Batch) -> None:
         """Apply empty batches until all overdue holds have expired."""
         while outcomes.expired and (due := self.machine.next_due_ms()) is not None:
             if due > self.at_ms:
                 return
             self.index += 1
-            extra = self.machine.apply(self.index, stamp)
+            extra = self.machine.apply(self.index, empty_batch)
             outcomes.resolutions += extra.resolutions
             outcomes.expired += extra.expired
 
@@ -229,18 +229,18 @@ class MachineAgainstModel(RuleBasedStateMachine):
         if self.sent:
             self.acquire(*data.draw(st.sampled_from(self.sent)))
 
-    @rule(client=clients, lock=lock_names, token_choice=release_token_kinds, request=requests)
-    def release(self, client: str, lock: str, token_choice: str, request: str) -> None:
+    @rule(client=clients, lock=lock_names, token_kind=release_token_kinds, request=requests)
+    def release(self, client: str, lock: str, token_kind: str, request: str) -> None:
         hold = self.machine.table.hold_of(lock, client)
         token = {"none": 0, "current": hold.token if hold else 999_999, "stale": 999_999}[
-            token_choice
+            token_kind
         ]
         command = Release(client, lock, token, request)
         command = replace(command, fingerprint=fingerprint(command))
         reply = self.apply(command)[0]
         hold_after = self.model.find_holding(lock, client)
-        current = token_choice == "current" and hold is not None and hold_after is not None
-        self.compare(reply, self.model.release(client, lock, token, current, request))
+        is_current = token_kind == "current" and hold is not None and hold_after is not None
+        self.compare(reply, self.model.release(client, lock, token, is_current, request))
         self.compare_side_effects()
 
     @rule(client=clients)
@@ -307,7 +307,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.step_ms += ms
 
     @rule(delay=st.sampled_from([0, 0, 1_000]))
-    def stamp(self, delay: int) -> None:
+    def apply_empty_batch(self, delay: int) -> None:
         self.apply(delay=delay)
         self.compare_side_effects()
 
@@ -317,7 +317,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         if due is not None:
             assert due > self.machine.now_ms
             self.step_ms += max(0, due - self.at_ms)
-            self.stamp(0)
+            self.apply_empty_batch(0)
 
     @precondition(lambda self: self.writer is None)
     @rule()

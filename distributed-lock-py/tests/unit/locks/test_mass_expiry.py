@@ -50,14 +50,14 @@ class ExpiringLocks:
         self.machine = LockMachine()
         self.rules = RULES_VERSION
         self.index = 0
-        self.apply(0, *(self.leased(i) for i in range(LOCK_COUNT)))
+        self.apply(0, *(self.acquire_with_lease(i) for i in range(LOCK_COUNT)))
         outcomes = self.apply(
             1, *(Acquire(f"w{i}", (LockRequest(f"l{i}"),), 60_000) for i in range(LOCK_COUNT))
         )
         self.tickets = [item.ticket for item in outcomes.replies if isinstance(item, Queued)]
 
     @staticmethod
-    def leased(i: int) -> Acquire:
+    def acquire_with_lease(i: int) -> Acquire:
         return Acquire(f"c{i}", (LockRequest(f"l{i}"),), 0, 1_000, "r1", b"f")
 
     def apply(self, at_ms: int, *commands: Command, lock_delay_ms: int = 0) -> Outcomes:
@@ -89,7 +89,7 @@ def test_overdue_hold_expires_before_command_that_touches_it(locks: ExpiringLock
         Keepalive(f"c{last}"),
         Release(f"c{last - 1}", f"l{last - 1}"),
         ReleaseAll(f"c{last - 2}"),
-        locks.leased(last - 3),
+        locks.acquire_with_lease(last - 3),
         Acquire(f"c{last - 4}", (LockRequest(f"l{last - 4}"),), 5_000),
         Acquire("newcomer", (LockRequest(f"l{last - 5}"),), 5_000),
     )

@@ -112,11 +112,11 @@ async def execute(node: LockNode, command: Command) -> Reply:
 
 
 @pytest.fixture
-async def single(tmp_path: Path) -> AsyncIterator[SingleNode]:
-    single = SingleNode(tmp_path / "data")
-    yield single
-    await single.node.stop()
-    await single.store.close()
+async def single_node(tmp_path: Path) -> AsyncIterator[SingleNode]:
+    single_node = SingleNode(tmp_path / "data")
+    yield single_node
+    await single_node.node.stop()
+    await single_node.store.close()
 
 
 def acquire(client: str, wait_ms: int = 10_000) -> Acquire:
@@ -146,95 +146,95 @@ async def test_coordinator_does_not_bootstrap_until_it_reaches_every_node(
 
 
 async def test_leader_started_precedes_requests_from_same_iteration(
-    single: SingleNode,
+    single_node: SingleNode,
 ) -> None:
-    node = single.node
-    early: list[asyncio.Future[Any]] = []
-    persisted = node._on_persisted
+    node = single_node.node
+    early_replies: list[asyncio.Future[Any]] = []
+    on_persisted = node._on_persisted
 
     def submit_on_election(seq: int) -> None:
-        persisted(seq)
-        if node._core.role is Role.LEADER and not early:
-            early.append(asyncio.get_running_loop().create_future())
-            node.submit(acquire("ann"), early[0])
+        on_persisted(seq)
+        if node._core.role is Role.LEADER and not early_replies:
+            early_replies.append(asyncio.get_running_loop().create_future())
+            node.submit(acquire("ann"), early_replies[0])
 
     node._on_persisted = submit_on_election  # type: ignore[method-assign]
-    single.start()
-    await single.wait_until_ready()
-    assert isinstance(await early[0], Acquired)
-    assert isinstance(single.batches[0].commands[0], LeaderStarted)
-    assert {batch.rules for batch in single.batches} == {RULES_VERSION}
+    single_node.start()
+    await single_node.wait_until_ready()
+    assert isinstance(await early_replies[0], Acquired)
+    assert isinstance(single_node.batches[0].commands[0], LeaderStarted)
+    assert {batch.rules for batch in single_node.batches} == {RULES_VERSION}
 
 
-async def test_concurrent_requests_share_batches(single: SingleNode) -> None:
-    single.start()
-    await single.wait_until_ready()
-    before = len(single.batches)
-    tasks = [asyncio.create_task(execute(single.node, acquire("ann"))) for _ in range(200)]
+async def test_concurrent_requests_share_batches(single_node: SingleNode) -> None:
+    single_node.start()
+    await single_node.wait_until_ready()
+    before = len(single_node.batches)
+    tasks = [asyncio.create_task(execute(single_node.node, acquire("ann"))) for _ in range(200)]
     assert all(isinstance(reply, Acquired) for reply in await asyncio.gather(*tasks))
-    assert len(single.batches) - before < 10
+    assert len(single_node.batches) - before < 10
 
 
-async def test_idle_leader_times_out_waiters(single: SingleNode) -> None:
-    single.start()
-    await single.wait_until_ready()
-    await execute(single.node, acquire("ann"))
-    assert isinstance(await execute(single.node, acquire("bob", wait_ms=50)), TimedOut)
-    assert single.batches[-1].commands == []
+async def test_idle_leader_times_out_waiters(single_node: SingleNode) -> None:
+    single_node.start()
+    await single_node.wait_until_ready()
+    await execute(single_node.node, acquire("ann"))
+    assert isinstance(await execute(single_node.node, acquire("bob", wait_ms=50)), TimedOut)
+    assert single_node.batches[-1].commands == []
 
 
-async def test_canceled_request_leaves_queue(single: SingleNode) -> None:
-    single.start()
-    await single.wait_until_ready()
-    await execute(single.node, acquire("ann"))
-    waiting = asyncio.create_task(execute(single.node, acquire("bob")))
-    await until(lambda: single.node.lock("a").waiters)
+async def test_canceled_request_leaves_queue(single_node: SingleNode) -> None:
+    single_node.start()
+    await single_node.wait_until_ready()
+    await execute(single_node.node, acquire("ann"))
+    waiting = asyncio.create_task(execute(single_node.node, acquire("bob")))
+    await until(lambda: single_node.node.lock("a").waiters)
     waiting.cancel()
-    await until(lambda: not single.node.lock("a").waiters)
-    assert await execute(single.node, Release("ann", "a")) == Released("a", "ann")
-    assert single.node.lock("a").holders == []
+    await until(lambda: not single_node.node.lock("a").waiters)
+    assert await execute(single_node.node, Release("ann", "a")) == Released("a", "ann")
+    assert single_node.node.lock("a").holders == []
 
 
-async def test_nothing_is_acknowledged_after_failed_write(single: SingleNode) -> None:
-    single.start()
-    await single.wait_until_ready()
-    task = asyncio.create_task(execute(single.node, acquire("ann")))
+async def test_nothing_is_acknowledged_after_failed_write(single_node: SingleNode) -> None:
+    single_node.start()
+    await single_node.wait_until_ready()
+    task = asyncio.create_task(execute(single_node.node, acquire("ann")))
     await asyncio.sleep(0)
-    single.node._on_store_failed(StoreFailedError("disk on fire"))
+    single_node.node._on_store_failed(StoreFailedError("disk on fire"))
     with pytest.raises((NotLeaderError, ApiError)) as raised:
         await task
     assert getattr(raised.value, "status", 503) == 503
-    code, reason = await single.node.halted
+    code, reason = await single_node.node.halted
     assert code == 1
     assert "disk on fire" in reason
     with pytest.raises(NotLeaderError):
-        await execute(single.node, acquire("bob"))
+        await execute(single_node.node, acquire("bob"))
 
 
-async def test_unreadable_entry_halts_node(single: SingleNode) -> None:
-    single.start()
-    await single.wait_until_ready()
-    single.node._core.propose([b"\xc1 not a batch"])
-    single.node._wake()
-    code, reason = await asyncio.wait_for(single.node.halted, 20)
+async def test_unreadable_entry_halts_node(single_node: SingleNode) -> None:
+    single_node.start()
+    await single_node.wait_until_ready()
+    single_node.node._core.propose([b"\xc1 not a batch"])
+    single_node.node._wake()
+    code, reason = await asyncio.wait_for(single_node.node.halted, 20)
     assert code == 1
     assert "cannot continue" in reason
 
 
 async def create_store_with_snapshot(path: Path, machine: LockMachine) -> None:
     """Create a store that contains only a snapshot of `machine`."""
-    member_count = Configuration((Member(node_id=1),))
-    stored_snapshot = Snapshot(machine.applied_index, 1, member_count, snapshot.encode(machine))
+    configuration = Configuration((Member(node_id=1),))
+    stored_snapshot = Snapshot(machine.applied_index, 1, configuration, snapshot.encode(machine))
     done = asyncio.Event()
     store = Store.open(path, OWNER)
     store.start(lambda seq: done.set(), lambda error: None)
-    after = stored_snapshot.index + 1
+    next_index = stored_snapshot.index + 1
     store.submit(
         Persist(
             seq=1,
             hard_state=HardState(1, 1),
             snapshot=stored_snapshot,
-            truncate_from=after,
+            truncate_from=next_index,
             compact_to=stored_snapshot.index,
         )
     )
@@ -249,34 +249,34 @@ async def test_large_snapshot_is_restored_incrementally_and_atomically(
     names = [f"lock-{i}" for i in range(5_000)]
     machine.apply(1, Batch(1, [Acquire("ann", (LockRequest(name),)) for name in names]))
     await create_store_with_snapshot(tmp_path / "data", machine)
-    single = SingleNode(tmp_path / "data")
+    single_node = SingleNode(tmp_path / "data")
     monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # One step per iteration.
-    single.start()
+    single_node.start()
     iterations = 0
-    while single.node.status()["applied_index"] == 0:
-        assert single.node.not_ready_reason() is not None
-        assert not single.node.view()[0].table.locks
+    while single_node.node.status()["applied_index"] == 0:
+        assert single_node.node.not_ready_reason() is not None
+        assert not single_node.node.view()[0].table.locks
         iterations += 1
         await asyncio.sleep(0)
     assert iterations >= 5
-    assert len(single.node.view()[0].table.locks) == len(names)
-    await single.wait_until_ready()
-    granted = await execute(single.node, Acquire("bob", (LockRequest("new"),)))
+    assert len(single_node.node.view()[0].table.locks) == len(names)
+    await single_node.wait_until_ready()
+    granted = await execute(single_node.node, Acquire("bob", (LockRequest("new"),)))
     assert isinstance(granted, Acquired)
     assert granted.fencing_token == len(names) + 1
-    await single.node.stop()
-    await single.store.close()
+    await single_node.node.stop()
+    await single_node.store.close()
 
 
 async def test_reply_waits_for_backlog_to_be_applied(
-    single: SingleNode, monkeypatch: pytest.MonkeyPatch
+    single_node: SingleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # One entry per iteration.
-    single.start()
-    await single.wait_until_ready()
-    node = single.node
-    stamps = [encode_batch(Batch(0)) for _ in range(50)]
-    node._core.propose(stamps)
+    single_node.start()
+    await single_node.wait_until_ready()
+    node = single_node.node
+    empty_batches = [encode_batch(Batch(0)) for _ in range(50)]
+    node._core.propose(empty_batches)
     before = node.status()["applied_index"]
     reply = await execute(node, acquire("ann"))
     assert isinstance(reply, Acquired)

@@ -44,16 +44,18 @@ class BootstrapCluster:
         self.store_generations[node] += 1
 
     def can_connect(self, first: int, other: int) -> bool:
-        for a, b in ((first, other), (other, first)):
-            members = self.cores[a].configuration
-            known = members.get(b)
-            if members.members and (known is None or known.store_id not in ("", self.store_id(b))):
+        for node, peer in ((first, other), (other, first)):
+            members = self.cores[node].configuration
+            member = members.get(peer)
+            if members.members and (
+                member is None or member.store_id not in ("", self.store_id(peer))
+            ):
                 return False
         return True
 
     def run(self, ms: int = 2_000) -> None:
-        until = self.now_ms + ms
-        while self.now_ms < until:
+        end_ms = self.now_ms + ms
+        while self.now_ms < end_ms:
             self.now_ms += 10
             for core in self.cores.values():
                 if self.now_ms >= core.next_deadline_ms:

@@ -144,9 +144,9 @@ def test_unresponsive_peer_is_sent_no_entries() -> None:
     core = make_leader()  # Node 3 has not replied to its first probe.
     for _ in range(20):
         core.propose([b"x" * 1000])
-        to_dead = [m for m in core.drain().messages if m.to == 3]
-        assert all(m.entries == () for m in to_dead if isinstance(m, AppendEntries))
-        assert len(to_dead) <= 2
+        messages = [m for m in core.drain().messages if m.to == 3]
+        assert all(m.entries == () for m in messages if isinstance(m, AppendEntries))
+        assert len(messages) <= 2
 
 
 def test_committed_entries_are_delivered_in_limited_batches() -> None:
@@ -287,7 +287,7 @@ def test_single_node_elects_itself_and_commits() -> None:
     assert [ready.read_id for effects in settle(core) for ready in effects.reads_ready] == [9]
 
 
-def test_newest_leaders_time_replaces_higher_time_of_older_leader() -> None:
+def test_cluster_time_of_newer_leader_wins_even_if_lower() -> None:
     core = make_leader()
     core.advance_stamp(1_099)  # The leader is partitioned, so no follower learns this time.
     heartbeat = {"sender": 2, "to": 1, "prev_index": 1, "prev_term": 1}

@@ -78,13 +78,13 @@ def test_malformed_entries_are_ignored(entries: tuple[LogEntry, ...]) -> None:
     assert core.last_index == 0
 
 
-small = st.integers(0, 6)
+small_ints = st.integers(0, 6)
 terms = st.integers(0, 4)
 peers = st.sampled_from([1, 2, 3, 4])
 entry_lists = st.lists(
     st.builds(
         LogEntry,
-        index=small,
+        index=small_ints,
         term=terms,
         kind=st.sampled_from(list(EntryKind)),
         payload=st.sampled_from([b"", b"x", encode_configuration(MEMBERS)]),
@@ -97,7 +97,7 @@ messages = st.one_of(
         sender=peers,
         to=peers,
         term=terms,
-        last_index=small,
+        last_index=small_ints,
         last_term=terms,
         pre_vote=st.booleans(),
         transfer=st.booleans(),
@@ -115,12 +115,12 @@ messages = st.one_of(
         sender=peers,
         to=peers,
         term=terms,
-        prev_index=small,
+        prev_index=small_ints,
         prev_term=terms,
         entries=entry_lists,
-        commit=small,
-        read_round=small,
-        stamp_ms=small,
+        commit=small_ints,
+        read_round=small_ints,
+        stamp_ms=small_ints,
     ),
     st.builds(
         AppendReply,
@@ -128,25 +128,27 @@ messages = st.one_of(
         to=peers,
         term=terms,
         success=st.booleans(),
-        match_index=small,
-        prev_index=small,
-        hint_index=small,
+        match_index=small_ints,
+        prev_index=small_ints,
+        hint_index=small_ints,
         hint_term=terms,
-        read_round=small,
+        read_round=small_ints,
     ),
     st.builds(
         InstallSnapshot,
         sender=peers,
         to=peers,
         term=terms,
-        index=small,
+        index=small_ints,
         index_term=terms,
         configuration=st.just(MEMBERS),
-        offset=small,
+        offset=small_ints,
         data=st.binary(max_size=3),
-        total_bytes=small,
+        total_bytes=small_ints,
     ),
-    st.builds(SnapshotReply, sender=peers, to=peers, term=terms, index=small, next_offset=small),
+    st.builds(
+        SnapshotReply, sender=peers, to=peers, term=terms, index=small_ints, next_offset=small_ints
+    ),
     st.builds(TimeoutNow, sender=peers, to=peers, term=terms),
 )
 local_calls = st.sampled_from(["campaign", "tick", "propose", "read", "transfer", "add", "remove"])

@@ -33,7 +33,7 @@ class Model:
         self.base = (0, 0)  # The index and term of the last compacted entry.
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         return max(self.terms, default=self.base[0])
 
     def term(self, index: int) -> int | None:
@@ -54,7 +54,7 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
         match name:
             case "append":
                 term += extra
-                new_entries = [entry(model.last + 1 + i, term) for i in range(number)]
+                new_entries = [entry(model.last_index + 1 + i, term) for i in range(number)]
                 log.append(new_entries)
                 model.terms.update({item.index: item.term for item in new_entries})
             case "truncate":
@@ -63,11 +63,13 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
                 model.terms = {at: t for at, t in model.terms.items() if at < index}
                 term += 1
             case "compact":
-                index = min(log.snapshot.index + number, model.last)
-                at_term = model.term(index)
-                if index <= log.snapshot.index or at_term is None:
+                index = min(log.snapshot.index + number, model.last_index)
+                snapshot_term = model.term(index)
+                if index <= log.snapshot.index or snapshot_term is None:
                     continue
-                log.compact(Snapshot(index, at_term, Configuration(), b""), keep_entries=extra)
+                log.compact(
+                    Snapshot(index, snapshot_term, Configuration(), b""), keep_entries=extra
+                )
                 base = max(model.base[0], index - extra)
                 model.base = (base, model.term(base) or 0)
                 model.terms = {at: t for at, t in model.terms.items() if at > base}
@@ -75,13 +77,13 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
                 index = log.snapshot.index + number
                 if index <= log.snapshot.index or index < model.base[0]:
                     continue
-                known = model.term(index)
-                at_term = known if known is not None and extra else term + 1
-                term = max(term, at_term)
-                log.install(Snapshot(index, at_term, Configuration(), b""))
-                keep = known == at_term
-                model.terms = {at: t for at, t in model.terms.items() if keep and at > index}
-                model.base = (index, at_term)
+                known_term = model.term(index)
+                snapshot_term = known_term if known_term is not None and extra else term + 1
+                term = max(term, snapshot_term)
+                log.install(Snapshot(index, snapshot_term, Configuration(), b""))
+                keeps_tail = known_term == snapshot_term
+                model.terms = {at: t for at, t in model.terms.items() if keeps_tail and at > index}
+                model.base = (index, snapshot_term)
             case "write":
                 if (write := log.take_write(None)) is not None:
                     writes.append(write)
@@ -89,11 +91,11 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
                 write = writes.pop(0)
                 disk.apply(write)
                 log.mark_durable(write.seq)
-        check(log, model)
+        assert_log_matches_model(log, model)
         # Every entry that the log considers durable must be on the disk.
         durable = log.durable_index
         durable_term = log.term_at(durable)
-        assert disk.last_index >= min(durable, model.last)
+        assert disk.last_index >= min(durable, model.last_index)
         if durable_term is not None:
             assert disk.contains(durable, durable_term), durable
     while (write := log.take_write(None)) is not None:
@@ -109,16 +111,16 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
     } == expected_terms
 
 
-def check(log: RaftLog, model: Model) -> None:
-    assert log.last_index == model.last
+def assert_log_matches_model(log: RaftLog, model: Model) -> None:
+    assert log.last_index == model.last_index
     assert (log.base_index, log.base_term) == model.base
-    assert log.last_term == model.term(model.last)
-    for index in range(model.last + 3):
+    assert log.last_term == model.term(model.last_index)
+    for index in range(model.last_index + 3):
         assert log.term_at(index) == model.term(index)
         for term in range(6):
             candidates = [
                 at
-                for at in range(model.base[0] + 1, min(index, model.last) + 1)
+                for at in range(model.base[0] + 1, min(index, model.last_index) + 1)
                 if (model.term(at) or 0) <= term
             ]
             assert log.last_index_not_above(index, term) == max(candidates, default=model.base[0])

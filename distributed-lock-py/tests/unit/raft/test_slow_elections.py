@@ -34,10 +34,10 @@ class SlowCluster:
     def __init__(self, seed: int, lag_ms: float, disk_ms: float, stall_ms: float) -> None:
         self.rng = random.Random(seed)
         self.lag_ms, self.disk_ms, self.stall_ms = lag_ms, disk_ms, stall_ms
-        self.now = 0.0
+        self.now_ms = 0.0
         self.events: list[tuple[float, int, Callable[[], None]]] = []
-        self.count = 0
-        self.free_at = dict.fromkeys((1, 2, 3), 0.0)
+        self.event_count = 0
+        self.busy_until_ms = dict.fromkeys((1, 2, 3), 0.0)
         self.timers: dict[int, int] = {}
         self.cores: dict[int, RaftCore] = {}
         for node in (1, 2, 3):
@@ -47,8 +47,8 @@ class SlowCluster:
             self.flush(node)
 
     def schedule(self, when: float, callback: Callable[[], None]) -> None:
-        self.count += 1
-        heapq.heappush(self.events, (when, self.count, callback))
+        self.event_count += 1
+        heapq.heappush(self.events, (when, self.event_count, callback))
 
     def post(self, node: int, when: float, event: Callable[[RaftCore, int], None]) -> None:
         """Deliver an event to a node at `when`. It is handled after the node's earlier events."""
@@ -58,12 +58,12 @@ class SlowCluster:
             lag = rng.expovariate(1 / self.lag_ms)
             if rng.random() < 0.08:
                 lag += rng.uniform(50, self.stall_ms)
-            self.free_at[node] = max(self.now, self.free_at[node]) + lag
-            self.schedule(self.free_at[node], handle)
+            self.busy_until_ms[node] = max(self.now_ms, self.busy_until_ms[node]) + lag
+            self.schedule(self.busy_until_ms[node], handle)
 
         def handle() -> None:
             if node in self.cores:
-                event(self.cores[node], int(self.now))
+                event(self.cores[node], int(self.now_ms))
                 self.flush(node)
 
         self.schedule(when, arrive)
@@ -76,25 +76,25 @@ class SlowCluster:
                 self.send(message)
             if effects.persist is not None:
                 seq = effects.persist.seq
-                synced = self.now + self.rng.expovariate(1 / self.disk_ms)
-                self.post(node, synced, lambda core, now, seq=seq: core.persisted(seq, now))
+                synced_ms = self.now_ms + self.rng.expovariate(1 / self.disk_ms)
+                self.post(node, synced_ms, lambda core, now, seq=seq: core.persisted(seq, now))
         deadline = core.next_deadline_ms
         if self.timers.get(node) != deadline:
             self.timers[node] = deadline
-            self.schedule(max(self.now, deadline), lambda: self.fire(node, deadline))
+            self.schedule(max(self.now_ms, deadline), lambda: self.fire(node, deadline))
 
     def fire(self, node: int, deadline: int) -> None:
         if node in self.cores and self.timers.get(node) == deadline:
             self.timers[node] = 0
-            self.post(node, self.now, lambda core, now: core.tick(now))
+            self.post(node, self.now_ms, lambda core, now: core.tick(now))
 
     def send(self, message: Message) -> None:
-        self.post(message.to, self.now + 0.2, lambda core, now: core.step(message, now))
+        self.post(message.to, self.now_ms + 0.2, lambda core, now: core.step(message, now))
 
     def run_until(self, condition: Callable[[], object]) -> None:
-        while not condition() and self.now < TIME_LIMIT_MS:
+        while not condition() and self.now_ms < TIME_LIMIT_MS:
             when, _, callback = heapq.heappop(self.events)
-            self.now = max(self.now, when)
+            self.now_ms = max(self.now_ms, when)
             callback()
 
     def leader(self) -> int | None:
@@ -103,16 +103,18 @@ class SlowCluster:
 
     def measure_failover(self) -> float:
         """Kill the leader, and return the milliseconds until a new one can serve requests."""
-        self.run_until(lambda: self.now > 2_000 and self.leader())
-        killed = self.leader()
-        assert killed is not None
-        started_ms = self.now
-        del self.cores[killed]
+        self.run_until(lambda: self.now_ms > 2_000 and self.leader())
+        old_leader = self.leader()
+        assert old_leader is not None
+        started_ms = self.now_ms
+        del self.cores[old_leader]
         for node in self.cores:
-            reset = self.now + 1
-            self.post(node, reset, lambda core, now: core.peer_disconnected(killed, now))
+            disconnect_ms = self.now_ms + 1
+            self.post(
+                node, disconnect_ms, lambda core, now: core.peer_disconnected(old_leader, now)
+            )
         self.run_until(self.leader)
-        return self.now - started_ms
+        return self.now_ms - started_ms
 
 
 def test_slow_followers_do_not_split_vote() -> None:

@@ -32,10 +32,10 @@ from lock_manager.storage import CorruptStoreError, Store
 from lock_support.store_samples import MEMBERS, OWNER, entry
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
-DATABASE, WAL, COUNT = "raft.sqlite3", "raft.sqlite3-wal", "commits"
+DATABASE, WAL, COMMIT_COUNT = "raft.sqlite3", "raft.sqlite3-wal", "commits"
 DAMAGE_EVERY = int(os.environ.get("DAMAGE_EVERY", "0"))
 pytestmark = pytest.mark.timeout(36_000 if DAMAGE_EVERY else 120 * TIMEOUT_SCALE)
-PAGE, WAL_HEADER, FRAME_HEADER = 4096, 32, 24
+PAGE_BYTES, WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 4096, 32, 24
 
 
 def entries(first: int, last: int, term: int) -> tuple[LogEntry, ...]:
@@ -121,8 +121,8 @@ def damaged_versions(content: bytes) -> Iterator[tuple[int, bytes]]:
         offsets = list(range(0, len(content), DAMAGE_EVERY))
     else:
         rng = random.Random(11)
-        edges = {*range(0, len(content), PAGE)}
-        edges |= {*range(WAL_HEADER, len(content), FRAME_HEADER + PAGE)}
+        edges = {*range(0, len(content), PAGE_BYTES)}
+        edges |= {*range(WAL_HEADER_BYTES, len(content), FRAME_HEADER_BYTES + PAGE_BYTES)}
         near = sorted({edge + offset for edge in edges for offset in (-1, 0, 1, 9)})
         offsets = rng.sample(near, min(25, len(near))) + rng.sample(range(len(content)), 15)
     for position in offsets:
@@ -144,19 +144,23 @@ def test_damaged_wal_is_rejected_or_rolled_back_to_a_commit(
 ) -> None:
     """Only commits above the stored commit count may be lost without an error."""
     content = (crashed_store / WAL).read_bytes()
-    used = len(content.rstrip(b"\0"))  # Ignore the zero padding at the end.
-    seen = set()
-    for position, damaged in damaged_versions(content[:used]):
-        exact = open_with(crashed_store, **{WAL: damaged})
-        assert exact in (None, history[-1]), f"damage at {position}: data was lost without an error"
-        survived = position % len(history)
-        state = open_with(crashed_store, **{WAL: damaged, COUNT: encode_commit_count(survived + 1)})
+    used_bytes = len(content.rstrip(b"\0"))  # Ignore the zero padding at the end.
+    recovered_commits = set()
+    for position, damaged in damaged_versions(content[:used_bytes]):
+        state_with_exact_count = open_with(crashed_store, **{WAL: damaged})
+        assert state_with_exact_count in (None, history[-1]), (
+            f"damage at {position}: data was lost without an error"
+        )
+        counted_writes = position % len(history)
+        state = open_with(
+            crashed_store, **{WAL: damaged, COMMIT_COUNT: encode_commit_count(counted_writes + 1)}
+        )
         if state is not None:
-            assert state in history[survived:], (
+            assert state in history[counted_writes:], (
                 f"damage at {position}: the state does not match any commit"
             )
-            seen.add(history.index(state))
-    assert len(seen) >= 5, seen
+            recovered_commits.add(history.index(state))
+    assert len(recovered_commits) >= 5, recovered_commits
 
 
 def test_damaged_database_is_rejected_or_intact(
@@ -167,10 +171,10 @@ def test_damaged_database_is_rejected_or_intact(
     with closing(sqlite3.connect(checkpointed / DATABASE)) as connection:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     assert open_with(checkpointed) == history[-1]
-    rejected = 0
+    rejected_count = 0
     for position, damaged in damaged_versions((checkpointed / DATABASE).read_bytes()):
         # Disable the commit count check.
-        state = open_with(checkpointed, **{DATABASE: damaged, COUNT: encode_commit_count(0)})
-        rejected += state is None
+        state = open_with(checkpointed, **{DATABASE: damaged, COMMIT_COUNT: encode_commit_count(0)})
+        rejected_count += state is None
         assert state in (None, history[-1]), f"damage at {position}: data was lost without an error"
-    assert rejected >= 20
+    assert rejected_count >= 20

@@ -58,7 +58,7 @@ def open_store(path: Path) -> Store:
     return Store.open(path, Owner(**stored["owner"]))
 
 
-def retry(
+def make_retry(
     client: str, request_id: str, *lock_requests: LockRequest, wait_ms: int = 10_000
 ) -> Acquire:
     """Rebuild an acquire command that is in the archive's reply cache."""
@@ -147,8 +147,8 @@ def assert_expected_state(machine: LockMachine, last_index: int) -> None:
         Batch(
             machine.now_ms,
             [
-                retry("cid", "both", left, right),
-                retry("bob", "waits-1", LockRequest("exclusive"), wait_ms=DAY_MS),
+                make_retry("cid", "both", left, right),
+                make_retry("bob", "waits-1", LockRequest("exclusive"), wait_ms=DAY_MS),
             ],
         ),
     )

@@ -32,22 +32,22 @@ from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_support.store_samples import MEMBERS, OWNER, entry
 
 
-async def write(store: Store, writes: Iterable[Persist]) -> None:
+async def submit_and_wait(store: Store, writes: Iterable[Persist]) -> None:
     """Start the store, submit the writes and wait until the last one is durable."""
     finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    last = 0
+    last_seq = 0
 
-    def done(seq: int) -> None:
-        if seq == last and not finished.done():
+    def on_durable(seq: int) -> None:
+        if seq == last_seq and not finished.done():
             finished.set_result(None)
 
-    def failed(error: StoreFailedError) -> None:
+    def on_failure(error: StoreFailedError) -> None:
         if not finished.done():
             finished.set_exception(error)
 
-    store.start(done, failed)
+    store.start(on_durable, on_failure)
     for item in writes:
-        last = item.seq
+        last_seq = item.seq
         store.submit(item)
     async with asyncio.timeout(20):
         await finished
@@ -78,7 +78,7 @@ async def test_reopened_store_contains_all_writes(tmp_path: Path) -> None:
         store = Store.open(path, OWNER)
         assert store.restored == RestoredState()
         writes = sample_writes()[:count]
-        await write(store, writes)
+        await submit_and_wait(store, writes)
         await store.close()
         image = DiskImage()
         for item in writes:
@@ -100,7 +100,7 @@ async def test_queued_writes_share_one_transaction(tmp_path: Path) -> None:
     store._connection.set_trace_callback(count)
     for seq in range(1, 501):  # These queue up, because the writer has not started.
         store.submit(Persist(seq=seq, entries=(entry(seq, 1),)))
-    await write(store, [Persist(seq=501, entries=(entry(501, 1),))])
+    await submit_and_wait(store, [Persist(seq=501, entries=(entry(501, 1),))])
     assert store.backlog_bytes == 0
     await store.close()
     assert commits <= 3
@@ -113,10 +113,10 @@ async def test_snapshot_is_saved_in_steps_between_writes(tmp_path: Path) -> None
     store._commit([Persist(seq=2, snapshot=Snapshot(5, 1, MEMBERS, b"old"), compact_to=5)])
     while store._snapshot_job is not None:
         store._commit([])
-    big = Snapshot(15, 1, MEMBERS, os.urandom(5 << 20))
-    seen = []
+    large_snapshot = Snapshot(15, 1, MEMBERS, os.urandom(5 << 20))
+    snapshot_indexes = []
     step = 0
-    store._commit([Persist(seq=3, snapshot=big, compact_to=15, entries=(entry(21, 1),))])
+    store._commit([Persist(seq=3, snapshot=large_snapshot, compact_to=15, entries=(entry(21, 1),))])
     while store._snapshot_job is not None:
         step += 1
         # Other writes continue. After a crash at any step, one of the two snapshots is complete.
@@ -125,13 +125,13 @@ async def test_snapshot_is_saved_in_steps_between_writes(tmp_path: Path) -> None
         copy = await asyncio.to_thread(Store.open, tmp_path / str(step), OWNER)
         restored = copy.restored
         await copy.close()
-        assert restored.snapshot in (Snapshot(5, 1, MEMBERS, b"old"), big)
+        assert restored.snapshot in (Snapshot(5, 1, MEMBERS, b"old"), large_snapshot)
         first = restored.snapshot.index + 1
         indices = [item.index for item in restored.entries if item.index >= first]
         assert indices == list(range(first, 22 + step))
-        seen.append(restored.snapshot.index)
+        snapshot_indexes.append(restored.snapshot.index)
     assert step >= 5
-    assert {5, 15} <= set(seen)
+    assert {5, 15} <= set(snapshot_indexes)
     await store.close()
 
 
@@ -143,7 +143,7 @@ async def test_newer_snapshot_supersedes_unfinished_one(tmp_path: Path) -> None:
     second = Snapshot(12, 1, MEMBERS, os.urandom(3 << 20))
     store._commit([Persist(seq=2, snapshot=first, compact_to=5)])
     store._commit([])
-    await write(store, [Persist(seq=3, snapshot=second, compact_to=12)])
+    await submit_and_wait(store, [Persist(seq=3, snapshot=second, compact_to=12)])
     await store.close()
     reopened = Store.open(tmp_path, OWNER)
     assert reopened.restored.snapshot == second
@@ -154,7 +154,7 @@ async def test_newer_snapshot_supersedes_unfinished_one(tmp_path: Path) -> None:
 async def test_peer_bindings_are_persisted(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     store.bind_peer(PeerIdentity(2, "node2", "abc"))
-    await write(store, [Persist(seq=1, hard_state=HardState(1, None))])
+    await submit_and_wait(store, [Persist(seq=1, hard_state=HardState(1, None))])
     await store.close()
     reopened = Store.open(tmp_path, OWNER)
     assert reopened.peers == {2: PeerIdentity(2, "node2", "abc")}
@@ -262,7 +262,7 @@ async def test_failed_commit_is_reported_once_and_stops_all_writes(
     assert len(reports) == 1
 
 
-def content(directory: Path) -> dict[str, bytes]:
+def read_files(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
@@ -270,16 +270,16 @@ async def test_directory_is_exclusive_to_one_process_and_node(tmp_path: Path) ->
     store = Store.open(tmp_path, OWNER)
     with pytest.raises(ConfigError, match="in use"):
         Store.open(tmp_path, OWNER)
-    await write(store, sample_writes())
+    await submit_and_wait(store, sample_writes())
     await store.close()
     for wrong_owner in (
         msgspec.structs.replace(OWNER, node_id="node2"),
         msgspec.structs.replace(OWNER, position=2),
     ):
-        before = content(tmp_path)
+        before = read_files(tmp_path)
         with pytest.raises(ConfigError, match="belongs to node"):
             Store.open(tmp_path, wrong_owner)
-        assert content(tmp_path) == before
+        assert read_files(tmp_path) == before
 
 
 async def test_full_disk_blocks_writes_until_space_is_available(
@@ -287,10 +287,10 @@ async def test_full_disk_blocks_writes_until_space_is_available(
 ) -> None:
     monkeypatch.setattr(store_module, "SPACE_CHECK_INTERVAL_S", 0.01)
     store = Store.open(tmp_path, OWNER)
-    done: list[int] = []
-    failed: list[StoreFailedError] = []
-    full: list[bool] = []
-    store.start(done.append, failed.append, full.append)
+    durable_seqs: list[int] = []
+    failures: list[StoreFailedError] = []
+    full_reports: list[bool] = []
+    store.start(durable_seqs.append, failures.append, full_reports.append)
     pages = store._connection.execute("PRAGMA page_count").fetchone()[0]
     extra_pages, commit = 0, store._commit
 
@@ -309,17 +309,17 @@ async def test_full_disk_blocks_writes_until_space_is_available(
     async with asyncio.timeout(20):
         for item in writes[:2]:
             store.submit(item)
-        while not full:  # noqa: ASYNC110 - there is no event to wait for
+        while not full_reports:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
         for item in writes[2:]:
             store.submit(item)
         await asyncio.sleep(0.05)
-        assert (full, done, failed) == ([True], [], [])
+        assert (full_reports, durable_seqs, failures) == ([True], [], [])
         extra_pages = 60  # Enough for the log entries, but only part of the snapshot.
         await asyncio.sleep(0.1)
         extra_pages = 100_000
-        while full[-1] or done[-1:] != [4]:
-            assert not failed
+        while full_reports[-1] or durable_seqs[-1:] != [4]:
+            assert not failures
             await asyncio.sleep(0.01)
     await store.close()
     image = DiskImage()
@@ -345,7 +345,7 @@ async def test_full_disk_triggers_checkpoint_and_then_uses_reserve(
 
     monkeypatch.setattr(store, "_commit", commit_if_reserve_was_used)
     monkeypatch.setattr(store, "_checkpoint", lambda: reserve_sizes.append(reserve.stat().st_size))
-    await write(store, [Persist(seq=1, entries=(entry(1, 1),))])
+    await submit_and_wait(store, [Persist(seq=1, entries=(entry(1, 1),))])
     await store.close()
     assert [reserve_sizes[0] - size for size in reserve_sizes] == [0, 16 << 10]
 
@@ -363,7 +363,7 @@ def test_full_disk_at_startup_is_not_reported_as_corruption(
 
 async def test_address_change_is_remembered(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
-    await write(store, sample_writes())
+    await submit_and_wait(store, sample_writes())
     await store.close()
     moved_owner = msgspec.structs.replace(OWNER, raft_addr="10.0.0.1:1", http_addr="10.0.0.1:2")
     for owner, moved in ((OWNER, False), (moved_owner, True), (moved_owner, True), (OWNER, True)):
@@ -378,7 +378,7 @@ async def test_position_can_change_only_before_first_write(tmp_path: Path) -> No
     corrected = msgspec.structs.replace(OWNER, position=3, raft_addr="127.0.0.1:7002")
     store = Store.open(tmp_path, corrected)
     assert not store.moved
-    await write(store, sample_writes())
+    await submit_and_wait(store, sample_writes())
     await store.close()
     # After a power failure the commit count may be too low, so the store's contents are checked
     # too.
@@ -407,7 +407,7 @@ def test_interrupted_first_start_is_discarded(tmp_path: Path) -> None:
 # Corruption
 
 
-def everything_written() -> RestoredState:
+def state_after_small_writes() -> RestoredState:
     image = DiskImage()
     for item in small_writes():
         image.apply(item)
@@ -456,7 +456,7 @@ def try_open(path: Path) -> RestoredState | None:
 async def test_damage_is_rejected_or_harmless(tmp_path: Path, checkpointed: bool) -> None:
     """After any cut or bit flip, the store loads all commits or raises `CorruptStoreError`."""
     await create_crashed_store(tmp_path, checkpointed=checkpointed)
-    expected = everything_written()
+    expected = state_after_small_writes()
     rng = random.Random(7)
     killed = tmp_path / "killed"
     rejected = 0
@@ -496,7 +496,7 @@ async def test_outdated_commit_count_is_accepted(tmp_path: Path) -> None:
     """The count is written without an fsync, so a low value does not indicate data loss."""
     store = Store.open(tmp_path, OWNER)
     older = (tmp_path / "commits").read_bytes()
-    await write(store, [Persist(seq=1, entries=(entry(1, 1),))])
+    await submit_and_wait(store, [Persist(seq=1, entries=(entry(1, 1),))])
     await store.close()
     assert (tmp_path / "commits").read_bytes() != older
     (tmp_path / "commits").write_bytes(older)

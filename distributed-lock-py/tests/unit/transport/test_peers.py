@@ -37,8 +37,8 @@ class Endpoint:
 
     def __init__(self, position: int) -> None:
         self.received: list[Message] = []
-        self.broken: list[int] = []
-        self.missed: list[dict[int, str]] = []
+        self.broken_links: list[int] = []
+        self.unreachable_reports: list[dict[int, str]] = []
         self.peers = PeerTransport(
             Hello(
                 protocol=PROTOCOL_VERSION,
@@ -48,8 +48,8 @@ class Endpoint:
             ),
             admit=lambda hello: None,
             on_messages=lambda position, messages: self.received.extend(messages),
-            on_link_broken=self.broken.append,
-            on_peers_unreachable=lambda: self.missed.append(self.peers.missing),
+            on_link_broken=self.broken_links.append,
+            on_peers_unreachable=lambda: self.unreachable_reports.append(self.peers.missing),
         )
         self.address = ""
 
@@ -78,7 +78,7 @@ async def test_messages_arrive_in_order_and_wrong_sender_closes_link() -> None:
         await until(lambda: len(two.received) == 500)
         assert [message.prev_index for message in two.received] == list(range(500))
         one.peers._links.send(2, append(3, 2))  # The message claims to be from node 3.
-        await until(lambda: two.broken == [1])
+        await until(lambda: two.broken_links == [1])
         assert len(two.received) == 500
 
 
@@ -103,5 +103,5 @@ async def test_unreachable_peer_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
     one = Endpoint(1)
     async with one.serving():
         one.peers.connect({2: ("127.0.0.1:1",)})
-        await until(lambda: one.missed)
-        assert one.missed[0] == {2: "127.0.0.1:1 (connection refused)"}
+        await until(lambda: one.unreachable_reports)
+        assert one.unreachable_reports[0] == {2: "127.0.0.1:1 (connection refused)"}
