@@ -26,10 +26,10 @@ The protocol is Viewstamped Replication (Liskov and Cowling, "Viewstamped Replic
 * A node that lost its disk is distinguished from a new node. It counts toward a majority again
   only after it has copied the partition.
 
-For example, node 0 leads and crashes. Node 1 holds puts 1 and 2. Node 2 also received put 3, and
-an ack of put 1. Node 1 wins the election with node 2's vote and merges the two states, so its seal
-holds puts 2 and 3. It fetches the body of put 3, replicates the seal and starts serving. A put 4
-that only node 0 stored was never committed, and node 0 drops it when it installs the seal.
+For example, node 0 leads and crashes. Node 1 holds puts A and B. Node 2 also received put C, and
+an ack of put A. Node 1 wins the election with node 2's vote and merges the two states, so its seal
+holds puts B and C. It fetches the body of put C, replicates the seal and starts serving. Put D,
+which only node 0 stored, was never committed, so node 0 drops it when it installs the seal.
 
 The terms correspond as follows:
 
