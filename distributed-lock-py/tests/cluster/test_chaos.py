@@ -125,9 +125,7 @@ FAULT_KINDS = (
 )
 
 
-async def test_exclusion_and_linearizability_hold_under_chaos(
-    tmp_path: Path,
-) -> None:
+async def test_exclusion_and_linearizability_hold_under_chaos(tmp_path: Path) -> None:
     seed = int(os.environ.get("CHAOS_SEED", str(random.randrange(1 << 32))))
     history = History()
     counts: Counter[str] = Counter()

@@ -30,9 +30,7 @@ async def try_acquire(
     return False
 
 
-async def test_wiped_node_does_not_count_until_added_again(
-    tmp_path: Path,
-) -> None:
+async def test_wiped_node_does_not_count_until_added_again(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         wiped_node, other_node = (index for index in range(3) if index != leader)

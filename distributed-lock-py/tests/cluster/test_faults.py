@@ -195,9 +195,7 @@ async def _local_holder_token(cluster: LockCluster, index: int) -> int | None:
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no limit on open files")
-async def test_idle_connections_to_peer_port_do_not_exhaust_descriptors(
-    tmp_path: Path,
-) -> None:
+async def test_idle_connections_to_peer_port_do_not_exhaust_descriptors(tmp_path: Path) -> None:
     async with make_cluster(tmp_path, size=1, open_files=128) as cluster, AsyncExitStack() as idle:
         await cluster.leader()
         address = cluster.views[0].real(0, "raft").split(":")

@@ -316,9 +316,7 @@ async def _check_admin_operations(api: LockApi) -> None:
         await api.expect_error(409, "No such voter to hand leadership to", reply)
 
 
-async def test_event_stream_and_lock_delay(
-    tmp_path,
-) -> None:
+async def test_event_stream_and_lock_delay(tmp_path) -> None:
     async with running_cluster(tmp_path, "--lock_delay_ms=700") as api:
         events: list[tuple[str, dict[str, Any]]] = []
         listener = asyncio.create_task(_listen(api.cluster.url(api.leader), events))

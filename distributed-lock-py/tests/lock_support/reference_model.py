@@ -3,20 +3,44 @@
 The model was written from docs/guarantees.md, not from the state machine's code. A property test
 sends the same commands to both and compares the results. The model predicts everything except the
 values of tokens and tickets, and which of several deadlock cycles is reported.
+
+All times are in milliseconds.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
-RETAIN_MS, GRACE_MS = 600_000, 10_000
+RETAIN_MS = 600_000  # How long replies and lost holds are remembered (guarantee 5).
+GRACE_MS = 10_000  # How long a disconnected client has to retry (guarantee 9).
 
-LockSpec = tuple[str, str, int, int]  # (lock name, type, permits, limit)
+Reply = tuple[Any, ...]
+"""A reply, whose first element is its kind, such as `"acquired"` or `"queued"`."""
+
+
+class LockSpec(NamedTuple):
+    """One lock in a request. `permits` and `limit` are 0 unless it is a semaphore."""
+
+    lock: str
+    type: str
+    permits: int
+    limit: int
+
+
+class Claim(NamedTuple):
+    """The share of one lock that a client holds or has requested."""
+
+    client: str
+    type: str
+    permits: int
 
 
 @dataclass
 class Holding:
+    """One client's hold on one lock."""
+
     lock: str
     client: str
     type: str
@@ -25,21 +49,66 @@ class Holding:
     grant_id: int  # A serial number that conversions do not change.
     deliveries: int = 1
     ttl: int = 0
-    expires: int = 0
-    reap: int = 0
+    expires: int = 0  # When the lease ends, or 0 if there is none.
+    reap: int = 0  # When an undelivered grant is reclaimed, or 0 if it was delivered.
+
+    def matches(self, spec: LockSpec) -> bool:
+        """Return whether this hold is exactly what `spec` requests."""
+        return (self.type, self.permits) == (spec.type, spec.permits)
+
+
+@dataclass
+class Ticket:
+    """One waiting request."""
+
+    number: int
+    request_id: str
+    deadline: int
+    epoch: int
 
 
 @dataclass
 class Wait:
+    """A client's position in the queues of one or more locks."""
+
     client: str
-    lock_requests: tuple[LockSpec, ...]
+    specs: tuple[LockSpec, ...]
     ttl: int
     converts: set[str]  # The locks that the client already held when it started to wait.
-    tickets: list[Any] = field(default_factory=list)  # [number, request ID, deadline, epoch]
+    tickets: list[Ticket] = field(default_factory=list)
+
+    def includes(self, lock: str) -> bool:
+        return any(spec.lock == lock for spec in self.specs)
+
+    def spec_for(self, lock: str) -> LockSpec:
+        return next(spec for spec in self.specs if spec.lock == lock)
+
+
+@dataclass
+class CachedReply:
+    """A request that has an ID. `reply` and `expires` are `None` while it is waiting."""
+
+    body: Any
+    reply: Reply | None = None
+    expires: int | None = None
+
+
+def are_compatible(claims: list[Claim], limit: int) -> bool:
+    """Return whether the claims on one lock can be held together.
+
+    If a client has several claims, only its largest one counts.
+    """
+    clients = {claim.client for claim in claims}
+    if limit:
+        permits = [
+            max(claim.permits for claim in claims if claim.client == client) for client in clients
+        ]
+        return sum(permits) <= limit
+    return len(clients) == 1 or all(claim.type != "exclusive" for claim in claims)
 
 
 class ReferenceModel:
-    """The reference implementation. Replies are tuples whose first element is their kind."""
+    """The reference implementation of the lock state machine."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -47,230 +116,216 @@ class ReferenceModel:
         self.grant_count = 0
         self.holdings: list[Holding] = []  # In grant order.
         self.waits: list[Wait] = []  # In arrival order.
-        self.delays: dict[str, int] = {}
-        self.lost: dict[tuple[str, str], int] = {}
-        self.cached_replies: dict[tuple[str, str], Any] = {}  # [body, reply or None, expiry time]
+        self.delays: dict[str, int] = {}  # lock -> end of its lock delay
+        self.lost: dict[tuple[str, str], int] = {}  # (client, lock) -> end of reporting the loss
+        self.cached_replies: dict[tuple[str, str], CachedReply] = {}  # By (client, request ID).
+        # (time, epoch): at that time, tickets from earlier epochs are canceled.
         self.sweeps: list[tuple[int, int]] = []
-        self.resolved: list[tuple[Any, Any]] = []  # (ticket number, reply)
+        self.resolved: list[tuple[int, Reply]] = []  # (ticket number, reply)
         self.ended: list[tuple[str, str, bool]] = []  # (lock, client, reaped)
 
     # Lookups
 
-    def held(self, lock: str, client: str) -> Holding | None:
-        found = [h for h in self.holdings if (h.lock, h.client) == (lock, client)]
-        return found[0] if found else None
+    def find_holding(self, lock: str, client: str) -> Holding | None:
+        return next(
+            (hold for hold in self.holdings if (hold.lock, hold.client) == (lock, client)), None
+        )
 
     def queue(self, lock: str) -> list[Wait]:
-        waits = [w for w in self.waits if any(a[0] == lock for a in w.lock_requests)]
-        return [w for w in waits if lock in w.converts] + [
-            w for w in waits if lock not in w.converts
-        ]
+        """Return the waits for a lock in the order in which they are served."""
+        waits = [wait for wait in self.waits if wait.includes(lock)]
+        conversions = [wait for wait in waits if lock in wait.converts]
+        return conversions + [wait for wait in waits if lock not in wait.converts]
 
-    @staticmethod
-    def spec_for(wait: Wait, lock: str) -> LockSpec:
-        return next(a for a in wait.lock_requests if a[0] == lock)
-
-    def compatible(self, claims: list[tuple[str, str, int]], limit: int) -> bool:
-        """Return whether `(client, type, permits)` claims can be held together.
-
-        If a client has several claims, only its largest one counts.
-        """
-        largest: dict[str, tuple[str, int]] = {}
-        for client, type_, permits in claims:
-            old = largest.get(client, ("", 0))
-            if type_ == "semaphore":
-                largest[client] = (type_, max(old[1], permits))
-            elif old[0] != "exclusive":
-                largest[client] = (type_, 0)
-        if limit:
-            return sum(permits for _, permits in largest.values()) <= limit
-        exclusive = [client for client, (type_, _) in largest.items() if type_ == "exclusive"]
-        return not exclusive or len(largest) == 1
-
-    def claims(self, lock: str, before: Wait | None, excluded: set[str]) -> list[Any]:
+    def claims_ahead(self, wait: Wait, lock: str, excluded: Collection[str] = ()) -> list[Claim]:
+        """Return the claims of a lock's holders and of the waits that precede `wait`."""
         claims = [
-            (h.client, h.type, h.permits)
-            for h in self.holdings
-            if h.lock == lock and h.client not in excluded
+            Claim(hold.client, hold.type, hold.permits)
+            for hold in self.holdings
+            if hold.lock == lock
         ]
-        for wait in self.queue(lock):
-            if wait is before:
+        for earlier in self.queue(lock):
+            if earlier is wait:
                 break
-            if wait.client not in excluded:
-                spec = self.spec_for(wait, lock)
-                claims.append((wait.client, spec[1], spec[2]))
-        return claims
+            spec = earlier.spec_for(lock)
+            claims.append(Claim(earlier.client, spec.type, spec.permits))
+        return [claim for claim in claims if claim.client not in excluded]
 
-    def satisfied(
-        self, client: str, spec: LockSpec, before: Wait | None, excluded: set[str]
-    ) -> bool:
-        hold = self.held(spec[0], client)
-        if hold and (hold.type == spec[1] if not spec[3] else hold.permits >= spec[2]):
+    def is_satisfied(self, wait: Wait, spec: LockSpec, excluded: Collection[str] = ()) -> bool:
+        """Return whether one lock of a wait is available if the `excluded` clients are ignored."""
+        if self.is_covered_by_hold(wait.client, spec):
             return True
-        if hold and hold.type == "exclusive":
-            return True
-        claims = self.claims(spec[0], before, excluded)
-        return self.compatible([*claims, (client, spec[1], spec[2])], spec[3])
+        claims = self.claims_ahead(wait, spec.lock, excluded)
+        return are_compatible([*claims, Claim(wait.client, spec.type, spec.permits)], spec.limit)
+
+    def is_covered_by_hold(self, client: str, spec: LockSpec) -> bool:
+        """Return whether the client already holds at least what `spec` requests."""
+        hold = self.find_holding(spec.lock, client)
+        if hold is None:
+            return False
+        if spec.limit:
+            return hold.permits >= spec.permits
+        return hold.type in ("exclusive", spec.type)
 
     def is_grantable(self, wait: Wait) -> bool:
-        for spec in wait.lock_requests:
-            if not self.satisfied(wait.client, spec, wait, set()):
-                return False
-            hold = self.held(spec[0], wait.client)
-            grows = hold is None or (hold.type, hold.permits) != (spec[1], spec[2])
-            shrinks = hold is not None and (
-                hold.type == "exclusive" or (spec[3] and hold.permits > spec[2])
-            )
-            if grows and not shrinks and spec[0] in self.delays:
-                return False
-        return True
+        """Return whether every lock of a wait is available and not blocked by a lock delay."""
+        return all(
+            self.is_covered_by_hold(wait.client, spec)
+            or (self.is_satisfied(wait, spec) and spec.lock not in self.delays)
+            for spec in wait.specs
+        )
 
     # Deadlocks
 
     def deadlocked_clients(self) -> set[str]:
         """Return the clients that remain after removing every client that can make progress."""
         excluded: set[str] = set()
-        all_clients = {h.client for h in self.holdings} | {w.client for w in self.waits}
+        all_clients = {item.client for item in (*self.holdings, *self.waits)}
         while True:
-            free = {
+            unblocked = {
                 client
                 for client in all_clients - excluded
                 if all(
-                    self.satisfied(client, spec, wait, excluded)
+                    self.is_satisfied(wait, spec, excluded)
                     for wait in self.waits
                     if wait.client == client
-                    for spec in wait.lock_requests
+                    for spec in wait.specs
                 )
             }
-            if not free:
+            if not unblocked:
                 return all_clients - excluded
-            excluded |= free
+            excluded |= unblocked
 
-    def blocks(self, waiter: str, other: str) -> bool:
+    def waits_for(self, waiter: str, blocker: str) -> bool:
+        """Return whether a hold or an earlier request of `blocker` blocks `waiter`."""
         for wait in self.waits:
             if wait.client != waiter:
                 continue
-            for spec in wait.lock_requests:
-                if self.satisfied(waiter, spec, wait, set()):
+            for spec in wait.specs:
+                if self.is_satisfied(wait, spec):
                     continue
-                claims = self.claims(spec[0], wait, set())
-                for client, type_, permits in claims:
-                    pair = [(client, type_, permits), (waiter, spec[1], spec[2])]
-                    if client == other and (spec[3] or not self.compatible(pair, 0)):
+                own_claim = Claim(waiter, spec.type, spec.permits)
+                for claim in self.claims_ahead(wait, spec.lock):
+                    conflicts = spec.limit or not are_compatible([claim, own_claim], 0)
+                    if claim.client == blocker and conflicts:
                         return True
         return False
 
-    # Commands
+    # Acquiring
 
     def acquire(
         self,
         client: str,
         specs: tuple[LockSpec, ...],
-        wait: int,
+        wait_ms: int,
         ttl: int,
-        request: str,
-        ticket: int,
-    ) -> Any:
-        """Run an acquire command. `ticket` is the number to use if the request has to wait."""
-        body = (specs, wait, ttl)
-        if request and (client, request) in self.cached_replies:
-            return self.retry(client, request, body)
-        for key in [key for key in self.lost if key[0] == client]:
-            del self.lost[key]
-        reply = self.decide(client, specs, wait, ttl, request, ticket)
-        if request:
-            waiting = reply[0] == "queued"
-            self.cached_replies[client, request] = [
-                body,
-                None if waiting else reply,
-                None if waiting else self.now + RETAIN_MS,
-            ]
+        request_id: str,
+        ticket_number: int,
+    ) -> Reply:
+        """Run an acquire command. `ticket_number` is used if the request has to wait."""
+        body = (specs, wait_ms, ttl)
+        if request_id and (client, request_id) in self.cached_replies:
+            return self.retry_acquire(client, request_id, body)
+        self.lost = {key: until for key, until in self.lost.items() if key[0] != client}
+        ticket = Ticket(ticket_number, request_id, self.now + wait_ms, self.epoch)
+        reply = self.grant_or_queue(client, specs, ttl, ticket if wait_ms else None)
+        if request_id and reply[0] == "queued":
+            self.cached_replies[client, request_id] = CachedReply(body)
+        elif request_id:
+            self.cached_replies[client, request_id] = CachedReply(body, reply, self.now + RETAIN_MS)
         self.grant_to_waiters()
         return reply
 
-    def retry(self, client: str, request: str, body: Any) -> Any:
-        cached = self.cached_replies[client, request]
-        if cached[0] != body:
+    def retry_acquire(self, client: str, request_id: str, body: Any) -> Reply:
+        """Return the reply to an acquire whose request ID is in the cache."""
+        cached = self.cached_replies[client, request_id]
+        if cached.body != body:
             return ("reused",)
-        if cached[1] is None:
-            for wait in self.waits:
-                for ticket in wait.tickets:
-                    if wait.client == client and ticket[1] == request:
-                        ticket[3] = self.epoch
-                        return ("queued", ticket[0])
-        if cached[1][0] != "acquired":
-            return cached[1]
-        holds = [(grant_id, self.held(lock, client)) for lock, grant_id in cached[1][1]]
-        if any(hold is None or hold.grant_id != grant_id for grant_id, hold in holds):
-            return ("lost",)
-        for _, hold in holds:
-            hold.deliveries, hold.reap = hold.deliveries + 1, 0
-        return cached[1]
+        if cached.reply is None:
+            ticket = next(
+                ticket
+                for wait in self.waits
+                for ticket in wait.tickets
+                if (wait.client, ticket.request_id) == (client, request_id)
+            )
+            ticket.epoch = self.epoch
+            return ("queued", ticket.number)
+        if cached.reply[0] != "acquired":
+            return cached.reply
+        holds = []
+        for lock, grant_id in cached.reply[1]:
+            hold = self.find_holding(lock, client)
+            if hold is None or hold.grant_id != grant_id:
+                return ("lost",)
+            holds.append(hold)
+        for hold in holds:
+            hold.deliveries += 1
+            hold.reap = 0
+        return cached.reply
 
-    def decide(
-        self,
-        client: str,
-        specs: tuple[LockSpec, ...],
-        wait: int,
-        ttl: int,
-        request: str,
-        ticket: int,
-    ) -> Any:
-        for lock, _, _, limit in specs:
-            used = [h.limit for h in self.holdings if h.lock == lock]
-            used += [self.spec_for(w, lock)[3] for w in self.queue(lock)]
-            if used and used[0] != limit:
-                return ("mismatch", lock)
-        holds = [self.held(a[0], client) for a in specs]
-        same = all(
-            h is not None and (h.type, h.permits) == (a[1], a[2])
-            for h, a in zip(holds, specs, strict=True)
-        )
-        candidate = Wait(client, specs, ttl, {a[0] for a in specs if self.held(a[0], client)})
-        if not same:
-            own = [
-                w
-                for a in specs
-                for w in self.waits
-                if w.client == client and any(b[0] == a[0] for b in w.lock_requests)
-            ]
-            if own:
-                if not wait:
-                    return ("held",)
-                if own[0].lock_requests != specs:
-                    return ("waiting",)
-                own[0].tickets.append([ticket, request, self.now + wait, self.epoch])
-                return ("queued", ticket)
-            self.waits.append(candidate)
-            is_granted = self.is_grantable(candidate)
-            if not is_granted and wait and client in self.deadlocked_clients():
-                cycle_edges = {
-                    (a, b)
-                    for a in self.deadlocked_clients()
-                    for b in self.deadlocked_clients()
-                    if a != b and self.blocks(a, b)
-                }
-                self.waits.remove(candidate)
-                return ("deadlock", cycle_edges)
-            if not is_granted and wait:
-                candidate.tickets.append([ticket, request, self.now + wait, self.epoch])
-                return ("queued", ticket)
-            self.waits.remove(candidate)
-            if not is_granted:
+    def grant_or_queue(
+        self, client: str, specs: tuple[LockSpec, ...], ttl: int, ticket: Ticket | None
+    ) -> Reply:
+        """Handle a new acquire. `ticket` is `None` if the request must not wait."""
+        for spec in specs:
+            limits = [hold.limit for hold in self.holdings if hold.lock == spec.lock]
+            limits += [wait.spec_for(spec.lock).limit for wait in self.queue(spec.lock)]
+            if limits and limits[0] != spec.limit:
+                return ("mismatch", spec.lock)
+        holds = {spec: self.find_holding(spec.lock, client) for spec in specs}
+        if all(hold is not None and hold.matches(spec) for spec, hold in holds.items()):
+            return self.grant(client, specs, ttl, deliveries=1)
+
+        own_waits = [
+            wait
+            for spec in specs
+            for wait in self.waits
+            if wait.client == client and wait.includes(spec.lock)
+        ]
+        if own_waits:
+            if ticket is None:
                 return ("held",)
-        return self.grant(client, specs, ttl, deliveries=1)
+            if own_waits[0].specs != specs:
+                return ("waiting",)
+            own_waits[0].tickets.append(ticket)
+            return ("queued", ticket.number)
 
-    def grant(self, client: str, specs: tuple[LockSpec, ...], ttl: int, deliveries: int) -> Any:
+        converts = {spec.lock for spec, hold in holds.items() if hold is not None}
+        wait = Wait(client, specs, ttl, converts)
+        self.waits.append(wait)
+        if self.is_grantable(wait):
+            self.waits.remove(wait)
+            return self.grant(client, specs, ttl, deliveries=1)
+        if ticket is None:
+            self.waits.remove(wait)
+            return ("held",)
+        deadlocked = self.deadlocked_clients()
+        if client in deadlocked:
+            edges = {
+                (waiter, blocker)
+                for waiter in deadlocked
+                for blocker in deadlocked - {waiter}
+                if self.waits_for(waiter, blocker)
+            }
+            self.waits.remove(wait)
+            return ("deadlock", edges)
+        wait.tickets.append(ticket)
+        return ("queued", ticket.number)
+
+    def grant(self, client: str, specs: tuple[LockSpec, ...], ttl: int, deliveries: int) -> Reply:
+        """Create or convert the client's holds."""
         grant_ids = []
-        for lock, type_, permits, limit in specs:
-            hold = self.held(lock, client)
+        for lock, lock_type, permits, limit in specs:
+            hold = self.find_holding(lock, client)
             if hold is None:
                 self.grant_count += 1
-                hold = Holding(lock, client, type_, permits, limit, self.grant_count, deliveries)
+                hold = Holding(
+                    lock, client, lock_type, permits, limit, self.grant_count, deliveries
+                )
                 hold.reap = 0 if deliveries else self.now + GRACE_MS
                 self.holdings.append(hold)
             else:
-                hold.type, hold.permits = type_, permits
+                hold.type, hold.permits = lock_type, permits
                 hold.deliveries += deliveries
                 hold.reap = 0 if hold.deliveries else hold.reap
             if ttl:
@@ -279,103 +334,118 @@ class ReferenceModel:
         return ("acquired", tuple(grant_ids))
 
     def grant_to_waiters(self) -> None:
-        while ready := [w for w in self.waits if self.is_grantable(w)]:
-            wait = ready[0]
+        while grantable := [wait for wait in self.waits if self.is_grantable(wait)]:
+            wait = grantable[0]
             self.waits.remove(wait)
-            deliveries = int(any(t[3] == self.epoch for t in wait.tickets))
-            reply = self.grant(wait.client, wait.lock_requests, wait.ttl, deliveries)
+            is_connected = any(ticket.epoch == self.epoch for ticket in wait.tickets)
+            reply = self.grant(wait.client, wait.specs, wait.ttl, deliveries=int(is_connected))
             for ticket in wait.tickets:
                 self.resolve(wait, ticket, reply)
 
-    def resolve(self, wait: Wait, ticket: Any, reply: Any) -> None:
-        self.resolved.append((ticket[0], reply))
-        if ticket[1]:
-            cached = self.cached_replies[wait.client, ticket[1]]
-            cached[1], cached[2] = reply, self.now + RETAIN_MS
+    def resolve(self, wait: Wait, ticket: Ticket, reply: Reply) -> None:
+        """Record the reply to a request that was waiting."""
+        self.resolved.append((ticket.number, reply))
+        if ticket.request_id:
+            cached = self.cached_replies[wait.client, ticket.request_id]
+            cached.reply, cached.expires = reply, self.now + RETAIN_MS
+
+    # Releasing
 
     def drop(self, hold: Holding) -> None:
+        """Remove a hold, and fail any request that is waiting to convert it."""
         for wait in list(self.waits):
-            if wait.client == hold.client and any(a[0] == hold.lock for a in wait.lock_requests):
+            if wait.client == hold.client and wait.includes(hold.lock):
                 self.waits.remove(wait)
                 for ticket in wait.tickets:
                     self.resolve(wait, ticket, ("lost",))
         self.holdings.remove(hold)
 
-    def release(self, client: str, lock: str, token: int, current: bool, request: str) -> Any:
-        """Release a lock. `token` may be 0, and `current` is whether it matches the hold."""
-        body = ("release", lock, token)
-        if request and (client, request) in self.cached_replies:
-            cached = self.cached_replies[client, request]
-            return cached[1] if cached[0] == body and cached[1] else ("reused",)
-        hold = self.held(lock, client)
-        reply: Any = ("not held",)
-        if hold is not None and (current or not token):
-            self.drop(hold)
-            reply = ("released",)
-        if request:
-            self.cached_replies[client, request] = [body, reply, self.now + RETAIN_MS]
-        self.grant_to_waiters()
-        return reply
-
-    def release_all(self, client: str) -> Any:
-        own = [h for h in self.holdings if h.client == client]
-        for hold in own:
-            self.drop(hold)
-        self.grant_to_waiters()
-        return ("released many", len(own))
-
-    def keepalive(self, client: str, ttl: int) -> Any:
-        leased = [h for h in self.holdings if h.client == client and h.ttl]
-        for hold in leased:
-            hold.ttl = ttl or hold.ttl
-            hold.expires = self.now + hold.ttl
-        return ("renewed", len(leased), {lock for c, lock in self.lost if c == client})
-
-    def keepalive_listed(self, client: str, ttl: int, listed: dict[str, bool]) -> Any:
-        """Renew listed holds. `listed` maps each lock name to whether its token is current."""
-        holds = [h for h in self.holdings if h.client == client and listed.get(h.lock)]
-        for hold in holds:
-            if hold.ttl:
-                hold.ttl = ttl or hold.ttl
-                hold.expires = self.now + hold.ttl
-            if not hold.deliveries:
-                hold.deliveries, hold.reap = 1, 0
-        lost = set(listed) - {hold.lock for hold in holds}
-        return ("renewed", len([h for h in holds if h.ttl]), lost)
-
-    def lose(self, hold: Holding) -> None:
+    def revoke(self, hold: Holding) -> None:
+        """Remove a hold that its client did not release, and record the loss."""
         self.lost[hold.client, hold.lock] = self.now + RETAIN_MS
         self.drop(hold)
 
-    def force_release(self, lock: str, client: str) -> Any:
-        chosen = [h for h in self.holdings if h.lock == lock and client in ("", h.client)]
-        for hold in chosen:
-            self.lose(hold)
+    def release(
+        self, client: str, lock: str, token: int, is_current: bool, request_id: str
+    ) -> Reply:
+        """Release a lock. `token` may be 0, and `is_current` is whether it matches the hold."""
+        body = ("release", lock, token)
+        if request_id and (client, request_id) in self.cached_replies:
+            cached = self.cached_replies[client, request_id]
+            return cached.reply if cached.body == body and cached.reply else ("reused",)
+        hold = self.find_holding(lock, client)
+        reply: Reply = ("not held",)
+        if hold is not None and (is_current or not token):
+            self.drop(hold)
+            reply = ("released",)
+        if request_id:
+            self.cached_replies[client, request_id] = CachedReply(body, reply, self.now + RETAIN_MS)
         self.grant_to_waiters()
-        return ("released many", len(chosen))
+        return reply
+
+    def release_all(self, client: str) -> Reply:
+        holds = [hold for hold in self.holdings if hold.client == client]
+        for hold in holds:
+            self.drop(hold)
+        self.grant_to_waiters()
+        return ("released many", len(holds))
+
+    def force_release(self, lock: str, client: str) -> Reply:
+        holds = [
+            hold for hold in self.holdings if hold.lock == lock and client in ("", hold.client)
+        ]
+        for hold in holds:
+            self.revoke(hold)
+        self.grant_to_waiters()
+        return ("released many", len(holds))
+
+    # Leases
+
+    def renew(self, holds: list[Holding], ttl: int) -> int:
+        """Renew those of the holds that have a lease, and return their number."""
+        leased_holds = [hold for hold in holds if hold.ttl]
+        for hold in leased_holds:
+            hold.ttl = ttl or hold.ttl
+            hold.expires = self.now + hold.ttl
+        return len(leased_holds)
+
+    def keepalive(self, client: str, ttl: int) -> Reply:
+        holds = [hold for hold in self.holdings if hold.client == client]
+        lost = {lock for owner, lock in self.lost if owner == client}
+        return ("renewed", self.renew(holds, ttl), lost)
+
+    def keepalive_listed(self, client: str, ttl: int, listed: dict[str, bool]) -> Reply:
+        """Renew listed holds. `listed` maps each lock name to whether its token is current."""
+        holds = [hold for hold in self.holdings if hold.client == client and listed.get(hold.lock)]
+        for hold in holds:
+            if not hold.deliveries:
+                hold.deliveries, hold.reap = 1, 0
+        lost = set(listed) - {hold.lock for hold in holds}
+        return ("renewed", self.renew(holds, ttl), lost)
+
+    # Disconnections, leader changes and time
 
     def undelivered(self, client: str, locks: list[str]) -> None:
         for lock in locks:
-            hold = self.held(lock, client)
+            hold = self.find_holding(lock, client)
             if hold is not None and hold.deliveries:
                 hold.deliveries -= 1
                 hold.reap = 0 if hold.deliveries else self.now + GRACE_MS
 
-    def end_tickets(self, should_end: Any, reply: Any) -> None:
+    def end_tickets(self, should_end: Callable[[Ticket], bool], reply: Reply | None) -> None:
         """Remove the tickets that match `should_end`. Without a reply, forget their requests."""
         for wait in list(self.waits):
-            for ticket in list(wait.tickets):
-                if should_end(ticket):
-                    wait.tickets.remove(ticket)
-                    if reply:
-                        self.resolve(wait, ticket, reply)
-                    elif ticket[1]:
-                        del self.cached_replies[wait.client, ticket[1]]
+            for ticket in list(filter(should_end, wait.tickets)):
+                wait.tickets.remove(ticket)
+                if reply:
+                    self.resolve(wait, ticket, reply)
+                elif ticket.request_id:
+                    del self.cached_replies[wait.client, ticket.request_id]
             if not wait.tickets:
                 self.waits.remove(wait)
 
     def cancel(self, number: int) -> None:
-        self.end_tickets(lambda ticket: ticket[0] == number, None)
+        self.end_tickets(lambda ticket: ticket.number == number, None)
         self.grant_to_waiters()
 
     def leader_started(self) -> None:
@@ -383,26 +453,30 @@ class ReferenceModel:
         if self.waits:
             self.sweeps.append((self.now + GRACE_MS, self.epoch))
 
-    def advance(self, now: int, delay: int) -> None:
+    def advance(self, now: int, lock_delay: int) -> None:
+        """Advance the time, and handle every deadline that has passed."""
         if now <= self.now:
             return
         self.now = now
         self.cached_replies = {
-            k: a for k, a in self.cached_replies.items() if a[2] is None or a[2] > now
+            key: cached
+            for key, cached in self.cached_replies.items()
+            if cached.expires is None or cached.expires > now
         }
-        self.lost = {k: until for k, until in self.lost.items() if until > now}
-        self.end_tickets(lambda ticket: ticket[2] <= now, ("timeout",))
-        for _, epoch in [s for s in self.sweeps if s[0] <= now]:
-            self.end_tickets(lambda ticket, epoch=epoch: ticket[3] < epoch, None)
-        self.sweeps = [s for s in self.sweeps if s[0] > now]
+        self.lost = {key: until for key, until in self.lost.items() if until > now}
+        self.end_tickets(lambda ticket: ticket.deadline <= now, ("timeout",))
+        for due, epoch in self.sweeps:
+            if due <= now:
+                self.end_tickets(lambda ticket, epoch=epoch: ticket.epoch < epoch, None)
+        self.sweeps = [(due, epoch) for due, epoch in self.sweeps if due > now]
         for hold in list(self.holdings):
             if 0 < hold.expires <= now:
                 self.ended.append((hold.lock, hold.client, False))
-                self.lose(hold)
-                if delay:
-                    self.delays[hold.lock] = now + delay
+                self.revoke(hold)
+                if lock_delay:
+                    self.delays[hold.lock] = now + lock_delay
             elif 0 < hold.reap <= now:
                 self.ended.append((hold.lock, hold.client, True))
                 self.drop(hold)
-        self.delays = {lock: end_ms for lock, end_ms in self.delays.items() if end_ms > now}
+        self.delays = {lock: until for lock, until in self.delays.items() if until > now}
         self.grant_to_waiters()

@@ -296,9 +296,7 @@ def test_loss_is_detected_despite_later_acquire() -> None:
 
 
 @pytest.mark.parametrize("ttl_ms", [10_000, None])
-def test_loss_is_detected_by_release_before_next_keepalive(
-    ttl_ms: int | None,
-) -> None:
+def test_loss_is_detected_by_release_before_next_keepalive(ttl_ms: int | None) -> None:
     async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
             with pytest.raises(LeaseLost):

@@ -16,9 +16,6 @@ from lock_manager.core.locks.commands import (
     fingerprint,
 )
 from lock_manager.vendor.nodekit.http.errors import ApiError
-from lock_manager.vendor.nodekit.http.json_body import decode as decode_json
-
-__all__ = ["decode_json"]
 
 MAX_LOCKS_PER_REQUEST = 64
 MAX_NAME_BYTES = 256

@@ -29,17 +29,20 @@ import msgspec
 from lock_manager.client.errors import Unavailable
 from lock_manager.client.pool import CONNECT_TIMEOUT_S, ConnectionPool, Exchange, Response
 
-BACKOFF_S = (0.02, 0.5)
+# The delay before the next attempt after one has failed.
+MIN_BACKOFF_S = 0.02
+MAX_BACKOFF_S = 0.5
 RESPONSE_TIMEOUT_S = 5.0  # In addition to the time that the request may wait for a lock.
-RESEND_INTERVAL_S = (1.0, 4.0)  # The first and the longest interval between resends.
+# The interval at which a request is sent again while earlier attempts are still waiting.
+MIN_RESEND_INTERVAL_S = 1.0
+MAX_RESEND_INTERVAL_S = 4.0
 # How often one attempt returns to a URL that redirected it. If the URL is a load balancer, a new
 # connection may reach a different node.
 MAX_REDIRECT_ROUNDS = 4
 DEADLINE_GRACE_S = 0.05  # Extra time to find out whether the request was ever sent.
-AVOID_URL_S = (
-    1.0,
-    60.0,
-)  # The first and the longest time for which an unreachable address is skipped.
+# How long an unreachable address is skipped.
+MIN_AVOID_S = 1.0
+MAX_AVOID_S = 60.0
 
 
 class Reply(NamedTuple):
@@ -58,7 +61,7 @@ class _Request:
         self.body = msgspec.json.encode(body)
         self.started_s = started_s
         self.response_timeout_s = timeout_s
-        self.max_interval_s = RESEND_INTERVAL_S[1]  # The longest interval between resends.
+        self.max_interval_s = MAX_RESEND_INTERVAL_S
         self.definite = True  # Whether the request is known to have had no effect.
         self.last_error = ""
         # When each attempt started to contact its current node.
@@ -78,7 +81,7 @@ class _Request:
 
         If a proxy closes idle connections, the next one must be open before that happens again.
         """
-        if connection_age_s >= RESEND_INTERVAL_S[0]:
+        if connection_age_s >= MIN_RESEND_INTERVAL_S:
             self.max_interval_s = min(self.max_interval_s, connection_age_s / 2)
 
 
@@ -138,7 +141,7 @@ class Cluster:
         if exchange_in_flight is not None:  # Fast path: the last known leader responds promptly.
             with suppress(OSError):
                 response = await exchange_in_flight.wait_for_response(
-                    min(RESEND_INTERVAL_S[0], wait_s + persist_s)
+                    min(MIN_RESEND_INTERVAL_S, wait_s + persist_s)
                 )
                 if (
                     response is not None
@@ -157,7 +160,7 @@ class Cluster:
         loop = asyncio.get_running_loop()
         attempts: list[asyncio.Task[Reply | None]] = []  # Oldest first.
         next_attempt_s = request.started_s
-        interval_s, backoff_s = RESEND_INTERVAL_S[0], BACKOFF_S[0]
+        interval_s, backoff_s = MIN_RESEND_INTERVAL_S, MIN_BACKOFF_S
         if exchange_in_flight is not None:
             attempts.append(
                 asyncio.create_task(self._attempt(request, exchange_in_flight=exchange_in_flight))
@@ -172,7 +175,7 @@ class Cluster:
             ):
                 if next_attempt_s <= now_s < deadline_s:
                     if not attempts:
-                        interval_s = RESEND_INTERVAL_S[0]
+                        interval_s = MIN_RESEND_INTERVAL_S
                     if any(request.is_awaiting_response(later, now_s) for later in attempts[1:]):
                         _cancel_oldest(attempts)  # A newer attempt now keeps the queue position.
                         request.definite = False
@@ -198,7 +201,7 @@ class Cluster:
                         return reply
                     jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter is not security sensitive
                     next_attempt_s = min(next_attempt_s, loop.time() + backoff_s * jitter)
-                    backoff_s = min(backoff_s * 2, BACKOFF_S[1])
+                    backoff_s = min(backoff_s * 2, MAX_BACKOFF_S)
             self._rotate_leader(self._leader)
             raise Unavailable(
                 f"no node responded to {request.path}{request.last_error}",
@@ -340,7 +343,7 @@ class Cluster:
     def _avoid(self, url: str) -> None:
         """Skip an unreachable URL for a while. Configured URLs are never skipped."""
         _, previous_s = self._avoided.get(url, (0.0, 0.0))
-        pause_s = min(max(previous_s * 2, AVOID_URL_S[0]), AVOID_URL_S[1])
+        pause_s = min(max(previous_s * 2, MIN_AVOID_S), MAX_AVOID_S)
         self._avoided[url] = (self._clock() + pause_s, pause_s)
 
     async def _find_leader(self) -> str | None:

@@ -25,7 +25,7 @@ from itertools import count, groupby
 from typing import Any, NamedTuple, TypeVar
 
 from lock_manager.client.background import BackgroundLoop, CallerLoop
-from lock_manager.client.cluster import BACKOFF_S, Cluster, Reply
+from lock_manager.client.cluster import MAX_BACKOFF_S, MIN_BACKOFF_S, Cluster, Reply
 from lock_manager.client.errors import (
     LeaseLost,
     LockError,
@@ -39,7 +39,8 @@ from lock_manager.client.local_mutex import LocalMutexes, MutexGuard
 KEEPALIVES_PER_LEASE = 3
 # The bounds on how long one keepalive is retried. The upper bound is low because leases that are
 # granted in the meantime are not renewed until the next keepalive.
-KEEPALIVE_TIMEOUT_S = (0.05, 1.0)
+MIN_KEEPALIVE_TIMEOUT_S = 0.05
+MAX_KEEPALIVE_TIMEOUT_S = 1.0
 # Even holds without a lease are checked this often, because an operator may release them.
 MAX_KEEPALIVE_INTERVAL_S = 10.0
 RELEASE_TIMEOUT_S = 5.0
@@ -405,14 +406,14 @@ class Session:
         closed, or it has a result. Resend it to get that result, and release whatever was granted.
         """
         owner, request_id = acquire_body["client_id"], acquire_body["request_id"]
-        timeout_s = BACKOFF_S[0]
+        timeout_s = MIN_BACKOFF_S
         while (reply := await self._release(owner, names[0], request_id)).status == 422:
             try:
                 acquire_reply = await self._cluster.request(
                     "/acquire", acquire_body, persist_s=timeout_s
                 )
             except Unavailable:
-                timeout_s = min(timeout_s * 2, BACKOFF_S[1])
+                timeout_s = min(timeout_s * 2, MAX_BACKOFF_S)
                 continue
             if acquire_reply.status == 200:
                 await self._release_tokens(owner, _tokens_by_name(acquire_reply.body))
@@ -478,9 +479,8 @@ class Session:
                     async with asyncio.timeout(None if pause_s == math.inf else pause_s):
                         await self._new_lease.wait()
                 continue
-            min_timeout_s, max_timeout_s = KEEPALIVE_TIMEOUT_S
             interval_s = min(lease.duration_s for lease in leases) / KEEPALIVES_PER_LEASE
-            persist_s = min(max(interval_s, min_timeout_s), max_timeout_s)
+            persist_s = min(max(interval_s, MIN_KEEPALIVE_TIMEOUT_S), MAX_KEEPALIVE_TIMEOUT_S)
             try:
                 async with asyncio.TaskGroup() as keepalives:
                     for group in _keepalive_groups(leases):
@@ -489,7 +489,7 @@ class Session:
                 log.warning("keepalive failed: %s", errors.exceptions[0])
             except* LockError as errors:
                 log.warning("keepalive failed: %s", errors.exceptions[0])
-                await asyncio.sleep(BACKOFF_S[1])
+                await asyncio.sleep(MAX_BACKOFF_S)
             for claim in self._claims:
                 if claim.lease is not None and claim.lease.lost:
                     self._check_lease(claim, claim.lease)

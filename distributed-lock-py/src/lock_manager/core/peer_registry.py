@@ -101,7 +101,10 @@ class PeerRegistry:
         """
         position = hello.position
         if hello.protocol != PROTOCOL_VERSION:
-            return f"the peer uses protocol version {hello.protocol}, but this node uses {PROTOCOL_VERSION}"
+            return (
+                f"the peer uses protocol version {hello.protocol}, but this node uses "
+                f"{PROTOCOL_VERSION}"
+            )
         if position == self._me.position:
             return (
                 f"the peer claims this node's own position {position}: --peers must have the same "

@@ -10,6 +10,8 @@ const SAMPLES_PER_MINUTE = 120; // Metrics arrive twice per second.
 const MAX_EVENTS = 30;
 const MAX_EDGES = 200;
 const DEADLOCK_HIGHLIGHT_MS = 60_000;
+const NODES_RELOAD_MS = 900;
+const MIN_LOCKS_RELOAD_MS = 450;
 
 let nodes = [];
 let metrics = {};
@@ -34,7 +36,7 @@ const live = new Live({
 
 const nodesLoader = new Loader(async () => {
   nodes = (await live.request("nodes")).nodes;
-  return 900;
+  return NODES_RELOAD_MS;
 });
 
 const locksLoader = new Loader(async (isWanted) => {
@@ -49,7 +51,8 @@ const locksLoader = new Loader(async (isWanted) => {
     edges = graph || { edges: [] };
     if (expandedLock && details?.lock_name === expandedLock.lock_name) expandedLock = { ...details, at: performance.now() };
   }
-  return Math.max(450, metrics.locks / 10 || 0);
+  // The overview scans every lock, so reload less often when there are many.
+  return Math.max(MIN_LOCKS_RELOAD_MS, metrics.locks / 10 || 0);
 });
 
 function handleEvent(kind, data) {
@@ -174,7 +177,7 @@ function toggleDetails(name) {
   locksLoader.now();
 }
 
-const ClientList = ({ first, all }) => html`${first.join(", ")}${all > first.length && html`<span class="soft"> and ${formatNumber(all - first.length)} more</span>`}`;
+const ClientList = ({ names, total }) => html`${names.join(", ")}${total > names.length && html`<span class="soft"> and ${formatNumber(total - names.length)} more</span>`}`;
 
 function LockDetails({ lock }) {
   const { holders, waiters, at } = lock;
@@ -211,27 +214,27 @@ const Locks = () => html`
       opened=${expandedLock?.lock_name} detail=${() => expandedLock && html`<${LockDetails} lock=${expandedLock} />`} columns=${[
         { title: "Lock", name: true, cell: ({ lock_name: name }) => html`
           <button class="plain" aria-expanded=${String(expandedLock?.lock_name === name)} onClick=${() => toggleDetails(name)}>${name}</button>` },
-        { title: "Held by", name: true, cell: (lock) => html`<${ClientList} first=${lock.holders.map((hold) => hold.client_id)} all=${lock.held_by} />` },
+        { title: "Held by", name: true, cell: (lock) => html`<${ClientList} names=${lock.holders.map((hold) => hold.client_id)} total=${lock.held_by} />` },
         { title: "Lease", cell: (lock) => lock.holders[0] && html`<${Lease} hold=${lock.holders[0]} at=${locks.at} />` },
-        { title: "Waiting", name: true, cell: (lock) => html`<${ClientList} first=${lock.waiters.map((waiter) => waiter.client_id)} all=${lock.waited_for_by} />` },
+        { title: "Waiting", name: true, cell: (lock) => html`<${ClientList} names=${lock.waiters.map((waiter) => waiter.client_id)} total=${lock.waited_for_by} />` },
       ]} />
   </section>`;
 
 // Wait-for graph
 
 function Waits() {
-  const cycle = lastDeadlock && Date.now() - lastDeadlock.at < DEADLOCK_HIGHLIGHT_MS ? lastDeadlock : null;
-  if (edges.edges.length === 0 && !cycle) return null;
+  const deadlock = lastDeadlock && Date.now() - lastDeadlock.at < DEADLOCK_HIGHLIGHT_MS ? lastDeadlock : null;
+  if (edges.edges.length === 0 && !deadlock) return null;
   return html`
     <section aria-labelledby="waits">
       <div class="head"><h2 id="waits">Wait-for graph</h2>
         ${edges.truncated && html`<span class="soft">Showing the longest waits</span>`}
       </div>
-      ${cycle && html`<p class="bad" role="alert">
-        Deadlock prevented at ${formatTime(cycle.at)}: ${cycle.cycle[0]} requested ${cycle.locks.join(", ")} and would have waited for
-        ${" "}${[...cycle.cycle.slice(1), cycle.cycle[0]].join(", which waits for ")}.
+      ${deadlock && html`<p class="bad" role="alert">
+        Deadlock prevented at ${formatTime(deadlock.at)}: ${deadlock.cycle[0]} requested ${deadlock.locks.join(", ")} and would have waited for
+        ${" "}${[...deadlock.cycle.slice(1), deadlock.cycle[0]].join(", which waits for ")}.
       </p>`}
-      ${waitGraph(edges.edges, cycle)}
+      ${waitGraph(edges.edges, deadlock)}
     </section>`;
 }
 

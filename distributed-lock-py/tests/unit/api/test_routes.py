@@ -28,9 +28,7 @@ from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedRe
 
 PLAIN_HEADERS = b"Host: x\r\nX-Request-Id: r-1\r\n"
 # The server's fast path handles only common headers, so it passes this request to aiohttp.
-UNUSUAL_HEADERS = (
-    PLAIN_HEADERS + b"X-Other: 1\r\n"
-)  # The extra header routes the request through aiohttp.
+UNUSUAL_HEADERS = PLAIN_HEADERS + b"X-Other: 1\r\n"
 
 
 class FakeNode:
@@ -233,9 +231,7 @@ async def test_disconnect_abandons_wait() -> None:
         assert node.abandoned == [node.waiting[0][0]]
 
 
-async def test_waiter_limit_does_not_block_releases(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_waiter_limit_does_not_block_releases(caplog: pytest.LogCaptureFixture) -> None:
     node = FakeNode()
     async with serving(node, max_waiting=3) as server:
         waiting = [await server.connect() for _ in range(3)]
@@ -259,9 +255,7 @@ async def test_waiter_limit_does_not_block_releases(
         await until(lambda: len(node.waiting) == 5)
 
 
-async def test_undelivered_grant_to_waiter_is_abandoned(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_undelivered_grant_to_waiter_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
     callbacks: list[Any] = []
     monkeypatch.setattr(
         UnconfirmedResponses, "track", lambda self, transport, callback: callbacks.append(callback)

@@ -41,7 +41,7 @@ def test_only_compatible_requests_are_held_together(
 
 
 def test_busy_reply_lists_holders(locks: MachineDriver) -> None:
-    token = locks.acquire_token("ann", "a", ttl=5_000)
+    token = locks.acquire_token("ann", "a", ttl_ms=5_000)
     locks.advance_ms(1_000)
     reply = locks.acquire("bob", "a", wait_ms=0)
     assert [
@@ -72,11 +72,9 @@ def test_tokens_increase_with_every_grant(locks: MachineDriver) -> None:
     assert tokens == sorted(set(tokens))
 
 
-def test_only_upgrade_changes_token(
-    locks: MachineDriver,
-) -> None:
-    shared = locks.acquire_token("ann", "a:s", ttl=1_000)
-    assert locks.acquire_token("ann", "a:s", ttl=1_000) == shared
+def test_only_upgrade_changes_token(locks: MachineDriver) -> None:
+    shared = locks.acquire_token("ann", "a:s", ttl_ms=1_000)
+    assert locks.acquire_token("ann", "a:s", ttl_ms=1_000) == shared
     locks.keepalive("ann")
     assert locks.acquire_token("ann", "a:s") == shared
     exclusive = locks.acquire_token("ann", "a")
@@ -98,9 +96,7 @@ def test_token_is_valid_only_while_held(locks: MachineDriver) -> None:
 # Conversions
 
 
-def test_upgrade_waits_for_other_holders_ahead_of_queue(
-    locks: MachineDriver,
-) -> None:
+def test_upgrade_waits_for_other_holders_ahead_of_queue(locks: MachineDriver) -> None:
     locks.acquire_token("ann", "a:s")
     locks.acquire_token("bob", "a:s")
     locks.acquire_ticket("cyd", "a")
@@ -119,7 +115,7 @@ def test_downgrade_is_immediate_and_grants_shared_waiters(locks: MachineDriver) 
 
 
 def test_upgrade_fails_when_its_hold_expires(locks: MachineDriver) -> None:
-    locks.acquire_token("ann", "a:s", ttl=1_000)
+    locks.acquire_token("ann", "a:s", ttl_ms=1_000)
     locks.acquire_token("bob", "a:s")
     ticket = locks.acquire_ticket("ann", "a")
     locks.advance_ms(1_000)
@@ -170,7 +166,7 @@ def test_release_all_returns_count_and_keeps_waits(locks: MachineDriver) -> None
 
 def test_force_release_revokes_one_or_all_holders(locks: MachineDriver) -> None:
     for client in ("ann", "bob", "cyd"):
-        locks.acquire_token(client, "a:s", ttl=9_000)
+        locks.acquire_token(client, "a:s", ttl_ms=9_000)
     assert locks.force_release("a", "bob") == ReleasedMany(1)
     assert locks.holders("a") == ["ann", "cyd"]
     assert locks.force_release("a") == ReleasedMany(2)
@@ -198,7 +194,7 @@ def test_view_shows_unknown_lock_as_free_and_lists_waiters(locks: MachineDriver)
 
 
 def test_restored_machine_keeps_tokens_queues_leases_and_replies(locks: MachineDriver) -> None:
-    token = locks.acquire_token("ann", "a", ttl=3_000, request="r1")
+    token = locks.acquire_token("ann", "a", ttl_ms=3_000, request_id="r1")
     ticket = locks.acquire_ticket("bob", "a")
     locks.machine = snapshot.restore(snapshot.encode(locks.machine))
     retried = locks.acquire("ann", "a", ttl_ms=3_000, request_id="r1")
@@ -218,8 +214,8 @@ def test_snapshot_in_progress_is_unaffected_by_renewals(
     locks: MachineDriver, next_action: str
 ) -> None:
     for name in ("a", "b", "c:s", "d:2/3"):
-        locks.acquire_token("ann", name, ttl=3_000)
-    locks.acquire_token("bob", "e", ttl=9_000)
+        locks.acquire_token("ann", name, ttl_ms=3_000)
+    locks.acquire_token("bob", "e", ttl_ms=9_000)
     expected = snapshot.encode(locks.machine)
     writer = snapshot.SnapshotWriter(locks.machine)
     locks.advance_ms(1_000)
@@ -232,7 +228,7 @@ def test_snapshot_in_progress_is_unaffected_by_renewals(
             assert locks.keepalive("ann", ttl_ms=700).locks == 4
         case "release":
             assert isinstance(locks.release("ann", "b"), Released)
-            locks.acquire_token("bob", "b", ttl=100)
+            locks.acquire_token("bob", "b", ttl_ms=100)
         case "expire":
             locks.advance_ms(5_000)
     while writer.step():

@@ -10,8 +10,8 @@ from lock_support.machine_driver import MachineDriver
 
 
 def test_lease_expires_on_time_and_next_waiter_is_granted(locks: MachineDriver) -> None:
-    locks.acquire_token("ann", "a", ttl=2_000)
-    ticket = locks.acquire_ticket("bob", "a", ttl=1_000)
+    locks.acquire_token("ann", "a", ttl_ms=2_000)
+    ticket = locks.acquire_ticket("bob", "a", ttl_ms=1_000)
     locks.advance_ms(1_999)
     assert locks.holders("a") == ["ann"]
     locks.advance_ms(1)
@@ -20,7 +20,7 @@ def test_lease_expires_on_time_and_next_waiter_is_granted(locks: MachineDriver) 
 
 
 def test_keepalive_renews_only_holds_with_leases(locks: MachineDriver) -> None:
-    locks.acquire_token("ann", "a", ttl=2_000)
+    locks.acquire_token("ann", "a", ttl_ms=2_000)
     locks.acquire_token("ann", "b")
     locks.advance_ms(1_500)
     assert locks.keepalive("ann") == Renewed(1)
@@ -34,7 +34,7 @@ def test_keepalive_renews_only_holds_with_leases(locks: MachineDriver) -> None:
 
 
 def test_keepalive_can_shorten_lease(locks: MachineDriver) -> None:
-    locks.acquire_token("ann", "a", ttl=5_000)
+    locks.acquire_token("ann", "a", ttl_ms=5_000)
     ticket = locks.acquire_ticket("bob", "a")
     assert locks.keepalive("ann", ttl_ms=700) == Renewed(1)
     assert locks.machine.next_due_ms() == locks.machine.now_ms + 700
@@ -45,8 +45,8 @@ def test_keepalive_can_shorten_lease(locks: MachineDriver) -> None:
 
 
 def test_late_keepalive_does_not_revive_lease(locks: MachineDriver) -> None:
-    locks.acquire_token("ann", "a", ttl=1_000)
-    locks.acquire_token("ann", "b", ttl=9_000)
+    locks.acquire_token("ann", "a", ttl_ms=1_000)
+    locks.acquire_token("ann", "b", ttl_ms=9_000)
     locks.now_ms += 1_000  # Time advances in the same batch as the keepalive.
     assert locks.keepalive("ann") == Renewed(1, ("a",))
     assert locks.keepalive("ann") == Renewed(1, ("a",))
@@ -55,10 +55,10 @@ def test_late_keepalive_does_not_revive_lease(locks: MachineDriver) -> None:
 
 
 def test_keepalive_with_tokens_always_reports_loss(locks: MachineDriver) -> None:
-    lost_token = locks.acquire_token("ann", "a", ttl=1_000)
+    lost_token = locks.acquire_token("ann", "a", ttl_ms=1_000)
     held_token = locks.acquire_token("ann", "b")
     locks.force_release("a")
-    locks.acquire_token("ann", "c", ttl=1_000)
+    locks.acquire_token("ann", "c", ttl_ms=1_000)
     assert locks.keepalive("ann") == Renewed(1)  # The acquire cleared the record of the loss.
     assert locks.keepalive("ann", a=lost_token, b=held_token) == Renewed(0, ("a",))
     new_token = locks.acquire_token("ann", "a")
@@ -70,8 +70,8 @@ def test_keepalive_with_tokens_always_reports_loss(locks: MachineDriver) -> None
 
 
 def test_keepalive_with_tokens_renews_only_listed_holds(locks: MachineDriver) -> None:
-    locks.acquire_token("ann", "forgotten", ttl=1_000)
-    token = locks.acquire_token("ann", "a", ttl=1_000)
+    locks.acquire_token("ann", "forgotten", ttl_ms=1_000)
+    token = locks.acquire_token("ann", "a", ttl_ms=1_000)
     locks.advance_ms(900)
     assert locks.keepalive("ann", a=token) == Renewed(1)
     locks.advance_ms(100)
@@ -79,9 +79,9 @@ def test_keepalive_with_tokens_renews_only_listed_holds(locks: MachineDriver) ->
 
 
 def test_keepalive_accepts_token_from_before_upgrade(locks: MachineDriver) -> None:
-    shared = locks.acquire_token("ann", "a:s", ttl=1_000)
+    shared = locks.acquire_token("ann", "a:s", ttl_ms=1_000)
     locks.acquire_token("bob", "b")
-    exclusive = locks.acquire_token("ann", "a", ttl=1_000)
+    exclusive = locks.acquire_token("ann", "a", ttl_ms=1_000)
     assert exclusive > shared + 1
     assert locks.keepalive("ann", a=shared) == locks.keepalive("ann", a=exclusive) == Renewed(1)
 
@@ -96,7 +96,7 @@ def test_keepalive_with_token_claims_undelivered_grant(locks: MachineDriver) -> 
 
 
 def test_earlier_timestamp_does_not_move_time_back(locks: MachineDriver) -> None:
-    locks.acquire_token("ann", "a", ttl=1_000)
+    locks.acquire_token("ann", "a", ttl_ms=1_000)
     locks.advance_ms(900)
     locks.now_ms -= 500
     locks.advance_ms(0)
@@ -108,7 +108,7 @@ def test_earlier_timestamp_does_not_move_time_back(locks: MachineDriver) -> None
 
 def test_lock_delay_blocks_grants_after_expiry(locks: MachineDriver) -> None:
     locks.lock_delay_ms = 500
-    locks.acquire_token("ann", "a", ttl=1_000)
+    locks.acquire_token("ann", "a", ttl_ms=1_000)
     ticket = locks.acquire_ticket("bob", "a")
     locks.advance_ms(1_000)
     assert (locks.holders("a"), locks.queue("a")) == ([], ["bob"])
@@ -121,6 +121,6 @@ def test_lock_delay_blocks_grants_after_expiry(locks: MachineDriver) -> None:
 
 def test_lock_delay_does_not_apply_to_release(locks: MachineDriver) -> None:
     locks.lock_delay_ms = 500
-    locks.acquire_token("ann", "a", ttl=1_000)
+    locks.acquire_token("ann", "a", ttl_ms=1_000)
     locks.release("ann", "a")
     locks.acquire_token("bob", "a")

@@ -71,8 +71,8 @@ semaphore = st.builds(
 )
 lock_spec = st.one_of(plain, plain, semaphore)
 specs = st.one_of(
-    lock_spec.map(lambda one: (one,)),
-    lock_spec.map(lambda one: (one,)),
+    lock_spec.map(lambda spec: (spec,)),
+    lock_spec.map(lambda spec: (spec,)),
     st.lists(lock_spec, min_size=2, max_size=3, unique_by=lambda spec: spec.lock).map(tuple),
 )
 requests = st.sampled_from(["", "", "", "r1", "r2"])
@@ -86,7 +86,7 @@ def to_model_reply(reply: Any) -> tuple[Any, ...]:
     """Convert a reply to the model's format. Tokens are checked separately."""
     match reply:
         case Acquired():
-            return ("acquired", tuple((g.lock_name, g.origin) for g in reply.locks))
+            return ("acquired", tuple((grant.lock_name, grant.origin) for grant in reply.locks))
         case LockBusy():
             return ("held",)
         case TimedOut():
@@ -181,20 +181,22 @@ class MachineAgainstModel(RuleBasedStateMachine):
             assert (client, following) in edges
 
     def compare_side_effects(self) -> None:
-        actual = {t: r.reply for r in self.outcomes.resolutions for t in r.tickets}
+        actual = {
+            ticket: item.reply for item in self.outcomes.resolutions for ticket in item.tickets
+        }
         expected = dict(self.model.resolved)
         assert actual.keys() == expected.keys()
         for ticket, reply in actual.items():
             self.assert_same_reply(reply, expected[ticket])
-        ended = {(e.lock_name, e.client_id, e.reaped) for e in self.outcomes.expired}
+        ended = {(item.lock_name, item.client_id, item.reaped) for item in self.outcomes.expired}
         assert ended == set(self.model.ended)
         # Guarantee 2: every token granted by this entry is higher than all earlier tokens.
-        new_tokens = {h.token for h in self.holds() if h.token not in self.tokens}
+        new_tokens = {hold.token for hold in self.holds() if hold.token not in self.tokens}
         assert all(token > self.previous_token for token in new_tokens)
         self.tokens |= new_tokens
 
     def holds(self) -> list[Any]:
-        return [h for lock in self.machine.table.locks.values() for h in lock.iter_holds()]
+        return [hold for lock in self.machine.table.locks.values() for hold in lock.iter_holds()]
 
     # Rules
 
@@ -350,11 +352,20 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @invariant()
     def tables_are_equal(self) -> None:
         actual = {
-            (h.lock_name, h.client_id, str(lock.type_of(h.weight)), h.ttl_ms, h.expires_ms)
+            (
+                hold.lock_name,
+                hold.client_id,
+                str(lock.type_of(hold.weight)),
+                hold.ttl_ms,
+                hold.expires_ms,
+            )
             for lock in self.machine.table.locks.values()
-            for h in lock.iter_holds()
+            for hold in lock.iter_holds()
         }
-        expected = {(h.lock, h.client, h.type, h.ttl, h.expires) for h in self.model.holdings}
+        expected = {
+            (hold.lock, hold.client, hold.type, hold.ttl, hold.expires)
+            for hold in self.model.holdings
+        }
         assert actual == expected
         for name in LOCKS:
             lock = self.machine.table.locks.get(name)

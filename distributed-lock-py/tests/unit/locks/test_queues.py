@@ -76,8 +76,8 @@ def test_different_request_for_awaited_lock_is_rejected(locks: MachineDriver) ->
 
 
 def test_overdue_waiter_times_out_instead_of_being_granted(locks: MachineDriver) -> None:
-    locks.acquire_token("ann", "a", ttl=1_000)
-    ticket = locks.acquire_ticket("bob", "a", wait=900)
+    locks.acquire_token("ann", "a", ttl_ms=1_000)
+    ticket = locks.acquire_ticket("bob", "a", wait_ms=900)
     locks.advance_ms(5_000)  # One batch passes both deadlines, and the wait's comes first.
     assert locks.resolved[ticket] == TimedOut("a")
     assert locks.holders("a") == []
@@ -85,7 +85,7 @@ def test_overdue_waiter_times_out_instead_of_being_granted(locks: MachineDriver)
 
 def test_cancel_removes_waiter_and_forgets_request_id(locks: MachineDriver) -> None:
     locks.acquire_token("ann", "a")
-    ticket = locks.acquire_ticket("bob", "a", request="r1")
+    ticket = locks.acquire_ticket("bob", "a", request_id="r1")
     locks.cancel(ticket)
     assert locks.queue("a") == []
     locks.release("ann", "a")
@@ -94,8 +94,8 @@ def test_cancel_removes_waiter_and_forgets_request_id(locks: MachineDriver) -> N
 
 def test_waiters_have_ten_seconds_to_retry_after_leader_change(locks: MachineDriver) -> None:
     locks.acquire_token("ann", "a")
-    ticket = locks.acquire_ticket("bob", "a", wait=60_000, request="r1")
-    locks.acquire_ticket("cyd", "a", wait=60_000)
+    ticket = locks.acquire_ticket("bob", "a", wait_ms=60_000, request_id="r1")
+    locks.acquire_ticket("cyd", "a", wait_ms=60_000)
     locks.change_leader()
     locks.advance_ms(9_999)
     assert locks.queue("a") == ["bob", "cyd"]
@@ -109,8 +109,8 @@ def test_waiters_have_ten_seconds_to_retry_after_leader_change(locks: MachineDri
 def test_grant_to_waiter_of_previous_leader_is_reaped_unless_claimed(locks: MachineDriver) -> None:
     locks.acquire_token("ann", "a")
     locks.acquire_token("ann", "b")
-    locks.acquire_ticket("bob", "a", wait=60_000, request="r1")
-    locks.acquire_ticket("cyd", "b", wait=60_000, request="r1")
+    locks.acquire_ticket("bob", "a", wait_ms=60_000, request_id="r1")
+    locks.acquire_ticket("cyd", "b", wait_ms=60_000, request_id="r1")
     locks.change_leader()
     locks.release_all("ann")
     assert isinstance(locks.acquire("bob", "a", wait_ms=60_000, request_id="r1"), Acquired)

@@ -74,7 +74,7 @@ def test_retry_of_busy_acquire_stays_busy(locks: MachineDriver) -> None:
 
 def test_retry_of_timed_out_acquire_stays_timed_out(locks: MachineDriver) -> None:
     locks.acquire_token("ann", "a")
-    locks.acquire_ticket("bob", "a", wait=500, request="r1")
+    locks.acquire_ticket("bob", "a", wait_ms=500, request_id="r1")
     locks.advance_ms(500)
     locks.release("ann", "a")
     assert locks.acquire("bob", "a", wait_ms=500, request_id="r1") == TimedOut("a")

@@ -123,9 +123,7 @@ def acquire(client: str, wait_ms: int = 10_000) -> Acquire:
     return Acquire(client, (LockRequest("a"),), wait_ms)
 
 
-async def test_coordinator_does_not_bootstrap_until_it_reaches_every_node(
-    tmp_path: Path,
-) -> None:
+async def test_coordinator_does_not_bootstrap_until_it_reaches_every_node(tmp_path: Path) -> None:
     coordinator = SingleNode(
         tmp_path,
         peers="127.0.0.1:7000,127.0.0.1:7001,127.0.0.1:7002",

@@ -7,9 +7,9 @@ Encoding or decoding a million locks takes seconds, so both are done in small st
 entries. It copies the small parts of the state up front and copies each lock just before the lock
 changes. A `SnapshotReader` builds a new machine alongside the current one.
 
-Rows refer to each other by name or ID. Derived data, such as client indexes, total weights and timers, is
-not stored. The order of rows is significant: holders are in grant order, waiters in queue order and
-tickets in epoch order.
+Rows refer to each other by name or ID. Derived data, such as client indexes, total weights and
+timers, is not stored. The order of rows is significant: holders are in grant order, waiters in
+queue order and tickets in epoch order.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ class LockTable:
 
     @staticmethod
     def _available_after(lock: Lock, available: int, ahead: Iterable[WaitQueueEntry]) -> int:
-        """Return the capacity left after the entries in `ahead`, or a negative number if none is."""
+        """Return the capacity left after the entries in `ahead`. The result may be negative."""
         for entry in ahead:
             if available < 0:
                 break

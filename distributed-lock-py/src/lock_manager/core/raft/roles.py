@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from enum import StrEnum
+from enum import Enum, auto
 
 from lock_manager.core.raft.effects import (
     ConfigurationChanged,
@@ -14,17 +14,16 @@ from lock_manager.core.raft.effects import (
 from lock_manager.core.raft.state import FollowerState, RaftState
 
 
-class RoleEvent(StrEnum):
+class RoleEvent(Enum):
     """An event that can change a node's role."""
 
-    START_PRE_VOTE = "asks whether it would win"  # The election timer fired and PreVote is enabled.
-    # The pre-vote succeeded, PreVote is disabled, or TimeoutNow arrived.
-    START_ELECTION = "stands for election"
-    WIN = "has a majority of votes"
-    SEE_LEADER = "hears this term's leader"
-    SEE_TERM = "hears a higher term"
-    LOSE_QUORUM = "hears no majority"
-    LEAVE = "its own removal is committed"
+    START_PRE_VOTE = auto()  # The election timer fired and PreVote is enabled.
+    START_ELECTION = auto()  # The pre-vote succeeded, PreVote is disabled, or TimeoutNow arrived.
+    WIN = auto()  # A majority voted for this node.
+    SEE_LEADER = auto()  # A message arrived from the leader of the current term.
+    SEE_TERM = auto()  # A message arrived with a higher term.
+    LOSE_QUORUM = auto()  # The leader lost contact with the majority.
+    LEAVE = auto()  # The leader's own removal was committed.
 
 
 TRANSITIONS: Mapping[Role, Mapping[RoleEvent, Role]] = {
