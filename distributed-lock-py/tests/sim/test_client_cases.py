@@ -23,7 +23,7 @@ from lock_manager.client import (
 )
 from lock_manager.core.locks.commands import Release
 from lock_support.client_service import COMMAND_PARSERS, Balancer, SimulatedService
-from lock_support.lock_programs import simulated_threads
+from lock_support.client_simulation import simulated_threads
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import current_process
 

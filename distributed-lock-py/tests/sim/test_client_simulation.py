@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lock_support.lock_programs import run_client_simulation
+from lock_support.client_simulation import run_client_simulation
 from testkit.sim import seeds
 from testkit.sim.coverage import Coverage
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from lock_manager.storage.high_water import read_commit_count
+from lock_manager.storage.commit_counter import read_commit_count
 
 SERVICE = "lock_manager"
 

@@ -30,9 +30,9 @@ import msgspec
 from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import Persist, RestoredState, Snapshot
 from lock_manager.storage import tables
+from lock_manager.storage.commit_counter import CommitCounter
 from lock_manager.storage.disk_reserve import DiskFullError, DiskReserve, is_out_of_space
 from lock_manager.storage.errors import CorruptStoreError, StoreError, StoreFailedError
-from lock_manager.storage.high_water import CommitCounter
 from lock_manager.storage.identity import SERVICE, Identity, Owner
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.system import files

@@ -26,8 +26,8 @@ from lock_manager.core.raft import (
 )
 from lock_manager.storage import CorruptStoreError, Store, StoreError, StoreFailedError
 from lock_manager.storage import store as store_module
+from lock_manager.storage.commit_counter import CommitCounter
 from lock_manager.storage.disk_reserve import DiskFullError
-from lock_manager.storage.high_water import CommitCounter
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_support.store_samples import MEMBERS, OWNER, entry
 
