@@ -23,7 +23,10 @@ TOKEN_TTL_MS = 60_000
 
 
 def main(app_name: str, _separator: str, *command: str) -> int:
-    """Run `command` with the secrets stored under `app_name/` and return its exit code."""
+    """Run `command` with the secrets stored under `app_name/` and return its exit code.
+
+    The arguments are those of the command line, so `_separator` receives the `--`.
+    """
     urls = os.environ["SECURE_STORE_URL"].split(",")
     trust = Trust(cert=[os.environ["SECURE_STORE_CERT"]])
     with SecureClient(urls, os.environ["SECURE_STORE_TOKEN"], trust=trust) as store:

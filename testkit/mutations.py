@@ -179,7 +179,10 @@ def _kill_process_group(child: subprocess.Popen[bytes]) -> None:
 
 
 def run_mutation(service: Path, mutation: Mutation) -> MutationResult:
-    """Apply one mutation and run its tests. A hang counts as caught, a collection error not."""
+    """Apply one mutation and run its tests.
+
+    A run that hangs counts as caught. A run that fails to collect its tests does not.
+    """
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="mutation-") as temp_dir:
         directory = copy_service(service, Path(temp_dir))

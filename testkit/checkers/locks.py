@@ -42,7 +42,9 @@ class Hold:
     start_us: int
     end_us: int
     acquire: Operation
-    earliest_grant_us: int  # Precedes `acquire` if an operation had an unknown outcome.
+    # Earlier than the invocation of `acquire` if a previous operation with an unknown outcome may
+    # have obtained the same token.
+    earliest_grant_us: int
 
 
 def check(history: History | Iterable[Operation], *, slack_ms: float = 0) -> Verdict:
@@ -60,6 +62,7 @@ def check(history: History | Iterable[Operation], *, slack_ms: float = 0) -> Ver
 
 
 def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
+    """Derive the holds from operations that are sorted by invocation time."""
     holds: list[Hold] = []
     current: dict[tuple[str, str], Hold] = {}
     unknown_since: dict[tuple[str, str], int] = {}
@@ -103,6 +106,7 @@ def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
 
 
 def _releases(operation: Operation, hold_key: tuple[str, str]) -> bool:
+    """Return whether `operation` gives up the hold identified by (lock, client)."""
     lock, client = hold_key
     if operation.kind == "force_release":  # An operator releases the holds of all clients.
         return lock == operation.key
@@ -169,6 +173,7 @@ def _check_tokens(holds: list[Hold]) -> Verdict | None:
 
 
 def _is_same_grant(one: Hold, other: Hold) -> bool:
+    """Return whether two holds may share a token, because they come from the same grant."""
     if one.client != other.client:
         return False
     together = (one.acquire.argument or {}).get("together")
@@ -178,6 +183,7 @@ def _is_same_grant(one: Hold, other: Hold) -> bool:
 
 
 def _check_overlaps(holds: list[Hold]) -> Verdict | None:
+    """Check that no conflicting holds overlap and that no semaphore exceeds its limit."""
     active: dict[str, list[Hold]] = {}
     for hold in sorted(holds, key=lambda hold: hold.start_us):
         if hold.end_us <= hold.start_us:

@@ -151,6 +151,7 @@ def _is_batch(operation: Operation) -> bool:
 
 
 def _collect_messages(operations: list[Operation]) -> dict[Any, _Message]:
+    """Group the produce operations by queue and body."""
     messages: dict[Any, _Message] = {}
     for operation in operations:
         if operation.kind != "produce":
@@ -178,6 +179,7 @@ def _collect_messages(operations: list[Operation]) -> dict[Any, _Message]:
 def _record_deliveries(
     operation: Operation, messages: dict[Any, _Message], by_id: dict[str, _Message]
 ) -> Verdict | None:
+    """Add the deliveries of one consume to their messages. Return a verdict if one is invalid."""
     window: tuple[Operation, ...]
     for delivery in operation.result or ():
         message = messages.get((operation.key, freeze(delivery["body"])))
@@ -207,6 +209,7 @@ def _record_deliveries(
 def _check_message(
     message: _Message, stored: set[str] | None, *, exclusive: bool, one_id: bool
 ) -> Verdict | None:
+    """Check that a message has one ID, is not lost, and does not outlive its ack."""
     produce = message.produce
     window: tuple[Operation, ...]
     if one_id and len(message.ids) > 1 and not message.may_be_stored_twice:

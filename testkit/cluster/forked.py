@@ -48,7 +48,7 @@ class ForkedProcess:
 
     def _signal(self, number: signal.Signals) -> None:
         if self.poll() is None:
-            # It has exited, but its exit code has not arrived yet.
+            # The process may have exited even though its exit code has not arrived yet.
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
@@ -87,6 +87,7 @@ class _ForkServer:
         cwd: str,
         env: Mapping[str, str],
     ) -> ForkedProcess:
+        """Send a fork request, and wait until the server reports the PID of the child."""
         request = json.dumps({"argv": argv, "cwd": cwd, "env": env}).encode()
         read_fd, write_fd = os.pipe()
         try:

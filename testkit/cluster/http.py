@@ -110,7 +110,7 @@ class _Connection(asyncio.Protocol):
         self._expect_no_body = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports do not inherit from it.
+        # Use cast(), because uvloop's transports do not inherit from asyncio.Transport.
         self.transport = cast(asyncio.Transport, transport)
 
     def send(

@@ -236,7 +236,9 @@ class LinkProxy:
                 stream.close()
                 await stream.wait_closed()
         except* OSError:
-            pass  # A side disconnected or the target refused. The finally block resets both sides.
+            # One side disconnected, or the target refused the connection. The finally block resets
+            # both sides.
+            pass
         except* asyncio.CancelledError:
             pass  # The test reset the connection.
         finally:

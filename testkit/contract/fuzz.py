@@ -74,6 +74,7 @@ class _ValueGenerator:
         return generated
 
     def _resolve(self, reference: str) -> dict[str, Any]:
+        """Return the part of the OpenAPI document that a `$ref` points to."""
         node: Any = self._document
         for part in reference.removeprefix("#/").split("/"):
             node = node[part.replace("~1", "/").replace("~0", "~")]
@@ -110,6 +111,7 @@ async def fuzzed_requests_cause_no_server_error(target: Target) -> None:
 def _generate_request(
     rng: Random, generator: _ValueGenerator, path: str, operation: dict[str, Any]
 ) -> tuple[str, bytes | None]:
+    """Return the path, including the query string, and the body of a random request."""
     query = []
     for parameter in operation.get("parameters", ()):
         value = generator.generate(parameter.get("schema") or {})

@@ -109,10 +109,12 @@ async def documented_paths_exist(target: Target) -> None:
 
 
 def _matches(template: str, path: str) -> bool:
+    """Return whether `path` matches an OpenAPI path template such as `/queues/{name}`."""
     return re.fullmatch(re.sub(r"\\\{\w+\\\}", "[^/]+", re.escape(template)), path) is not None
 
 
 async def _assert_routed(target: Target, method: str, path: str) -> None:
+    """Assert that the node has a handler for a documented method and path."""
     request_path = re.sub(r"\{\w+\}", "contract-probe", path.replace("{file}", "page.css"))
     if method == "GET" and (
         "event" in request_path or "watch" in request_path or "stream" in request_path

@@ -181,7 +181,7 @@ async def port_in_use_is_rejected(service: Service, root: Path) -> None:
         for channel in service.channels:
             host, _, port = cluster.views[0].bind(channel).rpartition(":")
             with socket.socket() as holder:
-                # On Windows, this would let the node bind the port too.
+                # On Windows, SO_REUSEADDR would let the node bind the port too.
                 if sys.platform != "win32":
                     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 holder.bind((host, int(port)))
@@ -231,7 +231,8 @@ async def shutdown_is_clean_and_fast(service: Service, root: Path) -> None:
     async with service.cluster(root) as cluster:
         target = Target(service, cluster)
         await target.find_writer()
-        async with target.stream("/events") as (status, _):  # This must not delay the shutdown.
+        # An open event stream must not delay the shutdown.
+        async with target.stream("/events") as (status, _):
             assert status == 200
             started = time.monotonic()
             codes = await asyncio.gather(*(_stop(node) for node in cluster.nodes))

@@ -248,6 +248,7 @@ class Disk:
         self._on_sync(token, True)
 
     def _tear(self, operation: tuple[Any, ...]) -> None:
+        """Possibly store a partial version of an append that a crash interrupted."""
         if operation[0] != "append" or self._rng.random() >= self.settings.torn:
             return
         record = operation[2]

@@ -1,6 +1,6 @@
 """A random schedule of faults, determined by the seed.
 
-A new fault starts every `every_ms`. Each fault ends on its own schedule, with a restart, a heal or
+New faults start at random intervals. Each fault ends on its own schedule, with a restart, a heal or
 a resume, so faults can overlap. At most `max_down` nodes are down or paused at the same time,
 except after a power failure.
 """

@@ -52,10 +52,7 @@ class Network:
         self.idle_limit_s: float | None = None
         """Time after which an idle connection is reset, as a load balancer would do."""
         self.silent: set[Address] = set()
-        """Blackholed addresses.
-
-        Their traffic is held back silently until `unsilence()` is called.
-        """
+        """Addresses whose traffic is held back until `end_blackhole()` is called."""
         self.refusing: set[Address] = set()
         """Addresses that refuse connections, even if a server is listening."""
         self.certificates: dict[Address, bytes] = {}
@@ -73,7 +70,7 @@ class Network:
         return len(matching)
 
     def unsilence(self, address: Address) -> None:
-        """Remove `address` from `silent` and deliver the traffic that was held back."""
+        """Remove `address` from `blackholed` and deliver the traffic that was held back."""
         self.silent.discard(address)
         self._unsilenced.set()
         self._unsilenced = asyncio.Event()

@@ -184,6 +184,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     @property
     def _internals(self) -> dict[str, Any]:
+        """The loop's attributes, for access to private asyncio state that has no type stubs."""
         return self.__dict__
 
     def _run_once(self) -> None:

@@ -128,7 +128,9 @@ async def test_proxy_launcher_redirects_connections_to_real_addresses(tmp_path: 
 
 
 def test_kill_during_startup_leaves_no_process(tmp_path: Path) -> None:
-    psutil = pytest.importorskip("psutil", reason="only Windows starts a node in two steps")
+    psutil = pytest.importorskip(
+        "psutil", reason="needs psutil, which is installed only on Windows"
+    )
     sleep_command = [sys.executable, "-c", "import time; time.sleep(60)", str(tmp_path)]
     for after_ms in range(0, 120, 4):
         with NodeProcess("node", sleep_command, log=tmp_path / "log"):
@@ -368,6 +370,7 @@ def test_nodes_die_when_the_test_runner_is_killed(tmp_path: Path, fork: bool) ->
 
 
 def _is_running(pid: int) -> bool:
+    """Return whether the process exists and is not a zombie."""
     try:
         return "Z" not in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except FileNotFoundError:

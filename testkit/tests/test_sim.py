@@ -271,6 +271,7 @@ class NetworkFixture:
         )
 
     def send_burst(self, source: str, target: str, count: int = 1) -> list[Any]:
+        """Send the numbers from 0 to `count - 1`, and return those that arrive."""
         self.delivered.clear()
         for number in range(count):
             self.network.send(source, target, number)
@@ -327,6 +328,8 @@ def test_drop_rule_drops_matching_messages_up_to_its_limit() -> None:
 
 
 def scripted(script: Any, duration_ms: float = 400) -> Scenario[ToyNode]:
+    """Return a two-node scenario whose only client is the coroutine function `script`."""
+
     class Scripted(ToyHarness):
         def __init__(self, world: World[ToyNode]) -> None:
             super().__init__(world, wait_for_sync=True)

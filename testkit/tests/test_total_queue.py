@@ -37,6 +37,7 @@ def history(*rows: Row) -> list[Operation]:
 
 
 def delivery(message_id: str, body: Any) -> list[dict[str, Any]]:
+    """Return the result of a consume that delivered one message."""
     return [{"id": message_id, "body": body}]
 
 
@@ -143,6 +144,7 @@ def test_overlapping_leases_fail_only_in_exclusive_mode() -> None:
 
 
 def with_receipt(message_id: str, body: Any, receipt: str) -> list[dict[str, Any]]:
+    """Return the result of a consume. A receipt has the form "EPOCH.ATTEMPT"."""
     return [{"id": message_id, "body": body, "receipt": receipt}]
 
 

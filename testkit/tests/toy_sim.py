@@ -48,6 +48,7 @@ class ToyNode:
             reply.resolve(total)
 
     def add(self, reply: Promise) -> None:
+        """Increment the counter, and resolve `reply` with the new total."""
         self.total += 1
         self.host.disk.put("total", self.total)
         self.host.disk.sync(self.total)
