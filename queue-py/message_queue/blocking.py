@@ -130,10 +130,7 @@ class Message(Wrapped[client.Message]):
 
     @property
     def dead_letter(self) -> dict[str, str | None]:
-        """The `source_id`, `source` and `reason` of a dead letter.
-
-        They are None for other messages.
-        """
+        """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
         return self._inner.dead_letter
 
 

@@ -34,10 +34,9 @@ class Metrics:
     changes: int = 0
     """Increases whenever a queue that this node leads may have changed. The dashboard polls it."""
     notes: dict[str, int] = field(default_factory=dict)
-    """The number of notifications of each kind from the replication core, such as elections."""
+    """The number of events of each kind from the replication core, such as elections."""
     stored_ms: Latency = field(default_factory=Latency)
-    """The time from the arrival of a produce, ack or settings change at the leader to its commit.
-    """
+    """The time from the arrival of a write at the leader to its commit."""
 
     def as_json(self) -> dict[str, object]:
         """Return the metrics as a JSON-serializable dictionary."""

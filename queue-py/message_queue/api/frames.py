@@ -32,6 +32,7 @@ MAX_CREDIT: Final = MAX_BATCH
 """Maximum unused credit of a subscription, in messages."""
 
 Cid = Annotated[str, Meta(max_length=64)] | Annotated[int, Meta(ge=0, le=2**53)]
+"""A correlation ID, which matches a response to its request."""
 Credit = Annotated[int, Meta(ge=0, le=MAX_CREDIT)]
 DeliveryReceipt = Annotated[str, Meta(max_length=6400)]
 
@@ -194,7 +195,7 @@ def parse(frame: bytes) -> Sequence[Item | InvalidItem]:
     """
     try:
         if not frame.isascii():
-            frame.decode()
+            frame.decode()  # Check the encoding, because `msgspec.Raw` does not validate it.
         if frame.lstrip()[:1] != b"[":
             return [_parse_item(frame)]
         items = _items_decoder.decode(frame)

@@ -86,10 +86,7 @@ _ring_decoder = msgspec.json.Decoder(RingBody)
 _encode = msgspec.json.Encoder().encode
 NAME = "message-queue"
 MAX_CACHED_QUERY_BYTES = 512
-"""Longest consume query that is cached after parsing.
-
-Consumers repeat the same query constantly.
-"""
+"""Longest consume query that is cached after parsing, since consumers repeat their queries."""
 
 
 class Handlers:

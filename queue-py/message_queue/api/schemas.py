@@ -46,10 +46,7 @@ Lifetime = Annotated[int, Meta(ge=1, le=MAX_LIFETIME_MS)]
 Priority = Annotated[int, Meta(ge=0, le=9)]
 BatchLimit = Annotated[int, Meta(ge=1, le=MAX_BATCH)]
 ReceiptText = Annotated[str, Meta(max_length=64)]
-"""Receipts are opaque to clients.
-
-One that was never issued is rejected with 409, like a superseded one.
-"""
+"""A receipt. One that was never issued is rejected with 409, like a superseded one."""
 IdText = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
@@ -251,6 +248,7 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
                 raise ApiError(400, "Invalid JSON", detail=f"The body is {e}") from None
     value = json_body.decode(body, decoder)
     batch = getattr(value, "messages", None)
+    # The messages of a batch are siblings, so their opening braces do not add to the depth.
     if may_be_deep(body, len(batch) - 1 if type(batch) is list else 0):
         raise ApiError(400, "JSON nested too deeply")
     return value
@@ -269,6 +267,7 @@ def check_name(value: str, field: str) -> str:
 
     The schema cannot enforce the limit, because msgspec counts characters instead of bytes.
     """
+    # A character takes at most four bytes, so a short name need not be encoded.
     if len(value) > 64 and len(value.encode()) > 256:
         raise ApiError(400, "Invalid field", field=field, detail="Expected at most 256 bytes")
     if "\x00" in value:

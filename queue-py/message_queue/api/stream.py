@@ -1,9 +1,9 @@
 """`GET /stream`: producing and consuming over one WebSocket. See `frames.py` for the format.
 
 Each request item is started with a callback, so many can be in flight without a task for each. Acks
-that arrive on any stream in the same step are sent to their leaders together. Each subscription has
-a task that consumes while it has credit. All output that one step produces for a client is sent as
-one frame.
+that arrive on any stream in the same step (see `node/step_scheduler.py`) are sent to their leaders
+together. Each subscription has a task that consumes while it has credit. All output that one step
+produces for a client is sent as one frame.
 
 The numbers of connections, subscriptions and items in flight are limited, and so is credit. If a
 client does not read its output, the server stops reading the client's input.
@@ -79,7 +79,7 @@ SHUTDOWN_WAIT_S = 0.3
 MAX_DELIVERY_DEFER_S = 0.03
 """How long a delivery may wait for the response to an ack, so that both share a frame.
 
-This applies only while the client holds at least half its window.
+This applies only while the client holds unsettled messages for at least half its initial credit.
 """
 _EMPTY_POLL_BACKOFF_S = (0.05, 0.2)
 _ERROR_BACKOFF_S = (0.1, 0.5)
@@ -103,9 +103,7 @@ class Streams:
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self.acks: list[PendingAck] = []
-        """Acks received on any stream during the current step, which are sent to their leaders
-        together.
-        """
+        """Acks from all streams in the current step, to be sent to their leaders together."""
         self.deferred: dict[_Stream, float] = {}
         """The deadline of each stream whose deliveries wait for an ack's response, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
@@ -173,9 +171,9 @@ class _Stream:
         """The deliveries in `_unsent`, by index. They are undone if the connection closes."""
         self._flushing = False
         self._drained: asyncio.Event | None = None
-        """Present while the output buffer is too large.
+        """An event that exists only while the output buffer is too large.
 
-        Reading and delivering pause until it is set.
+        Reading and delivering pause until the event is set.
         """
         self._in_flight = 0
         self._subscriptions: dict[Cid, Subscriber] = {}
@@ -498,7 +496,7 @@ class Subscriber:
         self.task.add_done_callback(on_done)
 
     def client_has_backlog(self) -> bool:
-        """Return whether the client still holds at least half of its initial window.
+        """Return whether the client holds messages for at least half of its initial credit.
 
         A client returns credit as it finishes messages, so such a client is not waiting for the
         next one. This mirrors how a TCP receiver avoids announcing small windows (RFC 1122,

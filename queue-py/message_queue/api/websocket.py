@@ -1,9 +1,22 @@
 """The server side of a WebSocket (RFC 6455), with no task or future per frame.
 
-aiohttp's implementation passes each incoming message through a queue to a task, and each outgoing
-message through a coroutine. At thousands of small messages per second, that overhead costs more
-than handling the messages. Here, a frame is handled in the callback that received its bytes, and
-output is written directly to the transport.
+The queue has its own WebSocket server because most stream frames are small, and a client often
+waits for each response. aiohttp passes each incoming message through a queue to a task, and each
+outgoing message through a coroutine. Here, a frame is handled in the callback that received its
+bytes, and output is written directly to the transport.
+
+The saving is modest and depends on the workload. `python queue-py/bench/websocket_cost.py` measures
+the server's CPU time per echoed message, with a client that masks its frames. Compared with aiohttp
+3.14.5 on two virtual AMD EPYC cores, this module uses:
+
+* 21% less for messages of up to 1 KiB, with one message in flight.
+* Between 9% less and 4% more for the same sizes, with 32 messages in flight.
+* 77% more for messages of 16 KiB.
+
+Unmasking is the cost that grows with the message size: this module uses big-integer arithmetic for
+it, while aiohttp has a C extension. `QueueClient` sends through aiohttp, which applies a random
+mask to every frame, so its frames do need unmasking. Only frames with an all-zero mask skip that
+step, such as those of the benchmark client in `bench/lean_stream.py`.
 
 `FrameReader` parses frames without doing I/O. `WebSocket` takes over the transport of an HTTP
 request. Extensions and subprotocols are not supported.
@@ -30,7 +43,7 @@ CLOSE: Final = 8
 PING: Final = 9
 PONG: Final = 10
 _KNOWN_OPCODES = frozenset((CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG))
-_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # From RFC 6455, 1.3.
 _MAX_CONTROL_BYTES = 125
 _FINAL_TEXT: Final = 0x80 | TEXT
 _SHORT, _MEDIUM, _LONG = (struct.Struct(head).pack for head in ("!BB", "!BBH", "!BBQ"))
@@ -84,6 +97,9 @@ class FrameReader:
         messages: list[tuple[int, bytes]] = []
         offset, end = 0, len(data)
         while end - offset >= 2:
+            # RFC 6455, 5.2: the first byte holds the FIN bit (0x80) and the opcode. The second
+            # holds the mask bit (0x80) and the length, where 126 and 127 announce a 16-bit or
+            # 64-bit length. A four-byte mask follows, and the payload begins at `start`.
             first, second = data[offset], data[offset + 1]
             size, start = second & 0x7F, offset + 6
             if size == 126:
@@ -96,6 +112,7 @@ class FrameReader:
             if end < start:
                 self._needed_bytes = start - offset
                 break
+            # Fast path: a masked, unfragmented text frame needs no further header checks.
             is_simple = first == _FINAL_TEXT and second > 0x7F and self._opcode == CONTINUATION
             if not is_simple or size > self._max_bytes:
                 self._check(first, second, size)
@@ -125,6 +142,7 @@ class FrameReader:
         return messages
 
     def _check(self, first: int, second: int, size: int) -> None:
+        """Raise `ProtocolError` if a frame header is invalid, or if its message is too long."""
         opcode = first & 0x0F
         if first & 0x70 or opcode not in _KNOWN_OPCODES:
             raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "reserved bits or unknown opcode")
@@ -218,8 +236,8 @@ class MessageCallback(Protocol):
 class WebSocket(asyncio.Protocol):
     """A server-side WebSocket connection.
 
-    A request handler creates it, which completes the handshake. The handler then awaits `closed()`
-    and finally calls `end()`. Each incoming message is passed to `on_message`.
+    A request handler creates it, which completes the handshake. The handler then awaits
+    `wait_closed()` and finally calls `end()`. Each incoming message is passed to `on_message`.
 
     The connection responds to pings, and sends a ping every `heartbeat_s` seconds. It is aborted if
     the peer sends nothing during a whole interval.
@@ -255,9 +273,7 @@ class WebSocket(asyncio.Protocol):
         self._closed_future: asyncio.Future[None] = self._loop.create_future()
         self._timer = self._loop.call_later(heartbeat_s, self._heartbeat)
         self._http_protocol = request.protocol
-        """The connection's previous protocol, which must also be notified when the connection is
-        lost.
-        """
+        """The previous protocol, which must also be notified when the connection is lost."""
         self._transport = request.transport
         header_lines = "".join(f"{name}: {value}\r\n" for name, value in response_headers)
         self._transport.write(

@@ -168,8 +168,7 @@ def send(
             if not lines:
                 print_ids([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **options)])
             else:
-                # Print the IDs after each batch, so that the progress is known if a later one
-                # fails.
+                # Print the IDs per batch, so that the progress is known if a later batch fails.
                 for batch in _batches(bodies):
                     print_ids(await q.produce_many(queue, batch, **options))
         return 0
@@ -348,6 +347,7 @@ def work(
 
 
 def _first_leaf(error: BaseException) -> BaseException:
+    """Return the first exception in a possibly nested exception group."""
     return _first_leaf(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 

@@ -88,8 +88,7 @@ class Reply(msgspec.Struct, frozen=True):
     status: int
     body: dict[str, Any]
     again: bool = False
-    """Whether the request was sent more than once, so that an earlier attempt may have succeeded.
-    """
+    """Whether the request was resent, in which case an earlier attempt may have succeeded."""
 
     @property
     def definite(self) -> bool:
@@ -308,8 +307,8 @@ class StreamConnection:
                 if status in AUTH_ERRORS:
                     self._record_auth_failure(url, Reply(status, {"error": AUTH_ERRORS[status]}))
                 elif status in NOT_A_NODE_STATUSES and not self.connections:
-                    # After a successful connection, this is more likely a load balancer without
-                    # backends.
+                    # Had the client connected before, this would more likely be a load balancer
+                    # without backends.
                     self._record_non_node(url, status)
                 description = f"{url}: {str(e) or type(e).__name__}"
                 if description != self._last_error:  # Log each error once, not at every attempt.
@@ -331,7 +330,7 @@ class StreamConnection:
             self._on_auth_failure(reply)
 
     def _record_non_node(self, url: str, status: int) -> None:
-        """Record that `url` is not a queue node. Once none is, fail every pending request."""
+        """Record that `url` is not a queue node. If no URL is one, fail every pending request."""
         self._non_node_urls.add(url)
         if self._non_node_urls.issuperset(self._urls):
             self._non_node_urls.clear()
@@ -406,6 +405,7 @@ class StreamConnection:
             self._flush()
 
     async def _write(self, ws: aiohttp.ClientWebSocketResponse) -> None:
+        """Send the batched items whenever a flush is due, split into frames of limited size."""
         while True:
             await self._wake.wait()
             self._wake.clear()

@@ -73,7 +73,7 @@ class Client(Protocol):
     held: dict[str, Message]
     """The messages that this client has received and not yet settled or returned, by ID."""
     suspect: Message | None
-    """The suspect message that is being processed in isolation, if any."""
+    """The message that is being processed in isolation, if any. See `Message.suspect`."""
 
     async def request(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
         """Send an item and return its response, or raise `OutcomeUnknown` or `Unavailable`."""
@@ -190,14 +190,10 @@ class Message:
         self.leased_until_ms = leased_ms + self.visibility_ms
         """The monotonic time until which the lease is known to be valid."""
         self._is_confirmed = raw.receipt.endswith(".1")
-        """True for a first delivery, or after `begin` succeeded.
-
-        A receipt ends with the delivery's number.
-        """
+        """True for a first delivery, whose receipt ends with `.1`, or after `begin` succeeded."""
         self.settled = False
         self.lost = False
-        """Whether the lease was lost, in which case another consumer may process the message too.
-        """
+        """Whether the lease was lost, so that another consumer may process the message too."""
 
     @property
     def queue(self) -> str:
@@ -248,10 +244,7 @@ class Message:
 
     @property
     def dead_letter(self) -> dict[str, str | None]:
-        """The `source_id`, `source` and `reason` of a dead letter.
-
-        They are None for other messages.
-        """
+        """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
         raw = self._raw
         return {"source_id": raw.source_id, "source": raw.source, "reason": raw.reason}
 
@@ -426,10 +419,7 @@ class Subscription:
         self.cid = cid
         self._requested_visibility_ms = visibility_ms
         self.visibility_ms = visibility_ms or 30_000
-        """The lease duration of the latest delivery.
-
-        It follows the queue's setting unless one was requested.
-        """
+        """The lease duration of the latest delivery: the requested one, or the queue's setting."""
         self._queue = queue
         self._prefetch = prefetch
         self._buffer: deque[Message] = deque()
@@ -514,6 +504,7 @@ class Subscription:
                 await self._prepare_to_start(message)
 
     async def _prepare_to_start(self, message: Message) -> None:
+        """Wait until a suspect message can run in isolation, and confirm an uncertain lease."""
         if message.suspect or self.client.suspect is not None:
             await self.client.wait_until_idle(self.visibility_ms / 1000)
             self.client.suspect = None

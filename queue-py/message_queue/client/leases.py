@@ -78,9 +78,10 @@ class LeaseKeeper:
         self._client_loop = asyncio.get_running_loop()
         self._client_context = copy_context()
         self.awake_ms = self._last_probe_ms = monotonic_ms()
-        """A time at which the client's loop was responsive.
+        """A recent time at which the client's event loop was known to be responsive.
 
-        Data that it reads now arrived after this time.
+        Data that the loop reads now arrived after this time, so it is a lower bound for the start
+        of a newly delivered lease.
         """
         self._probe_pending = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -130,7 +131,7 @@ class LeaseKeeper:
 
     def _wake_thread(self) -> None:
         if self._loop is not None:
-            # The thread has already ended because the client's loop was closed.
+            # RuntimeError means that the thread has ended because the client's loop was closed.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._wake.set)
 
@@ -174,7 +175,7 @@ class LeaseKeeper:
             self._ended.set_result(None)
 
     def _extend_all(self, now_ms: int) -> None:
-        """Extend every lease of which a third has elapsed."""
+        """Extend every lease that has used up a third of its duration."""
         for message in list(self._held.values()):
             due_ms = message.leased_until_ms - (1 - 1 / EXTENDS_PER_LEASE) * message.visibility_ms
             if due_ms <= now_ms and not message.lost and message not in self._extending:

@@ -105,9 +105,7 @@ class QueueClient:
         self._fork_count = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._dedupe_prefix = ""
-        """Regenerated each time the client is opened, so that forked copies never share a
-        `dedupe_id`.
-        """
+        """Regenerated on each open, so that forked copies never share a `dedupe_id`."""
         self._dedupe_counter = 0
 
     async def __aenter__(self) -> Self:
@@ -154,9 +152,8 @@ class QueueClient:
             return
         current_task = asyncio.current_task()  # Raises RuntimeError if no event loop is running.
         if self._loop is not None and self._loop.is_closed():
-            self._connection.closed = (
-                True  # The lease thread has already returned the held messages.
-            )
+            # The lease thread has already returned the held messages.
+            self._connection.closed = True
             return
         if self._closing is None:
             self._closing = asyncio.create_task(self._close(self._connection))

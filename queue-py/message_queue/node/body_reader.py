@@ -32,10 +32,7 @@ READ_AHEAD_MESSAGES = 8192
 """Maximum number of a queue's message bodies to load from disk before they are delivered."""
 READ_AHEAD_BYTES = 4 << 20
 FETCH_BATCH_SIZE = 1024
-"""Maximum number of messages in one fetch.
-
-A full fetch occupies the event loop for a few milliseconds.
-"""
+"""Maximum number of messages in one fetch, which blocks the event loop for a few milliseconds."""
 MAX_TRACKED_QUEUES = 1000
 _CHUNK_OFFSET_MASK = 1023
 StoredPuts = dict[int, tuple[bytes, bytes]]
@@ -170,9 +167,7 @@ class ReadAhead:
         self._memory = memory
         self._spawn = spawn
         self._fetched_upto: dict[tuple[str, int], int] = {}
-        """For each (queue, priority), the LSN up to which all bodies are in memory or being
-        fetched.
-        """
+        """For each (queue, priority), the last LSN whose body is in memory or being fetched."""
         self._idle = asyncio.Event()
         """Set while no fetch is running."""
         self._idle.set()
@@ -235,13 +230,13 @@ class ReadAhead:
         """Store fetched bodies in the backlog, in consecutive runs with equal metadata."""
         queues = self._reader.machine.queues
         first, raw_meta, bodies = 0, b"", list[bytes]()
-        for lsn in [*sorted(puts), 0]:
+        for lsn in [*sorted(puts), 0]:  # The final 0 is a sentinel that ends the last run.
             meta, body = puts.get(lsn, (b"", b""))
             if (
                 not bodies
                 or lsn != first + len(bodies)
                 or meta != raw_meta
-                or not lsn & _CHUNK_OFFSET_MASK
+                or not lsn & _CHUNK_OFFSET_MASK  # A run must not cross a chunk of the index.
             ):
                 if bodies:
                     queues.cache_bodies(queue, first, _decode_message_meta(raw_meta), bodies)

@@ -135,10 +135,7 @@ class DeadLetterMover:
         self._leader = leader
         self._node = node
         self._exhausted: dict[str, deque[MessageEntry]] = {}
-        """Messages waiting to be moved, by queue.
-
-        Each queue has a task that runs until its list is empty.
-        """
+        """Messages waiting to be moved, by queue. Each queue has a task that drains its list."""
         self.redriving: set[str] = set()
         """Dead-letter queues with a redrive in progress."""
 

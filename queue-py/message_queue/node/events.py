@@ -1,4 +1,4 @@
-"""Reporting of the replication core's notifications as log lines, events and metrics."""
+"""Reporting of the replication core's events in the log, on `/events` and in the metrics."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ log = logging.getLogger(__name__)
 _WARNING_KINDS = frozenset(
     {"damaged", "disk_lost", "implausible", "origin_conflict", "outlived", "puts_lost"}
 )
-"""Notifications that are logged as a warning, once per partition.
+"""Events that are logged as a warning, once per partition.
 
 Repeats appear only in the debug log, on `/events` and in the metrics.
 """
 
 
 class EventReporter:
-    """The node's reporter of notifications from the replication core."""
+    """The node's reporter of events from the replication core."""
 
     def __init__(self, metrics: Metrics, events: EventHub) -> None:
         self._metrics = metrics
@@ -28,7 +28,7 @@ class EventReporter:
         self._reported: set[tuple[str, int]] = set()
 
     def report(self, note: CoreEvent) -> None:
-        """Log a notification, count it, and publish it on `/events`."""
+        """Log an event, count it, and publish it on `/events`."""
         key = (note.name, note.partition)
         level = (
             logging.WARNING

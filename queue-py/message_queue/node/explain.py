@@ -17,10 +17,7 @@ CLASSROOM_TIMINGS = {
     "prefer_ms": 12_000,
     "slowdown": 25,
 }
-"""Overrides for `ReplicationConfig`.
-
-With these, a silent leader is replaced after about ten seconds.
-"""
+"""Overrides for `ReplicationConfig` that replace a silent leader after about ten seconds."""
 SILENCE_THRESHOLD_S = 3  # Longer than the heartbeat interval.
 MAX_QUEUE_NAMES = 3
 
@@ -124,7 +121,7 @@ class ReplicationExplainer:
                 )
 
     def explain_election_step(self, note: CoreEvent) -> None:
-        """Explain `note` if it is a step of a leader change."""
+        """Explain `event` if it is a step of a leader change."""
         template = _STEP_TEMPLATES.get(note.name)
         if (
             self.enabled

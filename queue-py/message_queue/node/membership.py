@@ -57,10 +57,7 @@ log = logging.getLogger(__name__)
 
 COMMIT_TIMEOUT_S = 1.6
 _PROPAGATION_TIMEOUT_S = 0.5
-"""How long to wait for a committed ring to reach this node.
-
-A heartbeat normally delivers it sooner.
-"""
+"""How long to wait for a committed ring to reach this node, which normally takes one heartbeat."""
 _POLL_INTERVAL_S = 0.02
 DISCOVERY_INTERVAL_S = 1.0
 """How often to search for disconnected members, which may have a new address."""
@@ -106,10 +103,7 @@ class ClusterMembership:
         """Whether this node has left the ring. A departed node rejects all operations."""
         config = node.config
         self._announced = {assignment.position: Member(str(config.public_addr), config.node_id)}
-        """The address and ID that each node has announced.
-
-        The next ring change records them in the ring.
-        """
+        """The address and ID that each node has announced, to be recorded in the next ring."""
         self._saved_ring = assignment.ring
         self._saving = False
 
@@ -269,7 +263,7 @@ class ClusterMembership:
             self._node.links.remove(position)
 
     def report_progress(self, note: CoreEvent) -> None:
-        """Log and publish `note` if it reports the progress of a ring change."""
+        """Log and publish `event` if it reports the progress of a ring change."""
         state = _CHANGE_STATES.get(note.name)
         if state is None:
             return

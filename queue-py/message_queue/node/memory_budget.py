@@ -8,13 +8,9 @@ from contextlib import suppress
 from importlib import import_module
 
 METADATA_FACTOR = 2
-"""State that cannot be evicted may use this multiple of `--memory_bytes`, on top of the limit
-itself.
-"""
+"""The extra allowance for state that cannot be evicted, as a multiple of `--memory_bytes`."""
 MIN_METADATA_BYTES = 256 << 20
-"""Lower bound for that allowance, so that a small `--memory_bytes` does not limit the number of
-messages.
-"""
+"""The minimum allowance, so that a small `--memory_bytes` does not limit the message count."""
 RETAINED_HEAP_BYTES = 16 << 20
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From glibc's malloc.h.
 

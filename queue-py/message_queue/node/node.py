@@ -132,10 +132,7 @@ class QueueNode:
         self.addresses = {n: member.addr for n, member in members.items()} | {
             config.position: str(config.public_addr)
         }
-        """The address that each node announces.
-
-        It can differ from `--peers`, which may name a proxy.
-        """
+        """The address that each node announces, which differs from `--peers` behind a proxy."""
         self.changed = asyncio.Event()
         """Set and then replaced whenever a leader or the ring changes. See `wait_for_change`."""
         self.store: Store
@@ -456,6 +453,7 @@ class QueueNode:
                 self._propose(leader)
 
     def _propose(self, leader: PartitionLeader) -> None:
+        """Propose the leader's next batch to the core, unless it should wait for more operations."""
         machine = leader.machine
         if leader.batching.should_wait(machine.batched, machine.batched_bytes):
             self._schedule_proposal(leader)
@@ -498,10 +496,7 @@ class QueueNode:
     # --- Peer connections -------------------------------------------------------------------------
 
     def send(self, position: int, message: NodeMessage) -> bool:
-        """Queue a message for a peer.
-
-        Return False if the connection is down or its buffer is full.
-        """
+        """Queue a message for a peer. Return False if the connection is down or congested."""
         return self.links.send(position, message)
 
     def on_batch(self, position: int, incarnation: int, batch: Sequence[AnyMessage]) -> None:
@@ -558,6 +553,7 @@ class QueueNode:
     # --- Timers -----------------------------------------------------------------------------------
 
     async def _tick_loop(self) -> None:
+        """Tick the core and the partition leaders whenever one of their timers is due."""
         loop = asyncio.get_running_loop()
         leader_check_due_ms = 0
         while True:
@@ -603,6 +599,7 @@ class QueueNode:
             await asyncio.sleep(max(0.0, loop_s + MIN_TICK_INTERVAL_S - loop.time()))
 
     def _check_leaders(self, now_s: float) -> None:
+        """Record which partitions have no leader that can serve, and explain leader changes."""
         for p in range(PARTITIONS):
             position = self.replicator.leader(p)
             if position is None or (position == self.position and self.serving_leader(p) is None):
@@ -632,6 +629,7 @@ class QueueNode:
         self.apply(self.replicator.paused(partition, leases, monotonic_ms()))
 
     def _share_leases(self, now_ms: int) -> None:
+        """Send the consumer leases to the other replicas, so that a successor can honor them."""
         for partition, leader in self.leaders.items():
             if self._leases_due.get(partition, 0) > now_ms:
                 continue
@@ -644,10 +642,7 @@ class QueueNode:
     # --- Background tasks and failures ------------------------------------------------------------
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the background.
-
-        If it raises, the node halts, so no failure goes unnoticed.
-        """
+        """Run a coroutine in the background. If it raises an exception, the node halts."""
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)

@@ -51,17 +51,15 @@ from message_queue.storage.store import Store
 log = logging.getLogger(__name__)
 
 COMMIT_TIMEOUT_S = 1.6
-"""A commit normally takes milliseconds.
-
-After this long, the leader assumes that the quorum is lost.
-"""
+"""How long to wait for a commit before assuming that the quorum is lost."""
 MAX_QUEUED_BYTES = 64 << 20
 """New messages are rejected with 429 while more than this many bytes are waiting to be written."""
 MAX_LONG_POLLS = 10_000
 """Maximum number of concurrent long polls per partition."""
 PURGE_WAIT_MS = 1_500
-"""While a queue is being purged or its messages are expiring, a consumer waits at least this long
-for the messages behind them.
+"""Minimum wait of a consumer while purged or expired messages are being removed.
+
+Deliverable messages may be queued behind them.
 """
 PEEK_STATES = {
     "in_flight": frozenset({State.LEASED, State.SETTLING}),
@@ -107,8 +105,9 @@ class PendingConsume(msgspec.Struct, eq=False):
     timer: asyncio.TimerHandle | None = None
     """The long-poll timeout. Set only while the request is waiting for a message."""
     leased: ReceiptSpans = ()
-    """The leased messages with their original receipts, so that a cancellation cannot release a
-    later delivery.
+    """The leased messages with their original receipts.
+
+    The receipts keep a cancellation from releasing a later delivery of the same message.
     """
 
 
@@ -159,10 +158,9 @@ class PartitionLeader:
         self._loop = asyncio.get_running_loop()
         self._token = 0
         self._due_ms: int | None = None
-        """The earliest deadline reported to the node's timer loop, or None if this leader is not
-        being ticked.
+        """The earliest deadline reported to the node's timer loop, or None if there is none.
 
-        Ticks come several times per second, which is often enough for commit timeouts.
+        Commit timeouts need no deadline of their own, because ticks come several times per second.
         """
         self._awaiting_commit: dict[int, tuple[ResponseCallback, float]] = {}
         """The callback and start time of each operation that waits for a commit, oldest first."""
@@ -244,6 +242,7 @@ class PartitionLeader:
         return partial(self._cancel, poll)
 
     async def _take_when_read(self, poll: PendingConsume) -> None:
+        """Wait until the next bodies have been loaded from disk, then lease messages."""
         await self._read_ahead.wait(poll.op.queue)
         if self.ended or not self.node.may_serve(self.partition):
             self._reply(poll, None)
@@ -466,6 +465,7 @@ class PartitionLeader:
         return timeout_due_s if machine_due_s is None else min(timeout_due_s, machine_due_s)
 
     def _pop_overdue(self, loop_s: float) -> ResponseCallback | None:
+        """Remove the oldest operation if its commit has timed out, and return its callback."""
         for token, (done, started_s) in self._awaiting_commit.items():
             if started_s + COMMIT_TIMEOUT_S > loop_s:
                 return None
@@ -538,10 +538,7 @@ class PartitionLeader:
 
 MAX_BATCH_WAIT_ITERATIONS = 6
 LARGE_BATCH_BYTES = 256 * 1024
-"""A batch of this size is proposed immediately.
-
-Waiting would save little, and the disks could already be writing it.
-"""
+"""A batch of this size is proposed immediately, so that the disks can start writing it."""
 
 
 class BatchingPolicy:

@@ -67,20 +67,16 @@ RESPONSE_TIMEOUT_S = 1.85
 CLASSROOM_EXTRA_TIMEOUT_S = 8.0
 """Added to the timeout in classroom mode, where a forward and a commit alone take 1.6 seconds."""
 PURGE_TIMEOUT_S = 60.0
-"""How long to wait for a purge while its leader is unchanged.
-
-The leader itself reports a stalled purge.
-"""
+"""How long to wait for a purge while its leader is unchanged. The leader reports stalls itself."""
 RETRY_S = 0.05
 ORDERED_RETRY_S = 0.01
-"""Ordered operations are retried more often, because they block later ones and the leader can
-regain its lease without any notification.
+"""The retry interval for ordered operations.
+
+It is shorter because they block later operations, and the leader can regain its lease without any
+notification.
 """
 MAX_WAITING = 20_000
-"""Maximum number of operations in all retry queues of a node.
-
-Further ones are rejected immediately.
-"""
+"""Maximum number of operations in all retry queues of a node. Further ones are rejected."""
 MAX_WAITING_BYTES = 64 << 20
 """Maximum total size of the message bodies in those queues."""
 MAX_LOGGED_QUEUES = 1024
@@ -195,12 +191,11 @@ class Router:
         """For each (partition, ordered), a heap of the operations that wait for a leader."""
         self._last_number = self._waiting_count = self._waiting_bytes = 0
         self._ordered_in_flight: dict[int, list[int]] = {}
-        """For each partition, the target node and the number of ordered operations in flight to it.
-        """
+        """For each partition, the target node and its number of ordered operations in flight."""
         self._needs_restart: set[tuple[int, int]] = set()
         """Each (node, partition) that has rejected an ordered operation.
 
-        The next one restarts the sequence.
+        The next operation for such a pair carries the marker that restarts the sequence.
         """
         self._logged_leaders: dict[str, int] = {}
         """For each queue, the leader that was last logged."""
@@ -296,6 +291,7 @@ class Router:
         pending.timer = pending.timer or self._loop.call_at(deadline_s, self._expire, pending)
 
     def _expire(self, pending: PendingOperation) -> None:
+        """Fail an operation whose response has timed out, unless it is a purge that may continue."""
         if (
             type(pending.op) is Purge
             and self._node.leader(pending.partition) == pending.leader
@@ -319,10 +315,7 @@ class Router:
     # --- Retry queues -----------------------------------------------------------------------------
 
     def retry(self, pending: PendingOperation) -> None:
-        """Queue an operation that has had no effect so far.
-
-        If it is rejected, the error is definite.
-        """
+        """Queue an operation that has had no effect so far, or reject it with a definite error."""
         if pending.timer is not None:
             pending.timer.cancel()
             pending.timer = None
@@ -357,6 +350,7 @@ class Router:
             self._reject_expired(waiting)
 
     async def _drain(self, partition: int, ordered: bool) -> None:
+        """Retry the operations in one retry queue until it is empty."""
         waiting = self.retries[partition, ordered]
         while waiting:
             await self._node.wait_for_change(ORDERED_RETRY_S if ordered else RETRY_S)
@@ -398,10 +392,7 @@ class Router:
     # --- Logging ----------------------------------------------------------------------------------
 
     def _log_leader(self, queue: str, partition: int, position: int) -> None:
-        """Log a queue's leader.
-
-        This is called on the first produce and after each leader change.
-        """
+        """Log a queue's leader, on the first produce and after each leader change."""
         if len(self._logged_leaders) >= MAX_LOGGED_QUEUES:
             self._logged_leaders.clear()
         self._logged_leaders[queue] = position

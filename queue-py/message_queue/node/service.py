@@ -33,10 +33,7 @@ from message_queue.node.node import QueueNode
 from message_queue.node.step_scheduler import iter_chunks
 
 LEADERLESS_GRACE_S = 1.5
-"""A partition without a leader makes the node unready only after this long.
-
-A handover or failover takes less.
-"""
+"""How long a partition may lack a leader, as in a failover, before the node is not ready."""
 MAX_DEAD_LETTER_CHAIN = 16
 MAX_QUEUES_IN_METRICS = 100
 """A node exports per-queue metrics only for this many of its deepest queues."""

@@ -7,4 +7,7 @@ in `sending`, `receiving`, `queues` and `move_tasks` translate the action into o
 This layer has no storage of its own. SQS-specific properties of a queue, such as its tags, are
 stored under `sqs` in the queue's settings. Those of a message are stored in headers whose names
 begin with `AWS.`.
+
+Many error messages copy the wording of SQS, including its grammar, because applications match on
+them.
 """

@@ -65,10 +65,7 @@ _FIFO_DEFAULTS: Final[Mapping[str, str]] = {
     "FifoThroughputLimit": "perQueue",
 }
 IGNORED: Final = ("KmsMasterKeyId", "Policy", "SqsManagedSseEnabled")
-"""These are stored and returned, but have no effect.
-
-Access control and encryption are configured on the node.
-"""
+"""Attributes that are stored but have no effect, because nodes configure access and encryption."""
 SETTABLE: Final = frozenset({*_RANGES, *_CHOICES, *_TEXT_ATTRIBUTES})
 KNOWN: Final = SETTABLE | {*_COUNT_ATTRIBUTES, "QueueArn", CREATED, MODIFIED}
 _encode: Final = msgspec.json.Encoder().encode

@@ -50,10 +50,7 @@ _REPEATED: Final[Mapping[str, tuple[str, str]]] = {
 
 
 def read_form(body: bytes) -> dict[str, Any]:
-    """Parse a form into nested dictionaries, splitting names at dots.
-
-    Raise `SqsError` if invalid.
-    """
+    """Parse a form into nested dictionaries, splitting names at dots, or raise `SqsError`."""
     result: dict[str, Any] = {}
     try:
         fields = parse_qsl(
@@ -139,7 +136,7 @@ class QueryRequest(SqsRequest):
 
 
 def _elements(fields: Mapping[str, Any], entry: str) -> Iterator[str]:
-    """Yield the XML elements for `fields`. `entry` names the successful entries of a batch."""
+    """Yield the XML elements for `fields`. `success_element` names a batch's successful entries."""
     for name, value in fields.items():
         element, key = _REPEATED.get(name, (entry if name == "Successful" else name, ""))
         if isinstance(value, dict) and key:

@@ -171,7 +171,7 @@ class QueueActions:
         if not params.Tags:
             raise missing("Tags")
         existing = attributes.tags_of(stats["settings"])
-        _stored_tags(queue, {**existing, **params.Tags})
+        _stored_tags(queue, {**existing, **params.Tags})  # Check the limits for the combined tags.
         await self._change(request, queue, {}, {"sqs": _stored_tags(queue, params.Tags)})
         request.respond({})
 

@@ -88,10 +88,7 @@ class ReceiveActions:
     # --- Receiving --------------------------------------------------------------------------------
 
     def receive(self, request: SqsRequest, params: ReceiveMessage) -> PendingAction | None:
-        """Handle `ReceiveMessage`.
-
-        Return a coroutine if no message can be delivered immediately.
-        """
+        """Handle `ReceiveMessage`. Return a coroutine if the request has to wait."""
         queue = request.queue_name(params.QueueUrl)
         options = self._cache.get(queue)
         if options is None:

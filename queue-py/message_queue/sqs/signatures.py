@@ -73,10 +73,7 @@ def authorize(tokens: Tokens, request: Request, permission: Permission) -> None:
 
 @lru_cache(maxsize=256)
 def _parse_timestamp(timestamp: str) -> float:
-    """Parse `X-Amz-Date`.
-
-    This is cached, because `strptime` is slow and many requests share a value.
-    """
+    """Parse `X-Amz-Date`, with a cache because `strptime` is slow and values repeat."""
     try:
         return datetime.strptime(timestamp, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
     except ValueError:
