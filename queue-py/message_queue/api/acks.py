@@ -176,7 +176,8 @@ def parse_delivery_ack(item: AckItem) -> SettleRuns:
     if parsed is None:
         raise ApiError(404, "Delivery not found")
     partition, runs = parsed
-    if partition >= PARTITIONS or len(runs) > MAX_RUNS or sum(run[1] for run in runs) > MAX_BATCH:
+    message_count = sum(count for _, count, _, _ in runs)
+    if partition >= PARTITIONS or len(runs) > MAX_RUNS or message_count > MAX_BATCH:
         raise ApiError(404, "Delivery not found")
     return SettleRuns(
         partition,

@@ -18,6 +18,7 @@ from message_queue.core.operations import MAX_RUNS
 from message_queue.node.step_scheduler import iter_chunks
 
 _json = msgspec.json.Encoder()
+_YEAR_10000_S = 253_402_300_800  # `datetime` cannot represent this time or later ones.
 
 
 @lru_cache(maxsize=1024)
@@ -29,7 +30,7 @@ def _format_second(second: int) -> bytes:
 def timestamp(wall_ms: int) -> bytes:
     """Format a time as ISO 8601 with milliseconds. An out-of-range time becomes the Unix epoch."""
     seconds, ms = divmod(wall_ms, 1000)
-    if not 0 <= seconds < 253402300800:
+    if not 0 <= seconds < _YEAR_10000_S:
         return b"1970-01-01T00:00:00.000Z"
     return b"%b.%03dZ" % (_format_second(seconds), ms)
 
@@ -38,14 +39,17 @@ class Slice(msgspec.Struct, frozen=True, gc=False):
     """A run of messages with consecutive LSNs that differ only in their bodies."""
 
     first: int
+    """The log sequence number (LSN) of the first message."""
     queue: str
     epoch: int
     attempt: int
+    """The number of this delivery, which forms the receipt together with `epoch`."""
     seen: int
     """The attempt count that is shown to consumers."""
     wall_ms: int
     headers: bytes | None
     origin: bytes | None
+    """For a dead letter, the JSON fields that describe its source."""
     bodies: Sequence[bytes]
     suspect: bool = False
     group: str | None = None
@@ -84,7 +88,7 @@ def render_message(partition: int, message_slice: Slice, receipt: bool) -> bytes
 
 def render_messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:
     """Render slices as `{"messages":[…]}`, encoding the shared fields once per slice."""
-    if len(slices) == 1 == len(slices[0].bodies):
+    if len(slices) == 1 and len(slices[0].bodies) == 1:
         return b'{"messages":[%b]}' % render_message(partition, slices[0], receipt)
     parts = [b'{"messages":[']
     for message_slice in slices:
@@ -92,10 +96,9 @@ def render_messages(partition: int, slices: Sequence[Slice], receipt: bool) -> b
         if count == 1:
             parts += render_message(partition, message_slice, receipt), b","
             continue
-        middle, tail = (
-            b'","queue":%b,"body":' % _json.encode(message_slice.queue),
-            _render_tail(message_slice, receipt),
-        )
+        middle = b'","queue":%b,"body":' % _json.encode(message_slice.queue)
+        tail = _render_tail(message_slice, receipt)
+        # Repeat a six-piece template, then fill in all IDs and bodies by slice assignment.
         pieces = [b'{"id":"', b"", middle, b"", tail, b","] * count
         pieces[1::6] = ids_of(partition, message_slice.first, count)
         pieces[3::6] = message_slice.bodies
@@ -112,7 +115,7 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
     Return an empty string if there is only one message, or if the messages form more than
     `MAX_RUNS` runs.
     """
-    runs: list[tuple[int, int, int, int]] = []
+    runs: list[tuple[int, int, int, int]] = []  # First LSN, count, epoch and attempt.
     next_lsn = 0
     for message_slice in slices:
         if (

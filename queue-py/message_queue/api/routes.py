@@ -129,9 +129,9 @@ class Handlers:
     def consume(self, request: Request) -> Coroutine[Any, Any, None] | None:
         """Handle `GET /consume`."""
         cacheable = len(request.target) <= MAX_CACHED_QUERY_BYTES
-        return self._fetch(
-            *(_parse_consume if cacheable else _parse_consume.__wrapped__)(request.target), request
-        )
+        parse = _parse_consume if cacheable else _parse_consume.__wrapped__
+        operation, forward = parse(request.target)
+        return self._fetch(operation, forward, request)
 
     def _fetch(
         self, operation: Consume, forward: bool, request: Request

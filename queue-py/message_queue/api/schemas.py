@@ -389,9 +389,10 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
             raise ApiError(
                 400, "Invalid field", field=field, detail="Must be set on each message of a batch"
             )
-    return tuple(
-        [_new_message(message, message.body, index) for index, message in enumerate(body.messages)]
-    ), True
+    messages = [
+        _new_message(message, message.body, index) for index, message in enumerate(body.messages)
+    ]
+    return tuple(messages), True
 
 
 def _new_message(

@@ -253,10 +253,8 @@ class _Stream:
             self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, batch))
         elif type(item) is AckItem:
             if item.delivery is None:
-                ack, acks = (
-                    pending_ack_from_item(item, partial(self._on_acked, item.cid)),
-                    self._streams.acks,
-                )
+                ack = pending_ack_from_item(item, partial(self._on_acked, item.cid))
+                acks = self._streams.acks
                 if not acks:
                     self._scheduler.at_end(self._streams.settle)
                 acks.append(ack)
@@ -398,7 +396,7 @@ class _Stream:
             elif response.status != 204:
                 self._enqueue(frames.encode_subscription_error(subscription.cid, response), None)
                 await asyncio.sleep(random.uniform(*_ERROR_BACKOFF_S))  # noqa: S311 - jitter
-            elif self._loop.time() - started_s < MAX_WAIT_MS / 2000:
+            elif self._loop.time() - started_s < MAX_WAIT_MS / 1000 / 2:
                 # The long poll returned early because the leader has too many waiters.
                 await asyncio.sleep(random.uniform(*_EMPTY_POLL_BACKOFF_S))  # noqa: S311 - jitter
 

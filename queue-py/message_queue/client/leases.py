@@ -205,11 +205,8 @@ class LeaseKeeper:
         task.add_done_callback(self._tasks.discard)
 
     async def _extend(self, message: LeasedMessage) -> None:
-        receipt, visibility_ms, requested_ms = (
-            message.receipt,
-            message.visibility_ms,
-            monotonic_ms(),
-        )
+        receipt, visibility_ms = message.receipt, message.visibility_ms
+        requested_ms = monotonic_ms()
         try:
             status = await self._request(
                 visibility_ms / 1000, "extend", message.id, receipt, visibility_ms=visibility_ms

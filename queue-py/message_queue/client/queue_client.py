@@ -246,9 +246,9 @@ class QueueClient:
         reply = await self.request(item, repeatable=dedupe_id is not None)
         response_body = check(reply)
         message_id = MessageId(response_body["id"])
-        message_id.duplicate = response_body.get("duplicate", False) and (
-            None if reply.again else True
-        )
+        is_duplicate = response_body.get("duplicate", False)
+        # After a resend, the duplicate may be this client's own first attempt.
+        message_id.duplicate = None if is_duplicate and reply.again else is_duplicate
         return message_id
 
     async def produce_many(

@@ -151,7 +151,7 @@ class BodyReader:
             log.error("cannot read the log: %s", e)
             return {}
         if damaged:
-            self._report_damage(partition, tuple((e, s, s) for e, s in damaged))
+            self._report_damage(partition, tuple((epoch, seq, seq) for epoch, seq in damaged))
         return {pack_lsn(epoch, seq): (meta, body) for epoch, seq, meta, body in found}
 
 
@@ -304,7 +304,7 @@ async def read_page(store: Store, request: ReadRequest) -> tuple[tuple[Copy, ...
             ]
             bodies, damaged = await store.read(request.partition, lsns)
             copies += [Copy(*body) for body in bodies]
-            unreadable += [(e, s, s) for e, s in damaged]
+            unreadable += [(epoch, seq, seq) for epoch, seq in damaged]
             size += sum(len(meta) + len(body) for _, _, meta, body in bodies)
             if size >= request.max_bytes:
                 break

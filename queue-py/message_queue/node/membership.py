@@ -125,7 +125,8 @@ class ClusterMembership:
         config = self._node.config
         founders = self._assignment.ring.founders
         if (
-            position < founders == len(config.peers)
+            len(config.peers) == founders
+            and position < founders
             and self._assignment.position < founders
             and config.peers[self._assignment.position] in (config.public_addr, config.addr)
         ):

@@ -333,9 +333,9 @@ class PartitionLeader:
             self._read_ahead.schedule(op.queue)
             receipt = delivery_receipt(self.partition, slices)
         body = (
-            render_messages(self.partition, slices, True)
+            render_messages(self.partition, slices, receipt=True)
             if op.batch
-            else render_message(self.partition, slices[0], True)
+            else render_message(self.partition, slices[0], receipt=True)
         )
         # The client needs the lease duration to know when to extend.
         if op.prefetch and op.visibility_ms is None:
@@ -427,14 +427,11 @@ class PartitionLeader:
         while self.batches and self.batches[0] <= upto:
             self.batches.popleft()
         machine.committed(upto, now_ms)
-        for (
-            token
-        ) in machine.partial_purges:  # Restart the timeout of a purge that is making progress.
+        # Restart the timeout of each purge that is making progress.
+        for token in machine.partial_purges:
             if token in self._awaiting_commit:
-                self._awaiting_commit[token] = (
-                    self._awaiting_commit.pop(token)[0],
-                    self._loop.time(),
-                )
+                done, _ = self._awaiting_commit.pop(token)
+                self._awaiting_commit[token] = (done, self._loop.time())
         self.process_output()
 
     def tick(self, loop_s: float, now_ms: int) -> float | None:
@@ -461,7 +458,8 @@ class PartitionLeader:
         self._due_ms = _NEVER_MS if next_ms is None and self._awaiting_commit else next_ms
         if not self._awaiting_commit:
             return machine_due_s
-        timeout_due_s = next(iter(self._awaiting_commit.values()))[1] + COMMIT_TIMEOUT_S - loop_s
+        _, oldest_started_s = next(iter(self._awaiting_commit.values()))
+        timeout_due_s = oldest_started_s + COMMIT_TIMEOUT_S - loop_s
         return timeout_due_s if machine_due_s is None else min(timeout_due_s, machine_due_s)
 
     def _pop_overdue(self, loop_s: float) -> ResponseCallback | None:

@@ -204,7 +204,7 @@ class Router:
         self, operation: DirectOperation, done: Callable[[Response], None], forward: bool = True
     ) -> None:
         """Start an operation, and call `done` with its response. Operations keep their order."""
-        self._submit(operation, done, forward, forward)
+        self._submit(operation, done, forward, ordered=forward)
 
     async def execute(self, operation: Operation, forward: bool = True) -> Response:
         """Run an operation and return its response."""
@@ -213,7 +213,7 @@ class Router:
     async def consume(self, operation: Operation, forward: bool = True) -> Delivered:
         """Run an operation, and return its response with a function that undoes its leases."""
         future: asyncio.Future[Response] = self._loop.create_future()
-        pending = self._submit(operation, partial(_resolve, future), forward, False)
+        pending = self._submit(operation, partial(_resolve, future), forward, ordered=False)
         try:
             return Delivered(await future, pending.cancel)
         except asyncio.CancelledError:

@@ -82,9 +82,8 @@ class NodeService:
         stats_response = await self.execute(ShowQueue(queue))
         if stats_response.status not in (200, 404):
             return stats_response
-        target = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"][
-            "dead_letter"
-        ]
+        settings = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"]
+        target = settings["dead_letter"]
         if target is None:
             return await self.execute(Redrive(queue, None, limit), forward)
         response = await self.execute(Redrive(target, queue, limit), forward)
@@ -145,7 +144,8 @@ class NodeService:
             for stats in chunk:
                 stats["dead"] = _depth(stats_by_name.get(stats["settings"]["dead_letter"], {}))
                 stats.update(placements[stats["partition"]])
-        complete = all(a.status == 200 for a in responses) and all(p["owner"] for p in placements)
+        all_responded = all(response.status == 200 for response in responses)
+        complete = all_responded and all(placement["owner"] for placement in placements)
         more = {"next": page[-1]["queue"]} if len(page) < len(names) else {}
         return {"queues": page, "complete": complete, **more}
 

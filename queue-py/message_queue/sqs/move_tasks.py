@@ -166,9 +166,8 @@ class MoveTaskActions:
                 task.moved += moved
                 steps_left = MAX_STALLED_STEPS if moved else steps_left - 1
                 stats = await self._cache.stats(queue)
-                if (stats["settings"].get("sqs") or {}).get(
-                    attributes.CANCELED_TASK_KEY
-                ) == task.id:
+                sqs_settings = stats["settings"].get("sqs") or {}
+                if sqs_settings.get(attributes.CANCELED_TASK_KEY) == task.id:
                     task.status = "CANCELLED"
                 elif task.moved >= task.to_move:
                     task.status = "COMPLETED"
@@ -202,9 +201,8 @@ class MoveTaskActions:
         if response.status != 200:
             return 0, to_sqs_error(response).message
         result = msgspec.json.decode(response.body, type=dict[str, Any])
-        return result["messages"], "The redrive is still in progress" if result[
-            "status"
-        ] == "redriving" else ""
+        reason = "The redrive is still in progress" if result["status"] == "redriving" else ""
+        return result["messages"], reason
 
     async def _move_to(self, queue: str, target: str, limit: int) -> tuple[int, str]:
         """Move messages to a specific queue.
@@ -213,10 +211,10 @@ class MoveTaskActions:
         source. An interrupted move therefore neither loses nor duplicates a message.
         """
         delivered = await self._service.consume(Consume(queue, limit, batch=True))
+        if delivered.response.status == 204:
+            return 0, ""
         if delivered.response.status != 200:
-            return 0, "" if delivered.response.status == 204 else to_sqs_error(
-                delivered.response
-            ).message
+            return 0, to_sqs_error(delivered.response).message
         messages = decode_deliveries(delivered.response.body).messages
         letters = tuple(
             NewMessage(
