@@ -47,8 +47,8 @@ EXECUTABLE_NAMES: Final = (
     "chromium-browser",
     "google-chrome",
 )
-DESKTOP: Final = (1280, 860)
-PHONE: Final = (390, 844)
+DESKTOP_VIEWPORT: Final = (1280, 860)
+PHONE_VIEWPORT: Final = (390, 844)
 TIMEOUT_MS: Final = 20_000.0
 # Make every non-loopback host unresolvable, both for pages and for the browser's own requests.
 _LOOPBACK_ONLY_FLAGS: Final = (
@@ -153,7 +153,7 @@ class Visitor:
 
         Extra keyword arguments are passed to `Browser.new_context()`.
         """
-        width, height = size or (PHONE if phone else DESKTOP)
+        width, height = size or (PHONE_VIEWPORT if phone else DESKTOP_VIEWPORT)
         context = await self._browser.new_context(
             viewport={"width": width, "height": height},
             color_scheme="dark" if dark else "light",
@@ -221,10 +221,12 @@ async def browser() -> AsyncIterator[Browser]:
 @pytest_asyncio.fixture(loop_scope="session")
 async def visitor(browser: Browser) -> AsyncIterator[Visitor]:
     """Provide a `Visitor`, and fail the test if its pages report unexpected errors."""
-    user = Visitor(browser)
+    visitor_instance = Visitor(browser)
     try:
-        yield user
+        yield visitor_instance
     finally:
-        await user.close()
-    if user.errors:
-        pytest.fail("the page reported errors:\n" + "\n".join(user.errors), pytrace=False)
+        await visitor_instance.close()
+    if visitor_instance.errors:
+        pytest.fail(
+            "the page reported errors:\n" + "\n".join(visitor_instance.errors), pytrace=False
+        )

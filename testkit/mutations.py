@@ -146,12 +146,14 @@ def run_tests(
     """
     command = [sys.executable, "-m", "pytest", "-q", "-x", "--tb=line", "--no-header"]
     command += [f"{directory.name}/{test}" for test in tests]
-    inherited = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST_", "PYTHONPATH"))}
+    inherited_env = {
+        k: v for k, v in os.environ.items() if not k.startswith(("PYTEST_", "PYTHONPATH"))
+    }
     with tempfile.TemporaryFile() as output_file:
         child = subprocess.Popen(
             command,
             cwd=directory.parent,
-            env={**inherited, "PYTHONDONTWRITEBYTECODE": "1", **env},
+            env={**inherited_env, "PYTHONDONTWRITEBYTECODE": "1", **env},
             stdin=subprocess.DEVNULL,
             stdout=output_file,
             stderr=subprocess.STDOUT,
@@ -193,13 +195,13 @@ def run_mutation(service: Path, mutation: Mutation) -> MutationResult:
         return MutationResult(
             mutation, True, f"did not finish within {TIMEOUT_S:.0f} s", elapsed_s, output, hung=True
         )
-    failed = _FAILURE_LINE.search(output)
+    failure = _FAILURE_LINE.search(output)
     # Exit code 1 means that a test failed. Higher codes are errors in pytest itself, such as an
     # unknown test or a broken import.
     caught_by = ""
-    if failed is not None:
-        caught_by = failed[1].removeprefix(service.name + "/").replace("::", " ", 1)
-        caught_by += f": {failed[2].partition(': ')[2] or failed[2]}"[:100] if failed[2] else ""
+    if failure is not None:
+        caught_by = failure[1].removeprefix(service.name + "/").replace("::", " ", 1)
+        caught_by += f": {failure[2].partition(': ')[2] or failure[2]}"[:100] if failure[2] else ""
     # Windows has no SIGALRM, so pytest-timeout dumps the stacks and exits without naming a test.
     was_aborted = "+ Timeout +" in output
     caught_by = caught_by or (" ".join(mutation.catch).replace("::", " ") if was_aborted else "")

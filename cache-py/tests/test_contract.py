@@ -29,8 +29,8 @@ SERVICE = contract.Service(
     directory=Path(__file__).resolve().parents[1],
     flags=flags,
     post=("/write", {"key": "contract", "value": "x"}),
-    required=("key", "value"),
-    strings=("key",),
+    required_fields=("key", "value"),
+    string_fields=("key",),
     get="/read?key=contract",
     skip=("/admin/join", "/admin/leave"),
     link_path=None,  # nodekit's tests cover the peer endpoint.

@@ -39,25 +39,28 @@ def check(
     `max_configurations` limits the size of the whole search. If the limit is reached and no other
     key is invalid, the verdict is inconclusive and its `valid` attribute is None.
     """
-    keys: dict[str, list[Operation]] = {}
+    operations_by_key: dict[str, list[Operation]] = {}
     for operation in history:
         if operation.status != "fail":
-            keys.setdefault(key_of(operation), []).append(operation)
+            operations_by_key.setdefault(key_of(operation), []).append(operation)
     budget = max_configurations
     undecided_key: str | None = None
-    for key, operations in keys.items():
-        outcome = _search(operations, model, budget)
-        budget -= outcome.visited
-        if outcome.valid is False:
-            window = _minimize(operations, model, max_configurations)
-            culprit = max(window, key=_completion_time)
-            reason = f"key {key!r} is not linearizable: no order allows [{culprit}]"
+    for key, operations in operations_by_key.items():
+        result = _search(operations, model, budget)
+        budget -= result.visited
+        if result.valid is False:
+            counterexample = _minimize(operations, model, max_configurations)
+            last_operation = max(counterexample, key=_completion_time)
+            reason = f"key {key!r} is not linearizable: no order allows [{last_operation}]"
             return Verdict(
-                False, reason, window[-MAX_REPORTED_OPERATIONS:], {"operations": len(operations)}
+                False,
+                reason,
+                counterexample[-MAX_REPORTED_OPERATIONS:],
+                {"operations": len(operations)},
             )
-        if outcome.valid is None and undecided_key is None:
+        if result.valid is None and undecided_key is None:
             undecided_key = key
-    counts = {"keys": len(keys), "configurations": max_configurations - max(budget, 0)}
+    counts = {"keys": len(operations_by_key), "configurations": max_configurations - max(budget, 0)}
     if undecided_key is not None:
         return Verdict(
             None,
@@ -149,20 +152,23 @@ def _minimize(operations: Sequence[Operation], model: Model, budget: int) -> lis
     Linearizability is prefix-closed, so a binary search finds the prefix. Removing a read can make
     an invalid history valid, but never the reverse, so the result still proves the violation.
     """
-    ends = sorted(o.completed_us for o in operations if o.completed_us is not None)
-    low, high = 0, len(ends) - 1
+    completion_times = sorted(o.completed_us for o in operations if o.completed_us is not None)
+    low, high = 0, len(completion_times) - 1
     while low < high:
         middle = (low + high) // 2
-        if _search(_prefix_until(operations, ends[middle]), model, budget).valid is False:
+        if (
+            _search(_prefix_until(operations, completion_times[middle]), model, budget).valid
+            is False
+        ):
             high = middle
         else:
             low = middle + 1
-    window = _prefix_until(operations, ends[high])
-    for operation in [o for o in window if model.is_read(o)]:
-        shorter = [o for o in window if o is not operation]
+    counterexample = _prefix_until(operations, completion_times[high])
+    for operation in [o for o in counterexample if model.is_read(o)]:
+        shorter = [o for o in counterexample if o is not operation]
         if _search(shorter, model, budget // 10).valid is False:
-            window = shorter
-    return window
+            counterexample = shorter
+    return counterexample
 
 
 def _prefix_until(operations: Sequence[Operation], end_us: int) -> list[Operation]:

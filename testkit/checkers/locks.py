@@ -64,43 +64,43 @@ def check(history: History | Iterable[Operation], *, slack_ms: float = 0) -> Ver
 def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
     """Derive the holds from operations that are sorted by invocation time."""
     holds: list[Hold] = []
-    current: dict[tuple[str, str], Hold] = {}
-    unknown_since: dict[tuple[str, str], int] = {}
+    active_holds: dict[tuple[str, str], Hold] = {}
+    uncertain_since_us: dict[tuple[str, str], int] = {}
     for operation in operations:
         key = (operation.key, operation.process)
         if operation.kind in RELEASING_KINDS and operation.status != "fail":
-            for released_key in [k for k in current if _releases(operation, k)]:
-                released = current.pop(released_key)
+            for released_key in [k for k in active_holds if _releases(operation, k)]:
+                released = active_holds.pop(released_key)
                 released.end_us = min(released.end_us, operation.invoked_us)
-                unknown_since.setdefault(released_key, released.earliest_grant_us)
+                uncertain_since_us.setdefault(released_key, released.earliest_grant_us)
         if operation.kind in RELEASING_KINDS and operation.status == "ok":
-            for ended_key in [k for k in unknown_since if _releases(operation, k)]:
-                del unknown_since[ended_key]
+            for ended_key in [k for k in uncertain_since_us if _releases(operation, k)]:
+                del uncertain_since_us[ended_key]
         if operation.kind == "keepalive" and operation.status == "ok":
             _extend_leases(
-                operation, [hold for k, hold in current.items() if k[1] == key[1]], slack_ms
+                operation, [hold for k, hold in active_holds.items() if k[1] == key[1]], slack_ms
             )
         if operation.kind != "acquire":
             continue
-        previous = current.get(key)
+        previous = active_holds.get(key)
         if operation.status == "unknown":
-            unknown_since.setdefault(key, operation.invoked_us)
+            uncertain_since_us.setdefault(key, operation.invoked_us)
         if operation.status == "unknown" and previous is not None:
             # The lock may have been converted to another type, so the old hold is no longer
             # certain.
             previous.end_us = min(previous.end_us, operation.invoked_us)
-            del current[key]
+            del active_holds[key]
         if operation.status != "ok" or operation.completed_us is None:
             continue
         hold = _new_hold(operation, slack_ms)
-        hold.earliest_grant_us = unknown_since.pop(key, hold.earliest_grant_us)
+        hold.earliest_grant_us = uncertain_since_us.pop(key, hold.earliest_grant_us)
         if previous is not None and (previous.kind, previous.token) == (hold.kind, hold.token):
             # A repeated acquire extends the same hold.
             previous.end_us = max(previous.end_us, hold.end_us)
             continue
         if previous is not None:
             previous.end_us = min(previous.end_us, operation.invoked_us)
-        current[key] = hold
+        active_holds[key] = hold
         holds.append(hold)
     return holds
 
@@ -148,26 +148,26 @@ def _check_tokens(holds: list[Hold]) -> Verdict | None:
 
     A grant counts as later if it started after the other grant completed.
     """
-    owners: dict[int, Hold] = {}
+    hold_by_token: dict[int, Hold] = {}
     for hold in holds:
-        other = owners.setdefault(hold.token, hold)
+        other = hold_by_token.setdefault(hold.token, hold)
         if other is not hold and not _is_same_grant(other, hold):
             return Verdict(
                 False, f"fencing token {hold.token} was issued twice", (other.acquire, hold.acquire)
             )
     by_completion = sorted(holds, key=lambda hold: hold.start_us)
-    greatest: Hold | None = None
+    highest_hold: Hold | None = None
     index = 0
     for hold in sorted(holds, key=lambda hold: hold.earliest_grant_us):
         while index < len(by_completion) and by_completion[index].start_us < hold.earliest_grant_us:
-            if greatest is None or by_completion[index].token > greatest.token:
-                greatest = by_completion[index]
+            if highest_hold is None or by_completion[index].token > highest_hold.token:
+                highest_hold = by_completion[index]
             index += 1
-        if greatest is not None and hold.token < greatest.token:
+        if highest_hold is not None and hold.token < highest_hold.token:
             return Verdict(
                 False,
-                f"fencing token {hold.token} was issued after token {greatest.token}",
-                (greatest.acquire, hold.acquire),
+                f"fencing token {hold.token} was issued after token {highest_hold.token}",
+                (highest_hold.acquire, hold.acquire),
             )
     return None
 
@@ -199,11 +199,13 @@ def _check_overlaps(holds: list[Hold]) -> Verdict | None:
                 (conflicts[0].acquire, hold.acquire),
             )
         if hold.kind == "semaphore":
-            used = hold.permits + sum(other.permits for other in overlapping)
-            if used > hold.limit:
+            used_permits = hold.permits + sum(other.permits for other in overlapping)
+            if used_permits > hold.limit:
                 window = (*(other.acquire for other in overlapping), hold.acquire)
                 return Verdict(
-                    False, f"semaphore {hold.lock!r}: {used} permits of {hold.limit} held", window
+                    False,
+                    f"semaphore {hold.lock!r}: {used_permits} permits of {hold.limit} held",
+                    window,
                 )
         active[hold.lock] = [*overlapping, hold]
     return None

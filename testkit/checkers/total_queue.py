@@ -48,7 +48,7 @@ from testkit.checkers.redelivery import (
 from testkit.checkers.verdict import Verdict
 from testkit.history import History, Operation
 
-__all__ = ["CAUSES", "LEASE", "NACK", "OWNER", "TWICE", "UNEXPLAINED", "check", "check_fifo"]
+__all__ = ["CAUSES", "LEASE", "NACK", "OWNER", "TWICE", "UNEXPLAINED", "check", "fifo"]
 
 
 @dataclass(slots=True)
@@ -118,23 +118,25 @@ def check(
     for operation in operations:
         if operation.kind in ("ack", "nack"):
             for message_id in _as_list(operation.argument):
-                target = by_id.get(message_id)
-                if target is not None:
-                    (target.acks if operation.kind == "ack" else target.nacks).append(operation)
-    stored = None if leftovers is None else set(leftovers)
+                known_message = by_id.get(message_id)
+                if known_message is not None:
+                    (known_message.acks if operation.kind == "ack" else known_message.nacks).append(
+                        operation
+                    )
+    leftover_ids = None if leftovers is None else set(leftovers)
     counts = {"produced": 0, "delivered": 0, "duplicates": 0, "unknown_delivered": 0, "left": 0}
     cause_counts: Counter[str] = Counter()
     for message in messages.values():
-        problem = _check_message(message, stored, exclusive=exclusive, one_id=one_id)
+        problem = _check_message(message, leftover_ids, exclusive=exclusive, one_id=one_id)
         problem = problem or _check_duplicates(message, causes, slack_ms, cause_counts)
         if problem is not None:
             return problem
-        acknowledged = message.produce.status == "ok"
-        counts["produced"] += acknowledged
+        was_produced = message.produce.status == "ok"
+        counts["produced"] += was_produced
         counts["delivered"] += bool(message.deliveries)
         counts["duplicates"] += max(0, len(message.deliveries) - 1)
-        counts["unknown_delivered"] += bool(message.deliveries) and not acknowledged
-        counts["left"] += acknowledged and not message.deliveries
+        counts["unknown_delivered"] += bool(message.deliveries) and not was_produced
+        counts["left"] += was_produced and not message.deliveries
     return Verdict(True, "", (), counts | cause_counts)
 
 
@@ -199,15 +201,15 @@ def _record_deliveries(
             return Verdict(False, f"{delivery['id']} was delivered before it was produced", window)
         message.deliveries.append(Delivery(operation, delivery["id"], delivery.get("receipt")))
         message.ids.add(delivery["id"])
-        owner = by_id.setdefault(delivery["id"], message)
-        if owner is not message:
-            window = (owner.produce, message.produce, operation)
+        known_message = by_id.setdefault(delivery["id"], message)
+        if known_message is not message:
+            window = (known_message.produce, message.produce, operation)
             return Verdict(False, f"ID {delivery['id']} belongs to two messages", window)
     return None
 
 
 def _check_message(
-    message: _Message, stored: set[str] | None, *, exclusive: bool, one_id: bool
+    message: _Message, leftover_ids: set[str] | None, *, exclusive: bool, one_id: bool
 ) -> Verdict | None:
     """Check that a message has one ID, is not lost, and does not outlive its ack."""
     produce = message.produce
@@ -216,7 +218,12 @@ def _check_message(
         window = (*message.produces, *message.consumes())
         return Verdict(False, f"one message has several IDs: {sorted(message.ids)}", window)
     acked = any(ack.status != "fail" for ack in message.acks)
-    if produce.status == "ok" and not acked and stored is not None and not message.ids & stored:
+    if (
+        produce.status == "ok"
+        and not acked
+        and leftover_ids is not None
+        and not message.ids & leftover_ids
+    ):
         window = (produce, *message.consumes())
         return Verdict(
             False, f"message was stored and never acked, but is lost: {sorted(message.ids)}", window
@@ -228,19 +235,21 @@ def _check_message(
         acks = [ack for ack in successful_acks if message_id in _as_list(ack.argument)]
         if not acks:
             continue
-        first = min(acks, key=lambda ack: ack.completed_us or 0)
+        first_ack = min(acks, key=lambda ack: ack.completed_us or 0)
         for delivery in message.deliveries:
             consume = delivery.operation
             if (
                 delivery.id == message_id
-                and first.completed_us is not None
-                and consume.invoked_us > first.completed_us
+                and first_ack.completed_us is not None
+                and consume.invoked_us > first_ack.completed_us
             ):
                 return Verdict(
-                    False, f"{message_id} was delivered after its ack", (produce, first, consume)
+                    False,
+                    f"{message_id} was delivered after its ack",
+                    (produce, first_ack, consume),
                 )
-        if stored is not None and message_id in stored:
-            return Verdict(False, f"{message_id} is still stored after its ack", (first,))
+        if leftover_ids is not None and message_id in leftover_ids:
+            return Verdict(False, f"{message_id} is still stored after its ack", (first_ack,))
     if exclusive:
         return _check_exclusive(message)
     return None
@@ -260,7 +269,7 @@ def _check_duplicates(
             return Verdict(False, f"{message_id}: {reason}", window)
         for first, second in pairwise(sort_deliveries(deliveries)):
             duplicate_cause = classify(
-                first, second, _for_message(message.nacks, message_id), slack_ms
+                first, second, _filter_by_message_id(message.nacks, message_id), slack_ms
             )
             cause_counts[duplicate_cause] += 1
             if causes is not None and duplicate_cause not in causes:
@@ -268,17 +277,21 @@ def _check_duplicates(
                 reason = f"{message_id} was delivered again ({duplicate_cause}, {receipts})"
                 window = (message.produce, first.operation, second.operation)
                 return Verdict(False, reason, window)
-    delivered = sum(any(d.id == message_id for d in message.deliveries) for message_id in ids)
-    if delivered > 1:
+    delivered_id_count = sum(
+        any(d.id == message_id for d in message.deliveries) for message_id in ids
+    )
+    if delivered_id_count > 1:
         duplicate_cause = TWICE if message.may_be_stored_twice else UNEXPLAINED
-        cause_counts[duplicate_cause] += delivered - 1
+        cause_counts[duplicate_cause] += delivered_id_count - 1
         if causes is not None and duplicate_cause not in causes:
-            reason = f"message was delivered under {delivered} IDs ({duplicate_cause}): {ids}"
+            reason = (
+                f"message was delivered under {delivered_id_count} IDs ({duplicate_cause}): {ids}"
+            )
             return Verdict(False, reason, (*message.produces, *message.consumes()))
     return None
 
 
-def _for_message(operations: list[Operation], message_id: str) -> list[Operation]:
+def _filter_by_message_id(operations: list[Operation], message_id: str) -> list[Operation]:
     return [operation for operation in operations if message_id in _as_list(operation.argument)]
 
 
@@ -300,7 +313,7 @@ def _check_exclusive(message: _Message) -> Verdict | None:
     return None
 
 
-def check_fifo(history: History | Iterable[Operation]) -> Verdict:
+def fifo(history: History | Iterable[Operation]) -> Verdict:
     """Check that each producer's messages are first delivered in the order they were produced.
 
     This applies only to histories with one consumer per queue and without faults or redeliveries. A
@@ -308,11 +321,11 @@ def check_fifo(history: History | Iterable[Operation]) -> Verdict:
     a batch are ordered by position.
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
-    order: dict[tuple[str, str], list[Any]] = {}
+    bodies_by_producer: dict[tuple[str, str], list[Any]] = {}
     position_of: dict[Any, tuple[tuple[str, str], int, Operation]] = {}
     for operation in operations:
         if operation.kind == "produce" and operation.status == "ok":
-            sequence = order.setdefault((operation.key, operation.process), [])
+            sequence = bodies_by_producer.setdefault((operation.key, operation.process), [])
             for body in operation.argument if _is_batch(operation) else [operation.argument]:
                 position_of[operation.key, freeze(body)] = (
                     (operation.key, operation.process),
@@ -330,10 +343,10 @@ def check_fifo(history: History | Iterable[Operation]) -> Verdict:
             if key in delivered or key not in position_of:
                 continue
             delivered.add(key)
-            producer, number, produce = position_of[key]
-            last, earlier = last_delivered.get(producer, (-1, produce))
-            if number < last:
+            producer, position, produce = position_of[key]
+            last_position, last_produce = last_delivered.get(producer, (-1, produce))
+            if position < last_position:
                 reason = f"{delivery['id']} from {producer[1]} was delivered after a later message"
-                return Verdict(False, reason, (produce, earlier, operation))
-            last_delivered[producer] = (number, operation)
+                return Verdict(False, reason, (produce, last_produce, operation))
+            last_delivered[producer] = (position, operation)
     return Verdict(True, "", (), {"ordered": len(delivered)})

@@ -67,13 +67,13 @@ def serve(control: socket.socket) -> dict[str, Any]:
                 os.close(status_fd)
                 os.close(ready_fd)
                 continue
-            size, descriptors, _, _ = socket.recv_fds(
+            length_prefix, descriptors, _, _ = socket.recv_fds(
                 control, 4, FDS_PER_REQUEST, socket.MSG_WAITALL
             )
-            if not size:  # The test process has exited. PR_SET_PDEATHSIG kills the nodes.
+            if not length_prefix:  # The test process has exited. PR_SET_PDEATHSIG kills the nodes.
                 os._exit(0)
             request: dict[str, Any] = json.loads(
-                control.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)
+                control.recv(int.from_bytes(length_prefix, "big"), socket.MSG_WAITALL)
             )
             stdout_fd, stderr_fd, status_fd = descriptors
             server_pid, pid = os.getpid(), os.fork()

@@ -202,22 +202,22 @@ def _parse_response(
     if not head.startswith(b"HTTP/1."):
         raise ValueError(f"not HTTP: {head[:80]!r}")
     status = int(head[9:12])
-    lower = head.lower()
-    keep_alive = b"\r\nconnection: close" not in lower and head[7:8] == b"1"
-    start = head_end + 4
+    lowercase_head = head.lower()
+    keep_alive = b"\r\nconnection: close" not in lowercase_head and head[7:8] == b"1"
+    body_start = head_end + 4
     if expect_no_body or status in (204, 304):
         return Reply(status, head, b""), keep_alive
-    length_offset = lower.find(b"\r\ncontent-length:")
+    length_offset = lowercase_head.find(b"\r\ncontent-length:")
     if length_offset >= 0:
-        line_end = lower.find(b"\r\n", length_offset + 2)
-        length = int(lower[length_offset + 17 : line_end if line_end >= 0 else None])
-        if len(buffer) < start + length:
+        line_end = lowercase_head.find(b"\r\n", length_offset + 2)
+        length = int(lowercase_head[length_offset + 17 : line_end if line_end >= 0 else None])
+        if len(buffer) < body_start + length:
             return None
-        return Reply(status, head, bytes(buffer[start : start + length])), keep_alive
-    if b"\r\ntransfer-encoding: chunked" in lower:
-        body = _decode_chunked(bytes(buffer[start:]))
+        return Reply(status, head, bytes(buffer[body_start : body_start + length])), keep_alive
+    if b"\r\ntransfer-encoding: chunked" in lowercase_head:
+        body = _decode_chunked(bytes(buffer[body_start:]))
         return None if body is None else (Reply(status, head, body), keep_alive)
-    return (Reply(status, head, bytes(buffer[start:])), False) if at_eof else None
+    return (Reply(status, head, bytes(buffer[body_start:])), False) if at_eof else None
 
 
 def _decode_chunked(body: bytes) -> bytes | None:
@@ -315,16 +315,16 @@ class HttpClient:
         application/json unless `headers` overrides it.
         """
         effective_timeout_s = self._timeout_s if timeout_s is None else timeout_s
-        lines = self._host_line
+        header_lines = self._host_line
         if headers:
             if "Host" in headers:
-                lines = ""
-            lines += "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+                header_lines = ""
+            header_lines += "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         if body is not None:
             if headers is None or "Content-Type" not in headers:
-                lines += "Content-Type: application/json\r\n"
-            lines += f"Content-Length: {len(body)}\r\n"
-        head = f"{method} {path} HTTP/1.1\r\n{self._default_headers}{lines}\r\n"
+                header_lines += "Content-Type: application/json\r\n"
+            header_lines += f"Content-Length: {len(body)}\r\n"
+        head = f"{method} {path} HTTP/1.1\r\n{self._default_headers}{header_lines}\r\n"
         return await self._exchange(
             head.encode() + (body or b""), method == "HEAD", effective_timeout_s
         )

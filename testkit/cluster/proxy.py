@@ -124,7 +124,7 @@ class LinkProxy:
 
     def cut(self) -> None:
         """Reset all connections and refuse new ones until `heal()` is called."""
-        _loop_thread.call(self._do_cut())
+        _loop_thread.call(self._cut())
 
     def blackhole(self, direction: Direction = "both") -> None:
         """Stop forwarding data in `direction` until `heal()` is called."""
@@ -146,7 +146,7 @@ class LinkProxy:
         """Stop listening and reset all connections. This method is idempotent."""
         if not self._closed:
             self._closed = True
-            _loop_thread.call(self._do_cut())
+            _loop_thread.call(self._cut())
             _loop_thread.release()
             self._reservation.release()
 
@@ -175,7 +175,7 @@ class LinkProxy:
             if delay_ms is not None:
                 state.delay_s = delay_ms / 1000
 
-    async def _do_cut(self) -> None:
+    async def _cut(self) -> None:
         self._is_cut = True
         if self._server is not None:
             self._server.close()

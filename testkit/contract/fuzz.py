@@ -47,7 +47,7 @@ class _ValueGenerator:
         if "enum" in schema:
             return rng.choice(schema["enum"])
         generators: dict[str, Callable[[], Any]] = {
-            "object": lambda: self._object(schema, depth),
+            "object": lambda: self._generate_object(schema, depth),
             "array": lambda: [
                 self.generate(schema.get("items") or {}, depth + 1)
                 for _ in range(rng.randint(0, 3))
@@ -62,11 +62,11 @@ class _ValueGenerator:
         kind = rng.choice(kind) if isinstance(kind, list) else kind
         return generators.get(str(kind), lambda: rng.choice(EDGE_CASES))()
 
-    def _object(self, schema: dict[str, Any], depth: int) -> dict[str, Any]:
+    def _generate_object(self, schema: dict[str, Any], depth: int) -> dict[str, Any]:
         rng, required = self._rng, schema.get("required", ())
         generated = {
-            name: self.generate(inner, depth + 1)
-            for name, inner in schema.get("properties", {}).items()
+            name: self.generate(property_schema, depth + 1)
+            for name, property_schema in schema.get("properties", {}).items()
             if rng.random() < (0.97 if name in required else 0.4)
         }
         if rng.random() < self._invalid_rate / 2:

@@ -20,11 +20,11 @@ def _link_url(target: Target, index: int) -> str:
     return f"{service.scheme}://{address}{service.link_path}"
 
 
-async def _drain(socket: ClientWebSocketResponse) -> None:
+async def _drain(websocket: ClientWebSocketResponse) -> None:
     """Read messages until the node closes the connection or stops sending."""
     try:
         while True:
-            message = await socket.receive(timeout=0.3)
+            message = await websocket.receive(timeout=0.3)
             if message.type in (WSMsgType.CLOSE, WSMsgType.CLOSED, WSMsgType.ERROR):
                 return
     except TimeoutError:
@@ -48,15 +48,15 @@ async def malformed_peer_frames_are_harmless(target: Target) -> None:
             url = _link_url(target, index)
             for frame in frames:
                 try:
-                    socket = await session.ws_connect(url, ssl=tls)
+                    websocket = await session.ws_connect(url, ssl=tls)
                 except ClientError:
                     continue  # Rejecting the connection is acceptable too.
-                async with socket:
+                async with websocket:
                     if isinstance(frame, str):
-                        await socket.send_str(frame)
+                        await websocket.send_str(frame)
                     else:
-                        await socket.send_bytes(frame)
-                    await _drain(socket)
+                        await websocket.send_bytes(frame)
+                    await _drain(websocket)
             node = target.cluster.nodes[index]
             assert node.running, (
                 f"{node.name} crashed on a malformed frame\n{node.output()[-2000:]}"
@@ -72,9 +72,11 @@ async def unauthenticated_peers_are_rejected(service: Service, root: Path) -> No
     """
     if service.link_path is None:
         return
-    secured = dataclasses.replace(service, env={**service.env, "CLUSTER_SECRET": SECRET})
-    async with secured.cluster(root) as cluster:
-        target = Target(secured, cluster)
+    service_with_secret = dataclasses.replace(
+        service, env={**service.env, "CLUSTER_SECRET": SECRET}
+    )
+    async with service_with_secret.cluster(root) as cluster:
+        target = Target(service_with_secret, cluster)
         await target.find_writer()
         url, tls = _link_url(target, 0), cluster.tls or True
         async with ClientSession(timeout=ClientTimeout(total=20)) as session:

@@ -31,7 +31,7 @@ def _valid_body(target: Target, **changes: Any) -> dict[str, Any]:
 async def invalid_json_is_400(target: Target) -> None:
     """Check that a body that is not valid JSON is rejected with "Invalid JSON"."""
     valid = json.dumps(_valid_body(target)).encode()
-    field = target.service.strings[0].encode()
+    field = target.service.string_fields[0].encode()
     for text in (
         *(b"", b"{", b"not json", b"\xff\xfe\x00", b"{'a':1}", b'{"a":1,}'),
         *(valid + b"}", valid[:-1], valid + valid),
@@ -51,7 +51,7 @@ async def non_object_body_is_400(target: Target) -> None:
 
 async def missing_field_is_400(target: Target) -> None:
     """Check that the error for a missing field names the field."""
-    for name in target.service.required:
+    for name in target.service.required_fields:
         body = _valid_body(target)
         del body[name]
         reply = await target.post(json.dumps(body).encode())
@@ -69,7 +69,7 @@ async def unknown_field_is_400(target: Target) -> None:
 async def wrong_field_type_is_400(target: Target) -> None:
     """Check that the error for a value of the wrong type names the field."""
     non_strings: tuple[Any, ...] = (12345, None, True, [], {}, ["x"])
-    for name in target.service.strings:
+    for name in target.service.string_fields:
         for value in non_strings:
             reply = await target.post(json.dumps(_valid_body(target, **{name: value})).encode())
             _assert_error(reply, 400)
@@ -78,7 +78,7 @@ async def wrong_field_type_is_400(target: Target) -> None:
 
 async def name_over_256_bytes_is_400(target: Target) -> None:
     """Check that the length limit for names counts bytes, not characters."""
-    for name in target.service.strings[:1]:
+    for name in target.service.string_fields[:1]:
         for value in ("x" * 257, "é" * 129):
             reply = await target.post(json.dumps(_valid_body(target, **{name: value})).encode())
             _assert_error(reply, 400)
@@ -95,7 +95,7 @@ async def content_type_is_ignored(target: Target) -> None:
 
 async def deep_nesting_nan_and_huge_numbers_are_400(target: Target) -> None:
     """Check that deeply nested values and invalid or oversized numbers are rejected."""
-    field = target.service.required[-1].encode()
+    field = target.service.required_fields[-1].encode()
     for text in (
         b"[" * NESTING_DEPTH,
         b"[" * NESTING_DEPTH + b"]" * NESTING_DEPTH,
@@ -114,7 +114,7 @@ async def deep_nesting_nan_and_huge_numbers_are_400(target: Target) -> None:
 
 async def unusual_text_is_never_500(target: Target) -> None:
     """Check that unusual characters in a field or a path cause no server error."""
-    field = target.service.strings[0]
+    field = target.service.string_fields[0]
     for value in ("\ud800", "\x00", "a\r\nb", "../..", "\u202e", "", " ", "💥" * 10):
         reply = await target.post(json.dumps(_valid_body(target, **{field: value})).encode())
         assert reply.status < 500, f"{field}={value!r}: {reply}"

@@ -125,8 +125,8 @@ async def _assert_routed(target: Target, method: str, path: str) -> None:
     # Send a body that no schema allows, so that the request changes nothing.
     body = None if method in ("GET", "HEAD") else b'{"no_such_field_x":1}'
     reply = await target.request(method, request_path, body=body)
-    routed = reply.status not in (404, 405) or _is_missing_resource(reply)
-    assert routed, f"{method} {path} is documented but returns {reply}"
+    is_routed = reply.status not in (404, 405) or _is_missing_resource(reply)
+    assert is_routed, f"{method} {path} is documented but returns {reply}"
     assert reply.status < 500 or reply.status == 503, f"{method} {path}: {reply}"
 
 

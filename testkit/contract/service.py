@@ -50,8 +50,8 @@ class Service:
     directory: Path
     flags: Callable[[NodeView], Sequence[str]]
     post: tuple[str, Mapping[str, Any]]
-    required: tuple[str, ...]
-    strings: tuple[str, ...]
+    required_fields: tuple[str, ...]
+    string_fields: tuple[str, ...]
     get: str
     main: str = "main.py"
     size: int = 3

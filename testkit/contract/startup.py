@@ -55,18 +55,27 @@ async def _run(
 def _run_blocking(
     command: list[str], root: Path, environment: Mapping[str, str], fork: bool
 ) -> _ProcessResult:
-    with TemporaryFile() as out, TemporaryFile() as err:
-        child = (forked.start(command, out, root, environment, err) if fork else None) or Popen(
-            command, cwd=root, env=environment, stdin=subprocess.DEVNULL, stdout=out, stderr=err
+    with TemporaryFile() as stdout_file, TemporaryFile() as stderr_file:
+        child = (
+            forked.start(command, stdout_file, root, environment, stderr_file) if fork else None
+        ) or Popen(
+            command,
+            cwd=root,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=stdout_file,
+            stderr=stderr_file,
         )
         try:
             code = child.wait(EXIT_TIMEOUT_S * TIMEOUT_SCALE)
         finally:
             child.kill()
             child.wait(EXIT_TIMEOUT_S)
-        out.seek(0)
-        err.seek(0)
-        return _ProcessResult(code, *(file.read().decode(errors="replace") for file in (out, err)))
+        stdout_file.seek(0)
+        stderr_file.seek(0)
+        return _ProcessResult(
+            code, *(file.read().decode(errors="replace") for file in (stdout_file, stderr_file))
+        )
 
 
 def _snapshot_files(root: Path) -> dict[str, str]:
@@ -109,15 +118,15 @@ def _prepare_cluster(service: Service, root: Path) -> tuple[Cluster, list[str]]:
 
 def _with_flag(flags: Sequence[str], flag: str, value: str) -> list[str]:
     """Return `flags` with `flag` set to `value`, replacing its value in either syntax."""
-    changed = list(flags)
-    for index, text in enumerate(changed):
-        if text == flag:
-            changed[index + 1] = value
-            return changed
-        if text.startswith(flag + "="):
-            changed[index] = f"{flag}={value}"
-            return changed
-    return [*changed, f"{flag}={value}"]
+    new_flags = list(flags)
+    for index, argument in enumerate(new_flags):
+        if argument == flag:
+            new_flags[index + 1] = value
+            return new_flags
+        if argument.startswith(flag + "="):
+            new_flags[index] = f"{flag}={value}"
+            return new_flags
+    return [*new_flags, f"{flag}={value}"]
 
 
 async def invalid_flags_are_rejected(service: Service, root: Path) -> None:
@@ -125,16 +134,16 @@ async def invalid_flags_are_rejected(service: Service, root: Path) -> None:
     cluster, flags = _prepare_cluster(service, root)
     try:
         bind = cluster.views[0].bind(service.channels[0])
-        missing = str(root / "no such file")
+        missing_path = str(root / "no such file")
         cases: tuple[tuple[list[str], str], ...] = (
             ([*flags, "--no_such_flag=1"], "no_such_flag"),
             ([], ""),
             (_with_flag(flags, "--log_level", "nonsense"), "log_level"),
             (_with_flag(flags, "--max_body_bytes", "-1"), "max_body_bytes"),
             (_with_flag(flags, "--id", "../evil"), "--id"),
-            ([text.replace(bind, "127.0.0.1:99999") for text in flags], "99999"),
-            ([text.replace(bind, "127.0.0.1") for text in flags], ""),
-            (_with_flag(flags, service.file_flag, missing), service.file_flag),
+            ([flag.replace(bind, "127.0.0.1:99999") for flag in flags], "99999"),
+            ([flag.replace(bind, "127.0.0.1") for flag in flags], ""),
+            (_with_flag(flags, service.file_flag, missing_path), service.file_flag),
         )
         for pair in zip(cases[::2], cases[1::2], strict=True):
             await asyncio.gather(
@@ -153,8 +162,8 @@ async def help_lists_flags(service: Service, root: Path) -> None:
     assert result.code == 0, result
     cluster, flags = _prepare_cluster(service, root)
     cluster.close()
-    used = {text.partition("=")[0] for text in flags if text.startswith("--")}
-    for flag in (*sorted(used), "--log_format", "--log_level", "--max_body_bytes"):
+    used_flags = {argument.partition("=")[0] for argument in flags if argument.startswith("--")}
+    for flag in (*sorted(used_flags), "--log_format", "--log_level", "--max_body_bytes"):
         assert flag in result.stdout, f"--help does not mention {flag}"
 
 
@@ -166,10 +175,16 @@ async def peer_list_without_self_is_rejected(service: Service, root: Path) -> No
     try:
         view = cluster.views[0]
         own_addresses = {view.bind(channel) for channel in service.channels}
-        index = next(i for i, t in enumerate(flags) if t.partition("=")[0] == service.peers_flag)
-        listed = (flags[index].partition("=")[2] or flags[index + 1]).split(",")
-        others = ",".join(address for address in listed if address not in own_addresses)
-        await _assert_startup_fails(service, _with_flag(flags, service.peers_flag, others), root)
+        index = next(
+            i for i, flag in enumerate(flags) if flag.partition("=")[0] == service.peers_flag
+        )
+        peer_addresses = (flags[index].partition("=")[2] or flags[index + 1]).split(",")
+        other_addresses = ",".join(
+            address for address in peer_addresses if address not in own_addresses
+        )
+        await _assert_startup_fails(
+            service, _with_flag(flags, service.peers_flag, other_addresses), root
+        )
     finally:
         cluster.close()
 
@@ -212,13 +227,13 @@ async def non_loopback_address_requires_secrets(service: Service, root: Path) ->
             address = cluster.views[0].bind(channel)
             wildcard = "0.0.0.0:" + address.rpartition(":")[2]
             await _assert_startup_fails(
-                service, [text.replace(address, wildcard) for text in flags], root
+                service, [flag.replace(address, wildcard) for flag in flags], root
             )
         if service.scheme == "http":  # The secure store authenticates differently.
             (root / "secret").write_text("x" * 32, "ascii")
             address = cluster.views[0].bind("http")
             flags = [
-                text.replace(address, "0.0.0.0:" + address.rpartition(":")[2]) for text in flags
+                flag.replace(address, "0.0.0.0:" + address.rpartition(":")[2]) for flag in flags
             ]
             flags.append(f"--cluster_secret_file={root / 'secret'}")
             await _assert_startup_fails(service, flags, root, "--tokens_file")
@@ -262,7 +277,7 @@ async def _stop(node: NodeProcess) -> int:
 
 def _log_tails(cluster: Cluster) -> str:
     return "\n".join(
-        f"--- {n.name}\n" + "\n".join(n.output().splitlines()[-10:]) for n in cluster.nodes
+        f"--- {node.name}\n" + "\n".join(node.output().splitlines()[-10:]) for node in cluster.nodes
     )
 
 

@@ -196,16 +196,18 @@ class Disk:
 
     def crash(self, *, power: bool = False) -> None:
         """Simulate a process crash, or a power failure if `power` is true."""
-        protected = 0 if power else self._flushed_count
+        protected_count = 0 if power else self._flushed_count
         if self.settings.atomic:
-            ends = [0, *self._sync_positions, protected]
-            surviving = self._rng.choice([end for end in ends if end >= protected])
+            transaction_ends = [0, *self._sync_positions, protected_count]
+            surviving_count = self._rng.choice(
+                [end for end in transaction_ends if end >= protected_count]
+            )
         else:
-            surviving = self._rng.randint(protected, len(self._pending))
-        for operation in self._pending[:surviving]:
+            surviving_count = self._rng.randint(protected_count, len(self._pending))
+        for operation in self._pending[:surviving_count]:
             self._durable.apply(operation)
-        if not self.settings.atomic and protected <= surviving < len(self._pending):
-            self._tear(self._pending[surviving])
+        if not self.settings.atomic and protected_count <= surviving_count < len(self._pending):
+            self._tear(self._pending[surviving_count])
         self._restart_from_durable()
 
     def wipe(self) -> None:
@@ -230,7 +232,7 @@ class Disk:
         if incarnation != self._incarnation:
             return
         position = self._sync_positions.pop(0)
-        covered = self._pending[:position]
+        synced_operations = self._pending[:position]
         del self._pending[:position]
         self._flushed_count = max(0, self._flushed_count - position)
         self._sync_positions = [boundary - position for boundary in self._sync_positions]
@@ -238,12 +240,14 @@ class Disk:
             # After a failed fsync, Linux marks the pages clean even if they never reached the disk
             # ("fsyncgate"). Any of the writes may be lost. A random prefix approximates that.
             self._fail_next = False
-            surviving = 0 if self.settings.atomic else self._rng.randint(0, len(covered))
-            for operation in covered[:surviving]:
+            surviving_count = (
+                0 if self.settings.atomic else self._rng.randint(0, len(synced_operations))
+            )
+            for operation in synced_operations[:surviving_count]:
                 self._durable.apply(operation)
             self._on_sync(token, False)
             return
-        for operation in covered:
+        for operation in synced_operations:
             self._durable.apply(operation)
         self._on_sync(token, True)
 

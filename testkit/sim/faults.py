@@ -106,19 +106,19 @@ class FaultPlan:
         if not self._running:
             return
         kind = self._rng.choices(KINDS, self._weights)[0]
-        apply: Callable[[], bool] = getattr(self, "_" + kind)
-        if apply():
+        inject_fault: Callable[[], bool] = getattr(self, "_" + kind)
+        if inject_fault():
             self._world.coverage.hit("fault_" + kind)
         self._schedule_next()
 
     def _schedule_recovery(
-        self, span_ms: tuple[float, float], action: Callable[..., None], *args: Any
+        self, delay_range_ms: tuple[float, float], action: Callable[..., None], *args: Any
     ) -> None:
         def undo() -> None:
             if self._running:
                 action(*args)
 
-        self._world.clock.call_later(self._rng.uniform(*span_ms), undo)
+        self._world.clock.call_later(self._rng.uniform(*delay_range_ms), undo)
 
     def _pick_victim(self) -> str | None:
         """Return a random running node, or None if no further node may go down."""

@@ -22,7 +22,7 @@ SERVICES: Final = {
     "cache": "cache-py",
     "secure": "secure-app-py",
 }
-SOURCES: Final = ("distributed-lock-py/src", "queue-py", "cache-py", "secure-app-py")
+IMPORT_ROOTS: Final = ("distributed-lock-py/src", "queue-py", "cache-py", "secure-app-py")
 
 
 def load(target: str) -> ModuleType:
@@ -36,9 +36,9 @@ def load(target: str) -> ModuleType:
         FileNotFoundError: The file does not exist.
         ImportError: The module cannot be imported.
     """
-    for source in (*SOURCES, *(f"{service}/tests" for service in SERVICES.values())):
-        if str(ROOT / source) not in sys.path:
-            sys.path.append(str(ROOT / source))
+    for import_root in (*IMPORT_ROOTS, *(f"{service}/tests" for service in SERVICES.values())):
+        if str(ROOT / import_root) not in sys.path:
+            sys.path.append(str(ROOT / import_root))
     if target in SERVICES:
         target = str(ROOT / SERVICES[target] / "tests" / "sim" / "harness.py")
     if not target.endswith(".py"):

@@ -136,11 +136,11 @@ class Network:
             self._schedule(source, target, link, message)
 
     def _record_loss(
-        self, reason: str, source: str, target: str, number: int, message: Any
+        self, reason: str, source: str, target: str, sequence_number: int, message: Any
     ) -> None:
         self.counters[reason] += 1
         if self.tap is not None:
-            self.tap("lost", source, target, number, message)
+            self.tap("lost", source, target, sequence_number, message)
 
     def _schedule(self, source: str, target: str, link: _Link, message: Any) -> None:
         settings, rng = link.settings, self._rng
@@ -153,17 +153,19 @@ class Network:
             link.last_arrival_us = arrival_us
         self._clock.call_at(arrival_us, self._arrive, source, target, link, link.sent, message)
 
-    def _arrive(self, source: str, target: str, link: _Link, number: int, message: Any) -> None:
+    def _arrive(
+        self, source: str, target: str, link: _Link, sequence_number: int, message: Any
+    ) -> None:
         # A cut also drops messages in flight, like data buffered in a connection that is reset.
         if link.cut:
-            self._record_loss("cut", source, target, number, message)
+            self._record_loss("cut", source, target, sequence_number, message)
             return
         if self.tap is not None:
-            self.tap("arrived", source, target, number, message)
+            self.tap("arrived", source, target, sequence_number, message)
         self.counters["delivered"] += 1
-        if number < link.last_delivered:
+        if sequence_number < link.last_delivered:
             self.counters["reordered"] += 1
-        link.last_delivered = number
+        link.last_delivered = sequence_number
         self._deliver(source, target, message)
 
     # Faults

@@ -36,7 +36,7 @@ from testkit.sim.virtual_loop import Process, VirtualLoop, current_process, run_
 T = TypeVar("T")
 Address = tuple[str, int]
 
-HIGH_WATER = 64 << 10
+HIGH_WATER_BYTES = 64 << 10
 ANY_HOST = "0.0.0.0"  # noqa: S104 - no real socket is bound here
 
 
@@ -47,11 +47,11 @@ class Network:
         self._loop = loop
         self._rng = rng
         self.delay_ms: tuple[float, float] = (0.05, 1.0)
-        self.break_chance = 0.0
+        self.reset_probability = 0.0
         """Probability that a write is only partly delivered before the connection is reset."""
         self.idle_limit_s: float | None = None
         """Time after which an idle connection is reset, as a load balancer would do."""
-        self.silent: set[Address] = set()
+        self.blackholed: set[Address] = set()
         """Addresses whose traffic is held back until `end_blackhole()` is called."""
         self.refusing: set[Address] = set()
         """Addresses that refuse connections, even if a server is listening."""
@@ -60,7 +60,7 @@ class Network:
         self.listening: dict[Address, Server] = {}
         self.connections: list[Connection] = []
         self._next_port = 40_000
-        self._unsilenced = asyncio.Event()
+        self._blackhole_ended = asyncio.Event()
 
     def reset(self, predicate: Callable[[Connection], bool] = lambda _: True) -> int:
         """Reset the connections that match `predicate`, and return how many there were."""
@@ -69,11 +69,11 @@ class Network:
             connection.reset()
         return len(matching)
 
-    def unsilence(self, address: Address) -> None:
+    def end_blackhole(self, address: Address) -> None:
         """Remove `address` from `blackholed` and deliver the traffic that was held back."""
-        self.silent.discard(address)
-        self._unsilenced.set()
-        self._unsilenced = asyncio.Event()
+        self.blackholed.discard(address)
+        self._blackhole_ended.set()
+        self._blackhole_ended = asyncio.Event()
         for connection in list(self.connections):
             if connection.address == address:
                 connection.client.schedule_delivery()
@@ -99,7 +99,7 @@ class Network:
 
     def bytes_before_reset(self, size: int) -> int | None:
         """Return how many bytes of a write arrive before a reset, or None for no reset."""
-        if self.break_chance and self._rng.random() < self.break_chance:
+        if self.reset_probability and self._rng.random() < self.reset_probability:
             return self._rng.randrange(size + 1)
         return None
 
@@ -110,8 +110,8 @@ class Network:
         ConnectionRefusedError if nothing listens there.
         """
         await asyncio.sleep(self.random_delay_s())
-        while address in self.silent:
-            await self._unsilenced.wait()
+        while address in self.blackholed:
+            await self._blackhole_ended.wait()
         server = self.listening.get(address) or self.listening.get((ANY_HOST, address[1]))
         if server is None or address in self.refusing:
             raise ConnectionRefusedError(111, f"Connect call failed {address}")
@@ -134,16 +134,16 @@ class Connection:
         if loop.net.idle_limit_s is not None:
             loop.call_later(loop.net.idle_limit_s, self._reset_if_idle, loop.net.idle_limit_s)
 
-    def peer_of(self, end: Endpoint) -> Endpoint:
+    def peer_of(self, endpoint: Endpoint) -> Endpoint:
         """Return the endpoint at the other side of the connection."""
-        return self.server if end is self.client else self.client
+        return self.server if endpoint is self.client else self.client
 
     def reset(self) -> None:
         """Reset the connection on both sides and discard the data in flight."""
         if self in self._loop.net.connections:
             self._loop.net.connections.remove(self)
-        for end in (self.client, self.server):
-            end.mark_lost(ConnectionResetError(104, "Connection reset by peer"))
+        for endpoint in (self.client, self.server):
+            endpoint.mark_lost(ConnectionResetError(104, "Connection reset by peer"))
 
     def _reset_if_idle(self, limit_s: float) -> None:
         if self not in self._loop.net.connections:
@@ -175,7 +175,7 @@ class Endpoint(asyncio.Transport):
         self._eof_sent = False
         self._lost = False
         self._writing_paused = False
-        self._high_water = HIGH_WATER
+        self._high_water = HIGH_WATER_BYTES
         self._extra_info: dict[str, Any] = {}
 
     def attach(self, protocol: asyncio.BaseProtocol, extra_info: dict[str, Any]) -> None:
@@ -258,7 +258,7 @@ class Endpoint(asyncio.Transport):
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Set the high-water mark. The low-water mark is always a quarter of it."""
-        self._high_water = HIGH_WATER if high is None else high
+        self._high_water = HIGH_WATER_BYTES if high is None else high
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
         """Return the low-water and high-water marks."""
@@ -298,7 +298,7 @@ class Endpoint(asyncio.Transport):
 
     def _deliver_next(self) -> None:
         self._delivery_scheduled = False
-        is_blackholed = self._connection.address in self._loop.net.silent
+        is_blackholed = self._connection.address in self._loop.net.blackholed
         if not self._is_reading or self._lost or is_blackholed or not self._inbound:
             return
         data = self._inbound.popleft()

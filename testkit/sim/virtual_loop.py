@@ -30,7 +30,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 L = TypeVar("L", bound="VirtualLoop")
 
-_current: ContextVar[Process | None] = ContextVar("process", default=None)
+_current_process: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
 class Process:
@@ -45,7 +45,7 @@ class Process:
         self._offset_ms = offset_ms
         self._deferred: list[asyncio.Handle] = []
         self.context: Context = copy_context()
-        self.context.run(_current.set, self)
+        self.context.run(_current_process.set, self)
 
     def now_ms(self) -> int:
         """Return the process's monotonic clock, including its drift and offset."""
@@ -90,7 +90,7 @@ class Process:
 
 def current_process() -> Process | None:
     """Return the simulated process whose code is running, if any."""
-    return _current.get()
+    return _current_process.get()
 
 
 class DeadlockError(AssertionError):
@@ -206,7 +206,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             handle = ready.popleft()
             if handle._cancelled:
                 continue
-            process = handle._context.get(_current)
+            process = handle._context.get(_current_process)
             if process is not None and not process.alive:
                 continue
             if process is not None and process.paused:

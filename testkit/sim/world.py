@@ -106,8 +106,8 @@ class Host:
         """
         self.cancel_timer(name)
         if self.alive:
-            true_ms = delay_ms * 1_000_000 / self._rate_ppm
-            self._timers[name] = self._world.clock.call_later(true_ms, self._fire, name)
+            global_delay_ms = delay_ms * 1_000_000 / self._rate_ppm
+            self._timers[name] = self._world.clock.call_later(global_delay_ms, self._fire, name)
 
     def cancel_timer(self, name: str) -> None:
         """Cancel a timer if it is pending."""
@@ -319,24 +319,24 @@ class World(Generic[N]):
         self._check(target)
 
     def _sync_callback(self, name: str) -> Callable[[Any, bool], None]:
-        def completed(token: Any, ok: bool) -> None:
+        def on_sync(token: Any, ok: bool) -> None:
             if ok:
                 self._dispatch(name, "synced", lambda node: node.on_sync_done(token))
             else:
                 self.coverage.hit("failed_syncs")
                 self._dispatch(
-                    name, "sync failed", lambda node: self._sync_failed(node, name, token)
+                    name, "sync failed", lambda node: self._handle_sync_failure(node, name, token)
                 )
 
-        return completed
+        return on_sync
 
-    def _sync_failed(self, node: N, name: str, token: Any) -> None:
+    def _handle_sync_failure(self, node: N, name: str, token: Any) -> None:
         host = self._hosts[name]
-        on_failed = getattr(node, "on_sync_failed", None)
-        if on_failed is None:
+        on_sync_failed = getattr(node, "on_sync_failed", None)
+        if on_sync_failed is None:
             host.halt("fsync failed")
             return
-        on_failed(token)
+        on_sync_failed(token)
         assert not host.alive, f"{name} kept running after a failed fsync"
 
     def _dispatch(
@@ -367,14 +367,14 @@ class World(Generic[N]):
                 if peer in self.nodes and not self.network.is_cut(name, peer):
                     delay_ms = 0.1 + self.rng.random()
                     self.clock.call_later(
-                        delay_ms, self._dispatch, peer, "reset", _disconnect_notification(name)
+                        delay_ms, self._dispatch, peer, "reset", _make_disconnect_action(name)
                     )
 
     def _trace_fault(self, kind: str, *details: Any) -> None:
         self.trace.add(self.clock.now_us, kind.upper(), *details)
 
 
-def _disconnect_notification(peer: str) -> Callable[[Any], None]:
+def _make_disconnect_action(peer: str) -> Callable[[Any], None]:
     def notify(node: Any) -> None:
         handler = getattr(node, "on_peer_disconnected", None)
         if handler is not None:

@@ -39,7 +39,7 @@ ECHO_NODE = Path(__file__).with_name("echo_node.py")
 PROXY_LAUNCHER = Path(cluster_package.__file__).with_name("proxy_launcher.py")
 
 
-def argv(view: NodeView) -> list[str]:
+def node_argv(view: NodeView) -> list[str]:
     peers = ",".join(view.dial(other) for other in view.others())
     return [
         sys.executable,
@@ -61,7 +61,7 @@ async def can_reach(cluster: Cluster, source: int, target: int) -> bool:
 
 
 async def test_data_survives_kill_and_power_cut(tmp_path: Path) -> None:
-    async with Cluster(argv, 2, root=tmp_path) as cluster:
+    async with Cluster(node_argv, 2, root=tmp_path) as cluster:
         async with cluster.client(0) as client:
             first = await client.post("/increment", {})
             assert isinstance(first, Reply)
@@ -81,7 +81,7 @@ async def test_data_survives_kill_and_power_cut(tmp_path: Path) -> None:
 
 
 async def test_paused_node_responds_only_after_resume(tmp_path: Path) -> None:
-    async with Cluster(argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
+    async with Cluster(node_argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
         cluster.pause(0)
         outcome = await client.get("/readyz", timeout_s=0.3)
         assert isinstance(outcome, NoReply)
@@ -92,7 +92,7 @@ async def test_paused_node_responds_only_after_resume(tmp_path: Path) -> None:
 
 
 async def test_link_faults_affect_only_the_given_direction(tmp_path: Path) -> None:
-    async with Cluster(argv, 3, root=tmp_path, proxied=("http",)) as cluster:
+    async with Cluster(node_argv, 3, root=tmp_path, proxied=("http",)) as cluster:
         assert await can_reach(cluster, 0, 1)
         cluster.cut(0, 1, one_way=True)
         assert not await can_reach(cluster, 0, 1)
@@ -108,15 +108,15 @@ async def test_link_faults_affect_only_the_given_direction(tmp_path: Path) -> No
         assert await can_reach(cluster, 1, 0)
 
 
-def argv_with_launcher(view: NodeView) -> list[str]:
+def node_argv_with_launcher(view: NodeView) -> list[str]:
     """Return a command line that redirects connections to the peers' real addresses."""
     routes = ",".join(f"{view.real(other)}={view.dial(other)}" for other in view.others())
-    return [sys.executable, str(PROXY_LAUNCHER), routes, *argv(view)[1:]]
+    return [sys.executable, str(PROXY_LAUNCHER), routes, *node_argv(view)[1:]]
 
 
 async def test_proxy_launcher_redirects_connections_to_real_addresses(tmp_path: Path) -> None:
     async with (
-        Cluster(argv_with_launcher, 2, root=tmp_path, proxied=["http"]) as cluster,
+        Cluster(node_argv_with_launcher, 2, root=tmp_path, proxied=["http"]) as cluster,
         cluster.client(0) as client,
     ):
         for cut in (False, True):
@@ -158,11 +158,11 @@ async def test_wait_log_reads_only_the_current_incarnation(tmp_path: Path) -> No
 
 
 async def test_http_client_parses_responses_and_returns_errors(tmp_path: Path) -> None:
-    async with Cluster(argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
-        big = b"x" * 300_000
-        echoed = await client.request("PUT", "/echo", body=big)
+    async with Cluster(node_argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
+        large_body = b"x" * 300_000
+        echoed = await client.request("PUT", "/echo", body=large_body)
         assert isinstance(echoed, Reply)
-        assert echoed.body == big
+        assert echoed.body == large_body
         assert echoed.headers["x-kind"] == "PUT"
         streamed = await client.get("/stream")
         assert isinstance(streamed, Reply)
@@ -176,8 +176,8 @@ async def test_http_client_parses_responses_and_returns_errors(tmp_path: Path) -
         timed_out = await client.get("/slow", timeout_s=0.2)
         assert timed_out == NoReply("timeout", False, "no response within 0.2 s")
         assert isinstance(await client.get("/readyz"), Reply)
-        broken = await client.raw(b"\x00\x01 nonsense\r\n\r\n")
-        assert isinstance(broken, NoReply) or broken.status == 400
+        malformed = await client.raw(b"\x00\x01 nonsense\r\n\r\n")
+        assert isinstance(malformed, NoReply) or malformed.status == 400
     async with HttpClient("127.0.0.1", free_port()) as unconnected:
         refused = await unconnected.get("/")
         assert isinstance(refused, NoReply)
@@ -207,8 +207,8 @@ def test_reserved_port_is_exclusive(use_marker_port: bool, monkeypatch: pytest.M
         with pytest.raises(RuntimeError, match="no free port"):
             Reservation(use_marker_port=True)
     else:
-        with socket.socket() as intruder, pytest.raises(OSError, match="in use"):
-            intruder.bind(("127.0.0.1", reservation.port))
+        with socket.socket() as other_socket, pytest.raises(OSError, match="in use"):
+            other_socket.bind(("127.0.0.1", reservation.port))
     reservation.release()
 
 
@@ -218,12 +218,12 @@ def test_free_port_and_cut_link_stay_reserved() -> None:
     link = LinkProxy(f"127.0.0.1:{target_port}")
     link.cut()
     for port in (target_port, int(link.address.rpartition(":")[2])):
-        with socket.socket() as intruder, pytest.raises(OSError, match="in use"):
-            intruder.bind(("127.0.0.1", port))
+        with socket.socket() as other_socket, pytest.raises(OSError, match="in use"):
+            other_socket.bind(("127.0.0.1", port))
     link.close()
 
 
-async def echo_server() -> tuple[asyncio.Server, str]:
+async def start_echo_server() -> tuple[asyncio.Server, str]:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(65536):
             writer.write(data)
@@ -234,7 +234,7 @@ async def echo_server() -> tuple[asyncio.Server, str]:
 
 
 async def test_link_proxy_delays_blackholes_and_cuts() -> None:
-    server, address = await echo_server()
+    server, address = await start_echo_server()
     link = LinkProxy(address)
     try:
         port = int(link.address.rpartition(":")[2])
@@ -271,7 +271,7 @@ async def test_link_proxy_delays_blackholes_and_cuts() -> None:
 
 
 async def test_link_proxy_forwards_eof_and_resets_if_target_is_down() -> None:
-    server, address = await echo_server()
+    server, address = await start_echo_server()
     link = LinkProxy(address)
     port = int(link.address.rpartition(":")[2])
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -306,19 +306,19 @@ def test_flip_bit_and_cut_tail(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs prlimit, which exists only on Linux")
 async def test_file_size_limit_can_be_set_and_lifted(tmp_path: Path) -> None:
-    async with Cluster(argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
+    async with Cluster(node_argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
 
-        async def status() -> int:
+        async def increment_status() -> int:
             outcome = await client.post("/increment", {})
             assert isinstance(outcome, Reply), outcome
             return outcome.status
 
-        assert await status() == 200
+        assert await increment_status() == 200
         limit_file_size(cluster.nodes[0].pid, 0)
-        assert await status() == 500
+        assert await increment_status() == 500
         limit_file_size(cluster.nodes[0].pid, None)
         (cluster.views[0].data_dir / "counter").write_text("7")
-        assert await status() == 200
+        assert await increment_status() == 200
 
 
 @pytest.mark.parametrize("fork", [False, True])
@@ -389,7 +389,7 @@ async def test_until_returns_the_value_or_names_the_condition() -> None:
 
 
 def test_record_outcome_distinguishes_ok_fail_and_unknown() -> None:
-    def status(outcome: Reply | NoReply) -> str:
+    def recorded_outcome(outcome: Reply | NoReply) -> str:
         history = History(clock=lambda: 0)
         operation = history.invoke("c", "write", "k", 1)
         assert record_outcome(history, operation, outcome, lambda reply: reply.json["v"]) == (
@@ -398,10 +398,13 @@ def test_record_outcome_distinguishes_ok_fail_and_unknown() -> None:
         return f"{operation.status} {operation.result}"
 
     head = b"HTTP/1.1 200 OK"
-    assert status(Reply(201, head, b'{"v":7}')) == "ok 7"
-    assert status(Reply(409, head, b'{"error":"no"}')) == "fail None"
-    assert status(Reply(503, head, b'{"error":"No leader"}')) == "fail None"
-    assert status(Reply(503, head, b'{"error":"Timed out","definite":false}')) == "unknown None"
-    assert status(Reply(502, head, b"<html>")) == "unknown None"
-    assert status(NoReply("refused", True)) == "fail None"
-    assert status(NoReply("timeout", False)) == "unknown None"
+    assert recorded_outcome(Reply(201, head, b'{"v":7}')) == "ok 7"
+    assert recorded_outcome(Reply(409, head, b'{"error":"no"}')) == "fail None"
+    assert recorded_outcome(Reply(503, head, b'{"error":"No leader"}')) == "fail None"
+    assert (
+        recorded_outcome(Reply(503, head, b'{"error":"Timed out","definite":false}'))
+        == "unknown None"
+    )
+    assert recorded_outcome(Reply(502, head, b"<html>")) == "unknown None"
+    assert recorded_outcome(NoReply("refused", True)) == "fail None"
+    assert recorded_outcome(NoReply("timeout", False)) == "unknown None"

@@ -31,10 +31,10 @@ def test_exercise_can_be_created_fixed_and_explained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(exercise, "workspace_dir", lambda number: tmp_path / str(number))
-    first, mutation = exercise.load()[0], exercise.load()[0].find_mutation()
+    first_exercise, mutation = exercise.load()[0], exercise.load()[0].find_mutation()
     assert exercise.main(["1"]) == 0
     assert mutation.id not in capsys.readouterr().out
-    service_dir = tmp_path / "1" / first.directory
+    service_dir = tmp_path / "1" / first_exercise.directory
     for file in (tmp_path / "1").rglob("*.toml"):
         assert mutation.id not in file.read_text(encoding="utf-8")
     assert exercise.main(["1", "check"]) == 1

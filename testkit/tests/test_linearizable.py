@@ -15,7 +15,7 @@ from testkit.history import History, Operation
 Row = tuple[str, str, Any, int, int | None, Any]
 
 
-def history(*rows: Row, key: str = "x") -> list[Operation]:
+def make_history(*rows: Row, key: str = "x") -> list[Operation]:
     """Build a history from (process, kind, argument, start, end, result) rows.
 
     An end time of None means that the outcome is unknown.
@@ -40,7 +40,7 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
     "empty history": (Register(), []),
     "read concurrent with a write sees either value": (
         Register(),
-        history(
+        make_history(
             ("a", "write", 1, 0, 10, None),
             ("b", "read", None, 1, 3, None),
             ("c", "read", None, 4, 6, 1),
@@ -48,7 +48,7 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "unknown write takes effect late": (
         Register(),
-        history(
+        make_history(
             ("a", "write", 1, 0, None, None),
             ("b", "read", None, 5, 6, None),
             ("b", "read", None, 100, 101, 1),
@@ -56,11 +56,11 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "unknown write never takes effect": (
         Register(),
-        history(("a", "write", 1, 0, None, None), ("b", "read", None, 5, 6, None)),
+        make_history(("a", "write", 1, 0, None, None), ("b", "read", None, 5, 6, None)),
     ),
     "failed compare-and-swap leaves the value unchanged": (
         Register(),
-        history(
+        make_history(
             ("a", "write", 1, 0, 1, None),
             ("b", "cas", [2, 3], 2, 3, False),
             ("b", "cas", [1, 3], 4, 5, True),
@@ -69,7 +69,7 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "concurrent increments": (
         Register(),
-        history(
+        make_history(
             ("a", "incr", 1, 0, 9, 2),
             ("b", "incr", 1, 0, 9, 1),
             ("b", "incr", 5, 10, 11, 7),
@@ -77,7 +77,7 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "version of an unknown write is inferred from a read": (
         VersionedRegister(),
-        history(
+        make_history(
             ("a", "write", "u", 0, None, None),
             ("b", "read", None, 5, 6, {"value": "u", "version": 4}),
             ("b", "cas", {"expected_version": 4, "value": "v"}, 7, 8, 5),
@@ -88,7 +88,7 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "overlapping shared holds with increasing tokens": (
         Lock(),
-        history(
+        make_history(
             ("a", "acquire", {"type": "shared"}, 0, 1, 1),
             ("b", "acquire", {"type": "shared"}, 2, 3, 2),
             ("a", "release", None, 4, 5, True),
@@ -99,7 +99,7 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "unknown acquire has no effect": (
         Lock(),
-        history(
+        make_history(
             ("a", "acquire", None, 0, None, None),
             ("b", "acquire", None, 5, 6, 7),
             ("b", "release", None, 7, 8, True),
@@ -108,7 +108,7 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "reads observe a release and an unknown acquire": (
         Lock(),
-        history(
+        make_history(
             ("a", "acquire", None, 0, 1, 1),
             ("r", "read", None, 2, 3, {"a": 1}),
             ("a", "release", None, 4, 5, True),
@@ -121,7 +121,7 @@ VALID: dict[str, tuple[Model, list[Operation]]] = {
 INVALID: dict[str, tuple[Model, list[Operation]]] = {
     "stale read": (
         Register(),
-        history(
+        make_history(
             ("a", "write", 1, 0, 1, None),
             ("a", "write", 2, 2, 3, None),
             ("b", "read", None, 4, 5, 1),
@@ -129,7 +129,7 @@ INVALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "later read returns an older value": (
         Register(),
-        history(
+        make_history(
             ("a", "write", 1, 0, 100, None),
             ("b", "read", None, 10, 11, 1),
             ("c", "read", None, 12, 13, None),
@@ -137,7 +137,7 @@ INVALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "unknown write is visible and then disappears": (
         Register(),
-        history(
+        make_history(
             ("a", "write", 1, 0, None, None),
             ("b", "read", None, 10, 11, 1),
             ("c", "read", None, 12, 13, None),
@@ -145,11 +145,11 @@ INVALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "value is read before it is written": (
         Register(),
-        history(("b", "read", None, 0, 1, 7), ("a", "write", 7, 2, 3, None)),
+        make_history(("b", "read", None, 0, 1, 7), ("a", "write", 7, 2, 3, None)),
     ),
     "two successful swaps from the same value": (
         Register(),
-        history(
+        make_history(
             ("a", "write", 1, 0, 1, None),
             ("b", "cas", [1, 2], 2, 9, True),
             ("c", "cas", [1, 3], 2, 9, True),
@@ -157,15 +157,15 @@ INVALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "lost increment": (
         Register(),
-        history(("a", "incr", 1, 0, 9, 1), ("b", "incr", 1, 0, 9, 1)),
+        make_history(("a", "incr", 1, 0, 9, 1), ("b", "incr", 1, 0, 9, 1)),
     ),
     "1 is read back as True": (
         Register(),
-        history(("a", "write", 1, 0, 1, None), ("b", "read", None, 2, 3, True)),
+        make_history(("a", "write", 1, 0, 1, None), ("b", "read", None, 2, 3, True)),
     ),
     "version is reused": (
         VersionedRegister(),
-        history(
+        make_history(
             ("a", "write", "u", 0, 1, 1),
             ("a", "delete", None, 2, 3, None),
             ("a", "write", "v", 4, 5, 1),
@@ -173,7 +173,7 @@ INVALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "deleted key is still readable": (
         VersionedRegister(),
-        history(
+        make_history(
             ("a", "write", "u", 0, 1, 1),
             ("a", "delete", None, 2, 3, None),
             ("b", "read", None, 4, 5, {"value": "u", "version": 1}),
@@ -181,11 +181,11 @@ INVALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "two exclusive holders": (
         Lock(),
-        history(("a", "acquire", None, 0, 1, 1), ("b", "acquire", None, 2, 3, 2)),
+        make_history(("a", "acquire", None, 0, 1, 1), ("b", "acquire", None, 2, 3, 2)),
     ),
     "decreasing token": (
         Lock(),
-        history(
+        make_history(
             ("a", "acquire", None, 0, 1, 5),
             ("a", "release", None, 2, 3, True),
             ("b", "acquire", None, 4, 5, 4),
@@ -193,14 +193,14 @@ INVALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "semaphore exceeds its limit": (
         Lock(),
-        history(
+        make_history(
             ("a", "acquire", {"type": "semaphore", "permits": 2, "limit": 3}, 0, 1, 1),
             ("b", "acquire", {"type": "semaphore", "permits": 2, "limit": 3}, 2, 3, 2),
         ),
     ),
     "holder is observed after its release": (
         Lock(),
-        history(
+        make_history(
             ("a", "acquire", None, 0, 1, 1),
             ("a", "release", None, 2, 3, True),
             ("r", "read", None, 4, 5, {"a": 1}),
@@ -208,11 +208,11 @@ INVALID: dict[str, tuple[Model, list[Operation]]] = {
     ),
     "holder is observed with the wrong token": (
         Lock(),
-        history(("a", "acquire", None, 0, 1, 1), ("r", "read", None, 4, 5, {"a": 2})),
+        make_history(("a", "acquire", None, 0, 1, 1), ("r", "read", None, 4, 5, {"a": 2})),
     ),
     "release by the holder is rejected": (
         Lock(),
-        history(("a", "acquire", None, 0, 1, 1), ("a", "release", None, 2, 3, False)),
+        make_history(("a", "acquire", None, 0, 1, 1), ("a", "release", None, 2, 3, False)),
     ),
 }
 
@@ -232,7 +232,7 @@ def test_invalid_history_is_rejected(name: str) -> None:
         verdict.require()
 
 
-def brute_force(operations: list[Operation], model: Model) -> bool:
+def is_linearizable_by_brute_force(operations: list[Operation], model: Model) -> bool:
     """Decide linearizability by trying every order, with and without each unknown operation."""
     candidates = [operation for operation in operations if operation.status != "fail"]
     completed = [o for o in candidates if o.status == "ok"]
@@ -283,28 +283,32 @@ def tiny_histories(draw: st.DrawFn) -> list[Operation]:
         invoked = start * 100 + number
         completed = None if end is None else (start + end) * 100 + 50 + number
         rows.append((f"p{number}", kind, argument, invoked, completed, result))
-    return history(*rows)
+    return make_history(*rows)
 
 
 @given(tiny_histories())
 @settings(max_examples=200, deadline=None)
 def test_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
     verdict = linearizable.check(operations, Register())
-    assert verdict.valid is brute_force(operations, Register())
+    assert verdict.valid is is_linearizable_by_brute_force(operations, Register())
     if verdict.valid is False:
-        assert not brute_force(list(verdict.window), Register()), (
+        assert not is_linearizable_by_brute_force(list(verdict.window), Register()), (
             "the window must itself be invalid"
         )
 
 
 def test_keys_are_independent_and_failed_operations_are_ignored() -> None:
-    good = history(("a", "write", 1, 0, 1, None), ("a", "read", None, 2, 3, 1), key="x")
-    bad = history(("a", "write", 1, 0, 1, None), ("a", "read", None, 2, 3, None), key="y")
-    verdict = linearizable.check(good + bad, Register())
+    valid_operations = make_history(
+        ("a", "write", 1, 0, 1, None), ("a", "read", None, 2, 3, 1), key="x"
+    )
+    invalid_operations = make_history(
+        ("a", "write", 1, 0, 1, None), ("a", "read", None, 2, 3, None), key="y"
+    )
+    verdict = linearizable.check(valid_operations + invalid_operations, Register())
     assert verdict.valid is False
     assert "'y'" in verdict.reason
-    bad[0].status = "fail"
-    linearizable.check(good + bad, Register()).require()
+    invalid_operations[0].status = "fail"
+    linearizable.check(valid_operations + invalid_operations, Register()).require()
 
 
 def test_counterexample_omits_unneeded_reads() -> None:
@@ -313,7 +317,7 @@ def test_counterexample_omits_unneeded_reads() -> None:
         rows.append(("a", "write", step, step * 10, step * 10 + 1, None))
         rows.append(("b", "read", None, step * 10 + 2, step * 10 + 3, step))
     rows.append(("c", "read", None, 1505, 1506, 3))
-    verdict = linearizable.check(history(*rows), Register())
+    verdict = linearizable.check(make_history(*rows), Register())
     assert verdict.valid is False
     assert verdict.window[-1].result == 3
     assert sum(operation.kind == "read" for operation in verdict.window) == 1
@@ -322,7 +326,7 @@ def test_counterexample_omits_unneeded_reads() -> None:
 def test_verdict_is_inconclusive_at_the_search_limit() -> None:
     rows: list[Row] = [(f"p{n}", "incr", 1, 0, 1000, None) for n in range(12)]
     rows.append(("q", "read", None, 2000, 2001, 99))
-    operations = history(*rows)
+    operations = make_history(*rows)
     for operation in operations[:12]:
         operation.status, operation.completed_us = "unknown", None
     verdict = linearizable.check(operations, Register(default=0), max_configurations=50)
@@ -341,17 +345,17 @@ def test_large_history_stays_within_the_search_limit() -> None:
             ("c", "read", None, base + 55, base + 90, step),
             ("d", "cas", [step, step], base + 61, base + 95, True),
         ]
-    linearizable.check(history(*rows), Register()).require()
+    linearizable.check(make_history(*rows), Register()).require()
 
 
 def test_history_round_trips_through_a_file(tmp_path: Path) -> None:
     clock = iter([5, 5, 5, 9])
-    recorded = History(clock=lambda: next(clock))
-    first = recorded.invoke("a", "write", "x", {"deep": [1, None]})
-    recorded.ok(first, {"version": 1}, info=200)
-    second = recorded.invoke("b", "read", "x")
-    recorded.unknown(second, "timeout")
+    original = History(clock=lambda: next(clock))
+    first = original.invoke("a", "write", "x", {"deep": [1, None]})
+    original.ok(first, {"version": 1}, info=200)
+    second = original.invoke("b", "read", "x")
+    original.unknown(second, "timeout")
     assert first.invoked_us < (first.completed_us or 0) < second.invoked_us
-    recorded.save(tmp_path / "h.jsonl")
-    assert list(History.load(tmp_path / "h.jsonl")) == list(recorded)
+    original.save(tmp_path / "h.jsonl")
+    assert list(History.load(tmp_path / "h.jsonl")) == list(original)
     assert freeze({"b": 1, "a": [True]}) == freeze({"a": [True], "b": 1})

@@ -93,7 +93,7 @@ def test_split_target_handles_drive_letters(text: str, target: str, name: str) -
 
 
 def test_command_line_reports_failure_with_a_replay_command() -> None:
-    def replay(*arguments: str) -> subprocess.CompletedProcess[str]:
+    def run_command(*arguments: str) -> subprocess.CompletedProcess[str]:
         toy = str(ROOT / "testkit" / "tests" / "toy_sim.py")
         return subprocess.run(
             [sys.executable, "-m", "testkit.sim", toy + arguments[0], *arguments[1:]],
@@ -103,10 +103,10 @@ def test_command_line_reports_failure_with_a_replay_command() -> None:
             check=False,
         )
 
-    passing = replay(":CORRECT", "--seed", "3", "--verbose")
+    passing = run_command(":CORRECT", "--seed", "3", "--verbose")
     assert passing.returncode == 0, passing.stderr
     assert "START      a 1" in passing.stdout
-    failing = replay(":BUGGY", "--seeds", "60")
+    failing = run_command(":BUGGY", "--seeds", "60")
     assert failing.returncode == 1
     assert "lost an acknowledged increment" in failing.stderr
     # The printed command must reproduce the failure unchanged.
@@ -327,17 +327,17 @@ def test_drop_rule_drops_matching_messages_up_to_its_limit() -> None:
 # World
 
 
-def scripted(script: Any, duration_ms: float = 400) -> Scenario[ToyNode]:
+def scripted_scenario(script: Any, duration_ms: float = 400) -> Scenario[ToyNode]:
     """Return a two-node scenario whose only client is the coroutine function `script`."""
 
-    class Scripted(ToyHarness):
+    class ScriptedHarness(ToyHarness):
         def __init__(self, world: World[ToyNode]) -> None:
             super().__init__(world, wait_for_sync=True)
 
         def begin(self) -> None:
             self.world.spawn(script(self.world))
 
-    return Scenario("scripted", ("a", "b"), Scripted, duration_ms=duration_ms, settle_ms=100)
+    return Scenario("scripted", ("a", "b"), ScriptedHarness, duration_ms=duration_ms, settle_ms=100)
 
 
 def test_requests_wait_for_paused_node_and_are_lost_on_dead_node() -> None:
@@ -357,44 +357,44 @@ def test_requests_wait_for_paused_node_and_are_lost_on_dead_node() -> None:
         observed.append(await lost)
         world.start("b")
 
-    run(scripted(script), 1)
+    run(scripted_scenario(script), 1)
     assert observed == [False, 1, TIMED_OUT]
 
 
 def test_dead_incarnation_cannot_send_or_set_timers() -> None:
     async def script(world: World[ToyNode]) -> None:
-        old = world.nodes["a"]
+        old_incarnation = world.nodes["a"]
         world.crash("a")
         world.start("a")
-        old.host.set_timer("beat", 1)
-        old.host.send("b", "sent after the crash")
-        assert world.nodes["a"] is not old
+        old_incarnation.host.set_timer("beat", 1)
+        old_incarnation.host.send("b", "sent after the crash")
+        assert world.nodes["a"] is not old_incarnation
         world.coverage.hit("script_ran")
 
-    run(scripted(script), 1).coverage.require("script_ran")
+    run(scripted_scenario(script), 1).coverage.require("script_ran")
 
 
 def test_livelock_and_node_exception_fail_the_run() -> None:
-    async def spin(world: World[ToyNode]) -> None:
+    async def submit_forever(world: World[ToyNode]) -> None:
         while True:
             world.submit("a", lambda node: None, delay_ms=0)
             await world.sleep_ms(0)
 
-    scenario = scripted(spin)
+    scenario = scripted_scenario(submit_forever)
     with pytest.raises(SimFailure, match="livelock"):
         run(Scenario("spin", scenario.nodes, scenario.harness, max_events=1_000), 1)
 
-    async def explode(world: World[ToyNode]) -> None:
+    async def raise_in_node(world: World[ToyNode]) -> None:
         world.submit("a", lambda node: node.no_such_method())  # type: ignore[attr-defined]
 
     with pytest.raises(SimFailure, match="no_such_method"):
-        run(scripted(explode), 1)
+        run(scripted_scenario(raise_in_node), 1)
 
 
 def test_corrupt_fault_damages_one_record() -> None:
     corrupt_counts = []
 
-    class Logging(ToyHarness):
+    class OneRecordHarness(ToyHarness):
         def __init__(self, world: World[ToyNode]) -> None:
             super().__init__(world, wait_for_sync=True)
 
@@ -408,7 +408,7 @@ def test_corrupt_fault_damages_one_record() -> None:
             corrupt_counts.append(sum(Damaged("corrupt") in log for log in logs))
 
     faults = Faults(corrupt=1, max_corruptions=1, every_ms=(10, 50), down_ms=(5, 20))
-    scenario = Scenario("rot", ("a", "b", "c"), Logging, duration_ms=300, faults=faults)
+    scenario = Scenario("rot", ("a", "b", "c"), OneRecordHarness, duration_ms=300, faults=faults)
     for seed in range(5):
         run(scenario, seed).coverage.require("fault_corrupt")
     assert corrupt_counts == [1] * 5

@@ -80,7 +80,7 @@ async def request_error(session: aiohttp.ClientSession, path: str = "/slow") -> 
         (lambda loop, node: node.kill(), aiohttp.ClientOSError),
         (lambda loop, node: loop.net.reset(), aiohttp.ClientOSError),
         (lambda loop, node: node.pause(), TimeoutError),
-        (lambda loop, node: loop.net.silent.add(("10.0.0.1", 8000)), TimeoutError),
+        (lambda loop, node: loop.net.blackholed.add(("10.0.0.1", 8000)), TimeoutError),
     ],
     ids=["killed", "reset", "paused", "silent"],
 )
@@ -112,16 +112,16 @@ def test_killed_process_closes_its_ports() -> None:
     run_streaming(main, Random(1))
 
 
-def test_blackholed_data_arrives_after_unsilence() -> None:
+def test_blackholed_data_arrives_when_blackhole_ends() -> None:
     async def main(loop: StreamLoop) -> None:
         start_server(loop)
         await asyncio.sleep(0.1)
         address = ("10.0.0.1", 8000)
         async with aiohttp.ClientSession() as session, session.ws_connect(f"{URL}/ws") as socket:
-            loop.net.silent.add(address)
+            loop.net.blackholed.add(address)
             await socket.send_str("a")
             await asyncio.sleep(60)
-            loop.call_later(1, loop.net.unsilence, address)
+            loop.call_later(1, loop.net.end_blackhole, address)
             before_s = loop.time()
             assert await socket.receive_str(timeout=5) == "aa"
             assert loop.time() >= before_s + 1
@@ -134,9 +134,9 @@ def test_random_resets_and_idle_timeout() -> None:
         start_server(loop)
         await asyncio.sleep(0.1)
         async with aiohttp.ClientSession() as session:
-            loop.net.break_chance = 0.2
+            loop.net.reset_probability = 0.2
             errors = [await request_error(session, "/") for _ in range(50)]
-            loop.net.break_chance = 0
+            loop.net.reset_probability = 0
             loop.net.idle_limit_s = 2
             loop.net.reset()
             return sum(error is not None for error in errors), await request_error(session)
@@ -153,9 +153,9 @@ def test_simulated_tls_checks_scheme_and_certificate() -> None:
         loop.net.certificates["10.0.0.1", 8000] = b"server certificate"
         async with aiohttp.ClientSession() as session:
             assert isinstance(await request_error(session, "/"), aiohttp.ClientError)
-            wrong = aiohttp.Fingerprint(bytes(32))
+            wrong_fingerprint = aiohttp.Fingerprint(bytes(32))
             with pytest.raises(aiohttp.ServerFingerprintMismatch):
-                await session.get("https://10.0.0.1:8000", ssl=wrong)
+                await session.get("https://10.0.0.1:8000", ssl=wrong_fingerprint)
             async with session.get("https://10.0.0.1:8000", ssl=False) as response:
                 assert response.status == 200
 
@@ -165,7 +165,7 @@ def test_simulated_tls_checks_scheme_and_certificate() -> None:
 def test_same_seed_gives_same_run() -> None:
     async def main(loop: StreamLoop) -> tuple[float, int]:
         start_server(loop)
-        loop.net.break_chance = 0.1
+        loop.net.reset_probability = 0.1
         await asyncio.sleep(0.1)
         async with aiohttp.ClientSession() as session:
             for _ in range(20):

@@ -11,7 +11,7 @@ from testkit.history import Operation
 Row = tuple[str, str, Any, int, int | None, Any]
 
 
-def history(*rows: Row) -> list[Operation]:
+def make_history(*rows: Row) -> list[Operation]:
     """Build a history from (process, kind, argument, start_ms, end_ms, result) rows.
 
     An end time of None means that the outcome is unknown, and -1 that the operation failed.
@@ -43,79 +43,79 @@ def delivery(message_id: str, body: Any) -> list[dict[str, Any]]:
 
 PRODUCED: Row = ("p", "produce", "A", 0, 1, "1")
 VALID = {
-    "delivered once": history(
+    "delivered once": make_history(
         PRODUCED, ("c", "consume", None, 2, 3, delivery("1", "A")), ("c", "ack", "1", 4, 5, None)
     ),
-    "redelivered without an ack": history(
+    "redelivered without an ack": make_history(
         PRODUCED,
         ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "consume", None, 40_000, 40_001, delivery("1", "A")),
         ("c", "ack", "1", 40_002, 40_003, None),
     ),
-    "redelivered after a nack": history(
+    "redelivered after a nack": make_history(
         PRODUCED,
         ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "nack", "1", 4, 5, None),
         ("d", "consume", None, 6, 7, delivery("1", "A")),
         ("d", "ack", "1", 8, 9, None),
     ),
-    "unknown produce took effect": history(
+    "unknown produce took effect": make_history(
         ("p", "produce", "A", 0, None, None),
         ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "ack", "1", 4, 5, None),
     ),
-    "unknown produce had no effect": history(("p", "produce", "A", 0, None, None)),
-    "delivery in flight when the ack completed": history(
+    "unknown produce had no effect": make_history(("p", "produce", "A", 0, None, None)),
+    "delivery in flight when the ack completed": make_history(
         PRODUCED,
         ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("d", "consume", None, 4, 99_000, delivery("1", "A")),
         ("c", "ack", "1", 5, 6, None),
     ),
-    "batch produce": history(
+    "batch produce": make_history(
         ("p", "produce", ["A", "B"], 0, 1, ["1", "2"]),
         ("c", "consume", None, 2, 3, delivery("1", "A") + delivery("2", "B")),
         ("c", "ack", ["1", "2"], 4, 5, None),
     ),
-    "unknown ack took effect": history(
+    "unknown ack took effect": make_history(
         PRODUCED, ("c", "consume", None, 2, 3, delivery("1", "A")), ("c", "ack", "1", 4, None, None)
     ),
 }
 INVALID = {
-    "lost": history(PRODUCED),
-    "lost after an unacknowledged delivery": history(
+    "lost": make_history(PRODUCED),
+    "lost after an unacknowledged delivery": make_history(
         PRODUCED, ("c", "consume", None, 2, 3, delivery("1", "A"))
     ),
-    "one message of a batch is lost": history(
+    "one message of a batch is lost": make_history(
         ("p", "produce", ["A", "B"], 0, 1, ["1", "2"]),
         ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "ack", "1", 4, 5, None),
     ),
-    "delivered but never produced": history(("c", "consume", None, 2, 3, delivery("1", "A"))),
-    "delivered although the produce failed": history(
+    "delivered but never produced": make_history(("c", "consume", None, 2, 3, delivery("1", "A"))),
+    "delivered although the produce failed": make_history(
         ("p", "produce", "A", 0, -1, None), ("c", "consume", None, 2, 3, delivery("1", "A"))
     ),
-    "delivered before it was produced": history(
+    "delivered before it was produced": make_history(
         ("c", "consume", None, 2, 3, delivery("1", "A")), ("p", "produce", "A", 5, 6, "1")
     ),
-    "delivered after its ack": history(
+    "delivered after its ack": make_history(
         PRODUCED,
         ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "ack", "1", 4, 5, None),
         ("d", "consume", None, 90_000, 90_001, delivery("1", "A")),
     ),
-    "stored twice": history(
+    "stored twice": make_history(
         PRODUCED,
         ("c", "consume", None, 2, 3, delivery("1", "A")),
         ("c", "consume", None, 4, 5, delivery("2", "A")),
         ("c", "ack", ["1", "2"], 6, 7, None),
     ),
-    "one ID for two messages": history(
+    "one ID for two messages": make_history(
         PRODUCED,
         ("p", "produce", "B", 0, 1, "2"),
         ("c", "consume", None, 2, 3, delivery("1", "B")),
         ("c", "ack", ["1", "2"], 6, 7, None),
     ),
-    "body was changed": history(
+    "body was changed": make_history(
         PRODUCED, ("c", "consume", None, 2, 3, delivery("1", "A, but changed"))
     ),
 }
@@ -132,7 +132,7 @@ def test_invalid_history_is_rejected(name: str) -> None:
 
 
 def test_overlapping_leases_fail_only_in_exclusive_mode() -> None:
-    operations = history(
+    operations = make_history(
         PRODUCED,
         ("c", "consume", {"visibility_ms": 1000}, 2, 3, delivery("1", "A")),
         ("d", "consume", {"visibility_ms": 1000}, 500, 600, delivery("1", "A")),
@@ -143,7 +143,7 @@ def test_overlapping_leases_fail_only_in_exclusive_mode() -> None:
     assert "two consumers" in total_queue.check(operations, exclusive=True).reason
 
 
-def with_receipt(message_id: str, body: Any, receipt: str) -> list[dict[str, Any]]:
+def delivery_with_receipt(message_id: str, body: Any, receipt: str) -> list[dict[str, Any]]:
     """Return the result of a consume. A receipt has the form "EPOCH.ATTEMPT"."""
     return [{"id": message_id, "body": body, "receipt": receipt}]
 
@@ -151,26 +151,26 @@ def with_receipt(message_id: str, body: Any, receipt: str) -> list[dict[str, Any
 ONE_SECOND_LEASE = {"visibility_ms": 1000}
 ACKED: Row = ("d", "ack", "1", 70_000, 70_001, None)
 EXPLAINED = {
-    total_queue.LEASE: history(
+    total_queue.LEASE: make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
-        ("d", "consume", ONE_SECOND_LEASE, 900, 1_100, with_receipt("1", "A", "64.2")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 900, 1_100, delivery_with_receipt("1", "A", "64.2")),
         ACKED,
     ),
-    total_queue.NACK: history(
+    total_queue.NACK: make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.1")),
         ("c", "nack", "1", 4, None, None),
-        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, delivery_with_receipt("1", "A", "64.2")),
         ACKED,
     ),
-    total_queue.OWNER: history(
+    total_queue.OWNER: make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
-        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "1025.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, delivery_with_receipt("1", "A", "1025.1")),
         ACKED,
     ),
-    total_queue.TWICE: history(
+    total_queue.TWICE: make_history(
         ("p", "produce", "A", 0, None, None),
         ("p", "produce", "A", 2, 3, "1"),
         (
@@ -179,47 +179,47 @@ EXPLAINED = {
             ONE_SECOND_LEASE,
             4,
             5,
-            with_receipt("1", "A", "64.1") + with_receipt("2", "A", "64.1"),
+            delivery_with_receipt("1", "A", "64.1") + delivery_with_receipt("2", "A", "64.1"),
         ),
         ("d", "ack", ["1", "2"], 70_000, 70_001, None),
     ),
 }
 EXPLAINED[total_queue.TWICE][1].info = {"retry": True}
 UNEXPLAINED = {
-    "during the lease, with the same owner": history(
+    "during the lease, with the same owner": make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
-        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, delivery_with_receipt("1", "A", "64.2")),
         ACKED,
     ),
-    "during the lease, after an unknown ack": history(
+    "during the lease, after an unknown ack": make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.1")),
         ("c", "ack", "1", 4, None, None),
-        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, delivery_with_receipt("1", "A", "64.2")),
     ),
-    "after a failed nack": history(
+    "after a failed nack": make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.1")),
         ("c", "nack", "1", 4, -1, None),
-        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, delivery_with_receipt("1", "A", "64.2")),
         ACKED,
     ),
-    "nack precedes the first delivery": history(
+    "nack precedes the first delivery": make_history(
         PRODUCED,
         ("c", "nack", "1", 2, 3, None),
-        ("c", "consume", ONE_SECOND_LEASE, 4, 5, with_receipt("1", "A", "64.1")),
-        ("d", "consume", ONE_SECOND_LEASE, 6, 7, with_receipt("1", "A", "64.2")),
+        ("c", "consume", ONE_SECOND_LEASE, 4, 5, delivery_with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 6, 7, delivery_with_receipt("1", "A", "64.2")),
         ACKED,
     ),
-    "only the third delivery is early": history(
+    "only the third delivery is early": make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
-        ("d", "consume", ONE_SECOND_LEASE, 1_100, 1_101, with_receipt("1", "A", "64.2")),
-        ("c", "consume", ONE_SECOND_LEASE, 1_200, 1_201, with_receipt("1", "A", "64.3")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 1_100, 1_101, delivery_with_receipt("1", "A", "64.2")),
+        ("c", "consume", ONE_SECOND_LEASE, 1_200, 1_201, delivery_with_receipt("1", "A", "64.3")),
         ACKED,
     ),
-    "without receipts": history(
+    "without receipts": make_history(
         PRODUCED,
         ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery("1", "A")),
         ("d", "consume", ONE_SECOND_LEASE, 6, 7, delivery("1", "A")),
@@ -227,22 +227,22 @@ UNEXPLAINED = {
     ),
 }
 CONTRADICTIONS = {
-    "same receipt twice": history(
+    "same receipt twice": make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.1")),
-        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, with_receipt("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, delivery_with_receipt("1", "A", "64.1")),
         ACKED,
     ),
-    "decreasing attempt number": history(
+    "decreasing attempt number": make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "64.2")),
-        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, with_receipt("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "64.2")),
+        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, delivery_with_receipt("1", "A", "64.1")),
         ACKED,
     ),
-    "delivery by a former owner": history(
+    "delivery by a former owner": make_history(
         PRODUCED,
-        ("c", "consume", ONE_SECOND_LEASE, 2, 3, with_receipt("1", "A", "1025.1")),
-        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, with_receipt("1", "A", "64.1")),
+        ("c", "consume", ONE_SECOND_LEASE, 2, 3, delivery_with_receipt("1", "A", "1025.1")),
+        ("d", "consume", ONE_SECOND_LEASE, 5_000, 5_001, delivery_with_receipt("1", "A", "64.1")),
         ACKED,
     ),
 }
@@ -270,7 +270,7 @@ def test_contradictory_receipts_are_rejected(name: str) -> None:
 
 
 def test_retry_with_dedupe_id_must_store_one_message() -> None:
-    operations = history(
+    operations = make_history(
         ("p", "produce", "A", 0, None, None),
         ("p", "produce", "A", 2, 3, "1"),
         ("c", "consume", None, 4, 5, delivery("1", "A") + delivery("2", "A")),
@@ -283,7 +283,10 @@ def test_retry_with_dedupe_id_must_store_one_message() -> None:
 
 
 def test_ack_applies_only_to_its_own_copy() -> None:
-    first_copy, second_copy = with_receipt("1", "A", "64.1"), with_receipt("2", "A", "64.1")
+    first_copy, second_copy = (
+        delivery_with_receipt("1", "A", "64.1"),
+        delivery_with_receipt("2", "A", "64.1"),
+    )
     rows: list[Row] = [
         ("p", "produce", "A", 0, None, None),
         ("p", "produce", "A", 2, 3, "1"),
@@ -292,17 +295,19 @@ def test_ack_applies_only_to_its_own_copy() -> None:
         ("c", "consume", None, 8, 9, second_copy),
         ("c", "ack", "2", 10, 11, None),
     ]
-    operations = history(*rows)
+    operations = make_history(*rows)
     operations[1].info = {"retry": True}
     total_queue.check(operations, causes=total_queue.CAUSES).require()
-    redelivered = history(*rows, ("c", "consume", None, 12, 13, with_receipt("2", "A", "1025.1")))
+    redelivered = make_history(
+        *rows, ("c", "consume", None, 12, 13, delivery_with_receipt("2", "A", "1025.1"))
+    )
     redelivered[1].info = {"retry": True}
     assert "after its ack" in total_queue.check(redelivered).reason
 
 
 def test_leftover_message_is_valid_unless_acked() -> None:
-    total_queue.check(history(PRODUCED), leftovers={"1"}).require()
-    total_queue.check(history(PRODUCED), leftovers=None).require()
+    total_queue.check(make_history(PRODUCED), leftovers={"1"}).require()
+    total_queue.check(make_history(PRODUCED), leftovers=None).require()
     assert total_queue.check(VALID["delivered once"], leftovers={"1"}).valid is False
 
 
@@ -317,7 +322,7 @@ def test_fifo_order_is_checked_per_producer() -> None:
             ("c", "consume", None, 10 + index, 11 + index, delivery(body, body))
             for index, body in enumerate(bodies)
         ]
-        return total_queue.check_fifo(history(*rows))
+        return total_queue.fifo(make_history(*rows))
 
     check_order("A", "X", "B", "C").require()
     check_order("X", "A", "B", "A", "C").require()
@@ -326,7 +331,7 @@ def test_fifo_order_is_checked_per_producer() -> None:
 
 
 def test_set_checker_rejects_lost_and_unexpected_elements() -> None:
-    adds = history(("a", "add", 1, 0, 1, None), ("a", "add", 2, 2, None, None))
+    adds = make_history(("a", "add", 1, 0, 1, None), ("a", "add", 2, 2, None, None))
     sets.check(adds, [1]).require()
     assert sets.check(adds, [1, 2]).counts["recovered"] == 1
     assert sets.check(adds, [2]).valid is False

@@ -69,9 +69,9 @@ class ToyHarness(Harness[ToyNode]):
 
     def begin(self) -> None:
         for name in self.world.names:
-            self.world.spawn(self.client(name))
+            self.world.spawn(self.run_client(name))
 
-    async def client(self, name: str) -> None:
+    async def run_client(self, name: str) -> None:
         world = self.world
         for _ in range(30):
             reply = world.promise(timeout_ms=100)

@@ -69,11 +69,11 @@ class _Recorder:
         world.trace.tap = self._on_trace_event
 
     def _on_network_event(
-        self, event: TransitEvent, source: str, target: str, number: int, payload: Any
+        self, event: TransitEvent, source: str, target: str, sequence_number: int, payload: Any
     ) -> None:
         if not self._is_recording:
             return
-        key: Hashable = (source, target, number)
+        key: Hashable = (source, target, sequence_number)
         message = self._view.message(source, target, payload)
         if event == "sent":
             self._recording.sent(key, message)
@@ -81,8 +81,8 @@ class _Recorder:
             self._recording.lost(key, message)
         else:
             self._recording.arrived(key, message)
-            unread = f" (unread: {target} is paused)" if self._world.is_paused(target) else ""
-            self._events.append(f"{message}{unread}")
+            pause_note = f" (unread: {target} is paused)" if self._world.is_paused(target) else ""
+            self._events.append(f"{message}{pause_note}")
 
     def _on_trace_event(self, event: Event) -> None:
         _, kind, details = event
@@ -113,8 +113,8 @@ class _Recorder:
         row = {"state": "up", **self._view.node_row(node)}
         if world.is_paused(name):
             row["state"] = "paused"
-        if cut := [other for other in world.names if world.network.is_cut(name, other)]:
-            row["cannot reach"] = " ".join(cut)
+        if unreachable := [other for other in world.names if world.network.is_cut(name, other)]:
+            row["cannot reach"] = " ".join(unreachable)
         return row
 
 

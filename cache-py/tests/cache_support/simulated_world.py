@@ -104,16 +104,16 @@ class World:
         self._loop.net.reset(lambda connection: connection.address[1] == index + 1)
 
     async def _break_connections(self, _: int) -> None:
-        self._loop.net.break_chance = 0.05
+        self._loop.net.reset_probability = 0.05
         await asyncio.sleep(self.rng.uniform(0.1, 1))
-        self._loop.net.break_chance = 0
+        self._loop.net.reset_probability = 0
 
     async def _silence(self, index: int) -> None:
         """Silently hold all traffic to a node for a while."""
         address = ("127.0.0.1", index + 1)
-        self._loop.net.silent.add(address)
+        self._loop.net.blackholed.add(address)
         await asyncio.sleep(self.rng.uniform(0.1, 3))
-        self._loop.net.unsilence(address)
+        self._loop.net.end_blackhole(address)
 
 
 async def record_call(

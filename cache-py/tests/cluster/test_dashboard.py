@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from cache_support.processes import argv, wait_connected
-from testkit.browser import PHONE, Visitor, tokens_file
+from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ async def test_key_details_work_with_keyboard_on_phone(visitor: Visitor, cluster
     await page.get_by_role("button", name="Read on this node").press("Enter")
     await expect(details).to_have_text(f"Home{home}OwnernoneSharersnodeB, nodeCVersion1")
     await expect(page.get_by_text('"a value"')).to_be_visible()
-    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
+    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE_VIEWPORT[0]
 
 
 async def test_shows_hit_ratio_and_latency(visitor: Visitor, cluster: Cluster) -> None:

@@ -108,8 +108,8 @@ def test_restarted_home_waits_for_outstanding_leases(workers: Workers, tmp_path:
         key = next(key for key in KEYS if other.cache.home(key) == home.cache.url)
         await home.call(home.cache.set(key, "old"))
         assert await other.call(other.cache.get(key)) == "old"
-        loop.net.silent.add(("127.0.0.1", 1))  # Hide the restart from the other node.
-        loop.net.silent.add(("127.0.0.1", 2))
+        loop.net.blackholed.add(("127.0.0.1", 1))  # Hide the restart from the other node.
+        loop.net.blackholed.add(("127.0.0.1", 2))
         await home.call(home.cache.stop())
         await home.call(home.cache.start())
         assert await other.call(other.cache.get(key)) == "old"

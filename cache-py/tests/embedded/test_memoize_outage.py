@@ -52,11 +52,11 @@ def test_outage_costs_at_most_one_short_wait(
         assert await one.call(f.time_calls(range(100))) < 1
         assert f.calls == 100
         if silent:
-            loop.net.silent.add(("127.0.0.1", 2))
+            loop.net.blackholed.add(("127.0.0.1", 2))
             waited_s = await one.call(f.time_calls(range(100, 200)))
             assert REQUEST_TIMEOUT_S <= waited_s < REQUEST_TIMEOUT_S + 0.5
         workers.kill(two)
-        loop.net.unsilence(("127.0.0.1", 2))
+        loop.net.end_blackhole(("127.0.0.1", 2))
         await asyncio.sleep(10)  # Let the leases expire.
         assert await one.call(f.time_calls(range(200))) < 1  # Calls fail fast.
         assert await one.call(g.time_calls(range(100))) < 1  # g shares the circuit breaker.
@@ -90,14 +90,14 @@ def test_computed_result_is_not_delayed_by_outage(workers: Workers, tmp_path: Pa
             assert await asyncio.gather(*map(f, numbers)) == list(numbers)
             return loop.time() - started_s
 
-        loop.call_later(2.5, loop.net.silent.add, home)
+        loop.call_later(2.5, loop.net.blackholed.add, home)
         assert await one.call(time_calls(range(20))) < 3 + 2 * REQUEST_TIMEOUT_S
-        loop.net.unsilence(home)
+        loop.net.end_blackhole(home)
         await asyncio.sleep(5)
         # Start the outage while claims are in flight. They arrive late, and no computation is
         # running for them.
-        loop.call_later(0.001, loop.net.silent.add, home)
-        loop.call_later(1, loop.net.unsilence, home)
+        loop.call_later(0.001, loop.net.blackholed.add, home)
+        loop.call_later(1, loop.net.end_blackhole, home)
         assert await one.call(time_calls(range(20, 200))) < 3 + 2 * REQUEST_TIMEOUT_S
         assert await one.call(time_calls(range(200))) < 3 + REQUEST_TIMEOUT_S
         assert await one.call(time_calls(range(200))) < REQUEST_TIMEOUT_S

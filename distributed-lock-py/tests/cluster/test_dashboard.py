@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from lock_support.cluster import LockCluster, make_cluster, until
-from testkit.browser import PHONE, Visitor, tokens_file, wait_until_idle
+from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file, wait_until_idle
 from testkit.cluster import Reply
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockC
     await rows.get_by_role("button").click()
     button_box = await page.get_by_role("button", name="Release…").bounding_box()
     assert button_box is not None
-    assert button_box["x"] + button_box["width"] <= PHONE[0]
+    assert button_box["x"] + button_box["width"] <= PHONE_VIEWPORT[0]
     await expect(page.locator("body")).to_have_css("background-color", "rgb(19, 21, 24)")
     await page.get_by_role("button", name="shelf/3/59").click()
     await page.get_by_role("searchbox", name="Search locks").fill("clerk2")
@@ -156,7 +156,7 @@ async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockC
     # A URL path cannot contain this name.
     await page.get_by_role("button", name="..", exact=True).click()
     await expect(page.get_by_role("table", name="holders")).to_contain_text(LONG_NAME)
-    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
+    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE_VIEWPORT[0]
     for task in waiting:
         task.cancel()
     await asyncio.gather(*waiting, return_exceptions=True)

@@ -257,10 +257,10 @@ class ClientSimulation:
                 case 2:
                     net.reset()
                 case 3:
-                    net.silent.add(node.address)
-                    self.loop.call_later(rng.uniform(0.1, 3), net.unsilence, node.address)
+                    net.blackholed.add(node.address)
+                    self.loop.call_later(rng.uniform(0.1, 3), net.end_blackhole, node.address)
                 case 4:
-                    net.break_chance = rng.choice((0, 0, 0.05))
+                    net.reset_probability = rng.choice((0, 0, 0.05))
                 case 5:
                     net.idle_limit_s = rng.choice((None, 1.5, 2.5))
                 case 6:
@@ -283,7 +283,7 @@ class ClientSimulation:
         self.stopped = True
         await fault_task
         net = self.loop.net
-        net.break_chance, net.idle_limit_s = 0.0, None
+        net.reset_probability, net.idle_limit_s = 0.0, None
         await asyncio.sleep(5)  # Let paused and unreachable processes recover.
         async with asyncio.timeout(60):
             await asyncio.gather(*applications, crashing_task)

@@ -354,12 +354,12 @@ def test_partitioned_client_detects_expiry_by_its_own_clock() -> None:
                 await hold(service, client)
             assert 1.9 < service.loop.time() - started_s < 2.01
             for node in service.nodes.values():
-                service.loop.net.unsilence(node.address)
+                service.loop.net.end_blackhole(node.address)
 
     async def hold(service: SimulatedService, client: LockClient) -> None:
         async with client.lock("a", ttl_ms=2_000) as held:
             for node in service.nodes.values():
-                service.loop.net.silent.add(node.address)
+                service.loop.net.blackholed.add(node.address)
             await held.wait_lost()
 
     simulate(main)
@@ -390,7 +390,7 @@ def test_closing_client_interrupts_holders_and_waiters() -> None:
 
 def test_configured_urls_are_used_when_advertised_ones_are_unreachable() -> None:
     async def main(service: SimulatedService) -> None:
-        silent = service.loop.net.silent
+        silent = service.loop.net.blackholed
         silent.update((f"172.17.0.{number}", 8000) for number in (1, 2, 3))
         for urls in (service.urls, service.urls[::-1]):
             async with LockClient(urls) as client:

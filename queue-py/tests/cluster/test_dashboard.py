@@ -14,7 +14,7 @@ import pytest_asyncio
 
 from queue_support.nodes import MAIN
 from queue_support.ring_cluster import INITIAL_NODES, bootstrapped, get_ring, post_with_retry
-from testkit.browser import PHONE, Visitor, tokens_file, wait_until_idle
+from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file, wait_until_idle
 from testkit.cluster import Cluster, NodeView, Reply
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ async def test_queue_list_sorts_and_searches_on_phone(visitor: Visitor, cluster:
     await page.get_by_role("searchbox", name="Search queues").fill("")
     await page.get_by_role("button", name="Queue", exact=True).click()  # Sort by name.
     await expect(rows.filter(has_text="tenant/").first).to_contain_text("tenant/000")
-    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
+    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE_VIEWPORT[0]
     await page.get_by_role("button", name="Oldest").click()
     await expect(page.get_by_role("columnheader", name="Oldest")).to_have_attribute(
         "aria-sort", "descending"

@@ -25,8 +25,8 @@ SERVICE = contract.Service(
     flags=flags,
     post=("/produce", {"queue": "contract", "body": "x"}),
     # The checks put huge numbers in the last field, so it must not be `body`, which accepts them.
-    required=("body", "queue"),
-    strings=("queue",),
+    required_fields=("body", "queue"),
+    string_fields=("queue",),
     get="/queues/contract",
     peers_flag="--peers",
 )

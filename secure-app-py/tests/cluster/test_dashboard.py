@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from store_support.cluster import ADMIN, USER, Pair, http_request, make_pair
-from testkit.browser import PHONE, Visitor
+from testkit.browser import PHONE_VIEWPORT, Visitor
 
 if TYPE_CHECKING:
     from playwright.async_api import Locator, Page
@@ -81,7 +81,7 @@ async def test_both_nodes_show_replication_status(visitor: Visitor, cluster: Pai
         for text in ("nodeA primary", "nodeB replica", "in step"):
             await expect(section).to_contain_text(text)
         await expect(section.get_by_text(f"record {record}")).to_have_count(2)
-    assert await replica.evaluate("document.documentElement.scrollWidth") == PHONE[0]
+    assert await replica.evaluate("document.documentElement.scrollWidth") == PHONE_VIEWPORT[0]
     state = replica.get_by_role("banner").get_by_role("status")
     cluster.kill(1)
     await expect(state).to_contain_text("Connection lost")

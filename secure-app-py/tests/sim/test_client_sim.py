@@ -143,10 +143,10 @@ class Simulation:
             "node killed": lambda: pair.restart(rng.randrange(2)),
             "node paused": lambda: self.pause_temporarily(rng.choice(pair.nodes)),
             "loop blocked": lambda: self.pause_temporarily(rng.choice(self.processes)),
-            "silence": lambda: net.silent.add((rng.choice(fake_pair.HOSTS), fake_pair.PORT)),
+            "silence": lambda: net.blackholed.add((rng.choice(fake_pair.HOSTS), fake_pair.PORT)),
             "refusing": lambda: net.refusing.add((rng.choice(fake_pair.HOSTS), fake_pair.PORT)),
             "healed": self.heal,
-            "breaking": lambda: setattr(net, "break_chance", 0.1),
+            "breaking": lambda: setattr(net, "reset_probability", 0.1),
         }
         while True:
             await asyncio.sleep(rng.uniform(0.05, 0.8))
@@ -160,10 +160,10 @@ class Simulation:
 
     def heal(self) -> None:
         net = self.loop.net
-        net.break_chance, self.pair.fault_rate = 0.0, 0.06
+        net.reset_probability, self.pair.fault_rate = 0.0, 0.06
         net.refusing.clear()
-        for address in sorted(net.silent):
-            net.unsilence(address)
+        for address in sorted(net.blackholed):
+            net.end_blackhole(address)
         for process in (*self.pair.nodes, *self.processes):
             process.resume()
 
@@ -252,7 +252,7 @@ def test_unresponsive_primary_delays_only_one_request() -> None:
         async with make_client(persist_s=1) as store:
             await store.set("k", 1)
             pair.promote()
-            loop.net.silent.add((fake_pair.HOSTS[0], fake_pair.PORT))
+            loop.net.blackholed.add((fake_pair.HOSTS[0], fake_pair.PORT))
             loop.net.reset()
             with pytest.raises(Unavailable):
                 await store.get("k")
@@ -275,7 +275,7 @@ def test_closed_or_forked_client_fails_immediately(monkeypatch: pytest.MonkeyPat
                 forked.setattr(secure_client.os, "getpid", lambda: -1)
                 with pytest.raises(RuntimeError, match="another process"):
                     await store.get("k")
-            loop.net.silent.add((fake_pair.HOSTS[0], fake_pair.PORT))
+            loop.net.blackholed.add((fake_pair.HOSTS[0], fake_pair.PORT))
             pending_write = asyncio.ensure_future(store.set("k", 2))
             await asyncio.sleep(0.5)
         before_s = loop.time()

@@ -202,18 +202,18 @@ class ClientWorkload:
                 case "reset":
                     net.reset(lambda _: rng.random() < 0.5)
                 case "break":
-                    net.break_chance = 0.02
+                    net.reset_probability = 0.02
                     await world.sleep(duration_s)
-                    net.break_chance = 0
+                    net.reset_probability = 0
                 case "refuse":
                     net.refusing.add(address)
                     net.reset(lambda connection, target=address: connection.address == target)  # type: ignore[misc]
                     await world.sleep(duration_s)
                     net.refusing.clear()
                 case "silent":
-                    net.silent.add(address)
+                    net.blackholed.add(address)
                     await world.sleep(duration_s)
-                    net.unsilence(address)
+                    net.end_blackhole(address)
                 case "kill":
                     machine.kill()
                     await world.sleep(duration_s)
