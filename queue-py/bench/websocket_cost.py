@@ -34,7 +34,7 @@ async def _echo_with_queue(request: web.Request) -> web.StreamResponse:
 
     request[COMMON_HEADERS] = ()
     websocket = WebSocket(request, echo, max_bytes=1 << 20, heartbeat_s=600)
-    await websocket.closed()
+    await websocket.wait_closed()
     websocket.end()
     return web.Response()
 

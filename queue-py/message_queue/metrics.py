@@ -33,7 +33,7 @@ class Metrics:
     peers_connected: int = 0
     changes: int = 0
     """Increases whenever a queue that this node leads may have changed. The dashboard polls it."""
-    notes: dict[str, int] = field(default_factory=dict)
+    core_events: dict[str, int] = field(default_factory=dict)
     """The number of events of each kind from the replication core, such as elections."""
     stored_ms: Latency = field(default_factory=Latency)
     """The time from the arrival of a write at the leader to its commit."""
@@ -54,11 +54,11 @@ class Metrics:
             "peer_messages_sent": self.peer_messages_sent,
             "peer_messages_dropped": self.peer_messages_dropped,
             "peers_connected": self.peers_connected,
-            "replication": dict(sorted(self.notes.items())),
+            "replication": dict(sorted(self.core_events.items())),
             "latency_ms": {"stored": self.stored_ms.percentiles()},
         }
 
-    def as_prometheus(self, queues: Sequence[Mapping[str, Any]] = (), led: int = 0) -> bytes:
+    def as_prometheus(self, queues: Sequence[Mapping[str, Any]] = (), queues_led: int = 0) -> bytes:
         """Return the metrics in the Prometheus text format.
 
         Args:
@@ -66,7 +66,7 @@ class Metrics:
             led: Total number of queues that this node leads.
         """
         values = self.as_json() | {
-            "queues_led": led,
+            "queues_led": queues_led,
             "depth": {q["queue"]: {state: q[state] for state in _STATES} for q in queues},
             "oldest_age_seconds": {q["queue"]: (q["oldest_age_ms"] or 0) / 1000 for q in queues},
         }

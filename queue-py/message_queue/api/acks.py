@@ -113,29 +113,29 @@ def settle(
             del lsns[:MAX_BATCH], receipts[:MAX_BATCH], slots[:MAX_BATCH]
 
 
-def _on_single_result(ack: PendingAck, metrics: Metrics, reply: Response) -> None:
-    if reply is ONE_ACKED:
+def _on_single_result(ack: PendingAck, metrics: Metrics, response: Response) -> None:
+    if response is ONE_ACKED:
         metrics.acked += 1
         ack.set_status(0, 200)
     else:
-        _on_results([(ack, 0)], metrics, reply)
+        _on_results([(ack, 0)], metrics, response)
 
 
-def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, reply: Response) -> None:
+def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, response: Response) -> None:
     """Distribute a leader's results to the requests.
 
     This must not raise, because the leader calls it while it completes a whole batch.
     """
-    if reply.status == 200:
+    if response.status == 200:
         try:
-            statuses = ack_statuses_decoder.decode(reply.body).statuses
+            statuses = ack_statuses_decoder.decode(response.body).statuses
         except msgspec.MsgspecError:
             log.exception("unexpected error in an ack (request %s)", slots[0][0].request_id)
-            reply = error_response(500, "Internal error", definite=False)
-    if reply.status != 200:
+            response = error_response(500, "Internal error", definite=False)
+    if response.status != 200:
         for ack, index in slots:
-            ack.failure = reply if ack.failure is None else ack.failure
-            ack.set_status(index, reply.status)
+            ack.failure = response if ack.failure is None else ack.failure
+            ack.set_status(index, response.status)
         return
     metrics.acked += statuses.count(200)
     for position, (ack, index) in enumerate(slots):
@@ -185,18 +185,18 @@ def parse_delivery_ack(item: AckItem) -> SettleRuns:
     )
 
 
-def delivery_ack_response(partition: int, reply: Response) -> tuple[int, Response]:
+def delivery_ack_response(partition: int, response: Response) -> tuple[int, Response]:
     """Return the number of messages that a delivery ack settled, and the client's response."""
-    if reply.status != 200:
-        return 0, reply
-    settled = settled_runs_decoder.decode(reply.body)
+    if response.status != 200:
+        return 0, response
+    settled = settled_runs_decoder.decode(response.body)
     if not (settled.overtaken or settled.unknown):
         return settled.acknowledged, SINGLE_ACK_RESPONSES[200]
     if settled.unknown:
-        lost, error, field = settled.unknown, ApiError(404, "Message not found"), "unknown"
+        failed_lsns, error, field = settled.unknown, ApiError(404, "Message not found"), "unknown"
     else:
-        lost, field = settled.overtaken, "overtaken"
+        failed_lsns, field = settled.overtaken, "overtaken"
         error = ApiError(409, "Receipt overtaken by another delivery")
-    error.details[field] = [message_id(partition, lsn) for lsn in lost]
+    error.details[field] = [message_id(partition, lsn) for lsn in failed_lsns]
     error.details["acknowledged"] = settled.acknowledged
     return settled.acknowledged, frames.error_response(error)

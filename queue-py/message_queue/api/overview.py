@@ -144,16 +144,18 @@ class OverviewHandler:
 
     async def _local_overview(self, query: OverviewQuery) -> Overview:
         overview = Overview([])
-        search, order = query.search.casefold(), _SORT_KEYS[query.by]
+        search, sort_key = query.search.casefold(), _SORT_KEYS[query.by]
         arrived: dict[str, int] = {}
         remaining = iter(self._local_stats())
         cpu_start_s = thread_time()
         while chunk := list(islice(remaining, CHUNK_SIZE)):
-            arrived.update((q["queue"], q["arrived"]) for q in chunk)
-            matches = [self._summarize(q) for q in chunk if search in q["queue"].casefold()]
+            arrived.update((stats["queue"], stats["arrived"]) for stats in chunk)
+            matches = [
+                self._summarize(stats) for stats in chunk if search in stats["queue"].casefold()
+            ]
             overview.matching += len(matches)
             overview.messages += sum(map(depth, matches))
-            overview.queues = nsmallest(query.most, overview.queues + matches, key=order)
+            overview.queues = nsmallest(query.most, overview.queues + matches, key=sort_key)
             overview.cpu_ms += (thread_time() - cpu_start_s) * 1000
             await asyncio.sleep(0)
             cpu_start_s = thread_time()

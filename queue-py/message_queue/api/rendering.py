@@ -27,7 +27,7 @@ def _format_second(second: int) -> bytes:
 
 
 @lru_cache(maxsize=1024)
-def timestamp(wall_ms: int) -> bytes:
+def format_timestamp(wall_ms: int) -> bytes:
     """Format a time as ISO 8601 with milliseconds. An out-of-range time becomes the Unix epoch."""
     seconds, ms = divmod(wall_ms, 1000)
     if not 0 <= seconds < _YEAR_10000_S:
@@ -44,7 +44,7 @@ class Slice(msgspec.Struct, frozen=True, gc=False):
     epoch: int
     attempt: int
     """The number of this delivery, which forms the receipt together with `epoch`."""
-    seen: int
+    counted_attempts: int
     """The attempt count that is shown to consumers."""
     wall_ms: int
     headers: bytes | None
@@ -72,7 +72,7 @@ def slice_of(entry: MessageEntry, body: bytes) -> Slice:
     )
 
 
-def render_message(partition: int, message_slice: Slice, receipt: bool) -> bytes:
+def render_message(partition: int, message_slice: Slice, with_receipt: bool) -> bytes:
     """Render the first message of a slice.
 
     `/consume` includes the receipt, and `/peek` does not.
@@ -82,22 +82,22 @@ def render_message(partition: int, message_slice: Slice, receipt: bool) -> bytes
         message_id,
         queue,
         message_slice.bodies[0],
-        _render_tail(message_slice, receipt),
+        _render_tail(message_slice, with_receipt),
     )
 
 
-def render_messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:
+def render_messages(partition: int, slices: Sequence[Slice], with_receipt: bool) -> bytes:
     """Render slices as `{"messages":[…]}`, encoding the shared fields once per slice."""
     if len(slices) == 1 and len(slices[0].bodies) == 1:
-        return b'{"messages":[%b]}' % render_message(partition, slices[0], receipt)
+        return b'{"messages":[%b]}' % render_message(partition, slices[0], with_receipt)
     parts = [b'{"messages":[']
     for message_slice in slices:
         count = len(message_slice.bodies)
         if count == 1:
-            parts += render_message(partition, message_slice, receipt), b","
+            parts += render_message(partition, message_slice, with_receipt), b","
             continue
         middle = b'","queue":%b,"body":' % _json.encode(message_slice.queue)
-        tail = _render_tail(message_slice, receipt)
+        tail = _render_tail(message_slice, with_receipt)
         # Repeat a six-piece template, then fill in all IDs and bodies by slice assignment.
         pieces = [b'{"id":"', b"", middle, b"", tail, b","] * count
         pieces[1::6] = ids_of(partition, message_slice.first, count)
@@ -147,26 +147,28 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
     return format_batch_receipt(partition, runs)
 
 
-def _render_tail(message_slice: Slice, receipt: bool) -> bytes:
+def _render_tail(message_slice: Slice, with_receipt: bool) -> bytes:
     """Render the fields that follow a message's body."""
     receipt_field = (
-        b',"receipt":"%d.%d"' % (message_slice.epoch, message_slice.attempt) if receipt else b""
+        b',"receipt":"%d.%d"' % (message_slice.epoch, message_slice.attempt)
+        if with_receipt
+        else b""
     )
-    extra_fields = b',"suspect":true' if receipt and message_slice.suspect else b""
+    extra_fields = b',"suspect":true' if with_receipt and message_slice.suspect else b""
     if message_slice.group is not None:
         extra_fields += b',"group_id":' + _json.encode(message_slice.group)
     if message_slice.origin is not None:
         extra_fields += b"," + message_slice.origin
     values = (
         message_slice.headers or b"{}",
-        message_slice.seen,
+        message_slice.counted_attempts,
         receipt_field,
-        timestamp(message_slice.wall_ms),
+        format_timestamp(message_slice.wall_ms),
         extra_fields,
     )
     return b',"headers":%b,"attempt":%d%b,"enqueued_at":"%b"%b}' % values
 
 
-async def json_list(items: Iterable[object]) -> bytes:
+async def encode_json_list(items: Iterable[object]) -> bytes:
     """Encode a list of any length as JSON, yielding to the event loop between chunks."""
     return b"[%b]" % b",".join([_json.encode(chunk)[1:-1] async for chunk in iter_chunks(items)])

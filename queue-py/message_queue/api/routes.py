@@ -14,7 +14,7 @@ from message_queue import __version__
 from message_queue.api.acks import PendingAck, settle
 from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.overview import OverviewHandler
-from message_queue.api.rendering import json_list
+from message_queue.api.rendering import encode_json_list
 from message_queue.api.response_schemas import (
     Acknowledged,
     Configured,
@@ -141,11 +141,11 @@ class Handlers:
             return None
         delivered = self._service.consume_now(operation) if forward else None
         if delivered is None:
-            return self._wait(operation, forward, request)
+            return self._wait_and_deliver(operation, forward, request)
         _deliver(delivered, request)
         return None
 
-    async def _wait(self, operation: Consume, forward: bool, request: Request) -> None:
+    async def _wait_and_deliver(self, operation: Consume, forward: bool, request: Request) -> None:
         _deliver(await self._service.consume(operation, forward), request)
 
     def ack(self, request: Request) -> None:
@@ -179,7 +179,9 @@ class Handlers:
         """Handle `GET /queues`."""
         query = read_query(request.target, QueuesQuery)
         page = await self._service.queues(query.after, query.most)
-        request.respond(_encode(page | {"queues": msgspec.Raw(await json_list(page["queues"]))}))
+        request.respond(
+            _encode(page | {"queues": msgspec.Raw(await encode_json_list(page["queues"]))})
+        )
 
     async def queue(self, request: Request) -> None:
         """Handle `GET /queues/{queue}`."""
@@ -315,9 +317,9 @@ def build_api(
             OverviewHandler(config.node_id, service.local_queue_stats, peers).route(),
             peers.route(config.node_id, url, service.status),
         )
-    pages = StaticFiles("message_queue.dashboard")
+    dashboard_files = StaticFiles("message_queue.dashboard")
     public_routes = health.with_common_routes(
-        service, events, pages, queue_routes, "Message queue", __version__
+        service, events, dashboard_files, queue_routes, "Message queue", __version__
     )
     origins = Origins(config.scheme, config.addr, config.public_addr)
     return Api(

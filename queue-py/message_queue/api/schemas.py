@@ -425,10 +425,10 @@ def _encode_headers(headers: Headers, index: int) -> bytes:
 
 def require_message_id(text: str) -> ParsedId:
     """Parse a message ID. Raise `ApiError` (404) if no node can have issued it."""
-    name = parse_id(text)
-    if name is None:
+    parsed_id = parse_id(text)
+    if parsed_id is None:
         raise ApiError(404, "Message not found", id=text)
-    return name
+    return parsed_id
 
 
 def _validate_ack(body: AckBody) -> list[str]:

@@ -189,7 +189,7 @@ class _Stream:
         """Serve the connection until either side closes it."""
         self._ws = WebSocket(request, self._on_frame, max_bytes=max_bytes, heartbeat_s=HEARTBEAT_S)
         try:
-            await self._ws.closed()
+            await self._ws.wait_closed()
         finally:
             self._closed = True
             self._ws.end()
@@ -224,7 +224,7 @@ class _Stream:
         self._ws.close(WSCloseCode.GOING_AWAY, "node is stopping")
         with suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_WAIT_S):
-                await self._ws.closed()
+                await self._ws.wait_closed()
 
     # --- Input ------------------------------------------------------------------------------------
 
@@ -281,8 +281,8 @@ class _Stream:
                 item.cid, Nack(*require_message_id(item.message_id), item.receipt, unseen=True)
             )
         elif isinstance(item, ExtendItem):
-            name = require_message_id(item.message_id)
-            self._begin(item.cid, Extend(*name, item.receipt, item.visibility_ms, item.begun))
+            parsed_id = require_message_id(item.message_id)
+            self._begin(item.cid, Extend(*parsed_id, item.receipt, item.visibility_ms, item.begun))
         elif isinstance(item, SubscribeItem):
             self._subscribe(item)
         elif isinstance(item, UnsubscribeItem):
@@ -373,8 +373,8 @@ class _Stream:
         deferred, self._deferred = self._deferred, []
         self._streams.deferred.pop(self, None)
         for subscription in deferred:
-            current = self._subscriptions.get(subscription.cid) is subscription
-            if current and subscription.is_waiting and subscription.credit and not self._closed:
+            is_active = self._subscriptions.get(subscription.cid) is subscription
+            if is_active and subscription.is_waiting and subscription.credit and not self._closed:
                 self._feed_now(subscription)
 
     async def _feed(self, subscription: Subscriber) -> None:
@@ -431,7 +431,7 @@ class _Stream:
         """
         ws = self._ws
         while self._unsent:
-            if ws.full:
+            if ws.is_full:
                 ws.when_drained(self.flush)
                 return
             items = self._unsent
@@ -485,7 +485,7 @@ class Subscriber:
         self.credit = item.credit
         self.is_waiting = False
         """Whether the task is waiting for credit."""
-        self._window = item.credit
+        self._initial_credit = item.credit
         self._queue = queue
         self._visibility_ms = item.visibility_ms
         self._prefetch = item.prefetch
@@ -500,7 +500,7 @@ class Subscriber:
         next one. This mirrors how a TCP receiver avoids announcing small windows (RFC 1122,
         4.2.3.3).
         """
-        return 2 * self.credit <= self._window
+        return 2 * self.credit <= self._initial_credit
 
     def add_credit(self, credit: int) -> None:
         """Add credit. Raise `ApiError` (429) if the total would exceed the limit."""

@@ -46,7 +46,9 @@ _KNOWN_OPCODES = frozenset((CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG))
 _GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # From RFC 6455, 1.3.
 _MAX_CONTROL_BYTES = 125
 _FINAL_TEXT: Final = 0x80 | TEXT
-_SHORT, _MEDIUM, _LONG = (struct.Struct(head).pack for head in ("!BB", "!BBH", "!BBQ"))
+_pack_short_header, _pack_medium_header, _pack_long_header = (
+    struct.Struct(head).pack for head in ("!BB", "!BBH", "!BBQ")
+)
 _NO_MASK: Final = b"\0\0\0\0"
 _CLOSE_TIMEOUT_S = 1.0
 _CLOSE_CODES: Final = frozenset((*range(1000, 1004), *range(1007, 1015)))
@@ -100,8 +102,8 @@ class FrameReader:
             # RFC 6455, 5.2: the first byte holds the FIN bit (0x80) and the opcode. The second
             # holds the mask bit (0x80) and the length, where 126 and 127 announce a 16-bit or
             # 64-bit length. A four-byte mask follows, and the payload begins at `start`.
-            first, second = data[offset], data[offset + 1]
-            size, start = second & 0x7F, offset + 6
+            first_byte, second_byte = data[offset], data[offset + 1]
+            size, start = second_byte & 0x7F, offset + 6
             if size == 126:
                 size, start = (
                     data[offset + 2] << 8 | data[offset + 3] if end > offset + 3 else 0,
@@ -113,9 +115,11 @@ class FrameReader:
                 self._needed_bytes = start - offset
                 break
             # Fast path: a masked, unfragmented text frame needs no further header checks.
-            is_simple = first == _FINAL_TEXT and second > 0x7F and self._opcode == CONTINUATION
+            is_simple = (
+                first_byte == _FINAL_TEXT and second_byte > 0x7F and self._opcode == CONTINUATION
+            )
             if not is_simple or size > self._max_bytes:
-                self._check(first, second, size)
+                self._check_header(first_byte, second_byte, size)
             if end < start + size:
                 self._needed_bytes = start + size - offset
                 break
@@ -127,13 +131,13 @@ class FrameReader:
             if is_simple and offset == end:
                 messages.append((TEXT, payload))
                 return messages
-            opcode = first & 0x0F
-            if first & 0x80 and opcode != CONTINUATION:
+            opcode = first_byte & 0x0F
+            if first_byte & 0x80 and opcode != CONTINUATION:
                 if opcode == CLOSE:
                     _check_close(payload)
                 messages.append((opcode, payload))
             else:
-                self._add_fragment(opcode, bool(first & 0x80), payload, messages)
+                self._add_fragment(opcode, bool(first_byte & 0x80), payload, messages)
         else:
             self._needed_bytes = 2
         if offset < end:
@@ -141,15 +145,15 @@ class FrameReader:
             self._buffered_bytes = end - offset
         return messages
 
-    def _check(self, first: int, second: int, size: int) -> None:
+    def _check_header(self, first_byte: int, second_byte: int, size: int) -> None:
         """Raise `ProtocolError` if a frame header is invalid, or if its message is too long."""
-        opcode = first & 0x0F
-        if first & 0x70 or opcode not in _KNOWN_OPCODES:
+        opcode = first_byte & 0x0F
+        if first_byte & 0x70 or opcode not in _KNOWN_OPCODES:
             raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "reserved bits or unknown opcode")
-        if not second & 0x80:
+        if not second_byte & 0x80:
             raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "frame is not masked")
         if opcode >= CLOSE:
-            if size > _MAX_CONTROL_BYTES or not first & 0x80:
+            if size > _MAX_CONTROL_BYTES or not first_byte & 0x80:
                 raise ProtocolError(
                     WSCloseCode.PROTOCOL_ERROR, "control frame is fragmented or too long"
                 )
@@ -197,10 +201,10 @@ def encode_frame(payload: bytes, opcode: int) -> bytes:
     """Encode an unfragmented, unmasked server frame."""
     size = len(payload)
     if size < 126:
-        return _SHORT(0x80 | opcode, size) + payload
+        return _pack_short_header(0x80 | opcode, size) + payload
     if size < 65536:
-        return _MEDIUM(0x80 | opcode, 126, size) + payload
-    return _LONG(0x80 | opcode, 127, size) + payload
+        return _pack_medium_header(0x80 | opcode, 126, size) + payload
+    return _pack_long_header(0x80 | opcode, 127, size) + payload
 
 
 def accept_key(headers: Mapping[str, str]) -> str:
@@ -211,7 +215,9 @@ def accept_key(headers: Mapping[str, str]) -> str:
     """
     if headers.get("Upgrade", "").strip().lower() != "websocket":
         raise web.HTTPBadRequest(text="Expected Upgrade: websocket")
-    if "upgrade" not in [word.strip() for word in headers.get("Connection", "").lower().split(",")]:
+    if "upgrade" not in [
+        token.strip() for token in headers.get("Connection", "").lower().split(",")
+    ]:
         raise web.HTTPBadRequest(text="Expected Connection: Upgrade")
     if headers.get("Sec-WebSocket-Version", "") != "13":
         raise web.HTTPBadRequest(text="Unsupported WebSocket version")
@@ -261,7 +267,7 @@ class WebSocket(asyncio.Protocol):
         )
         if request.transport is None:
             raise ConnectionResetError("the client has disconnected")
-        self.full = False
+        self.is_full = False
         """Whether the transport's buffer is full. Use `when_drained` to resume sending."""
         self._on_message = on_message
         self._on_drained: Callable[[], None] | None = None
@@ -283,7 +289,7 @@ class WebSocket(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=_HIGH_WATER_BYTES)
         self._transport.set_protocol(self)
 
-    async def closed(self) -> None:
+    async def wait_closed(self) -> None:
         """Wait until the connection is closed."""
         await self._closed_future
 
@@ -365,11 +371,11 @@ class WebSocket(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """Record that the transport's buffer is full."""
-        self.full = True
+        self.is_full = True
 
     def resume_writing(self) -> None:
         """Record that the transport's buffer has drained, and run the waiting callback."""
-        self.full = False
+        self.is_full = False
         callback, self._on_drained = self._on_drained, None
         if callback is not None:
             callback()

@@ -164,13 +164,13 @@ def send(
             terminal.print_value({"id": message_id} if as_json else message_id, always_json=as_json)
 
     async def produce() -> int:
-        async with QueueClient(url, token=token, tls=commands.tls_context()) as q:
+        async with QueueClient(url, token=token, tls=commands.tls_context()) as client:
             if not lines:
-                print_ids([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **options)])
+                print_ids([await client.produce(queue, bodies[0], dedupe_id=dedupe_id, **options)])
             else:
                 # Print the IDs per batch, so that the progress is known if a later batch fails.
                 for batch in _batches(bodies):
-                    print_ids(await q.produce_many(queue, batch, **options))
+                    print_ids(await client.produce_many(queue, batch, **options))
         return 0
 
     sys.exit(_run_client(produce()))
@@ -223,15 +223,15 @@ def receive(
 
     async def consume() -> int:
         received = 0
-        async with QueueClient(url, token=token, tls=commands.tls_context()) as q:
-            messages = q.consume(queue, prefetch=min(count, MAX_BATCH_MESSAGES))
+        async with QueueClient(url, token=token, tls=commands.tls_context()) as client:
+            messages = client.consume(queue, prefetch=min(count, MAX_BATCH_MESSAGES))
             while (
                 received < count and (message := await _next_message(messages, wait_s)) is not None
             ):
                 async with message:
                     _print_message(message, as_json)
                 received += 1
-            if not q.connections:
+            if not client.connections:
                 raise Unavailable(f"no connection within {wait_s:g} s")
         return 0 if received else 1
 
@@ -322,13 +322,13 @@ def work(
 
     async def serve(runner: subprocesses.CommandRunner) -> int:
         worker = _Worker(runner, argv, retry_s)
-        async with QueueClient(url, token=token, tls=commands.tls_context()) as q:
+        async with QueueClient(url, token=token, tls=commands.tls_context()) as client:
             try:
-                await worker.work(q.consume(queue, prefetch=jobs), idle_s)
+                await worker.work(client.consume(queue, prefetch=jobs), idle_s)
             except asyncio.CancelledError:
                 if not runner.last_signal:
                     raise
-            if not (q.connections or runner.last_signal):
+            if not (client.connections or runner.last_signal):
                 commands.fail(
                     f"the cluster is unavailable: no connection within {idle_s} s",
                     commands.EXIT_UNAVAILABLE,
@@ -394,9 +394,9 @@ class _Worker:
             if self._runner.last_signal:
                 await message.give_back()
                 return
-            pause_s = min(self._retry_s * 2 ** (message.attempt - 1), MAX_RETRY_DELAY_S)
+            retry_delay_s = min(self._retry_s * 2 ** (message.attempt - 1), MAX_RETRY_DELAY_S)
             terminal.echo(f"{message.id}: exit code {code}, attempt {message.attempt}", error=True)
-            await message.nack(round(pause_s * 1000))
+            await message.nack(round(retry_delay_s * 1000))
 
 
 @main.command(short_help="List the queues and their message counts.")
@@ -424,8 +424,8 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
     command exits.
     """
 
-    def request(method: str, name: str, rest: str = "") -> Any:
-        path = f"/queues/{quote(name, safe='')}{rest}"
+    def request(method: str, name: str, suffix: str = "") -> Any:
+        path = f"/queues/{quote(name, safe='')}{suffix}"
         return commands.run_or_exit(
             admin_client.request(url, method, path, token=token, tls=commands.tls_context())
         )
@@ -449,7 +449,7 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
     terminal.print_table(tuple(row), [row], always_json=as_json)
 
 
-def _add_ring_change(name: str, help: str) -> None:
+def _add_ring_change_command(name: str, help: str) -> None:
     @main.command(
         name, help=f"{help} Wait until its partitions have moved, then print the members."
     )
@@ -471,5 +471,5 @@ def _add_ring_change(name: str, help: str) -> None:
         terminal.print_table(("position", "addr", "owned"), ring["nodes"], always_json=as_json)
 
 
-_add_ring_change("join", "Add the node at ADDR to the ring.")
-_add_ring_change("leave", "Remove the node at ADDR from the ring.")
+_add_ring_change_command("join", "Add the node at ADDR to the ring.")
+_add_ring_change_command("leave", "Remove the node at ADDR from the ring.")

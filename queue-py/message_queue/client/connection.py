@@ -28,8 +28,8 @@ from message_queue.vendor.nodekit.formats.json_codec import encode
 
 LINGER_S = 0.002
 """How long an item waits for more items to batch with, while other requests are in flight."""
-BACKOFF_S = (0.02, 1.0)
-RETRY_S = (0.02, 0.5)
+RECONNECT_DELAY_RANGE_S = (0.02, 1.0)
+RETRY_DELAY_RANGE_S = (0.02, 0.5)
 CONNECT_TIMEOUT_S = 2.0
 HEARTBEAT_S = 5.0
 MAX_IN_FLIGHT = 2048
@@ -234,14 +234,14 @@ class StreamConnection:
             NoResponseError: No definite response arrived in time.
         """
         in_doubt = False
-        last: Reply | None = None
+        last_reply: Reply | None = None
         pending: _PendingRequest | None = None
         try:
             async with asyncio.timeout(timeout_s), self._slots:
-                pause_s = RETRY_S[0]
+                pause_s = RETRY_DELAY_RANGE_S[0]
                 while True:
                     if self.closed:
-                        raise NoResponseError(in_doubt, last)
+                        raise NoResponseError(in_doubt, last_reply)
                     cid = self.next_cid()
                     pending = _PendingRequest(encode({**item, "cid": cid}), repeatable)
                     reply = await self._attempt(cid, pending)
@@ -252,14 +252,14 @@ class StreamConnection:
                     if not reply.definite and not repeatable:
                         raise NoResponseError(sent=True)
                     in_doubt |= not reply.definite
-                    last, pending = reply, None
+                    last_reply, pending = reply, None
                     await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
-                    pause_s = min(2 * pause_s, RETRY_S[1])
+                    pause_s = min(2 * pause_s, RETRY_DELAY_RANGE_S[1])
         except TimeoutError:
             in_doubt |= pending is not None and pending.sent
-            if last is not None and not in_doubt:
-                return last
-            raise NoResponseError(in_doubt, last) from None
+            if last_reply is not None and not in_doubt:
+                return last_reply
+            raise NoResponseError(in_doubt, last_reply) from None
 
     async def _attempt(self, cid: int, pending: _PendingRequest) -> Reply:
         self._pending[cid] = pending
@@ -294,7 +294,7 @@ class StreamConnection:
     # --- Connection management --------------------------------------------------------------------
 
     async def _run(self) -> None:
-        backoff_s = BACKOFF_S[0]
+        backoff_s = RECONNECT_DELAY_RANGE_S[0]
         attempt = 0
         while not self.closed:
             url = self._urls[attempt % len(self._urls)]
@@ -314,10 +314,10 @@ class StreamConnection:
                 if description != self._last_error:  # Log each error once, not at every attempt.
                     self._last_error = description
                     log.warning("cannot connect to %s", description)
-            if asyncio.get_running_loop().time() - started_s > BACKOFF_S[1]:
-                backoff_s = BACKOFF_S[0]
+            if asyncio.get_running_loop().time() - started_s > RECONNECT_DELAY_RANGE_S[1]:
+                backoff_s = RECONNECT_DELAY_RANGE_S[0]
             await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
-            backoff_s = min(2 * backoff_s, BACKOFF_S[1])
+            backoff_s = min(2 * backoff_s, RECONNECT_DELAY_RANGE_S[1])
 
     def _record_auth_failure(self, url: str, reply: Reply) -> None:
         """Record that a node rejected the token. Once all have, fail every pending request."""
@@ -429,11 +429,13 @@ class StreamConnection:
         If the node closed the connection because a frame was too large, the largest request fails
         with 413.
         """
-        largest = max((len(p.item) for p in self._pending.values() if p.sent), default=0)
+        largest_bytes = max(
+            (len(pending.item) for pending in self._pending.values() if pending.sent), default=0
+        )
         for pending in self._pending.values():
             if pending.future.done() or not pending.sent:
                 continue
-            if too_big and len(pending.item) == largest:
+            if too_big and len(pending.item) == largest_bytes:
                 error = {"error": "Request body too large"}
                 pending.future.set_result(Reply(413, error))
             elif not pending.repeatable:

@@ -387,8 +387,10 @@ class QueueClient:
             if not e.sent:
                 raise Unavailable(e.reason or f"no node could be reached {when}") from None
             description = f"no definite response to {item['op']} {when}"
-            last = f"; last error: {e.last.status} {e.last.body.get('error')}" if e.last else ""
-            raise OutcomeUnknown(description + last) from None
+            last_error = (
+                f"; last error: {e.last.status} {e.last.body.get('error')}" if e.last else ""
+            )
+            raise OutcomeUnknown(description + last_error) from None
 
     def send_item(self, item: bytes) -> None:
         """Send an item without waiting for a response. Do nothing if there is no connection."""
@@ -446,11 +448,13 @@ class QueueClient:
                     await self._idle.wait()
 
     def _subscribe_items(self) -> list[bytes]:
-        return [s.subscribe_item() for s in self._subscriptions.values()]
+        return [subscription.subscribe_item() for subscription in self._subscriptions.values()]
 
     def _credit_items(self) -> list[bytes]:
         return [
-            item for s in self._subscriptions.values() if (item := s.take_credit_item()) is not None
+            item
+            for subscription in self._subscriptions.values()
+            if (item := subscription.take_credit_item()) is not None
         ]
 
     def _on_delivery(self, cid: int, delivery: Incoming) -> None:
@@ -465,8 +469,8 @@ class QueueClient:
             subscription.on_delivery(messages, delivery.receipt, self._lease_keeper.awake_ms)
             return
         for raw in messages:  # The subscription has been closed, so return its messages.
-            unseen = delivered_decoder.decode(raw)
-            self._lease_keeper.settle("release", unseen.id, unseen.receipt)
+            fields = delivered_decoder.decode(raw)
+            self._lease_keeper.settle("release", fields.id, fields.receipt)
 
     def _on_response(self, cid: int, reply: Reply) -> None:
         subscription = self._subscriptions.get(cid)

@@ -55,10 +55,10 @@ class BodyReader:
         self._store = store
         self._report_damage = report_damage
 
-    def slices_from_memory(self, taken: Sequence[Leased]) -> list[Slice] | None:
+    def slices_from_memory(self, leased: Sequence[Leased]) -> list[Slice] | None:
         """Return leased messages as slices for rendering, or None if a body is only on disk."""
         slices: list[Slice] = []
-        for item in taken:
+        for item in leased:
             if type(item) is InFlightBatch:
                 meta, bodies = item.meta, item.bodies
                 if meta is None or bodies is None:
@@ -85,20 +85,20 @@ class BodyReader:
         self.bodies_in_memory = True
         return slices
 
-    async def slices(self, taken: Sequence[Leased]) -> list[Slice] | None:
+    async def slices(self, leased: Sequence[Leased]) -> list[Slice] | None:
         """Return leased messages as slices for rendering, reading bodies from disk if necessary.
 
         Return None if a body cannot be read. If its record is corrupt, the damage has then been
         reported to the replication core.
         """
-        slices = self.slices_from_memory(taken)
+        slices = self.slices_from_memory(leased)
         if slices is not None:
             return slices
-        puts = await self._read_missing_bodies(taken)
+        puts = await self._read_missing_bodies(leased)
         if puts is None:
             return None
         slices = []
-        for item in taken:
+        for item in leased:
             if type(item) is MessageEntry:
                 body = item.body
                 if body is None:
@@ -117,9 +117,9 @@ class BodyReader:
         slices = await self.slices(entries)
         return [item.bodies[0] for item in slices] if slices is not None else None
 
-    async def _read_missing_bodies(self, taken: Sequence[Leased]) -> StoredPuts | None:
+    async def _read_missing_bodies(self, leased: Sequence[Leased]) -> StoredPuts | None:
         lsns: list[int] = []
-        for item in taken:
+        for item in leased:
             if type(item) is InFlightBatch:
                 if item.bodies is None:
                     lsns += range(item.first, item.first + item.count)
@@ -128,7 +128,7 @@ class BodyReader:
         # Also read the messages that will be delivered next, because a larger read costs little
         # more than a small one.
         queues = self.machine.queues
-        ahead = {entry.lsn: entry for entry in queues.entries_to_read_ahead(taken[0].queue)}
+        ahead = {entry.lsn: entry for entry in queues.entries_to_read_ahead(leased[0].queue)}
         needed = set(lsns)
         puts = await self.read(needed.union(ahead))
         for lsn in ahead.keys() & puts.keys():
@@ -222,11 +222,11 @@ class ReadAhead:
 
     async def _fetch(self, queue: str, lsns: list[int]) -> None:
         try:
-            self._fill(queue, await self._reader.read(lsns))
+            self._cache_fetched(queue, await self._reader.read(lsns))
         finally:
             self._idle.set()
 
-    def _fill(self, queue: str, puts: StoredPuts) -> None:
+    def _cache_fetched(self, queue: str, puts: StoredPuts) -> None:
         """Store fetched bodies in the backlog, in consecutive runs with equal metadata."""
         queues = self._reader.machine.queues
         first, raw_meta, bodies = 0, b"", list[bytes]()

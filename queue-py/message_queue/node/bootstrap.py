@@ -75,8 +75,8 @@ def fingerprint(config: Config) -> str:
     data on different nodes. It excludes addresses, which are only used for connecting and may
     differ from node to node.
     """
-    copies = min(config.replication_factor, len(config.peers))
-    settings = f"{len(config.peers)} {copies} {config.virtual_nodes}"
+    replicas = min(config.replication_factor, len(config.peers))
+    settings = f"{len(config.peers)} {replicas} {config.virtual_nodes}"
     return hashlib.blake2b(settings.encode(), digest_size=8).hexdigest()
 
 

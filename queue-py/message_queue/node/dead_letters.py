@@ -171,10 +171,12 @@ class DeadLetterMover:
         queues = leader.machine.queues
         key = DEAD_LETTER_NOTE + queue
         retry_s, status = _RETRY_RANGE_S[0], 503
-        note = _msgpack.encode(DeadLetterMove(tuple((e.lsn, e.attempt) for e in batch)))
+        note = _msgpack.encode(DeadLetterMove(tuple((entry.lsn, entry.attempt) for entry in batch)))
         note_stored = await leader.store_note(key, note)
         # A slow consumer can still ack a message, which then must not become a dead letter.
-        while not leader.ended and (remaining := [e for e in batch if e.state is not State.GONE]):
+        while not leader.ended and (
+            remaining := [entry for entry in batch if entry.state is not State.GONE]
+        ):
             target = queues.settings(queue).dead_letter
             if target is None:
                 # The queue has no dead-letter queue, so keep delivering the messages.
@@ -250,11 +252,11 @@ class DeadLetterMover:
         if not note_stored:
             self.redriving.discard(op.queue)
             return error_response(503, "No quorum", 1, definite=False)
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         progress = _RedriveProgress()
-        self._node.spawn(self._redrive(op.queue, task, progress, done))
-        await asyncio.wait({done}, timeout=_REDRIVE_RESPONSE_TIMEOUT_S)
-        status = "redriven" if done.done() and not leader.ended else "redriving"
+        self._node.spawn(self._redrive(op.queue, task, progress, finished))
+        await asyncio.wait({finished}, timeout=_REDRIVE_RESPONSE_TIMEOUT_S)
+        status = "redriven" if finished.done() and not leader.ended else "redriving"
         remaining = leader.machine.queues.length(op.queue)
         body = {
             "status": status,
@@ -286,7 +288,7 @@ class DeadLetterMover:
         queue: str,
         task: RedriveTask,
         progress: _RedriveProgress,
-        done: asyncio.Future[None] | None,
+        finished: asyncio.Future[None] | None,
     ) -> None:
         leader = self._leader
         skipped: set[int] = set()
@@ -302,8 +304,8 @@ class DeadLetterMover:
         if not leader.ended:
             await leader.store_note(REDRIVE_NOTE + queue, b"")
             self.redriving.discard(queue)
-        if done is not None and not done.done():
-            done.set_result(None)
+        if finished is not None and not finished.done():
+            finished.set_result(None)
 
     async def _redrive_batch(
         self, queue: str, task: RedriveTask, progress: _RedriveProgress, skipped: set[int]
@@ -322,8 +324,10 @@ class DeadLetterMover:
             else min(_MAX_BATCH_MESSAGES, task.limit - progress.moved)
         )
         ready = queues.browse(queue, len(skipped) + limit)
-        candidates = [e for e in ready if e.lsn not in skipped and e.lsn <= task.upto]
-        skipped.update(e.lsn for e in ready if e.lsn > task.upto)
+        candidates = [
+            entry for entry in ready if entry.lsn not in skipped and entry.lsn <= task.upto
+        ]
+        skipped.update(entry.lsn for entry in ready if entry.lsn > task.upto)
         batch = _next_batch(candidates, queue)
         if not batch or len(skipped) > _MAX_SKIPPED:
             return None
@@ -363,26 +367,26 @@ class DeadLetterMover:
         queues = leader.machine.queues
         # Skip messages that a consumer has leased since they were browsed. Settling the others
         # prevents their delivery during the move.
-        taken = [
+        claimed = [
             (entry, message)
             for entry, message in letters
             if entry.state is State.READY and queues.settle(entry.lsn, None) is Verdict.DONE
         ]
-        if not taken:
+        if not claimed:
             return True
         stored = False
         try:
-            messages = tuple(message for _, message in taken)
+            messages = tuple(message for _, message in claimed)
             response = await self._node.execute(Produce(source, messages, batch=True))
             stored = response.status in _STORED_STATUSES
             progress.rejection_status = 0 if stored else response.status
         finally:
             if not leader.ended:
                 if stored:
-                    leader.machine.remove([entry.lsn for entry, _ in taken])
-                    progress.moved += len(taken)
+                    leader.machine.remove([entry.lsn for entry, _ in claimed])
+                    progress.moved += len(claimed)
                 else:
-                    for entry, _ in taken:
+                    for entry, _ in claimed:
                         queues.unsettle(entry.lsn, self._node.cluster_ms())
                 leader.process_output()
         return stored

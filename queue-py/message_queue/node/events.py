@@ -27,24 +27,24 @@ class EventReporter:
         self._events = events
         self._reported: set[tuple[str, int]] = set()
 
-    def report(self, note: CoreEvent) -> None:
+    def report(self, event: CoreEvent) -> None:
         """Log an event, count it, and publish it on `/events`."""
-        key = (note.name, note.partition)
+        key = (event.name, event.partition)
         level = (
             logging.WARNING
-            if note.name in _WARNING_KINDS and key not in self._reported
+            if event.name in _WARNING_KINDS and key not in self._reported
             else logging.DEBUG
         )
         self._reported.add(key)
         log.log(
             level,
             "partition %d epoch %d: %s %s",
-            note.partition,
-            note.epoch,
-            note.name,
-            note.detail,
+            event.partition,
+            event.epoch,
+            event.name,
+            event.detail,
         )
-        self._metrics.notes[note.name] = self._metrics.notes.get(note.name, 0) + 1
+        self._metrics.core_events[event.name] = self._metrics.core_events.get(event.name, 0) + 1
         self._events.publish(
-            note.name, partition=note.partition, epoch=note.epoch, detail=note.detail
+            event.name, partition=event.partition, epoch=event.epoch, detail=event.detail
         )

@@ -64,7 +64,7 @@ class ReplicationExplainer:
         self._connected = connected
         self._queues = queues
         self._leaders: dict[int, int] = {}
-        self._last_heard_s: dict[int, float] = {}
+        self._last_message_s: dict[int, float] = {}
         self._reported_silence_s: dict[int, int] = {}
         self.enabled = explainer.enabled
 
@@ -92,7 +92,7 @@ class ReplicationExplainer:
 
     def observe_message(self, node: int, now_s: float) -> None:
         """Record that a message arrived from `node`. Used only in classroom mode."""
-        self._last_heard_s[node] = now_s
+        self._last_message_s[node] = now_s
         self._reported_silence_s.pop(node, None)
 
     def report_silent_leaders(self, now_s: float) -> None:
@@ -100,44 +100,46 @@ class ReplicationExplainer:
 
         Used only in classroom mode.
         """
-        for node in {*self._leaders.values()} & self._last_heard_s.keys():
-            silent_s = int(now_s - self._last_heard_s[node])
+        for node in {*self._leaders.values()} & self._last_message_s.keys():
+            silent_s = int(now_s - self._last_message_s[node])
             if silent_s < SILENCE_THRESHOLD_S or silent_s == self._reported_silence_s.get(node):
                 continue
             self._reported_silence_s[node] = silent_s
             timeout_s = CLASSROOM_TIMINGS["election_timeout_ms"] // 1000
-            led = [partition for partition, leader in self._leaders.items() if leader == node]
+            led_partitions = [
+                partition for partition, leader in self._leaders.items() if leader == node
+            ]
             name = self._name(node)
             subjects = [
                 f"{queues}: {name}, its leader"
-                for queues in map(self._format_queues, led)
+                for queues in map(self._format_queues, led_partitions)
                 if queues
             ]
             # A follower only knows the names of queues for which it has forwarded a produce.
-            for subject in subjects or [f"{name}, leader of {len(led)} partitions"]:
+            for subject in subjects or [f"{name}, leader of {len(led_partitions)} partitions"]:
                 self._explainer.step(
                     f"{subject}, has been silent for {silent_s} s and will be replaced after "
                     f"{timeout_s} s"
                 )
 
-    def explain_election_step(self, note: CoreEvent) -> None:
+    def explain_election_step(self, event: CoreEvent) -> None:
         """Explain `event` if it is a step of a leader change."""
-        template = _STEP_TEMPLATES.get(note.name)
+        template = _STEP_TEMPLATES.get(event.name)
         if (
             self.enabled
             and template is not None
-            and (queues := self._format_queues(note.partition))
+            and (queues := self._format_queues(event.partition))
         ):
             text = template.format(me=self._name(self._me))
-            self._explainer.step(f"{queues}: epoch {note.epoch}: {text}")
+            self._explainer.step(f"{queues}: epoch {event.epoch}: {text}")
 
     def explain_commit(self, committed: Committed) -> None:
         """Explain that records are on a majority, so that their requests can be confirmed."""
         if queues := self._format_queues(committed.partition):
-            upto = f"record {committed.upto} of epoch {committed.epoch}"
-            self._explainer.step(f"{queues}: {upto} is on a majority of the replicas")
+            record = f"record {committed.upto} of epoch {committed.epoch}"
+            self._explainer.step(f"{queues}: {record} is on a majority of the replicas")
 
     def _format_queues(self, partition: int) -> str:
         names = self._queues(partition)
-        more = len(names) - MAX_QUEUE_NAMES
-        return ", ".join(names[:MAX_QUEUE_NAMES]) + (f" and {more} more" if more > 0 else "")
+        omitted = len(names) - MAX_QUEUE_NAMES
+        return ", ".join(names[:MAX_QUEUE_NAMES]) + (f" and {omitted} more" if omitted > 0 else "")

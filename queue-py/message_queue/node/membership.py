@@ -263,13 +263,13 @@ class ClusterMembership:
         for position in nodes(self._assignment.ring) | nodes(self.ring):
             self._node.links.remove(position)
 
-    def report_progress(self, note: CoreEvent) -> None:
+    def report_progress(self, event: CoreEvent) -> None:
         """Log and publish `event` if it reports the progress of a ring change."""
-        state = _CHANGE_STATES.get(note.name)
+        state = _CHANGE_STATES.get(event.name)
         if state is None:
             return
         progress = self.progress() or {}
-        log.info("ring %d: %s %s", self.ring.version, state, note.detail)
+        log.info("ring %d: %s %s", self.ring.version, state, event.detail)
         details = {("change" if key == "kind" else key): value for key, value in progress.items()}
         self._node.events.publish("ring_change", state=state, version=self.ring.version, **details)
 

@@ -23,7 +23,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from message_queue.api.rendering import json_list
+from message_queue.api.rendering import encode_json_list
 from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.config import Config
 from message_queue.core.delivery.machine import NOTE_PREFIX, SETTINGS_PREFIX, PartitionMachine
@@ -126,10 +126,10 @@ class QueueNode:
         self.stopping = False
         self.membership = ClusterMembership(self, assignment, data_dir.path)
         members = nodes(assignment.ring)
-        self.ids = {n: member.id for n, member in members.items()} | {
+        self.ids = {position: member.id for position, member in members.items()} | {
             config.position: config.node_id
         }
-        self.addresses = {n: member.addr for n, member in members.items()} | {
+        self.addresses = {position: member.addr for position, member in members.items()} | {
             config.position: str(config.public_addr)
         }
         """The address that each node announces, which differs from `--peers` behind a proxy."""
@@ -292,7 +292,7 @@ class QueueNode:
 
     async def list_queues(self) -> Response:
         """Return a response with the statistics of each queue that this node leads."""
-        return Response(200, await json_list(self.local_queue_stats()))
+        return Response(200, await encode_json_list(self.local_queue_stats()))
 
     def rejection_reason(self) -> str | None:
         """Return the reason why this node rejects all operations, or None if it accepts them."""
@@ -338,10 +338,10 @@ class QueueNode:
             self._pause_for_handover(partition)
         if effects.ring is not None:
             self.membership.on_ring_committed(effects.ring)
-        for note in effects.events:
-            self._reporter.report(note)
-            self.explainer.explain_election_step(note)
-            self.membership.report_progress(note)
+        for event in effects.events:
+            self._reporter.report(event)
+            self.explainer.explain_election_step(event)
+            self.membership.report_progress(event)
 
     def _on_durable(self, batch: int) -> None:
         self.scheduler.step(self.apply, self.replicator.durable(batch, monotonic_ms()))
@@ -600,13 +600,15 @@ class QueueNode:
 
     def _check_leaders(self, now_s: float) -> None:
         """Record which partitions have no leader that can serve, and explain leader changes."""
-        for p in range(PARTITIONS):
-            position = self.replicator.leader(p)
-            if position is None or (position == self.position and self.serving_leader(p) is None):
-                self.leaderless_since.setdefault(p, now_s)
+        for partition in range(PARTITIONS):
+            position = self.replicator.leader(partition)
+            if position is None or (
+                position == self.position and self.serving_leader(partition) is None
+            ):
+                self.leaderless_since.setdefault(partition, now_s)
             else:
-                self.leaderless_since.pop(p, None)
-                self.explainer.observe_leader(p, position)
+                self.leaderless_since.pop(partition, None)
+                self.explainer.observe_leader(partition, position)
         if self.config.classroom:
             self.explainer.report_silent_leaders(now_s)
 

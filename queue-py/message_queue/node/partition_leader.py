@@ -198,10 +198,10 @@ class PartitionLeader:
             machine.purge(token, op, node.cluster_ms())
             response = None
         elif isinstance(op, ShowQueue):
-            done(self._show(op.queue))
+            done(self._show_queue(op.queue))
             return None
         else:
-            node.spawn(reply_when_done(partial(self._perform, op), done))
+            node.spawn(reply_when_done(partial(self._run_async_operation, op), done))
             return None
         if response is None:
             self._wait_for_commit(token, done)
@@ -210,7 +210,9 @@ class PartitionLeader:
             done(response)
         return None
 
-    async def _perform(self, op: Peek | Redrive | ListQueues | ChangeRing) -> Response | None:
+    async def _run_async_operation(
+        self, op: Peek | Redrive | ListQueues | ChangeRing
+    ) -> Response | None:
         if self.ended or isinstance(op, (ListQueues, ChangeRing)):
             return None
         return await (self._peek(op) if isinstance(op, Peek) else self.mover.redrive(op))
@@ -236,12 +238,12 @@ class PartitionLeader:
 
     def _consume(self, poll: PendingConsume) -> Cancel:
         if poll.op.limit > 1 and not self.machine.queues.is_next_body_cached(poll.op.queue):
-            self.node.spawn(self._take_when_read(poll))
+            self.node.spawn(self._take_after_read_ahead(poll))
         else:
             self._take(poll)
         return partial(self._cancel, poll)
 
-    async def _take_when_read(self, poll: PendingConsume) -> None:
+    async def _take_after_read_ahead(self, poll: PendingConsume) -> None:
         """Wait until the next bodies have been loaded from disk, then lease messages."""
         await self._read_ahead.wait(poll.op.queue)
         if self.ended or not self.node.may_serve(self.partition):
@@ -252,12 +254,12 @@ class PartitionLeader:
     def _take(self, poll: PendingConsume) -> None:
         """Lease the messages that are ready, or register the request as a long poll."""
         queues, op = self.machine.queues, poll.op
-        taken = queues.take(
+        leased = queues.take(
             op.queue, op.limit, op.visibility_ms, self.node.cluster_ms(), op.prefetch
         )
         wait_ms = max(op.wait_ms, PURGE_WAIT_MS) if queues.is_clearing(op.queue) else op.wait_ms
-        if taken:
-            self._deliver(poll, taken)
+        if leased:
+            self._deliver(poll, leased)
         elif wait_ms and len(self._polls) < MAX_LONG_POLLS:
             self._polls[poll.token] = poll
             queues.wait(poll.token, op.queue, op.limit, op.visibility_ms, op.prefetch)
@@ -266,18 +268,18 @@ class PartitionLeader:
             self._reply(poll, _NO_CONTENT)
         self.process_output()
 
-    def _deliver(self, poll: PendingConsume, taken: list[Leased]) -> None:
+    def _deliver(self, poll: PendingConsume, leased: list[Leased]) -> None:
         self._stop_waiting(poll)
-        poll.leased = receipts_of(taken)
-        slices = self.reader.slices_from_memory(taken)
+        poll.leased = receipts_of(leased)
+        slices = self.reader.slices_from_memory(leased)
         if slices is not None:
             self._reply(poll, self._render_delivery(poll.op, slices))
         else:
-            read = partial(self._read, poll.op, taken)
+            read = partial(self._read_and_render, poll.op, leased)
             self.node.spawn(reply_when_done(read, partial(self._reply, poll)))
 
-    async def _read(self, op: Consume, taken: list[Leased]) -> Response:
-        slices = await self.reader.slices(taken)
+    async def _read_and_render(self, op: Consume, leased: list[Leased]) -> Response:
+        slices = await self.reader.slices(leased)
         return _UNREADABLE if slices is None else self._render_delivery(op, slices)
 
     def _reply(self, poll: PendingConsume, response: Response | None) -> None:
@@ -308,14 +310,14 @@ class PartitionLeader:
         """
         if not (self.reader.bodies_in_memory and self.machine.queues.is_next_body_cached(op.queue)):
             return None
-        taken = self.machine.queues.take(
+        leased = self.machine.queues.take(
             op.queue, op.limit, op.visibility_ms, self.node.cluster_ms(), op.prefetch
         )
-        if not taken:
+        if not leased:
             self.process_output()
             return None
-        spans = receipts_of(taken)
-        slices = self.reader.slices_from_memory(taken)
+        spans = receipts_of(leased)
+        slices = self.reader.slices_from_memory(leased)
         if slices is None:
             self._release(spans)
             return None
@@ -333,9 +335,9 @@ class PartitionLeader:
             self._read_ahead.schedule(op.queue)
             receipt = delivery_receipt(self.partition, slices)
         body = (
-            render_messages(self.partition, slices, receipt=True)
+            render_messages(self.partition, slices, with_receipt=True)
             if op.batch
-            else render_message(self.partition, slices[0], receipt=True)
+            else render_message(self.partition, slices[0], with_receipt=True)
         )
         # The client needs the lease duration to know when to extend.
         if op.prefetch and op.visibility_ms is None:
@@ -481,7 +483,7 @@ class PartitionLeader:
 
     # --- Statistics -------------------------------------------------------------------------------
 
-    def _show(self, queue: str) -> Response:
+    def _show_queue(self, queue: str) -> Response:
         if not self.machine.queues.exists(queue):
             settings = self.machine.queues.settings(queue)
             return error_response(404, "No such queue", queue=queue, settings=settings)
@@ -528,7 +530,7 @@ class PartitionLeader:
         for position, message_slice in enumerate(slices):  # The last slice may exceed the limit.
             slices[position] = replace(message_slice, bodies=message_slice.bodies[:limit])
             limit -= len(message_slice.bodies)
-        return Response(200, render_messages(self.partition, slices, receipt=False))
+        return Response(200, render_messages(self.partition, slices, with_receipt=False))
 
 
 # --- Batching -------------------------------------------------------------------------------------

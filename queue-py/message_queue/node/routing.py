@@ -411,7 +411,7 @@ def _resolve(future: asyncio.Future[Response], response: Response | None) -> Non
 
 
 def _body_bytes(op: Operation) -> int:
-    return sum([len(new.body) for new in op.messages]) if isinstance(op, Produce) else 0
+    return sum([len(message.body) for message in op.messages]) if isinstance(op, Produce) else 0
 
 
 # --- Forwarding -----------------------------------------------------------------------------------

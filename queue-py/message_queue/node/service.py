@@ -89,9 +89,10 @@ class NodeService:
         response = await self.execute(Redrive(target, queue, limit), forward)
         if response.status == 200 and not msgspec.json.decode(response.body)["messages"]:
             # The queue has no dead letters, but it may be the dead-letter queue of other queues.
-            peeked = await self.execute(Peek(queue, 1))
-            if peeked.status == 200 and any(
-                "source_id" in message for message in _peek_decoder.decode(peeked.body)["messages"]
+            peek_response = await self.execute(Peek(queue, 1))
+            if peek_response.status == 200 and any(
+                "source_id" in message
+                for message in _peek_decoder.decode(peek_response.body)["messages"]
             ):
                 return await self.execute(Redrive(queue, None, limit), forward)
         return response
@@ -127,10 +128,10 @@ class NodeService:
     async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
         """Collect the queues from all nodes, and return one page of them, sorted by name."""
         node = self._node
-        others = [
+        peer_requests = [
             node.router.execute_on(p, ListQueues()) for p in node.addresses if p != node.position
         ]
-        responses = await asyncio.gather(node.list_queues(), *others)
+        responses = await asyncio.gather(node.list_queues(), *peer_requests)
         stats_by_name: dict[str, dict[str, Any]] = {}
         for response in responses:
             async for texts in iter_chunks(
@@ -146,8 +147,8 @@ class NodeService:
                 stats.update(placements[stats["partition"]])
         all_responded = all(response.status == 200 for response in responses)
         complete = all_responded and all(placement["owner"] for placement in placements)
-        more = {"next": page[-1]["queue"]} if len(page) < len(names) else {}
-        return {"queues": page, "complete": complete, **more}
+        cursor = {"next": page[-1]["queue"]} if len(page) < len(names) else {}
+        return {"queues": page, "complete": complete, **cursor}
 
     # --- Node status ------------------------------------------------------------------------------
 
@@ -209,15 +210,15 @@ class NodeService:
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format, with series for the deepest queues."""
         leaders = self._node.leaders
-        led = [
-            q
+        queues_led = [
+            queue
             for leader in leaders.values()
-            for q in leader.machine.queues.by_name.values()
-            if q.configured or q.used
+            for queue in leader.machine.queues.by_name.values()
+            if queue.configured or queue.used
         ]
-        deepest = nlargest(MAX_QUEUES_IN_METRICS, led, key=attrgetter("held"))
-        stats = [leaders[partition_of(q.name)].queue_stats(q.name) for q in deepest]
-        return self._current_metrics().as_prometheus(stats, len(led))
+        deepest = nlargest(MAX_QUEUES_IN_METRICS, queues_led, key=attrgetter("held"))
+        stats = [leaders[partition_of(queue.name)].queue_stats(queue.name) for queue in deepest]
+        return self._current_metrics().as_prometheus(stats, len(queues_led))
 
     def _current_metrics(self) -> Metrics:
         self._node.links.update_metrics(self._node.metrics)

@@ -13,14 +13,14 @@ from typing import Any, Final
 import msgspec
 
 from message_queue.core.delivery.message import Settings
-from message_queue.sqs.errors import SqsError, invalid, invalid_value
+from message_queue.sqs.errors import SqsError, invalid_parameter, invalid_value
 from message_queue.sqs.messages import MAX_MESSAGE_BYTES, arn
 
 TAG_PREFIX: Final = "tag."
 MOVE_TASKS_KEY: Final = "MoveTasks"
 CANCELED_TASK_KEY: Final = "CancelledMoveTask"
-CREATED: Final = "CreatedTimestamp"
-MODIFIED: Final = "LastModifiedTimestamp"
+CREATED_KEY: Final = "CreatedTimestamp"
+MODIFIED_KEY: Final = "LastModifiedTimestamp"
 MAX_TAGS: Final = 50
 MAX_VALUE_CHARS: Final = 20_480
 MAX_RECEIVE_COUNT: Final = 1000
@@ -64,10 +64,15 @@ _FIFO_DEFAULTS: Final[Mapping[str, str]] = {
     "DeduplicationScope": "queue",
     "FifoThroughputLimit": "perQueue",
 }
-IGNORED: Final = ("KmsMasterKeyId", "Policy", "SqsManagedSseEnabled")
+IGNORED_ATTRIBUTES: Final = ("KmsMasterKeyId", "Policy", "SqsManagedSseEnabled")
 """Attributes that are stored but have no effect, because nodes configure access and encryption."""
-SETTABLE: Final = frozenset({*_RANGES, *_CHOICES, *_TEXT_ATTRIBUTES})
-KNOWN: Final = SETTABLE | {*_COUNT_ATTRIBUTES, "QueueArn", CREATED, MODIFIED}
+SETTABLE_ATTRIBUTES: Final = frozenset({*_RANGES, *_CHOICES, *_TEXT_ATTRIBUTES})
+KNOWN_ATTRIBUTES: Final = SETTABLE_ATTRIBUTES | {
+    *_COUNT_ATTRIBUTES,
+    "QueueArn",
+    CREATED_KEY,
+    MODIFIED_KEY,
+}
 _encode: Final = msgspec.json.Encoder().encode
 # The SQS defaults for a new queue, which replace the native defaults.
 NEW_QUEUE_SETTINGS: Final[Mapping[str, object]] = {
@@ -108,12 +113,12 @@ def check_queue_name(name: str, attributes: Mapping[str, str]) -> None:
     """Raise `SqsError` if `name` is not a valid name for a new queue with these attributes."""
     if attributes.get("FifoQueue") == "true":
         if _FIFO_NAME.fullmatch(name) is None:
-            raise invalid(
+            raise invalid_parameter(
                 "The name of a FIFO queue can only include alphanumeric characters, hyphens, or "
                 "underscores, must end with .fifo suffix and be 1 to 80 in length"
             )
     elif _NAME.fullmatch(name) is None:
-        raise invalid(
+        raise invalid_parameter(
             "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length"
         )
 
@@ -121,7 +126,7 @@ def check_queue_name(name: str, attributes: Mapping[str, str]) -> None:
 def validate(queue: str, attributes: Mapping[str, str]) -> None:
     """Raise `SqsError` if an attribute has a name or a value that SQS does not accept."""
     for name, value in attributes.items():
-        if name not in SETTABLE or (name in _FIFO_ONLY and not queue.endswith(".fifo")):
+        if name not in SETTABLE_ATTRIBUTES or (name in _FIFO_ONLY and not queue.endswith(".fifo")):
             raise unknown_attribute(name)
         if name in _RANGES:
             low, high = _RANGES[name]
@@ -175,7 +180,7 @@ def parse_redrive_allow_policy(policy: str) -> RedriveAllowPolicy:
 
 def to_settings_changes(attributes: Mapping[str, str], now_s: int) -> dict[str, Any]:
     """Convert validated attributes into the changes for a `Configure` operation."""
-    stored: dict[str, str | None] = {MODIFIED: str(now_s)}
+    stored: dict[str, str | None] = {MODIFIED_KEY: str(now_s)}
     changes: dict[str, Any] = {"sqs": stored}
     for name, value in attributes.items():
         if name == "VisibilityTimeout":
@@ -206,14 +211,16 @@ def from_stats(stats: Mapping[str, Any], region: str) -> dict[str, str]:
         result["RedrivePolicy"] = _encode(policy).decode()
     if queue.endswith(".fifo"):
         result |= _FIFO_DEFAULTS
-    return result | {name: v for name, v in (settings.sqs or {}).items() if name in KNOWN}
+    return result | {
+        name: value for name, value in (settings.sqs or {}).items() if name in KNOWN_ATTRIBUTES
+    }
 
 
 def select(attributes: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
     """Return the attributes listed in `names`. Raise `SqsError` for an unknown name."""
     requested = frozenset(names)
     for name in names:
-        if name != "All" and name not in KNOWN:
+        if name != "All" and name not in KNOWN_ATTRIBUTES:
             raise unknown_attribute(name)
     if "All" in requested:
         return dict(attributes)
@@ -247,8 +254,8 @@ def tags_of(settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the tags that are stored in a queue's settings."""
     stored: Mapping[str, str] = settings.get("sqs") or {}
     return {
-        name.removeprefix(TAG_PREFIX): v
-        for name, v in stored.items()
+        name.removeprefix(TAG_PREFIX): value
+        for name, value in stored.items()
         if name.startswith(TAG_PREFIX)
     }
 
@@ -257,5 +264,5 @@ def queue_from_arn(queue_arn: str) -> str:
     """Return the queue name in an ARN, ignoring its region and account."""
     parts = queue_arn.split(":", 5)
     if len(parts) != 6 or parts[0] != "arn" or parts[2] != "sqs" or not parts[5]:
-        raise invalid(f"{queue_arn} is not a valid queue ARN.")
+        raise invalid_parameter(f"{queue_arn} is not a valid queue ARN.")
     return parts[5]

@@ -10,7 +10,7 @@ import msgspec
 
 from message_queue.api.service import Service
 from message_queue.sqs import query_protocol, schemas, signatures
-from message_queue.sqs.errors import SqsError, invalid, missing
+from message_queue.sqs.errors import SqsError, invalid_parameter, missing_parameter
 from message_queue.sqs.messages import ACCOUNT
 from message_queue.sqs.move_tasks import MoveTaskActions
 from message_queue.sqs.queue_cache import QueueCache
@@ -99,7 +99,7 @@ class SqsDispatcher:
                 signatures.authorize(self._tokens, http_request, action.permission)
             try:
                 params = msgspec.convert(
-                    query_protocol.parameters(form), action.params_type, strict=False
+                    query_protocol.to_json_parameters(form), action.params_type, strict=False
                 )
             except msgspec.ValidationError as e:
                 raise validation_error(e) from None
@@ -130,8 +130,8 @@ def validation_error(e: msgspec.ValidationError) -> SqsError:
     """Convert a validation error in a request's parameters into an `SqsError`."""
     message = str(e)
     if "missing required field" in message:
-        return missing(message.split("`")[1])
-    return invalid(message)
+        return missing_parameter(message.split("`")[1])
+    return invalid_parameter(message)
 
 
 def _actions(service: Service) -> Mapping[str, Action]:
@@ -150,13 +150,13 @@ def _actions(service: Service) -> Mapping[str, Action]:
         "ChangeMessageVisibilityBatch": Action(
             schemas.ChangeMessageVisibilityBatch, receiving.change_visibility_batch, "write"
         ),
-        "GetQueueUrl": Action(schemas.GetQueueUrl, queues.url, "read"),
-        "ListQueues": Action(schemas.ListQueuesRequest, queues.list, "read"),
+        "GetQueueUrl": Action(schemas.GetQueueUrl, queues.get_url, "read"),
+        "ListQueues": Action(schemas.ListQueuesRequest, queues.list_queues, "read"),
         "ListDeadLetterSourceQueues": Action(
-            schemas.ListDeadLetterSourceQueues, queues.sources, "read"
+            schemas.ListDeadLetterSourceQueues, queues.list_sources, "read"
         ),
         "GetQueueAttributes": Action(schemas.GetQueueAttributes, queues.get_attributes, "read"),
-        "ListQueueTags": Action(schemas.QueueParams, queues.tags, "read"),
+        "ListQueueTags": Action(schemas.QueueParams, queues.list_tags, "read"),
         "ListMessageMoveTasks": Action(schemas.ListMessageMoveTasks, move_tasks.list_tasks, "read"),
         "CreateQueue": Action(schemas.CreateQueue, queues.create, "write"),
         "SetQueueAttributes": Action(schemas.SetQueueAttributes, queues.set_attributes, "admin"),

@@ -54,17 +54,19 @@ def no_such_queue() -> SqsError:
     return SqsError("QueueDoesNotExist", "The specified queue does not exist.")
 
 
-def invalid(message: str) -> SqsError:
+def invalid_parameter(message: str) -> SqsError:
     """Return an `InvalidParameterValue` error with the given message."""
     return SqsError("InvalidParameterValue", message)
 
 
 def invalid_value(value: object, parameter: str, reason: str) -> SqsError:
     """Return an `InvalidParameterValue` error that names the parameter and its value."""
-    return invalid(f"Value {value} for parameter {parameter} is invalid. Reason: {reason}")
+    return invalid_parameter(
+        f"Value {value} for parameter {parameter} is invalid. Reason: {reason}"
+    )
 
 
-def missing(parameter: str) -> SqsError:
+def missing_parameter(parameter: str) -> SqsError:
     """Return the error for a missing parameter."""
     return SqsError("MissingParameter", f"The request must contain the parameter {parameter}.")
 
@@ -85,4 +87,4 @@ def to_sqs_error(response: Response) -> SqsError:
         return SqsError("RequestThrottled", message, 403)
     if response.status >= 500:
         return SqsError("ServiceUnavailable", message, 503)
-    return invalid(message)
+    return invalid_parameter(message)

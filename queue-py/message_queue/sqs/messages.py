@@ -26,7 +26,7 @@ from msgspec import UNSET, Struct, UnsetType
 from message_queue.core.delivery.message import DEFAULT_VISIBILITY_MS, Settings
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import NewMessage
-from message_queue.sqs.errors import SqsError, invalid, invalid_value, missing
+from message_queue.sqs.errors import SqsError, invalid_parameter, invalid_value, missing_parameter
 from message_queue.sqs.schemas import AttributeValue, AttributeValues, SendMessage
 
 ACCOUNT: Final = "000000000000"
@@ -69,14 +69,14 @@ class QueueOptions(Struct, frozen=True):
 
 def queue_options(queue: str, settings: Settings) -> QueueOptions:
     """Extract a queue's SQS options from its settings."""
-    stored = settings.sqs or {}
+    delivered = settings.sqs or {}
     return QueueOptions(
         queue.endswith(".fifo"),
-        int(stored.get("DelaySeconds", 0)) * 1000,
-        int(stored.get("ReceiveMessageWaitTimeSeconds", 0)) * 1000,
-        int(stored.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
-        stored.get("ContentBasedDeduplication") == "true",
-        stored.get("DeduplicationScope") == "messageGroup",
+        int(delivered.get("DelaySeconds", 0)) * 1000,
+        int(delivered.get("ReceiveMessageWaitTimeSeconds", 0)) * 1000,
+        int(delivered.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
+        delivered.get("ContentBasedDeduplication") == "true",
+        delivered.get("DeduplicationScope") == "messageGroup",
         settings.visibility_ms,
     )
 
@@ -98,7 +98,7 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
     text = params.MessageBody
     body = text.encode()
     if not text:
-        raise missing("MessageBody")
+        raise missing_parameter("MessageBody")
     _check_characters(body)
     size, delay_ms = len(body), options.delay_ms
     if params.DelaySeconds is not None:
@@ -107,14 +107,14 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
     attributes_md5: str | UnsetType = UNSET
     system_md5: str | UnsetType = UNSET
     if params.MessageAttributes:
-        _put_attributes(params.MessageAttributes, headers)
-        size += size_of(params.MessageAttributes)
-        attributes_md5 = digest(params.MessageAttributes)
+        _add_attribute_headers(params.MessageAttributes, headers)
+        size += attributes_size(params.MessageAttributes)
+        attributes_md5 = attributes_digest(params.MessageAttributes)
     if params.MessageSystemAttributes:
-        _put_trace(params.MessageSystemAttributes, headers)
-        system_md5 = digest(params.MessageSystemAttributes)
+        _add_trace_header(params.MessageSystemAttributes, headers)
+        system_md5 = attributes_digest(params.MessageSystemAttributes)
     if size > options.max_bytes:
-        raise invalid(
+        raise invalid_parameter(
             "One or more parameters are invalid. Reason: Message must be shorter than "
             f"{options.max_bytes} bytes."
         )
@@ -139,9 +139,9 @@ def check_fifo(params: SendMessage, options: QueueOptions) -> None:
     """Raise `SqsError` if a message for a FIFO queue lacks a group or a deduplication ID."""
     if options.is_fifo:
         if not params.MessageGroupId:
-            raise missing("MessageGroupId")
+            raise missing_parameter("MessageGroupId")
         if not params.MessageDeduplicationId and not options.dedupe_by_content:
-            raise invalid(_FIFO_NEEDS_ID)
+            raise invalid_parameter(_FIFO_NEEDS_ID)
 
 
 def _fifo_ids(
@@ -187,7 +187,7 @@ def _check_token(text: str, parameter: str) -> str:
     return text
 
 
-def size_of(attributes: AttributeValues | None) -> int:
+def attributes_size(attributes: AttributeValues | None) -> int:
     """Return the size that counts toward the message limit, with binary values decoded."""
     if not attributes:
         return 0
@@ -198,9 +198,9 @@ def size_of(attributes: AttributeValues | None) -> int:
     )
 
 
-def _put_attributes(attributes: AttributeValues, headers: dict[str, Scalar]) -> None:
+def _add_attribute_headers(attributes: AttributeValues, headers: dict[str, Scalar]) -> None:
     if len(attributes) > MAX_ATTRIBUTES:
-        raise invalid(
+        raise invalid_parameter(
             f"Number of message attributes [{len(attributes)}] exceeds the allowed maximum "
             f"[{MAX_ATTRIBUTES}]."
         )
@@ -218,12 +218,12 @@ def _put_attributes(attributes: AttributeValues, headers: dict[str, Scalar]) -> 
 
 def _check_name(name: str) -> None:
     if _NAME.fullmatch(name) is None or len(name) > 256:
-        raise invalid(
+        raise invalid_parameter(
             f"The message attribute name '{name[:256]}' is invalid. Attribute name can contain "
             "A-Z, a-z, 0-9, underscore (_), hyphen (-), and period (.) characters."
         )
     if name.lower().startswith(("aws.", "amazon.")):
-        raise invalid(
+        raise invalid_parameter(
             f"The message attribute name '{name}' is invalid. It can't start with the reserved "
             "prefixes AWS. and Amazon."
         )
@@ -233,26 +233,30 @@ def _check_value(name: str, value: AttributeValue) -> str:
     """Validate an attribute's type and value, and return the value as a string."""
     kind = value.DataType.partition(".")[0]
     if not kind:
-        raise invalid(
+        raise invalid_parameter(
             f"The message attribute '{name}' must contain non-empty message attribute value."
         )
     if kind not in ("String", "Number", "Binary"):
-        raise invalid(
+        raise invalid_parameter(
             f"The message attribute '{name}' has an invalid message attribute type, the set of "
             "supported type prefixes is Binary, Number, and String."
         )
     text = value.BinaryValue if kind == "Binary" else value.StringValue
     if not text:
-        raise invalid(
+        raise invalid_parameter(
             f"The message attribute '{name}' must contain non-empty message attribute value for "
             f"message attribute type '{value.DataType}'."
         )
     if value.BinaryValue and value.StringValue:
-        raise invalid(f"The message attribute '{name}' has both a string and a binary value.")
+        raise invalid_parameter(
+            f"The message attribute '{name}' has both a string and a binary value."
+        )
     if kind == "Binary" and not _is_base64(text):
-        raise invalid(f"The value of the message attribute '{name}' is not valid base64.")
+        raise invalid_parameter(f"The value of the message attribute '{name}' is not valid base64.")
     if kind == "Number" and _NUMBER.fullmatch(text) is None:
-        raise invalid(f"Can't cast the value of message (user) attribute '{name}' to a number.")
+        raise invalid_parameter(
+            f"Can't cast the value of message (user) attribute '{name}' to a number."
+        )
     _check_characters((value.DataType + text).encode())
     return text
 
@@ -264,10 +268,10 @@ def _exact_int(text: str) -> int | None:
     return int(text)
 
 
-def _put_trace(attributes: AttributeValues, headers: dict[str, Scalar]) -> None:
+def _add_trace_header(attributes: AttributeValues, headers: dict[str, Scalar]) -> None:
     for name, value in attributes.items():
         if name != "AWSTraceHeader" or value.DataType != "String" or not value.StringValue:
-            raise invalid(f"Message system attribute name '{name}' is invalid.")
+            raise invalid_parameter(f"Message system attribute name '{name}' is invalid.")
         headers[_TRACE_HEADER] = value.StringValue
 
 
@@ -279,7 +283,7 @@ def _is_base64(text: str) -> bool:
     return True
 
 
-def digest(attributes: Mapping[str, AttributeValue]) -> str:
+def attributes_digest(attributes: Mapping[str, AttributeValue]) -> str:
     """Return the MD5 digest of message attributes, as defined in the SQS developer guide."""
     parts: list[bytes] = []
     for name in sorted(attributes):
@@ -360,29 +364,33 @@ class AttributeSelection:
 
 
 def to_sqs_message(
-    stored: DeliveredMessage,
+    delivered: DeliveredMessage,
     handle: str,
     options: QueueOptions,
     selection: AttributeSelection,
     region: str,
 ) -> ReceivedMessage:
     """Convert a delivered message to the SQS format, with `handle` as its receipt handle."""
-    raw = bytes(stored.body)
+    raw = bytes(delivered.body)
     text = _decode(raw) if raw.startswith(b'"') else raw.decode()
     body = text.encode()
     message = ReceivedMessage(
         # A dead letter keeps the ID that its sender received.
-        stored.source_id or stored.id,
+        delivered.source_id or delivered.id,
         handle,
         md5(body, usedforsecurity=False).hexdigest(),
         text,
     )
     if selection.system and (
-        result := _system_attributes(stored, body, options, selection.system, region)
+        result := _system_attributes(delivered, body, options, selection.system, region)
     ):
         message.Attributes = result
-    if selection and stored.headers and (values := _message_attributes(stored.headers, selection)):
-        message.MD5OfMessageAttributes = digest(values)
+    if (
+        selection
+        and delivered.headers
+        and (values := _message_attributes(delivered.headers, selection))
+    ):
+        message.MD5OfMessageAttributes = attributes_digest(values)
         message.MessageAttributes = {name: _attribute_json(value) for name, value in values.items()}
     return message
 
@@ -416,38 +424,42 @@ def _message_attributes(
 
 
 def _system_attributes(
-    stored: DeliveredMessage, body: bytes, options: QueueOptions, names: frozenset[str], region: str
+    delivered: DeliveredMessage,
+    body: bytes,
+    options: QueueOptions,
+    names: frozenset[str],
+    region: str,
 ) -> dict[str, str]:
-    headers = stored.headers
-    sent_ms = str(round(stored.enqueued_at.timestamp() * 1000))
+    headers = delivered.headers
+    sent_ms = str(round(delivered.enqueued_at.timestamp() * 1000))
     result = {
         "SenderId": ACCOUNT,
         "SentTimestamp": sent_ms,
-        "ApproximateReceiveCount": str(stored.attempt + stored.deliveries),
+        "ApproximateReceiveCount": str(delivered.attempt + delivered.deliveries),
         # The time of the first delivery is not stored, so redeliveries report the send time.
         "ApproximateFirstReceiveTimestamp": (
-            str(int(time() * 1000)) if stored.attempt == 1 else sent_ms
+            str(int(time() * 1000)) if delivered.attempt == 1 else sent_ms
         ),
     }
-    if stored.group_id or _GROUP_HEADER in headers:
-        result["MessageGroupId"] = stored.group_id or str(headers[_GROUP_HEADER])
+    if delivered.group_id or _GROUP_HEADER in headers:
+        result["MessageGroupId"] = delivered.group_id or str(headers[_GROUP_HEADER])
     if options.is_fifo:
-        result["SequenceNumber"] = sequence_number(stored.id)
+        result["SequenceNumber"] = sequence_number(delivered.id)
         if _DEDUPE_HEADER in headers:
             result["MessageDeduplicationId"] = str(headers[_DEDUPE_HEADER])
         elif options.dedupe_by_content:
             result["MessageDeduplicationId"] = sha256(body).hexdigest()
     if _TRACE_HEADER in headers:
         result["AWSTraceHeader"] = str(headers[_TRACE_HEADER])
-    if stored.source:
-        result["DeadLetterQueueSourceArn"] = arn(stored.source, region)
+    if delivered.source:
+        result["DeadLetterQueueSourceArn"] = arn(delivered.source, region)
     return result if "All" in names else {k: v for k, v in result.items() if k in names}
 
 
 def sequence_number(message_id: str) -> str:
     """Return a number that increases in the order in which a queue's messages were stored."""
-    name = parse_id(message_id)
-    return f"{name.lsn if name is not None else 0:020d}"
+    parsed_id = parse_id(message_id)
+    return f"{parsed_id.lsn if parsed_id is not None else 0:020d}"
 
 
 def arn(queue: str, region: str) -> str:

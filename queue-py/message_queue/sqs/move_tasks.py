@@ -20,7 +20,7 @@ from msgspec import UNSET, Struct, UnsetType
 from message_queue.api.service import Service
 from message_queue.core.operations import Consume, NewMessage, Produce, Redrive, Response, Settle
 from message_queue.sqs import attributes
-from message_queue.sqs.errors import SqsError, invalid, invalid_value, to_sqs_error
+from message_queue.sqs.errors import SqsError, invalid_parameter, invalid_value, to_sqs_error
 from message_queue.sqs.messages import arn, decode_deliveries
 from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.receiving import encode_handle, parse_handle
@@ -107,7 +107,7 @@ class MoveTaskActions:
             reason = f"Must be between 1 and {MAX_RATE}."
             raise invalid_value(rate, "MaxNumberOfMessagesPerSecond", reason)
         if queue not in (await self._cache.dead_letter_queues()).values():
-            raise invalid("Source queue must be configured as a Dead Letter Queue.")
+            raise invalid_parameter("Source queue must be configured as a Dead Letter Queue.")
         tasks = _load_tasks(stats)
         if any(task.status == "RUNNING" for task in tasks):
             raise SqsError(
@@ -226,10 +226,12 @@ class MoveTaskActions:
             )
             for message in messages
         )
-        stored: Response = await self._service.execute(Produce(target, letters, batch=True))
-        if stored.status not in (200, 201):
+        produce_response: Response = await self._service.execute(
+            Produce(target, letters, batch=True)
+        )
+        if produce_response.status not in (200, 201):
             delivered.undo()
-            return 0, to_sqs_error(stored).message
+            return 0, to_sqs_error(produce_response).message
         handles = [parse_handle(encode_handle(message), message.queue) for message in messages]
         ack = Settle(
             handles[0].partition,

@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from message_queue.sqs.errors import SqsError, invalid
+from message_queue.sqs.errors import SqsError, invalid_parameter
 from message_queue.sqs.request import SqsRequest
 
 MAX_FIELDS: Final = 2000
@@ -64,12 +64,12 @@ def read_form(body: bytes) -> dict[str, Any]:
         for part in parents:
             inner = inner.setdefault(part, {})
             if not isinstance(inner, dict):
-                raise invalid(f"{name} conflicts with another parameter.")
+                raise invalid_parameter(f"{name} conflicts with another parameter.")
         inner[last] = value
     return result
 
 
-def parameters(form: Mapping[str, Any]) -> dict[str, Any]:
+def to_json_parameters(form: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a parsed form into the parameters of the JSON protocol."""
     result: dict[str, Any] = {}
     for name, value in form.items():
@@ -77,7 +77,8 @@ def parameters(form: Mapping[str, Any]) -> dict[str, Any]:
             result[name] = value if value or name not in _LISTS.values() else []
         elif name in _LISTS:
             result[_LISTS[name]] = [
-                parameters(item) if isinstance(item, dict) else item for item in _numbered(value)
+                to_json_parameters(item) if isinstance(item, dict) else item
+                for item in _numbered(value)
             ]
         elif name in _MAPS:
             field, key = _MAPS[name]
@@ -91,7 +92,7 @@ def parameters(form: Mapping[str, Any]) -> dict[str, Any]:
 def _numbered(fields: Mapping[str, Any]) -> list[Any]:
     """Return the values of the fields `1`, `2`, … in numeric order."""
     if not all(name.isascii() and name.isdecimal() and len(name) < 10 for name in fields):
-        raise invalid("List elements must be numbered, starting from 1.")
+        raise invalid_parameter("List elements must be numbered, starting from 1.")
     return [fields[name] for name in sorted(fields, key=int)]
 
 
@@ -135,10 +136,10 @@ class QueryRequest(SqsRequest):
         self.http_request.respond(f'<?xml version="1.0"?>{text}'.encode(), status, headers, _XML)
 
 
-def _elements(fields: Mapping[str, Any], entry: str) -> Iterator[str]:
+def _elements(fields: Mapping[str, Any], success_element: str) -> Iterator[str]:
     """Yield the XML elements for `fields`. `success_element` names a batch's successful entries."""
     for name, value in fields.items():
-        element, key = _REPEATED.get(name, (entry if name == "Successful" else name, ""))
+        element, key = _REPEATED.get(name, (success_element if name == "Successful" else name, ""))
         if isinstance(value, dict) and key:
             for map_key, item in value.items():
                 yield f"<{element}><{key}>{_escape_text(map_key)}</{key}>{_element('Value', item)}"

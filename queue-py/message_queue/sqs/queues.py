@@ -14,7 +14,13 @@ from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.operations import Purge
 from message_queue.sqs import attributes
-from message_queue.sqs.errors import SqsError, invalid, invalid_value, missing, to_sqs_error
+from message_queue.sqs.errors import (
+    SqsError,
+    invalid_parameter,
+    invalid_value,
+    missing_parameter,
+    to_sqs_error,
+)
 from message_queue.sqs.messages import arn
 from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.request import SqsRequest
@@ -73,22 +79,22 @@ class QueueActions:
             del defaults["retention_ms"]
         now_s = int(time())
         changes = {**defaults, **attributes.to_settings_changes(requested, now_s)}
-        changes["sqs"] |= {attributes.CREATED: str(now_s), **_stored_tags(name, params.tags)}
-        await self._change(request, name, requested, changes)
+        changes["sqs"] |= {attributes.CREATED_KEY: str(now_s), **_stored_tags(name, params.tags)}
+        await self._apply_changes(request, name, requested, changes)
         request.respond({"QueueUrl": request.queue_url(name)})
 
-    async def url(self, request: SqsRequest, params: GetQueueUrl) -> None:
+    async def get_url(self, request: SqsRequest, params: GetQueueUrl) -> None:
         """Handle `GetQueueUrl`."""
         await self._cache.stats(params.QueueName)
         request.respond({"QueueUrl": request.queue_url(params.QueueName)})
 
-    async def list(self, request: SqsRequest, params: ListQueuesRequest) -> None:
+    async def list_queues(self, request: SqsRequest, params: ListQueuesRequest) -> None:
         """Handle `ListQueues`."""
         targets = await self._cache.dead_letter_queues()
         names = [name for name in targets if name.startswith(params.QueueNamePrefix)]
         request.respond(_page(request, "QueueUrls", names, params.MaxResults, params.NextToken))
 
-    async def sources(self, request: SqsRequest, params: ListDeadLetterSourceQueues) -> None:
+    async def list_sources(self, request: SqsRequest, params: ListDeadLetterSourceQueues) -> None:
         """Handle `ListDeadLetterSourceQueues`."""
         queue = request.queue_name(params.QueueUrl)
         await self._cache.stats(queue)
@@ -112,12 +118,12 @@ class QueueActions:
         attributes.validate(queue, requested)
         if "FifoQueue" in requested and not queue.endswith(".fifo"):
             raise attributes.unknown_attribute("FifoQueue")
-        await self._change(
+        await self._apply_changes(
             request, queue, requested, attributes.to_settings_changes(requested, int(time()))
         )
         request.respond({})
 
-    async def _change(
+    async def _apply_changes(
         self,
         request: SqsRequest,
         queue: str,
@@ -127,8 +133,8 @@ class QueueActions:
         if requested.get("RedriveAllowPolicy"):
             attributes.parse_redrive_allow_policy(requested["RedriveAllowPolicy"])
         if changes.get("dead_letter") is not None:
-            await self._check_target(request, queue, changes["dead_letter"])
-        for name in attributes.IGNORED:
+            await self._check_dead_letter_target(request, queue, changes["dead_letter"])
+        for name in attributes.IGNORED_ATTRIBUTES:
             if requested.get(name, "") not in ("", "false"):
                 log.warning("queue %s: the attribute %s is stored but has no effect", queue, name)
         response = await self._service.configure(queue, _encode(changes))
@@ -136,7 +142,7 @@ class QueueActions:
             raise to_sqs_error(response)
         self._cache.invalidate(queue)
 
-    async def _check_target(self, request: SqsRequest, queue: str, target: str) -> None:
+    async def _check_dead_letter_target(self, request: SqsRequest, queue: str, target: str) -> None:
         """Raise `SqsError` unless `queue` may use `target` as its dead-letter queue."""
         try:
             stats = await self._cache.stats(target)
@@ -158,7 +164,7 @@ class QueueActions:
 
     # --- Tags -------------------------------------------------------------------------------------
 
-    async def tags(self, request: SqsRequest, params: QueueParams) -> None:
+    async def list_tags(self, request: SqsRequest, params: QueueParams) -> None:
         """Handle `ListQueueTags`."""
         stats = await self._cache.stats(request.queue_name(params.QueueUrl))
         tags = attributes.tags_of(stats["settings"])
@@ -169,10 +175,10 @@ class QueueActions:
         queue = request.queue_name(params.QueueUrl)
         stats = await self._cache.stats(queue)
         if not params.Tags:
-            raise missing("Tags")
+            raise missing_parameter("Tags")
         existing = attributes.tags_of(stats["settings"])
         _stored_tags(queue, {**existing, **params.Tags})  # Check the limits for the combined tags.
-        await self._change(request, queue, {}, {"sqs": _stored_tags(queue, params.Tags)})
+        await self._apply_changes(request, queue, {}, {"sqs": _stored_tags(queue, params.Tags)})
         request.respond({})
 
     async def untag(self, request: SqsRequest, params: UntagQueue) -> None:
@@ -180,9 +186,9 @@ class QueueActions:
         queue = request.queue_name(params.QueueUrl)
         await self._cache.stats(queue)
         if not params.TagKeys:
-            raise invalid("Tag keys must be between 1 and 128 characters in length.")
+            raise invalid_parameter("Tag keys must be between 1 and 128 characters in length.")
         removals = dict.fromkeys((attributes.TAG_PREFIX + key for key in params.TagKeys), None)
-        await self._change(request, queue, {}, {"sqs": removals})
+        await self._apply_changes(request, queue, {}, {"sqs": removals})
         request.respond({})
 
     # --- Purging and deleting ---------------------------------------------------------------------
@@ -208,12 +214,12 @@ class QueueActions:
 def _stored_tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
     """Validate tags, and return them with the keys under which they are stored."""
     if len(tags) > attributes.MAX_TAGS:
-        raise invalid(f"Too many tags added for queue {queue}.")
+        raise invalid_parameter(f"Too many tags added for queue {queue}.")
     for key, value in tags.items():
         if not 1 <= len(key) <= 128:
-            raise invalid("Tag keys must be between 1 and 128 characters in length.")
+            raise invalid_parameter("Tag keys must be between 1 and 128 characters in length.")
         if len(value) > 256:
-            raise invalid("Tag values must be between 0 and 256 characters in length.")
+            raise invalid_parameter("Tag values must be between 0 and 256 characters in length.")
     return {attributes.TAG_PREFIX + key: value for key, value in tags.items()}
 
 
@@ -228,7 +234,7 @@ def _page(
         try:
             after = urlsafe_b64decode(token).decode()
         except ValueError:
-            raise invalid("Invalid NextToken.") from None
+            raise invalid_parameter("Invalid NextToken.") from None
     remaining = [name for name in sorted(names) if name > after]
     page = remaining[: limit or MAX_LIST_RESULTS]
     result: dict[str, object] = {field: [request.queue_url(name) for name in page]} if page else {}

@@ -61,9 +61,9 @@ class ReceiptHandle(NamedTuple):
     receipt: str
 
 
-def encode_handle(stored: DeliveredMessage) -> str:
+def encode_handle(message: DeliveredMessage) -> str:
     """Return the receipt handle for a delivered message."""
-    return f"{stored.id}/{stored.receipt}/{crc32(stored.queue.encode()):x}"
+    return f"{message.id}/{message.receipt}/{crc32(message.queue.encode()):x}"
 
 
 def parse_handle(text: str, queue: str) -> ReceiptHandle:
@@ -72,10 +72,10 @@ def parse_handle(text: str, queue: str) -> ReceiptHandle:
     if checksum != f"{crc32(queue.encode()):x}":
         raise bad_receipt()
     message_id, _, receipt = text.partition("/")
-    name = parse_id(message_id)
-    if name is None or name.partition >= PARTITIONS or not receipt or len(receipt) > 64:
+    parsed_id = parse_id(message_id)
+    if parsed_id is None or parsed_id.partition >= PARTITIONS or not receipt or len(receipt) > 64:
         raise bad_receipt()
-    return ReceiptHandle(name.partition, name.lsn, receipt)
+    return ReceiptHandle(parsed_id.partition, parsed_id.lsn, receipt)
 
 
 class ReceiveActions:
@@ -102,7 +102,7 @@ class ReceiveActions:
             else self._service.consume_now(operation)
         )
         if delivered is None:
-            return self._wait(request, operation, params, options)
+            return self._wait_and_deliver(request, operation, params, options)
         _deliver(request, delivered, params, options)
         return None
 
@@ -110,9 +110,11 @@ class ReceiveActions:
         self, request: SqsRequest, queue: str, params: ReceiveMessage
     ) -> None:
         options = await self._cache.fetch(queue)
-        await self._wait(request, _consume_operation(queue, params, options), params, options)
+        await self._wait_and_deliver(
+            request, _consume_operation(queue, params, options), params, options
+        )
 
-    async def _wait(
+    async def _wait_and_deliver(
         self, request: SqsRequest, operation: Consume, params: ReceiveMessage, options: QueueOptions
     ) -> None:
         delivered = await self._service.consume(operation)
@@ -122,7 +124,8 @@ class ReceiveActions:
             messages = decode_deliveries(delivered.response.body).messages
             # Errors can be ignored, because the leases expire a moment later anyway.
             releases = (
-                Extend(*parse_handle(encode_handle(stored), stored.queue), 0) for stored in messages
+                Extend(*parse_handle(encode_handle(message), message.queue), 0)
+                for message in messages
             )
             await asyncio.gather(*map(self._service.execute, releases))
         _deliver(request, delivered, params, options)
@@ -281,8 +284,8 @@ def _receive_result(
     messages = decode_deliveries(response.body).messages
     return {
         "Messages": [
-            to_sqs_message(stored, encode_handle(stored), options, selection, region)
-            for stored in messages
+            to_sqs_message(message, encode_handle(message), options, selection, region)
+            for message in messages
         ]
     }
 

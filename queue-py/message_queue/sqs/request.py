@@ -11,7 +11,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from message_queue.core.operations import Response
-from message_queue.sqs.errors import SqsError, missing, to_sqs_error
+from message_queue.sqs.errors import SqsError, missing_parameter, to_sqs_error
 from message_queue.sqs.messages import ACCOUNT
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Permission
@@ -71,7 +71,7 @@ class SqsRequest:
         """Return the queue name from `url`, or from the request's path if `url` is empty."""
         name = url.rpartition("/")[2] if url else self.http_request.path_params.get("queue", "")
         if not name:
-            raise missing("QueueUrl")
+            raise missing_parameter("QueueUrl")
         return unquote(name) if "%" in name else name
 
     def queue_url(self, queue: str) -> str:

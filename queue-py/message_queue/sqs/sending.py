@@ -16,10 +16,10 @@ from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
     MAX_MESSAGE_BYTES,
     PreparedMessage,
+    attributes_size,
     check_fifo,
     prepare_message,
     sequence_number,
-    size_of,
 )
 from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.request import PendingAction, SqsRequest
@@ -76,7 +76,7 @@ class SendActions:
         options = self._cache.get(queue) or await self._cache.fetch(queue)
         check_entries(params.Entries, "SendMessage")
         size = sum(
-            len(entry.MessageBody.encode()) + size_of(entry.MessageAttributes)
+            len(entry.MessageBody.encode()) + attributes_size(entry.MessageAttributes)
             for entry in params.Entries
         )
         if size > MAX_MESSAGE_BYTES:

@@ -43,22 +43,22 @@ def authorize(tokens: Tokens, request: Request, permission: Permission) -> None:
         return
     if not authorization:
         raise SqsError("MissingAuthenticationToken", "Request is missing Authentication Token", 403)
-    signed = _AUTHORIZATION.fullmatch(authorization)
-    if signed is None:
+    match = _AUTHORIZATION.fullmatch(authorization)
+    if match is None:
         message = f"Authorization header requires an {_ALGORITHM} signature for the service sqs."
         raise SqsError("IncompleteSignature", message, 403)
-    access_key = tokens.keys.get(signed["key"])
+    access_key = tokens.keys.get(match["key"])
     if access_key is None:
         message = "The security token included in the request is invalid."
         raise SqsError("InvalidClientTokenId", message, 403)
     timestamp = request.headers.get("X-Amz-Date", "")
-    _check_time(timestamp, signed["date"])
-    canonical_text = canonical_request(request, signed["names"].split(";"))
-    hashed = sha256(canonical_text.encode("utf-8", "surrogateescape")).hexdigest()
-    string_to_sign = "\n".join((_ALGORITHM, timestamp, signed["scope"], hashed))
-    mac = _signer(access_key.secret_key, signed["date"], signed["region"]).copy()
+    _check_time(timestamp, match["date"])
+    canonical_text = canonical_request(request, match["names"].split(";"))
+    request_hash = sha256(canonical_text.encode("utf-8", "surrogateescape")).hexdigest()
+    string_to_sign = "\n".join((_ALGORITHM, timestamp, match["scope"], request_hash))
+    mac = _signer(access_key.secret_key, match["date"], match["region"]).copy()
     mac.update(string_to_sign.encode())
-    if not compare_digest(mac.hexdigest(), signed["signature"]):
+    if not compare_digest(mac.hexdigest(), match["signature"]):
         raise SqsError(
             "SignatureDoesNotMatch",
             "The request signature we calculated does not match the signature you provided. Check "
@@ -92,14 +92,14 @@ def canonical_request(request: Request, names: list[str]) -> str:
     """Return the canonical form of the request, over which the signature is computed."""
     if "host" not in names:
         raise SqsError("IncompleteSignature", "The Host header is not signed.", 403)
-    header = request.headers.get
-    if "x-amz-target" not in names and header("X-Amz-Target") is not None:
+    get_header = request.headers.get
+    if "x-amz-target" not in names and get_header("X-Amz-Target") is not None:
         # Otherwise, the signature would be valid for any action with the same parameters.
         raise SqsError("IncompleteSignature", "The X-Amz-Target header is not signed.", 403)
-    lines = "".join([f"{name}:{' '.join(header(name, '').split())}\n" for name in names])
-    hashed = sha256(request.body).hexdigest()
+    header_lines = "".join([f"{name}:{' '.join(get_header(name, '').split())}\n" for name in names])
+    body_hash = sha256(request.body).hexdigest()
     target = _canonical_target(request.target)
-    return f"{request.method}\n{target}\n{lines}\n{';'.join(names)}\n{hashed}"
+    return f"{request.method}\n{target}\n{header_lines}\n{';'.join(names)}\n{body_hash}"
 
 
 @lru_cache(maxsize=256)

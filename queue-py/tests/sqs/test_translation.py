@@ -17,8 +17,8 @@ from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
     AttributeSelection,
     QueueOptions,
+    attributes_digest,
     decode_deliveries,
-    digest,
     prepare_message,
     queue_options,
     to_sqs_message,
@@ -52,7 +52,7 @@ LONG = "Number.java.lang.Long"
     ],
 )
 def test_attribute_digest_matches_sqs(values: dict[str, AttributeValue], md5: str) -> None:
-    assert digest(values) == md5
+    assert attributes_digest(values) == md5
 
 
 def test_fifo_deduplication_id_depends_on_scope() -> None:
@@ -172,7 +172,7 @@ def test_form_is_converted_to_json_parameters() -> None:
         b"&SendMessageBatchRequestEntry.1.MessageAttribute.1.Name=n"
         b"&SendMessageBatchRequestEntry.1.MessageAttribute.1.Value.DataType=String"
     )
-    assert query_protocol.parameters(form) == {
+    assert query_protocol.to_json_parameters(form) == {
         "Action": "SendMessage",
         "Attributes": {"a": "1", "b": "2"},
         "TagKeys": ["x", "y&"],
