@@ -32,10 +32,19 @@ MODULES = {
     "secure_store.command": "main",
     "secure_store.outcomes": "Conflict Entry NotFound Refused SecureError Written",
     "secure_store.trust": "Trust",
-    "testkit.fixtures.clusters": "LiveCluster",
+    "testkit.checkers": None,
+    "testkit.checkers.linearizable": None,
+    "testkit.checkers.locks": "check",
+    "testkit.checkers.sets": "check",
+    "testkit.checkers.total_queue": None,
+    "testkit.cluster": None,
+    "testkit.fixtures.clusters": "LiveCluster NotInstalled",
+    "testkit.fixtures.plugin": "cache_cluster lock_cluster queue_cluster secure_cluster",
+    "testkit.history": "History Operation Status",
+    "testkit.sim": None,
 }
 # Only the library creates these objects, so their constructors are not public.
-INTERNAL_CONSTRUCTORS = ("Message", "LiveCluster")
+INTERNAL_CONSTRUCTORS = ("Message", "LiveCluster", "NodeView")
 PROJECT = ("lock_manager", "message_queue", "mesi_cache", "secure_store", "testkit")
 
 

@@ -1,5 +1,6 @@
 """Clusters of real node processes on loopback, with fault injection and a small HTTP client."""
 
+from testkit import _compat
 from testkit.cluster.cluster import Cluster, NodeView
 from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit_file_size
 from testkit.cluster.http import HttpClient, NoReply, Outcome, Reply, unverified_tls_context
@@ -28,3 +29,5 @@ __all__ = [
     "until",
     "unverified_tls_context",
 ]
+
+_compat.add_aliases(__name__)

@@ -1,5 +1,6 @@
 """Deterministic simulation of a whole cluster in one process. The seed determines the run."""
 
+from testkit import _compat
 from testkit.sim.clock import Clock, Timer
 from testkit.sim.coverage import Coverage
 from testkit.sim.disk import Damaged, Disk, DiskSettings
@@ -8,7 +9,7 @@ from testkit.sim.faults import Faults
 from testkit.sim.loading import scenarios
 from testkit.sim.network import PERFECT, ROUGH, DropRule, LinkSettings, Network
 from testkit.sim.tasks import TIMED_OUT, Promise
-from testkit.sim.world import Host, SimulatedNode, World
+from testkit.sim.world import Host, Node, World
 
 __all__ = [
     "PERFECT",
@@ -25,11 +26,11 @@ __all__ = [
     "Host",
     "LinkSettings",
     "Network",
+    "Node",
     "Promise",
     "Result",
     "Scenario",
     "SimFailure",
-    "SimulatedNode",
     "Timer",
     "World",
     "run",
@@ -37,3 +38,5 @@ __all__ = [
     "scenarios",
     "seeds",
 ]
+
+_compat.add_aliases(__name__)

@@ -30,9 +30,11 @@ from testkit.sim.disk import DiskSettings
 from testkit.sim.faults import NO_FAULTS, FaultPlan, Faults
 from testkit.sim.network import LinkSettings
 from testkit.sim.trace import Trace
-from testkit.sim.world import Host, SimulatedNode, World
+from testkit.sim.world import Host, Node, World
 
-N = TypeVar("N", bound=SimulatedNode)
+N = TypeVar("N", bound=Node)
+
+MIN_PARALLEL_SEEDS = 8  # With fewer seeds, starting the workers takes longer than it saves.
 
 
 class Harness(Generic[N]):
@@ -252,8 +254,8 @@ def seeds(default: int) -> range:
     return range(first, first + int(os.environ.get("SIM_SEEDS", str(default))))
 
 
-def run_many(scenario: Scenario[Any], seed_values: Iterable[int], workers: int = 2) -> Coverage:
-    """Run a scenario for many seeds in parallel and return the combined coverage.
+def run_many(scenario: Scenario[Any], numbers: Iterable[int], workers: int = 2) -> Coverage:
+    """Run a scenario for each seed in `numbers`, in parallel, and return the total coverage.
 
     The workers are forked, so a scenario may contain closures. The seeds run in the current process
     if fork is unavailable, as on Windows, or if parallelism would not pay off.
@@ -261,16 +263,14 @@ def run_many(scenario: Scenario[Any], seed_values: Iterable[int], workers: int =
     Raises:
         SimFailure: The failure of the first seed that failed.
     """
-    seed_values = list(seed_values)
+    numbers = list(numbers)
     total = Coverage()
-    if workers < 2 or len(seed_values) < 8 or "fork" not in get_all_start_methods():
-        for seed in seed_values:
+    if workers < 2 or len(numbers) < MIN_PARALLEL_SEEDS or "fork" not in get_all_start_methods():
+        for seed in numbers:
             total.update(run(scenario, seed).coverage)
         return total
-    chunk_size = max(1, min(50, len(seed_values) // (workers * 4)))
-    chunks = [
-        seed_values[start : start + chunk_size] for start in range(0, len(seed_values), chunk_size)
-    ]
+    chunk_size = max(1, min(50, len(numbers) // (workers * 4)))
+    chunks = [numbers[start : start + chunk_size] for start in range(0, len(numbers), chunk_size)]
     with ProcessPoolExecutor(
         workers, mp_context=get_context("fork"), initializer=_init_worker, initargs=(scenario,)
     ) as pool:
@@ -284,6 +284,7 @@ def run_many(scenario: Scenario[Any], seed_values: Iterable[int], workers: int =
     return total
 
 
+# The scenario of a worker process. It is inherited through fork, since closures cannot be pickled.
 _worker_scenario: list[Scenario[Any]] = []
 
 

@@ -1,6 +1,6 @@
 """A simulated cluster: its nodes, their disks and clocks, and the network between them.
 
-A node is any object that implements the `SimulatedNode` protocol. It interacts with the world only
+A node is any object that implements the `Node` protocol. It interacts with the world only
 through its `Host`. The world delivers no events to a crashed node, defers events for a paused node,
 and lets the harness check its invariants after each event.
 """
@@ -19,8 +19,10 @@ from testkit.sim.disk import Disk, DiskSettings
 from testkit.sim.network import LinkSettings, Network
 from testkit.sim.trace import Trace
 
+WALL_CLOCK_START_MS = 1_700_000_000_000  # An arbitrary but realistic Unix time.
 
-class SimulatedNode(Protocol):
+
+class Node(Protocol):
     """The interface of a simulated node.
 
     A node may also define these optional methods:
@@ -43,7 +45,7 @@ class SimulatedNode(Protocol):
         """Handle a completed sync. All writes before `disk.sync(token)` are now durable."""
 
 
-N = TypeVar("N", bound=SimulatedNode)
+N = TypeVar("N", bound=Node)
 
 
 class Host:
@@ -70,6 +72,7 @@ class Host:
         self.alive = True
         self._timers: dict[str, Timer] = {}
         drift = world.drift_ppm
+        # The clock rate in parts per million, where 1,000,000 means no drift.
         self._rate_ppm = 1_000_000 + (self.rng.randint(-drift, drift) if drift else 0)
         self._base_us = self.rng.randint(0, 10**12) if drift else 0
 
@@ -87,7 +90,7 @@ class Host:
     def wall_ms(self) -> int:
         """Return the node's wall clock, which jumps when a `wall_jump` fault occurs."""
         return (
-            1_700_000_000_000
+            WALL_CLOCK_START_MS
             + self._world.clock.now_us // 1000
             + self._world.wall_offset_ms[self.name]
         )
@@ -140,7 +143,11 @@ class Host:
 
 
 class World(Generic[N]):
-    """The cluster of one run. A harness can inspect `nodes` and inject its own faults."""
+    """The cluster of one run. A harness can inspect `nodes` and inject its own faults.
+
+    `build` creates the node object for each incarnation, and `check` is called with a node's name
+    after each event that the node handles. `Scenario` and `Faults` describe the other settings.
+    """
 
     def __init__(
         self,
