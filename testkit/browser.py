@@ -108,7 +108,10 @@ async def wait_until_idle(page: Page, list_prefix: str, poll_path: str) -> None:
     async with asyncio.timeout(3 * TIMEOUT_MS / 1000):
         while polls < 3:
             path = await requested_paths.get()
-            polls = 0 if path.startswith(list_prefix) else polls + (path == poll_path)
+            if path.startswith(list_prefix):
+                polls = 0
+            elif path == poll_path:
+                polls += 1
 
 
 def tokens_file(directory: Path, **permissions: str) -> str:

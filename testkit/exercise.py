@@ -190,15 +190,16 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("arguments", nargs="*", help="an exercise number and an optional action")
     # The wrapper scripts pass their own name, so that hints show the command that the user typed.
     parser.add_argument("--called", default=DEFAULT_COMMAND, help=argparse.SUPPRESS)
-    for argument in ACTIONS:
-        parser.add_argument(f"--{argument}", action="store_true")
+    for action in ACTIONS:
+        parser.add_argument(f"--{action}", action="store_true")
     args = parser.parse_intermixed_args(argv)
     for argument in args.arguments:
         if argument not in ACTIONS and not argument.isdecimal():
             raise SystemExit(
                 f"unknown argument {argument!r}: expected a number or one of {', '.join(ACTIONS)}"
             )
-    requested = {*args.arguments, *(name for name, value in vars(args).items() if value is True)}
+    actions_from_flags = [action for action in ACTIONS if getattr(args, action)]
+    requested = {*args.arguments, *actions_from_flags}
     exercises = load()
     if "sheet" in requested:
         _print(format_sheet())

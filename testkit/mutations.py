@@ -196,16 +196,19 @@ def run_mutation(service: Path, mutation: Mutation) -> MutationResult:
             mutation, True, f"did not finish within {TIMEOUT_S:.0f} s", elapsed_s, output, hung=True
         )
     failure = _FAILURE_LINE.search(output)
-    # Exit code 1 means that a test failed. Higher codes are errors in pytest itself, such as an
-    # unknown test or a broken import.
     caught_by = ""
     if failure is not None:
-        caught_by = failure[1].removeprefix(service.name + "/").replace("::", " ", 1)
-        caught_by += f": {failure[2].partition(': ')[2] or failure[2]}"[:100] if failure[2] else ""
+        test_id, message = failure.groups()
+        caught_by = test_id.removeprefix(service.name + "/").replace("::", " ", 1)
+        if message:
+            without_exception_name = message.partition(": ")[2] or message
+            caught_by += f": {without_exception_name}"[:100]
     # Windows has no SIGALRM, so pytest-timeout dumps the stacks and exits without naming a test.
     was_aborted = "+ Timeout +" in output
     caught_by = caught_by or (" ".join(mutation.catch).replace("::", " ") if was_aborted else "")
     hung = was_aborted or "from pytest-timeout" in output
+    # Exit code 1 means that a test failed. Higher codes are errors in pytest itself, such as an
+    # unknown test or a broken import.
     return MutationResult(mutation, code == 1, caught_by, elapsed_s, output, hung=hung)
 
 
@@ -274,7 +277,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m testkit.mutations", description=__doc__)
     parser.add_argument("service", type=Path, help="service directory, such as queue-py")
     parser.add_argument("ids", nargs="*", help="test only the mutations with these IDs")
-    parser.add_argument("--workers", type=int, default=2)
+    parser.add_argument("--workers", type=int, default=2, help="mutations to test in parallel")
     parser.add_argument(
         "--known_clean",
         action="store_true",

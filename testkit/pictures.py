@@ -105,9 +105,8 @@ def main(services: Sequence[str]) -> int:
         )
         try:
             assert demo.stdout is not None
-            for name, picture in asyncio.run(
-                take_screenshots(_read_dashboard_urls(demo.stdout))
-            ).items():
+            urls = _read_dashboard_urls(demo.stdout)
+            for name, picture in asyncio.run(take_screenshots(urls)).items():
                 path = OUTPUT_DIR / f"{name}.webp"
                 path.write_bytes(picture)
                 print(f"{path.relative_to(ROOT)}  {len(picture) // 1000} kB")

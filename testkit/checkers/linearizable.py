@@ -24,6 +24,10 @@ __all__ = ["Lock", "Register", "VersionedRegister", "check"]
 MAX_CONFIGURATIONS: Final = 2_000_000
 MAX_REPORTED_OPERATIONS: Final = 25
 
+# The two kinds of entry in the search list. At equal times, a call sorts before a return.
+_CALL: Final = 0
+_RETURN: Final = 1
+
 
 def check(
     history: History | Iterable[Operation],
@@ -36,8 +40,10 @@ def check(
 
     For the first key that is not, the verdict contains a minimized counterexample.
 
-    `max_configurations` limits the size of the whole search. If the limit is reached and no other
-    key is invalid, the verdict is inconclusive and its `valid` attribute is None.
+
+    A *configuration* is a set of linearized operations together with the resulting model state. If
+    the search visits more than `max_configurations` of them without finding an invalid key, the
+    verdict is inconclusive and its `valid` attribute is None.
     """
     operations_by_key: dict[str, list[Operation]] = {}
     for operation in history:
@@ -85,11 +91,11 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
     first remaining return are candidates, because an operation that was invoked after that return
     cannot be ordered before it.
     """
-    entries: list[tuple[int, int, int]] = []  # (time, 0 for call or 1 for return, operation)
+    entries: list[tuple[int, int, int]] = []  # (time, _CALL or _RETURN, operation number)
     for number, operation in enumerate(operations):
-        entries.append((operation.invoked_us, 0, number))
+        entries.append((operation.invoked_us, _CALL, number))
         if operation.status == "ok" and operation.completed_us is not None:
-            entries.append((operation.completed_us, 1, number))
+            entries.append((operation.completed_us, _RETURN, number))
     entries.sort()
     size = len(entries)
     head, tail = size, size + 1  # Sentinel nodes.
@@ -100,6 +106,7 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
     positions_of: dict[int, list[int]] = {}
     for cursor, (_, _, number) in enumerate(entries):
         positions_of.setdefault(number, []).append(cursor)
+    # Only completed operations, which have both a call and a return, must be linearized.
     remaining = sum(1 for positions in positions_of.values() if len(positions) == 2)
 
     state: Any = model.initial()
@@ -108,7 +115,7 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
     stack: list[tuple[int, Any]] = []  # (position of the call, state before it)
     cursor = next_entry[head]
     while remaining:
-        if cursor != tail and entries[cursor][1] == 0:
+        if cursor != tail and entries[cursor][1] == _CALL:
             number = entries[cursor][2]
             next_state = model.step(state, operations[number])
             if next_state is not ILLEGAL:

@@ -25,7 +25,7 @@ from typing import Any, Final
 from testkit.checkers.verdict import Verdict
 from testkit.history import History, Operation
 
-FOREVER: Final = 1 << 62
+FOREVER: Final = 1 << 62  # The end time of a hold that has no lease and is never released.
 RELEASING_KINDS: Final = ("release", "release_all", "force_release", "downgrade")
 
 
@@ -64,6 +64,8 @@ def check(history: History | Iterable[Operation], *, slack_ms: float = 0) -> Ver
 def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
     """Derive the holds from operations that are sorted by invocation time."""
     holds: list[Hold] = []
+    # Both dictionaries are keyed by (lock, client). The second stores the earliest time at which
+    # the client may have been granted a token that a later acquire returns.
     active_holds: dict[tuple[str, str], Hold] = {}
     uncertain_since_us: dict[tuple[str, str], int] = {}
     for operation in operations:
@@ -77,9 +79,8 @@ def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
             for ended_key in [k for k in uncertain_since_us if _releases(operation, k)]:
                 del uncertain_since_us[ended_key]
         if operation.kind == "keepalive" and operation.status == "ok":
-            _extend_leases(
-                operation, [hold for k, hold in active_holds.items() if k[1] == key[1]], slack_ms
-            )
+            own_holds = [hold for hold in active_holds.values() if hold.client == operation.process]
+            _extend_leases(operation, own_holds, slack_ms)
         if operation.kind != "acquire":
             continue
         previous = active_holds.get(key)

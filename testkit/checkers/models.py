@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from testkit.history import Operation
 
@@ -21,6 +21,9 @@ class _Illegal:
 
 
 ILLEGAL: Final = _Illegal()
+
+_ABSENT: Final = 0  # The version of a key that does not exist.
+_UNOBSERVED: Final = -1  # A version or token that no operation has returned yet.
 
 
 class Model(Protocol):
@@ -117,7 +120,7 @@ class VersionedRegister:
 
     def initial(self) -> Hashable:
         """Return the state (value, version, highest version seen) of an absent key."""
-        return (None, 0, 0)  # Version 0 means absent, and -1 means not observed yet.
+        return (None, _ABSENT, 0)
 
     def is_read(self, operation: Operation) -> bool:
         """Return whether the operation is a read or a compare-and-swap that did not swap."""
@@ -135,8 +138,8 @@ class VersionedRegister:
                 if not has_result:
                     return state  # type: ignore[no-any-return]  # The state is always a tuple.
                 if result is None:
-                    return state if version == 0 else ILLEGAL
-                if freeze(result["value"]) != value or version == 0:
+                    return state if version == _ABSENT else ILLEGAL
+                if freeze(result["value"]) != value or version == _ABSENT:
                     return ILLEGAL
                 return _observe_version(state, result["version"])
             case "write":
@@ -144,14 +147,14 @@ class VersionedRegister:
                     freeze(operation.argument), max_seen, result if has_result else None
                 )
             case "delete":
-                return (None, 0, max_seen)
+                return (None, _ABSENT, max_seen)
             case "cas":
                 requested = operation.argument["expected_version"]
                 new = freeze(operation.argument["value"])
                 if has_result and result is False:
                     return ILLEGAL if version == requested else state
                 # An unobserved version can equal any version above the highest one seen.
-                matches = version == requested or (version == -1 and requested > max_seen)
+                matches = version == requested or (version == _UNOBSERVED and requested > max_seen)
                 if matches:
                     return _after_write(
                         new, max(max_seen, requested), result if has_result else None
@@ -172,15 +175,27 @@ def _observe_version(state: tuple[Any, int, int], observed: int) -> Hashable | _
     value, version, max_seen = state
     if version == observed:
         return state
-    if version == -1 and observed > max_seen:
+    if version == _UNOBSERVED and observed > max_seen:
         return (value, observed, observed)
     return ILLEGAL
 
 
 def _after_write(value: Hashable, max_seen: int, observed: int | None) -> Hashable | _Illegal:
     if observed is None:
-        return (value, -1, max_seen)
+        return (value, _UNOBSERVED, max_seen)
     return (value, observed, observed) if observed > max_seen else ILLEGAL
+
+
+class _LockMode(NamedTuple):
+    kind: str
+    permits: int
+    limit: int
+
+
+class _Hold(NamedTuple):
+    client: str
+    mode: _LockMode
+    token: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +215,7 @@ class Lock:
 
     def initial(self) -> Hashable:
         """Return the state (holds, highest token seen) of a free lock."""
-        return ((), 0)  # A hold is (client, type, permits, limit, token). Token -1 is unobserved.
+        return ((), 0)
 
     def is_read(self, operation: Operation) -> bool:
         """Return whether the operation is a read or the release of a lock that was not held."""
@@ -212,35 +227,35 @@ class Lock:
         """Return the state after `operation`, or ILLEGAL if its result is impossible."""
         holds, max_seen = state
         client = operation.process
-        own = [hold for hold in holds if hold[0] == client]
-        others = [hold for hold in holds if hold[0] != client]
+        own = next((hold for hold in holds if hold.client == client), None)
+        others = [hold for hold in holds if hold.client != client]
         has_result = operation.status == "ok"
         match operation.kind:
             case "acquire":
                 argument = operation.argument or {}
-                requested = (
+                mode = _LockMode(
                     argument.get("type", "exclusive"),
                     argument.get("permits", 1),
                     argument.get("limit", 1),
                 )
                 token = operation.result if has_result else None
-                if own and own[0][1:4] == requested:
-                    if token is None or token == own[0][4]:
+                if own is not None and own.mode == mode:
+                    if token is None or token == own.token:
                         return state  # type: ignore[no-any-return]  # Always a tuple.
-                    if own[0][4] != -1:
+                    if own.token != _UNOBSERVED:
                         return ILLEGAL
-                    new_holds = tuple(sorted([*others, (client, *requested, token)]))
+                    new_holds = tuple(sorted([*others, _Hold(client, mode, token)]))
                     return (new_holds, max(token, max_seen))
-                if not _is_compatible(requested, others):
+                if not _is_compatible(mode, others):
                     return ILLEGAL if has_result else state
                 if token is not None and token <= max_seen:
                     return ILLEGAL
-                new_holds = tuple(sorted([*others, (client, *requested, token or -1)]))
+                new_holds = tuple(sorted([*others, _Hold(client, mode, token or _UNOBSERVED)]))
                 return (new_holds, token or max_seen)
             case "release":
                 if has_result and operation.result is False:
-                    return ILLEGAL if own else state
-                if has_result and not own:
+                    return state if own is None else ILLEGAL
+                if has_result and own is None:
                     return ILLEGAL
                 return (tuple(others), max_seen)
             case "read":
@@ -252,22 +267,22 @@ class Lock:
 def _observe_holders(state: Any, holders: dict[str, int]) -> Hashable | _Illegal:
     """Return the state after a read that returned `holders`, filling in unobserved tokens."""
     holds, max_seen = state
-    if {hold[0] for hold in holds} != holders.keys():
+    if {hold.client for hold in holds} != holders.keys():
         return ILLEGAL
-    if any(hold[4] not in (-1, holders[hold[0]]) for hold in holds):
+    if any(hold.token not in (_UNOBSERVED, holders[hold.client]) for hold in holds):
         return ILLEGAL
-    observed = tuple((*hold[:4], holders[hold[0]]) for hold in holds)
-    return (observed, max(max_seen, *holders.values(), 0))
+    observed_holds = tuple(hold._replace(token=holders[hold.client]) for hold in holds)
+    return (observed_holds, max(max_seen, *holders.values(), 0))
 
 
-def _is_compatible(requested: tuple[str, int, int], others: list[tuple[Any, ...]]) -> bool:
-    kind, permits, limit = requested
+def _is_compatible(mode: _LockMode, others: list[_Hold]) -> bool:
+    """Return whether the lock can be granted in `mode` while the `others` exist."""
     if not others:
-        return permits <= limit
-    if kind == "exclusive" or any(hold[1] != kind for hold in others):
+        return mode.permits <= mode.limit
+    if mode.kind == "exclusive" or any(hold.mode.kind != mode.kind for hold in others):
         return False
-    if kind == "shared":
+    if mode.kind == "shared":
         return True
-    return all(hold[3] == limit for hold in others) and (
-        permits + sum(hold[2] for hold in others) <= limit
-    )
+    limits_agree = all(hold.mode.limit == mode.limit for hold in others)
+    used_permits = sum(hold.mode.permits for hold in others)
+    return limits_agree and used_permits + mode.permits <= mode.limit

@@ -250,11 +250,13 @@ class Cluster:
         A node that is in no group is isolated. If `silent` is true, the links are blackholed
         instead of cut.
         """
+        disconnect = self.blackhole if silent else self.cut
         group_of = {index: number for number, group in enumerate(groups) for index in group}
         for a in range(self.size):
             for b in range(self.size):
-                if a != b and group_of.get(a, -1 - a) != group_of.get(b, -1 - b):
-                    (self.blackhole if silent else self.cut)(a, b, one_way=True)
+                in_same_group = a in group_of and group_of[a] == group_of.get(b)
+                if a != b and not in_same_group:
+                    disconnect(a, b, one_way=True)
 
     def heal(self) -> None:
         """Restore all links."""

@@ -36,7 +36,8 @@ def preload(program: str) -> None:
     """Import the modules that `program` imports, including those it imports inside functions."""
     sys.path.insert(0, str(Path(program).parent))
     try:
-        runpy.run_path(program, run_name="prepared")
+        # Any name other than "__main__" runs the imports without starting the program.
+        runpy.run_path(program, run_name="preloaded")
         for statement in ast.walk(ast.parse(Path(program).read_bytes())):
             if isinstance(statement, ast.ImportFrom) and statement.module:
                 importlib.import_module(statement.module)

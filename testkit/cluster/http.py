@@ -8,7 +8,7 @@ distinguish a failed operation from one whose outcome is unknown.
 from __future__ import annotations
 
 import asyncio
-import ssl as tls_module
+import ssl
 from dataclasses import dataclass
 from typing import Any, Final, Literal, cast
 from urllib.parse import quote, urlsplit
@@ -17,6 +17,7 @@ import msgspec
 
 FailureKind = Literal["refused", "reset", "timeout", "protocol"]
 MAX_HEADER_BYTES: Final = 65_536
+_CONTENT_LENGTH: Final = b"\r\ncontent-length:"
 
 
 class Reply:
@@ -207,10 +208,11 @@ def _parse_response(
     body_start = head_end + 4
     if expect_no_body or status in (204, 304):
         return Reply(status, head, b""), keep_alive
-    length_offset = lowercase_head.find(b"\r\ncontent-length:")
+    length_offset = lowercase_head.find(_CONTENT_LENGTH)
     if length_offset >= 0:
         line_end = lowercase_head.find(b"\r\n", length_offset + 2)
-        length = int(lowercase_head[length_offset + 17 : line_end if line_end >= 0 else None])
+        value_start = length_offset + len(_CONTENT_LENGTH)
+        length = int(lowercase_head[value_start : line_end if line_end >= 0 else None])
         if len(buffer) < body_start + length:
             return None
         return Reply(status, head, bytes(buffer[body_start : body_start + length])), keep_alive
@@ -249,7 +251,7 @@ class HttpClient:
         host: str,
         port: int,
         *,
-        tls: tls_module.SSLContext | None = None,
+        tls: ssl.SSLContext | None = None,
         headers: dict[str, str] | None = None,
         timeout_s: float = 10.0,
     ) -> None:
@@ -269,7 +271,7 @@ class HttpClient:
         cls,
         url: str,
         *,
-        tls: tls_module.SSLContext | None = None,
+        tls: ssl.SSLContext | None = None,
         headers: dict[str, str] | None = None,
     ) -> HttpClient:
         """Create a client for the host and port of `url`.
@@ -380,9 +382,9 @@ class HttpClient:
         self.close()
 
 
-def unverified_tls_context() -> tls_module.SSLContext:
+def unverified_tls_context() -> ssl.SSLContext:
     """Return a TLS context that skips verification, for nodes with self-signed certificates."""
-    context = tls_module.SSLContext(tls_module.PROTOCOL_TLS_CLIENT)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    context.verify_mode = tls_module.CERT_NONE
+    context.verify_mode = ssl.CERT_NONE
     return context

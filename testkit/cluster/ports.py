@@ -21,7 +21,7 @@ from collections import deque
 from typing import Final
 
 CAN_SHARE_PORTS: Final = sys.platform == "linux"
-EVEN_PORTS: Final = range(20_000, 32_000, 2)
+EVEN_PORTS: Final = range(20_000, 32_000, 2)  # The odd ports in between serve as markers.
 MAX_ATTEMPTS: Final = 500
 MAX_RESERVATIONS: Final = 32
 

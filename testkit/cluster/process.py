@@ -103,9 +103,8 @@ class NodeProcess:
         }
         with self.log.open("ab") as log_file:
             self._log_start = log_file.tell()
-            self._child = (
-                forked.start(self.argv, log_file, self._cwd, env) if self._fork else None
-            ) or self._spawn(log_file, env)
+            forked_child = forked.start(self.argv, log_file, self._cwd, env) if self._fork else None
+            self._child = forked_child or self._spawn(log_file, env)
         _live_children.add(self._child)
 
     def _spawn(self, log_file: IO[bytes], env: Mapping[str, str]) -> subprocess.Popen[bytes]:

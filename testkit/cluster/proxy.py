@@ -32,6 +32,7 @@ T = TypeVar("T")
 _CHUNK_BYTES: Final = 65_536
 _MAX_QUEUED_CHUNKS: Final = 64
 _CALL_TIMEOUT_S: Final = 10.0
+# An SO_LINGER value with a timeout of zero, which makes close() send a reset.
 _LINGER_ZERO: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
 
 

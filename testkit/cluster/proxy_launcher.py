@@ -43,10 +43,10 @@ def install_routes(route_table: dict[tuple[str, int], tuple[str, int]]) -> None:
     original_start_connection = aiohappyeyeballs.start_connection
 
     async def start_connection(addr_infos: Any, **options: Any) -> Any:
-        redirected = [
-            (*info[:4], (*route_table.get(info[4][:2], info[4][:2]), *info[4][2:]))
-            for info in addr_infos
-        ]
+        redirected = []
+        for *socket_parameters, (host, port, *ipv6_fields) in addr_infos:
+            host, port = route_table.get((host, port), (host, port))
+            redirected.append((*socket_parameters, (host, port, *ipv6_fields)))
         return await original_start_connection(redirected, **options)
 
     aiohappyeyeballs.start_connection = start_connection

@@ -25,7 +25,7 @@ def _assert_error(reply: Reply, status: int) -> dict[str, Any]:
 
 
 def _valid_body(target: Target, **changes: Any) -> dict[str, Any]:
-    return {**target.service.post[1], **changes}
+    return {**target.service.post_body, **changes}
 
 
 async def invalid_json_is_400(target: Target) -> None:
@@ -137,7 +137,7 @@ async def oversized_body_is_413(target: Target) -> None:
     chunked = b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body)
     headers = {"Transfer-Encoding": "chunked", "Content-Type": "application/json"}
     async with target.client() as client:
-        path = target.service.post[0]
+        path = target.service.post_path
         all_headers = {**target.service.headers, "Host": "127.0.0.1", **headers}
         head = f"POST {path} HTTP/1.1\r\n" + "".join(
             f"{k}: {v}\r\n" for k, v in all_headers.items()
@@ -180,7 +180,7 @@ async def unknown_path_is_404(target: Target) -> None:
 
 async def wrong_method_is_405(target: Target) -> None:
     """Check that an unsupported method returns 405 with an Allow header."""
-    reply = await target.request("DELETE", target.service.post[0])
+    reply = await target.request("DELETE", target.service.post_path)
     _assert_error(reply, 405)
     assert "POST" in reply.headers.get("allow", ""), reply
     reply = await target.request("POST", "/status", body=b"{}")

@@ -96,7 +96,7 @@ async def documented_paths_exist(target: Target) -> None:
     assert document["info"]["title"]
     assert document["info"]["version"]
     paths = document["paths"]
-    service_paths = target.service.post[0], target.service.get.partition("?")[0]
+    service_paths = target.service.post_path, target.service.get.partition("?")[0]
     for path in (*service_paths, "/status", "/healthz", "/readyz", "/metrics", "/events"):
         assert path in paths or any(_matches(template, path) for template in paths), (
             f"{path} is missing from the OpenAPI document"
@@ -141,7 +141,7 @@ async def errors_support_problem_json(target: Target) -> None:
     for reply, status in (
         (await target.post(b"{", headers), 400),
         (await target.request("GET", "/no/such/path", headers=headers), 404),
-        (await target.request("DELETE", target.service.post[0], headers=headers), 405),
+        (await target.request("DELETE", target.service.post_path, headers=headers), 405),
     ):
         assert reply.status == status, reply
         assert "application/problem+json" in reply.headers.get("content-type", ""), reply
@@ -153,11 +153,11 @@ async def errors_support_problem_json(target: Target) -> None:
 
 async def request_id_is_echoed_or_generated(target: Target) -> None:
     """Check that responses echo the client's X-Request-Id or carry a unique generated one."""
-    body = json.dumps(dict(target.service.post[1])).encode()
+    body = json.dumps(dict(target.service.post_body)).encode()
     for method, path, data in (
         ("GET", "/status", None),
-        ("POST", target.service.post[0], body),
-        ("POST", target.service.post[0], b"{"),
+        ("POST", target.service.post_path, body),
+        ("POST", target.service.post_path, b"{"),
         ("GET", "/no/such/path", None),
     ):
         headers = {"X-Request-Id": "contract-check.1"}

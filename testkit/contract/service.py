@@ -27,9 +27,10 @@ class Service:
         name: Short name of the service.
         directory: Root directory of the service.
         flags: Returns the arguments that follow main.py. They must use `view.data_dir`.
-        post: Path and body of a POST request that succeeds repeatedly on the right node.
-        required: The required fields of that body.
-        strings: The fields of that body that must be strings.
+        post: Path and body of an example POST request. It must succeed every time that it is sent
+            to a node that accepts writes.
+        required_fields: The required fields of that body.
+        string_fields: The fields of that body that must be strings.
         get: Path of a GET request that succeeds after the POST.
         main: Path of main.py, relative to `directory`.
         size: Number of nodes.
@@ -65,6 +66,16 @@ class Service:
     peers_flag: str | None = None
     file_flag: str = "--cluster_secret_file"
     link_path: str | None = "/peer/link"
+
+    @property
+    def post_path(self) -> str:
+        """The path of the example POST request."""
+        return self.post[0]
+
+    @property
+    def post_body(self) -> Mapping[str, Any]:
+        """The body of the example POST request."""
+        return self.post[1]
 
     def command(self, view: NodeView) -> list[str]:
         """Return the full command line of a node."""
@@ -128,7 +139,7 @@ class Target:
 
     async def post(self, body: bytes, headers: Mapping[str, str] | None = None) -> Reply:
         """Send `body` to the path of the service's example POST."""
-        return await self.request("POST", self.service.post[0], body=body, headers=headers)
+        return await self.request("POST", self.service.post_path, body=body, headers=headers)
 
     def client(self, *, authorized: bool = True) -> HttpClient:
         """Return a new client for the writer."""

@@ -145,6 +145,7 @@ async def invalid_flags_are_rejected(service: Service, root: Path) -> None:
             ([flag.replace(bind, "127.0.0.1") for flag in flags], ""),
             (_with_flag(flags, service.file_flag, missing_path), service.file_flag),
         )
+        # Run two cases at a time.
         for pair in zip(cases[::2], cases[1::2], strict=True):
             await asyncio.gather(
                 *(
@@ -250,7 +251,7 @@ async def shutdown_is_clean_and_fast(service: Service, root: Path) -> None:
         async with target.stream("/events") as (status, _):
             assert status == 200
             started = time.monotonic()
-            codes = await asyncio.gather(*(_stop(node) for node in cluster.nodes))
+            codes = await asyncio.gather(*(node.terminate() for node in cluster.nodes))
             elapsed_s = time.monotonic() - started
         assert codes == [0] * service.size, f"exit codes {codes}\n{_log_tails(cluster)}"
         assert elapsed_s < MAX_SHUTDOWN_S + EXIT_MARGIN_S, (
@@ -269,10 +270,6 @@ async def shutdown_is_clean_and_fast(service: Service, root: Path) -> None:
             assert elapsed_s < MAX_SHUTDOWN_S + EXIT_MARGIN_S, (
                 f"SIGINT took {elapsed_s:.1f} s\n{_log_tails(cluster)}"
             )
-
-
-async def _stop(node: NodeProcess) -> int:
-    return await node.terminate()
 
 
 def _log_tails(cluster: Cluster) -> str:

@@ -33,8 +33,16 @@ KINDS: Final = (
 class Faults:
     """The relative weight and the duration of each kind of fault.
 
-    The fields named in `KINDS` are weights. A weight of 0 disables that kind. The `corrupt` fault
-    crashes a node and damages one record in one of its logs.
+    The fields named in `KINDS` are weights. A weight of 0 disables that kind. The kinds are:
+
+    * `crash`, `stop` and `pause` kill a node, shut it down gracefully, or suspend it.
+    * `partition` splits the nodes into two groups, and `isolate` disconnects one node.
+    * `one_way` cuts the link between two nodes in one direction.
+    * `power_cut` crashes all nodes at once.
+    * `wipe` crashes a node and erases its disk.
+    * `sync_failure` makes a node's next sync fail.
+    * `wall_jump` moves a node's wall clock forward or backward.
+    * `corrupt` crashes a node and damages one record in one of its logs.
 
     Attributes:
         drift_ppm: Maximum drift of each node's monotonic clock. If it is set, each clock also

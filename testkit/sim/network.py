@@ -25,8 +25,8 @@ class LinkSettings:
 
     Attributes:
         delay_ms: Minimum and maximum delay of a normal message.
-        slow: Probability that a message is slow. Slow messages are what causes reordering across
-            round trips.
+        slow: Probability that a message is slow. A slow message can be overtaken by messages that
+            are sent several round trips later.
         slow_ms: Maximum delay of a slow message.
         drop: Probability that a message is lost.
         duplicate: Probability that a message is delivered twice.
@@ -41,7 +41,9 @@ class LinkSettings:
     fifo: bool = False
 
 
+# A link with a constant delay that delivers every message once and in order.
 PERFECT = LinkSettings(delay_ms=(0.1, 0.1), slow=0.0, fifo=True)
+# An unreliable link that reorders, drops and duplicates messages.
 ROUGH = LinkSettings(delay_ms=(0.1, 5.0), slow=0.05, slow_ms=100.0, drop=0.02, duplicate=0.02)
 
 
@@ -51,8 +53,8 @@ class _Link:
     def __init__(self, settings: LinkSettings) -> None:
         self.settings = settings
         self.cut = False
-        self.sent = 0
-        self.last_delivered = 0
+        self.sent = 0  # Sequence number of the last message that was sent.
+        self.last_delivered = 0  # Sequence number of the last message that was delivered.
         self.last_arrival_us = 0
 
 

@@ -328,13 +328,13 @@ def test_node_gets_its_arguments_directory_and_environment(tmp_path: Path, fork:
         "import os, sys\n"
         "if __name__ == '__main__':\n"
         "    import argparse\n"
-        "    print(*sys.argv[1:], os.getcwd(), os.environ['MINE'])\n"
+        "    print(*sys.argv[1:], os.getcwd(), os.environ['TEST_VALUE'])\n"
         "    sys.exit('goodbye')\n"
     )
     command = [sys.executable, str(program), "one", "two"]
     log = tmp_path / "log"
     for value in ("first", "second"):
-        env = {"MINE": value}
+        env = {"TEST_VALUE": value}
         with NodeProcess("n", command, log=log, cwd=tmp_path, env=env, fork=fork) as node:
             assert asyncio.run(node.wait()) == 1
         assert node.output().splitlines() == [f"one two {tmp_path} {value}", "goodbye"]

@@ -43,29 +43,29 @@ async def test_lock_survives_leader_crash(monkeypatch, lock_cluster):
 
     monkeypatch.setattr(shutil, "rmtree", delete_on_retry)
     async with lock_cluster.client() as client:
-        async with client.lock("jobs", ttl_ms=60_000) as held:
+        async with client.lock("jobs", ttl_ms=60_000) as lock:
             lock_cluster.kill(lock_cluster.leader)
-            first = held.fencing_token
-        async with client.lock("jobs", ttl_ms=60_000) as held:
-            assert held.fencing_token > first
+            first_token = lock.fencing_token
+        async with client.lock("jobs", ttl_ms=60_000) as lock:
+            assert lock.fencing_token > first_token
 
 
 def test_cluster_is_reset_between_tests(request, kafka_cluster):
     lock_cluster = request.getfixturevalue("lock_cluster")
-    deposed = lock_cluster.leader
-    lock_cluster.partition(deposed)
-    assert lock_cluster.leader != deposed
-    lock_cluster.pause(deposed)
-    lock_cluster.kill(deposed)
+    old_leader = lock_cluster.leader
+    lock_cluster.partition(old_leader)
+    assert lock_cluster.leader != old_leader
+    lock_cluster.pause(old_leader)
+    lock_cluster.kill(old_leader)
     with pytest.raises(ValueError, match="is not running"):
-        lock_cluster.pause(deposed)
+        lock_cluster.pause(old_leader)
     lock_cluster.heal()
     lock_cluster.pause("node1")
     lock_cluster.partition("node2")
     lock_cluster.slow("node3", 20)
     lock_cluster.heal()
-    with lock_cluster.client() as client, client.lock("jobs") as held:
-        assert held.fencing_token == 1
+    with lock_cluster.client() as client, client.lock("jobs") as lock:
+        assert lock.fencing_token == 1
     with pytest.raises(ValueError, match="no node 'node4'; the nodes are node1, node2, node3"):
         lock_cluster.kill("node4")
     assert lock_cluster.leader == "wrong"

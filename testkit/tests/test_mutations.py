@@ -44,7 +44,7 @@ SUBTRACT = {"id": "minus", "old": "a + b", "new": "a - b", "test": "test_add"}
 def test_caught_and_surviving_mutations_are_reported(
     service: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    write_table(service, SUBTRACT, {**SUBTRACT, "id": "blind", "test": "test_zero"})
+    write_table(service, SUBTRACT, {**SUBTRACT, "id": "undetected", "test": "test_zero"})
     assert mutations.run(service) == 1
     output = capsys.readouterr().out
     assert "test_sums.py test_add: " in output
@@ -73,7 +73,7 @@ def test_hang_is_reported_and_counted_separately(
 
 
 def test_mutations_can_be_selected_by_id(service: Path) -> None:
-    write_table(service, SUBTRACT, {**SUBTRACT, "id": "blind", "test": "test_zero"})
+    write_table(service, SUBTRACT, {**SUBTRACT, "id": "undetected", "test": "test_zero"})
     assert mutations.run(service, ["minus"], baseline=False) == 0
 
 

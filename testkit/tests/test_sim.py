@@ -381,8 +381,8 @@ def test_livelock_and_node_exception_fail_the_run() -> None:
             await world.sleep_ms(0)
 
     scenario = scripted_scenario(submit_forever)
-    with pytest.raises(SimFailure, match="livelock"):
-        run(Scenario("spin", scenario.nodes, scenario.harness, max_events=1_000), 1)
+    with pytest.raises(SimFailure, match="in a livelock"):
+        run(Scenario("livelock", scenario.nodes, scenario.harness, max_events=1_000), 1)
 
     async def raise_in_node(world: World[ToyNode]) -> None:
         world.submit("a", lambda node: node.no_such_method())  # type: ignore[attr-defined]
@@ -408,14 +408,18 @@ def test_corrupt_fault_damages_one_record() -> None:
             corrupt_counts.append(sum(Damaged("corrupt") in log for log in logs))
 
     faults = Faults(corrupt=1, max_corruptions=1, every_ms=(10, 50), down_ms=(5, 20))
-    scenario = Scenario("rot", ("a", "b", "c"), OneRecordHarness, duration_ms=300, faults=faults)
+    scenario = Scenario(
+        "corruption", ("a", "b", "c"), OneRecordHarness, duration_ms=300, faults=faults
+    )
     for seed in range(5):
         run(scenario, seed).coverage.require("fault_corrupt")
     assert corrupt_counts == [1] * 5
 
 
 def test_no_faults_are_injected_by_default() -> None:
-    coverage = run(Scenario("calm", CORRECT.nodes, CORRECT.harness, faults=Faults()), 5).coverage
+    coverage = run(
+        Scenario("no-faults", CORRECT.nodes, CORRECT.harness, faults=Faults()), 5
+    ).coverage
     assert not [name for name in coverage if name.startswith("fault_")]
     assert coverage["timeouts"] == 0
 

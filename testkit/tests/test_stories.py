@@ -43,7 +43,8 @@ def test_terminal_commands_step_forward_and_back(
     monkeypatch.setattr(sys, "stdin", io.StringIO("\nb\nn\nq\n"))
     assert story.main(["split-vote"]) == 0
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
-    assert [line[1] for line in lines if line.startswith("[")] == list("121234")
+    frame_numbers = [int(line[1]) for line in lines if line.startswith("[")]
+    assert frame_numbers == [1, 2, 1, 2, 3, 4]
     assert "state term vote log commit" in lines
     assert "* node1 candidate 1 node1 0" in lines
     assert "sent: node1 -> node2 RequestVote term 1: my log ends at (0, 0)" in lines

@@ -82,7 +82,7 @@ async def request_error(session: aiohttp.ClientSession, path: str = "/slow") -> 
         (lambda loop, node: node.pause(), TimeoutError),
         (lambda loop, node: loop.net.blackholed.add(("10.0.0.1", 8000)), TimeoutError),
     ],
-    ids=["killed", "reset", "paused", "silent"],
+    ids=["killed", "reset", "paused", "blackholed"],
 )
 def test_client_observes_fault_during_request(
     fault: Callable[[StreamLoop, Process], object], error: type[Exception]

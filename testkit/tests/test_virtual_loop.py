@@ -10,16 +10,18 @@ import pytest
 
 from testkit.sim.virtual_loop import DeadlockError, VirtualLoop, current_process, run_virtually
 
+FINALLY_RAN = -1
+
 
 async def record_ticks(ticks: list[float]) -> None:
-    """Append the time once per second, and -1 if the `finally` block runs."""
+    """Append the time once per second, and `FINALLY_RAN` if the `finally` block runs."""
     loop = asyncio.get_running_loop()
     try:
         while True:
             await asyncio.sleep(1)
             ticks.append(loop.time())
     finally:
-        ticks.append(-1)
+        ticks.append(FINALLY_RAN)
 
 
 def test_sleep_and_blocking_calls_use_virtual_time() -> None:
@@ -45,22 +47,25 @@ def test_pause_defers_callbacks_and_kill_drops_them() -> None:
     async def main(loop: VirtualLoop) -> None:
         process = loop.process("p", offset_ms=500, drift=0.5)
         process.spawn(record_ticks(ticks))
-        process.call(lambda: ticks.append(-2 if current_process() is process else -3))
+        calling_processes = []
+        process.call(lambda: calling_processes.append(current_process()))
         await asyncio.sleep(2.5)
-        assert ticks == [-2, 1, 2]
+        assert calling_processes == [process]
+        assert ticks == [1, 2]
         assert process.now_ms() == 500 + 3_750
         process.pause()
         await asyncio.sleep(5)
-        assert ticks == [-2, 1, 2]
+        assert ticks == [1, 2]
         process.resume()
         await asyncio.sleep(1.2)
-        assert ticks == [-2, 1, 2, 7.5, 8.5]
+        assert ticks == [1, 2, 7.5, 8.5]
         process.kill()
         await asyncio.sleep(5)
 
     run_virtually(main, Random(1))
-    assert ticks[:5] == [-2, 1, 2, 7.5, 8.5]
-    assert -1 not in ticks[:5]
+    # The `finally` block may run when the loop is closed, so ignore later entries.
+    assert ticks[:4] == [1, 2, 7.5, 8.5]
+    assert FINALLY_RAN not in ticks[:4]
 
 
 def test_waiting_forever_raises_deadlock_error() -> None:

@@ -28,7 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--frames",
         type=_positive_int,
         default=MAX_FRAMES,
-        help="maximum number of steps (%(default)s)",
+        help="maximum number of steps (default: %(default)s)",
     )
 
 

@@ -154,11 +154,9 @@ class Recording:
     def add_caption(self, caption: str, rows: Mapping[str, Row], clock: str = "") -> None:
         """Start a new caption. Frames before the first caption are setup and are discarded."""
         if not self._caption:
-            self.frames, self.arrows, self.is_truncated = (
-                [],
-                list(self._in_flight_arrows.values()),
-                False,
-            )
+            self.frames = []
+            self.arrows = list(self._in_flight_arrows.values())
+            self.is_truncated = False
             for arrow in self.arrows:
                 arrow.sent = 0
         self._caption = caption

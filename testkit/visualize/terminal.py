@@ -39,7 +39,7 @@ def _format_frame(recording: Recording, index: int, columns: Sequence[str]) -> l
     for arrow in recording.arrows:
         if arrow.lost and arrow.ended == index:
             lines.append(f"    lost: {arrow.message}")
-        elif arrow.sent == index != arrow.ended:
+        elif arrow.sent == index and arrow.ended != index:
             lines.append(f"    sent: {arrow.message}")
     return ["", *lines, "", *_format_table(recording, index, columns), ""]
 
@@ -64,7 +64,9 @@ def step_through(recording: Recording) -> bool:
     while index < len(frames):
         _print_escaped(*_format_frame(recording, index, columns))
         command = ""
-        if interactive and index + 1 < len(frames) and not (skipping and frames[index].event):
+        is_last = index + 1 == len(frames)
+        is_skipped = skipping and bool(frames[index].event)  # Skipping stops at the next caption.
+        if interactive and not is_last and not is_skipped:
             try:
                 command = input(PROMPT).strip().lower()
             except EOFError:
