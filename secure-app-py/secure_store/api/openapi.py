@@ -80,7 +80,7 @@ def build_document(routes: Sequence[Route], title: str) -> bytes:
             operation["security"] = []
         if route.body is not None:  # A missing body counts as `{}`.
             fields = msgspec.structs.fields(route.body)
-            operation["requestBody"]["required"] = any(field.required_fields for field in fields)
+            operation["requestBody"]["required"] = any(field.required for field in fields)
     return msgspec.json.encode(spec)
 
 
