@@ -137,7 +137,7 @@ class WaitGraphQuery(ConsistencyQuery, frozen=True, forbid_unknown_fields=True):
 
 
 class ForwardQuery(msgspec.Struct, frozen=True):
-    """With `forward`, a follower forwards the request to the leader instead of redirecting."""
+    """A query option that makes a follower forward the request instead of redirecting it."""
 
     forward: bool = False
 

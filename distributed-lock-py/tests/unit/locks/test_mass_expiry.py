@@ -43,7 +43,7 @@ def locks(monkeypatch: pytest.MonkeyPatch) -> ExpiringLocks:
 class ExpiringLocks:
     """A machine with many locks whose leases all end at time 1000.
 
-    Lock `l0` is held by client `c0` and awaited by client `w0`, and so on.
+    Lock "l0" is held by client "c0" and awaited by client "w0", and so on.
     """
 
     def __init__(self) -> None:

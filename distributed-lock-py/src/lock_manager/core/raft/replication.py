@@ -27,7 +27,7 @@ from lock_manager.core.raft.tracker import PeerState, Progress
 def start_leading(state: RaftState) -> int:
     """Initialize the leader state, append a no-op and return the no-op's index.
 
-    Committing the no-op tells the new leader how much of its log is committed (§8).
+    The new leader knows how much of its log is committed only once the no-op is committed (§8).
     """
     noop_index = state.log.last_index + 1
     leader_state = LeaderState(noop_index, state.now_ms + state.config.heartbeat_ms)
