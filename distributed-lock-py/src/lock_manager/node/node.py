@@ -83,7 +83,7 @@ CATCH_UP_BUDGET_S = 0.005
 MIN_TRANSFER_INTERVAL_S = 60.0
 LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is encoded in steps.
 # After a snapshot, one tenth of `snapshot_entries` is kept for followers that lag slightly.
-KEPT_ENTRIES_DIVISOR = 10
+RETAINED_ENTRIES_DIVISOR = 10
 
 
 class LockNode:
@@ -449,7 +449,7 @@ class LockNode:
             self._snapshots.start_writing(self._machine)
 
     def _on_snapshot_encoded(self, index: int, data: bytes) -> None:
-        keep_entries = self._config.snapshot_entries // KEPT_ENTRIES_DIVISOR
+        keep_entries = self._config.snapshot_entries // RETAINED_ENTRIES_DIVISOR
         self._core.snapshot_taken(index, data, keep_entries)
         self._metrics.snapshots += 1
         log.info("snapshot at index %d, %d bytes", index, len(data))
