@@ -183,12 +183,10 @@ class Cluster:
                     attempts.append(asyncio.create_task(attempt))
                     next_attempt_s = now_s + min(interval_s, request.max_interval_s)
                     interval_s *= 2
-                past_deadline = now_s >= deadline_s
-                pause_s = (
-                    deadline_s + DEADLINE_GRACE_S
-                    if past_deadline
-                    else min(next_attempt_s, deadline_s)
-                ) - now_s
+                if now_s < deadline_s:
+                    pause_s = min(next_attempt_s, deadline_s) - now_s
+                else:
+                    pause_s = deadline_s + DEADLINE_GRACE_S - now_s
                 if not attempts:
                     await asyncio.sleep(pause_s)
                     continue
@@ -226,11 +224,10 @@ class Cluster:
         If `is_parallel` is set, an earlier attempt is still waiting, so first check whether the
         leader has changed. `exchange_in_flight` is a request already sent to the first node.
         """
-        leader = (
-            await self._find_leader()
-            if is_parallel
-            else exchange_in_flight and exchange_in_flight.url
-        )
+        if is_parallel:
+            leader = await self._find_leader()
+        else:
+            leader = exchange_in_flight.url if exchange_in_flight else None
         candidates = deque(url for url in (leader, self._leader, *self._configured_urls) if url)
         tried_urls: set[str] = set()
         redirecting_urls: list[str] = []

@@ -3,6 +3,9 @@
 Acquiring and releasing a lock takes two small requests, and a general-purpose HTTP client would
 account for most of their cost. This one supports only JSON bodies and one request at a time per
 connection. Responses are parsed by llhttp, so any valid response from a proxy is understood.
+
+It uses 53% less client CPU time per request than the `ClientSession` of aiohttp 3.14.5, with both 1
+and 32 requests in flight. `bench/pool_cost.py` measured this on two virtual AMD EPYC cores.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ A data directory contains these files:
 * `identity.json` is written last, once the store is complete and synced. It is rewritten when the
   node moves.
 * `raft.sqlite3` is the store, together with its `-wal` and `-shm` files.
-* `commits` is described in `high_water`.
+* `commits` is described in `commit_counter`.
 * `reserve` is described in `disk_reserve`.
 
 If `identity.json` is absent, the node has never acknowledged anything, whatever other files exist.
