@@ -27,10 +27,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
 STREAMING_PATHS = ("/events", "/stream")  # These never end.
 MEMBERSHIP_PATHS = ("/admin/join", "/admin/leave")  # These would change the cluster under test.
-REDUNDANT_PATHS = (
-    "/extend",
-    "/queues/{queue}/peek",
-)  # Similar to /nack and /consume, so only fuzzed.
+# These resemble /nack and /consume, so they are tested only when fuzzing.
+REDUNDANT_PATHS = ("/extend", "/queues/{queue}/peek")
 CHECKS = (
     "not_a_server_error",
     "status_code_conformance",

@@ -453,7 +453,7 @@ class QueueNode:
                 self._propose(leader)
 
     def _propose(self, leader: PartitionLeader) -> None:
-        """Propose the leader's next batch to the core, unless it should wait for more operations."""
+        """Propose the leader's next batch, unless it should wait for more operations."""
         machine = leader.machine
         if leader.batching.should_wait(machine.batched, machine.batched_bytes):
             self._schedule_proposal(leader)

@@ -291,7 +291,7 @@ class Router:
         pending.timer = pending.timer or self._loop.call_at(deadline_s, self._expire, pending)
 
     def _expire(self, pending: PendingOperation) -> None:
-        """Fail an operation whose response has timed out, unless it is a purge that may continue."""
+        """Fail an operation that has timed out, unless it is a purge that may continue."""
         if (
             type(pending.op) is Purge
             and self._node.leader(pending.partition) == pending.leader

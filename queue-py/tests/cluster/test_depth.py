@@ -27,6 +27,7 @@ async def request(client: HttpClient, method: str, path: str, body: object = Non
 
 
 async def fill(client: HttpClient, queue: str, count: int, size: int = 10) -> None:
+    """Produce `count` messages whose bodies start with their number."""
     for start in range(0, count, 500):
         bodies = [{"body": f"{n}/" + "x" * size} for n in range(start, min(start + 500, count))]
         reply = await request(client, "POST", "/produce", {"queue": queue, "messages": bodies})

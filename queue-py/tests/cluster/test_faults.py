@@ -85,6 +85,7 @@ async def long_poll(cluster: Cluster, index: int, queue: str) -> str:
 
 
 async def at_least(history: History, count: int) -> bool:
+    """Return whether at least `count` operations in the history have succeeded."""
     return sum(o.status == "ok" for o in history) >= count
 
 

@@ -348,7 +348,7 @@ async def test_purge_removes_all_states_and_dedupe_ids(
     stats = (await get(client, "/queues/purge")).json
     assert (stats["ready"], stats["in_flight"], stats["delayed"]) == (0, 0, 0)
     assert await ack_status(client, leased["id"], leased["receipt"]) == 200
-    # Returns 201, so this is a new message.
+    # `produce` asserts the status 201, so the purge has cleared the deduplication ID.
     again = await produce(client, "purge", 3, dedupe_id="d")
     assert again != first
     assert (await consume_one(client, "purge"))["body"] == 3

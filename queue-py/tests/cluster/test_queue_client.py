@@ -116,7 +116,7 @@ async def test_lost_lease_raises_lease_lost(cluster: Cluster, q: QueueClient) ->
 
     async def work() -> None:
         async with message, cluster.client(1) as other:
-            await other.post("/nack", {"message_id": message.id})  # An operator takes it away.
+            await other.post("/nack", {"message_id": message.id})  # Revoke the lease.
             # The client may prefetch the message again, but it releases it a moment later.
             taken = await other.get("/consume?queue=lost&wait_ms=10000")
             assert isinstance(taken, Reply)

@@ -255,7 +255,10 @@ async def test_release_does_not_count_as_attempt(cluster: Cluster) -> None:
         ('{"op":"produce","cid":1,"queue":"q","body":1,"bogus":1}', "Unknown field"),
         ('{"op":"produce","cid":1,"queue":"","body":1}', "Invalid field"),
         ('{"op":"produce","cid":1,"queue":"q","body":' + "[" * 99 + "]" * 99 + "}", "JSON nested"),
-        ('{"op":"produce","cid":1,"queue":"q","body":' + "[" * 5000 + "]" * 5000 + "}", "JSON nes"),
+        (
+            '{"op":"produce","cid":1,"queue":"q","body":' + "[" * 5000 + "]" * 5000 + "}",
+            "JSON nested",
+        ),
         ('{"op":"produce","cid":1,"queue":"q","body":NaN}', "Invalid JSON"),
         ('{"op":"produce","cid":-1,"queue":"q","body":1}', "Invalid field"),
         ('{"op":"ack","cid":1}', "Missing field"),

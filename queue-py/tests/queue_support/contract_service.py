@@ -11,6 +11,7 @@ SERVICE_DIR = Path(__file__).resolve().parents[2]
 
 
 def flags(view: NodeView) -> list[str]:
+    """Return the command-line flags of one node."""
     return [
         f"--id=node{view.index}",
         f"--addr={view.bind()}",

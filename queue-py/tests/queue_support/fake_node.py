@@ -147,6 +147,7 @@ class FakeNode:
 
     @staticmethod
     def _status(packed: int) -> int:
+        """Return 404 for sequence numbers that are multiples of 5, 409 for those of 7, or else 200."""
         seq = unpack_lsn(packed)[1]
         return 404 if seq % 5 == 0 else 409 if seq % 7 == 0 else 200
 
@@ -206,6 +207,7 @@ class RawConnection:
             return status_line, headers, await self.reader.readexactly(size)
 
     async def request(self, *chunks: bytes) -> RawResponse:
+        """Send the chunks one at a time, and return the response."""
         for chunk in chunks:
             self.writer.write(chunk)
             await self.writer.drain()
@@ -234,6 +236,7 @@ class RecordingServer(HttpServer):
 
 @asynccontextmanager
 async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator[RecordingServer]:
+    """Run an HTTP server on a free loopback port, with a `FakeNode` behind the API."""
     config = parse(
         [
             "--id=a",
@@ -259,6 +262,7 @@ async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator
 
 @asynccontextmanager
 async def connected(server: RecordingServer) -> AsyncIterator[RawConnection]:
+    """Open a raw connection to the server."""
     connection = RawConnection(*await asyncio.open_connection(*server.address))
     try:
         yield connection

@@ -11,12 +11,14 @@ from message_queue.core.ids import message_id
 HEADERS = b"Host: 127.0.0.1:8000\r\nAccept: */*\r\nX-Request-Id: r-1\r\n"
 PROBLEM_JSON_HEADERS = b"Host: x\r\nAccept: application/problem+json\r\n"
 UNAVAILABLE_PARTITION, GARBLED_PARTITION, WAITING_PARTITION = 62, 61, 60
-"""Partitions for which `FakeNode` reports an unknown outcome, returns a malformed response, or
-waits for the test, respectively.
+"""Partitions for which `FakeNode` simulates a failure or a delay.
+
+In order, it reports an unknown outcome, returns a malformed response, or waits for the test.
 """
 
 
 def lsn(seq: int) -> int:
+    """Return the packed log sequence number of `seq` in epoch 5."""
     return 5 << 40 | seq
 
 
@@ -44,6 +46,7 @@ def produce(queue: str, header_lines: bytes = HEADERS, **fields: object) -> byte
 
 
 def ack(*targets: tuple[int, int], **fields: object) -> bytes:
+    """Return an ack request. Each target is a pair of a partition and a sequence number."""
     ids: Sequence[str] = [fake_id(*each) for each in targets]
     id_fields = {"message_id": ids[0]} if len(ids) == 1 else {"message_ids": ids}
     return post(b"/ack", id_fields | fields)

@@ -35,6 +35,7 @@ def with_extra_field(message_type: type[msgspec.Struct]) -> type[msgspec.Struct]
 
 
 def encode(_: object, message: Any) -> bytes:
+    """Encode a peer message with an additional field that no current node knows."""
     message_type = type(message)
     return _encode(
         with_extra_field(message_type)(

@@ -44,7 +44,7 @@ def queue_cluster(
         proxied: Whether to route each ordered pair of nodes through a breakable proxy.
         flags: Additional command-line flags for every node.
         main: The arguments with which Python runs a node.
-        later: Indexes of the nodes that imitate a future release.
+        future_release: Indexes of the nodes that imitate a future release.
     """
 
     def argv(view: NodeView) -> list[str]:

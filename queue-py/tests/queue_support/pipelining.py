@@ -12,7 +12,7 @@ from testkit.cluster import Cluster
 
 
 class Pipeline:
-    """One connection.
+    """A connection on which requests are sent without waiting for their responses.
 
     Closing it after `write` without `read` simulates a client that disconnects.
     """
@@ -29,10 +29,7 @@ class Pipeline:
         self._writer.write(b"".join(requests))
 
     async def read(self) -> tuple[int, bytes]:
-        """Return the next response's status and body.
-
-        Raise `OSError` or `EOFError` if none comes.
-        """
+        """Return the next response's status and body, or raise `OSError` or `EOFError`."""
         async with asyncio.timeout(20):
             head = await self._reader.readuntil(b"\r\n\r\n")
             _, _, rest = head.partition(b"Content-Length: ")

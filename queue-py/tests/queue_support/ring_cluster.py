@@ -15,10 +15,7 @@ INITIAL_NODES = 3
 
 
 def argv(view: NodeView) -> list[str]:
-    """Return the command of a node.
-
-    The first three bootstrap the cluster, and the others join it.
-    """
+    """Return a node's command. The first three bootstrap the cluster, and the others join it."""
     initial_addresses = view.real_addresses()[:INITIAL_NODES]
     ring_flag = (
         f"--peers={','.join(initial_addresses)}"
@@ -70,6 +67,7 @@ def configure_to_join(cluster: Cluster, index: int, members: Sequence[int]) -> N
 
 
 async def post_with_retry(cluster: Cluster, index: int, path: str, body: object) -> Reply:
+    """Send a POST request to node `index`, and retry it while the status is 503."""
     replies: list[Reply] = []
 
     async def is_available() -> bool:

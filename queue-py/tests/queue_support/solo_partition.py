@@ -61,11 +61,13 @@ class SoloNode:
         self.leaders: dict[int, PartitionLeader] = {}
         self.memory = MemoryBudget(1 << 27)
         self.now_ms = 1_000
-        self.epoch = 65
+        self.epoch = 65  # Arbitrary. It only has to increase with each leadership.
         self.reject: Callable[[Operation], Response | None] = lambda _: None
+        """A hook with which a test can return an error instead of running an operation."""
         self.tasks: set[asyncio.Task[None]] = set()
         self.batch = 0
         self.waiting: dict[int, tuple[PartitionLeader, int]] = {}
+        """The leader and the last sequence number of each batch that is being written."""
 
     @classmethod
     @asynccontextmanager
@@ -165,6 +167,7 @@ class SoloNode:
             asyncio.get_running_loop().call_soon(self.flush, leader)
 
     def flush(self, leader: PartitionLeader) -> None:
+        """Write the leader's next batch to disk."""
         leader.flushing = False
         drafts, batched = leader.machine.take_batch(1 << 22)
         if leader.ended:
@@ -183,6 +186,7 @@ class SoloNode:
         leader.process_output()
 
     def durable(self, batch: int) -> None:
+        """Commit the batches up to `batch`, which are now on disk."""
         for number in sorted(n for n in self.waiting if n <= batch):
             leader, upto = self.waiting.pop(number)
             if not leader.ended:
@@ -190,12 +194,14 @@ class SoloNode:
 
 
 async def perform(leader: PartitionLeader, operation: Operation) -> Response | None:
+    """Run an operation on `leader` and return its response."""
     future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
     leader.begin(operation, lambda response: None if future.done() else future.set_result(response))
     return await future
 
 
 def to_log_entries(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
+    """Convert drafts into log entries, numbered from `seq`."""
     entries: list[LogEntry] = []
     for draft in drafts:
         match draft:
@@ -212,12 +218,14 @@ def to_log_entries(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
 
 
 async def until(condition: Callable[[], bool]) -> None:
+    """Poll until `condition` is true."""
     async with asyncio.timeout(20):
         while not condition():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.005)
 
 
 async def fill(node: SoloNode, queue: str, count: int, **fields: Any) -> list[str]:
+    """Produce one batch of messages with the bodies 0 to `count - 1`, and return their IDs."""
     messages = tuple(NewMessage(b"%d" % n, b'{"n":%d}' % n, **fields) for n in range(count))
     response = await node.execute(Produce(queue, messages, batch=True))
     assert response.status == 201, response
@@ -226,6 +234,7 @@ async def fill(node: SoloNode, queue: str, count: int, **fields: Any) -> list[st
 
 
 async def consume(node: SoloNode, queue: str, limit: int) -> list[dict[str, Any]]:
+    """Lease up to `limit` messages without waiting."""
     response = await node.execute(Consume(queue, limit, batch=True))
     messages: list[dict[str, Any]] = (
         msgspec.json.decode(response.body)["messages"] if response.body else []

@@ -31,6 +31,8 @@ ENVIRONMENT = {
 
 @contextmanager
 def sqs_cluster(root: Path, size: int, *flags: str) -> Iterator[Cluster]:
+    """Run a cluster, with an environment that directs all AWS requests to it."""
+
     def argv(view: NodeView) -> list[str]:
         return [
             sys.executable,

@@ -29,6 +29,7 @@ def depth(value: Any) -> int:
 
 
 def wrapped(value: Any, levels: int) -> Any:
+    """Wrap `value` in `levels` of arrays and objects, whose keys contain misleading brackets."""
     for level in range(levels):
         value = [value] if level % 3 else {'"]\\': value}
     return value

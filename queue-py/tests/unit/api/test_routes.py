@@ -27,6 +27,7 @@ async def exchange(http_server: RecordingServer, request: bytes) -> bytes:
 
 
 def take_counters(node: FakeNode) -> list[object]:
+    """Return the node's recorded operations and counters, and reset them."""
     metrics = node.metrics
     snapshot = [
         node.operations.copy(),

@@ -64,8 +64,8 @@ async def test_each_permission_includes_only_lower_ones(served: RecordingServer)
                         request,
                         held,
                     )
-                assert b"401" in (await connection.request(request))[0], "an unknown token"
-        assert b"401" in (await connection.request(produce("q")))[0], "none"
+                assert b"401" in (await connection.request(request))[0], "unknown token"
+        assert b"401" in (await connection.request(produce("q")))[0], "missing token"
         assert b"200" in (await connection.request(get(b"/healthz")))[0], (
             "health checks need no token"
         )

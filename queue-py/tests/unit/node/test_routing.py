@@ -184,6 +184,7 @@ async def test_retry_queue_is_limited_by_bytes(
 
 
 async def run_iterations(cluster: FakeCluster) -> None:
+    """Run a few event loop iterations, and deliver the messages in transit after each."""
     for _ in range(5):
         await asyncio.sleep(0)
         cluster.deliver(9)
