@@ -99,7 +99,8 @@ async def test_queue_list_sorts_and_searches_on_phone(visitor: Visitor, cluster:
     from playwright.async_api import expect
 
     for number in range(120):
-        messages = [{"body": "x" * 2000 + "the end"}] + [{"body": number}] * (100 * (number == 77))
+        extra_count = 100 if number == 77 else 0
+        messages = [{"body": "x" * 2000 + "the end"}] + [{"body": number}] * extra_count
         await post_with_retry(
             cluster, 0, "/produce", {"queue": f"tenant/{number:03}", "messages": messages}
         )

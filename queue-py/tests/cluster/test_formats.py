@@ -57,9 +57,8 @@ async def test_data_from_earlier_version_is_complete(tmp_path: Path, commit: str
 async def consume_all(client: HttpClient, queue: str) -> list[dict[str, Any]]:
     """Return all ready messages in order. Ack them, so that their groups advance."""
     consumed: list[dict[str, Any]] = []
-    while messages := (await request_json(client, "GET", f"/consume?queue={queue}&max=1000"))[
-        "messages"
-    ]:
+    path = f"/consume?queue={queue}&max=1000"
+    while messages := (await request_json(client, "GET", path))["messages"]:
         consumed += messages
         ids = [message["id"] for message in messages]
         await request_json(client, "POST", "/ack", {"message_ids": ids})

@@ -442,9 +442,8 @@ async def test_non_owner_returns_421_when_forwarding_is_disabled(
             await delete(other, "/queues/mine/messages?forward=false"),
         ]
         assert [(reply.status, reply.json) for reply in replies] == [(421, expected)] * 6
-        assert (await get(owner_client, "/consume?queue=mine&forward=false")).json[
-            "id"
-        ] == message_id
+        owner_reply = await get(owner_client, "/consume?queue=mine&forward=false")
+        assert owner_reply.json["id"] == message_id
 
 
 async def test_ring_lists_nodes_partitions_owners_and_epochs(

@@ -217,9 +217,8 @@ async def test_cancel_join_invalid_changes_and_node_replacement(
         assert other.status == 409
         assert other.json["error"] == "Another ring change is in progress"
         assert other.json["change"]["addr"] == absent_node["addr"]
-        assert (
-            await post_with_retry(cluster, 2, "/admin/join", absent_node)
-        ).status == 202  # Retry.
+        repeated = await post_with_retry(cluster, 2, "/admin/join", absent_node)
+        assert repeated.status == 202
         assert (await post_with_retry(cluster, 2, "/admin/leave", absent_node)).status == 202
         await wait_for_members(cluster, 0, 4, {0, 1, 2})
 

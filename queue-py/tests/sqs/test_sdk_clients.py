@@ -144,12 +144,8 @@ def test_receipt_handle_is_valid_only_for_its_queue(sqs: Any) -> None:
 
 def test_list_describe_configure_and_delete_queues(nodes: list[Any]) -> None:
     one, two, three = nodes
-    urls = [
-        one.create_queue(QueueName=f"list-{n}", Attributes={"DelaySeconds": "5"}, tags={"n": "1"})[
-            "QueueUrl"
-        ]
-        for n in range(3)
-    ]
+    options = {"Attributes": {"DelaySeconds": "5"}, "tags": {"n": "1"}}
+    urls = [one.create_queue(QueueName=f"list-{n}", **options)["QueueUrl"] for n in range(3)]
     page = one.list_queues(QueueNamePrefix="list-", MaxResults=2)
     rest = one.list_queues(QueueNamePrefix="list-", MaxResults=2, NextToken=page["NextToken"])
     assert page["QueueUrls"] + rest["QueueUrls"] == urls
@@ -222,9 +218,8 @@ def test_dead_letters_keep_their_id_and_can_be_moved_back(nodes: list[Any]) -> N
     one, two, three = nodes
     dead = one.create_queue(QueueName="dead")["QueueUrl"]
     policy = {"deadLetterTargetArn": arn("dead"), "maxReceiveCount": 1}
-    source = one.create_queue(QueueName="source", Attributes={"RedrivePolicy": json.dumps(policy)})[
-        "QueueUrl"
-    ]
+    attributes = {"RedrivePolicy": json.dumps(policy)}
+    source = one.create_queue(QueueName="source", Attributes=attributes)["QueueUrl"]
     assert two.list_dead_letter_source_queues(QueueUrl=dead)["queueUrls"] == [
         source.replace(one.meta.endpoint_url, two.meta.endpoint_url)
     ]

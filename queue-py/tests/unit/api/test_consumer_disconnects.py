@@ -68,9 +68,8 @@ async def test_fragmented_body_is_not_parsed_as_request(
     outer = b"POST /produce HTTP/1.1\r\n%bContent-Length: %d\r\n\r\n" % (HEADERS, len(inner))
     async with serving(tmp_path) as server, connected(server) as connection:
         for cut in (len(request) - 300, len(request) - 1, request.find(b"POST", 9)):
-            assert (await connection.request(request[:cut], request[cut:]))[
-                0
-            ] == b"HTTP/1.1 201 Created"
+            status_line, _, _ = await connection.request(request[:cut], request[cut:])
+            assert status_line == b"HTTP/1.1 201 Created"
         assert len(server.node.operations) == 3
         assert (await connection.request(outer, inner))[0] == b"HTTP/1.1 400 Bad Request"
         assert (await connection.request(READY))[0] == b"HTTP/1.1 200 OK"

@@ -19,7 +19,7 @@ from testkit.sim.virtual_loop import run_virtually
 class FakeWebSocket:
     """A stand-in for a stream's WebSocket, which also plays the client."""
 
-    full = False
+    is_full = False
 
     def __init__(self, streams: stream.Streams) -> None:
         self.received = []

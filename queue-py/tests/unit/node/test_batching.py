@@ -29,9 +29,8 @@ def test_batch_waits_only_while_it_grows() -> None:
     assert batching.should_wait(2, 0)
     assert batching.should_wait(5, 0)
     assert not batching.should_wait(5, 0), "this iteration added nothing"
-    assert [batching.should_wait(n, 0) for n in range(1, MAX_BATCH_WAIT_ITERATIONS + 2)] == [
-        True
-    ] * MAX_BATCH_WAIT_ITERATIONS + [False]
+    decisions = [batching.should_wait(n, 0) for n in range(1, MAX_BATCH_WAIT_ITERATIONS + 2)]
+    assert decisions == [True] * MAX_BATCH_WAIT_ITERATIONS + [False]
 
 
 class FakeMachine:
