@@ -37,7 +37,7 @@ def main() -> None:
         while True:
             try:
                 with client.lock("scheduler", wait_ms=60_000, ttl_ms=2_000) as lock:
-                    while not lock.connection_lost:
+                    while not lock.lost:
                         run_due_jobs(lock.fencing_token)
                         time.sleep(INTERVAL_S)
             except LockTimeout:
