@@ -17,10 +17,14 @@ from testkit.cluster import HttpClient, LinkProxy, NodeProcess, Reply, Reservati
 @pytest.mark.cluster
 async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        inside = [Reservation(), Reservation()]
-        outside = [stack.enter_context(closing(LinkProxy(each.address))).address for each in inside]
+        reservations = [Reservation(), Reservation()]
+        advertised_addresses = [
+            stack.enter_context(closing(LinkProxy(each.address))).address for each in reservations
+        ]
         nodes = []
-        for name, reservation, advertised in zip("ab", inside, outside, strict=True):
+        for name, reservation, advertised in zip(
+            "ab", reservations, advertised_addresses, strict=True
+        ):
             stack.callback(reservation.release)
             argv = [
                 sys.executable,
@@ -28,17 +32,17 @@ async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
                 f"--id={name}",
                 f"--addr={reservation.address}",
                 f"--advertise_addr={advertised}",
-                f"--peers={','.join(outside)}",
+                f"--peers={','.join(advertised_addresses)}",
             ]
             node = NodeProcess(name, argv, log=tmp_path / f"{name}.log", cwd=tmp_path, fork=True)
             nodes.append(stack.enter_context(node))
-        for node, reservation in zip(nodes, inside, strict=True):
+        for node, reservation in zip(nodes, reservations, strict=True):
             await node.wait_url(f"http://{reservation.address}/readyz")
 
         async def redirects_to_advertised_owner() -> bool:
             """Return whether the owner stores a produce and the other node redirects to it."""
             responses = {}
-            for address in outside:
+            for address in advertised_addresses:
                 async with HttpClient("127.0.0.1", int(address.partition(":")[2])) as client:
                     ring = await client.get("/ring")
                     reply = await client.request(
@@ -49,7 +53,7 @@ async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
                     )
                 assert isinstance(ring, Reply)
                 assert isinstance(reply, Reply)
-                assert [each["addr"] for each in ring.json["nodes"]] == outside
+                assert [each["addr"] for each in ring.json["nodes"]] == advertised_addresses
                 assert reply.status != 403
                 responses[reply.status] = address, reply.json
             return responses.keys() == {201, 421} and responses[201][0] in str(responses[421][1])

@@ -92,7 +92,7 @@ class FaultInjector:
         await self.cluster.start_all()
 
 
-async def test_chaos_loses_and_resurrects_no_message(tmp_path: Path) -> None:
+async def test_faults_neither_lose_messages_nor_restore_acked_ones(tmp_path: Path) -> None:
     soak_minutes = float(os.environ.get("SOAK", "0"))
     seed = int(os.environ.get("CHAOS_SEED", "1"))
     history = History()

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
-NUMBERS = '{"body":[12345678901234567.89,18446744073709551616,1.10]}'
+EXACT_NUMBERS_BODY = '{"body":[12345678901234567.89,18446744073709551616,1.10]}'
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -77,9 +77,11 @@ async def test_queue_view_supports_redrive_send_and_purge(
     await page.get_by_role("button", name="Ready 0").click()
 
     await page.get_by_role("button", name="Send…").click()
-    await page.get_by_label("Body").fill(NUMBERS)
+    await page.get_by_label("Body").fill(EXACT_NUMBERS_BODY)
     await page.get_by_role("button", name="Send", exact=True).click()
-    await expect(row).to_contain_text(NUMBERS)  # Neither sending nor displaying rounds the numbers.
+    await expect(row).to_contain_text(
+        EXACT_NUMBERS_BODY
+    )  # Neither sending nor displaying rounds the numbers.
 
     await page.get_by_role("button", name="Purge…").click()
     await page.get_by_role("button", name="Cancel").click()
@@ -167,7 +169,7 @@ async def test_dashboard_with_token_many_queues_and_reconnect(
             tokens_file(tmp_path, reader="read", writer="write"),
         ]
 
-    async def fill(names: range, dedupe_id: str = "first") -> None:
+    async def produce_to_queues(names: range, dedupe_id: str = "first") -> None:
         async with single_node.client(0, {"Authorization": "Bearer writer"}) as client:
             for n in names:
                 message = {"queue": f"many/{n:04}", "body": n, "dedupe_id": dedupe_id}
@@ -178,7 +180,9 @@ async def test_dashboard_with_token_many_queues_and_reconnect(
                 assert reply.status in (200, 201), reply
 
     async with Cluster(argv, 1, root=tmp_path) as single_node:
-        await asyncio.gather(*(fill(range(first, 10_000, 100)) for first in range(100)))
+        await asyncio.gather(
+            *(produce_to_queues(range(first, 10_000, 100)) for first in range(100))
+        )
         page = await visitor.open(single_node.url(0, "/"))
         await visitor.enter_token(page, "reader")
         await expect(page.get_by_text("The first 100 of 10,000")).to_be_visible()
@@ -198,7 +202,7 @@ async def test_dashboard_with_token_many_queues_and_reconnect(
         single_node.kill(0)
         await expect(state).to_contain_text("Connection lost")
         await single_node.start_all()
-        await fill(range(9876, 9877), "second")
+        await produce_to_queues(range(9876, 9877), "second")
         await expect(state).to_have_text("Live")  # The dashboard reuses its token.
         await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
         await visitor.close()  # Close the page before the node stops.

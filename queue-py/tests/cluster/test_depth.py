@@ -15,7 +15,9 @@ from testkit.cluster import HttpClient, Reply
 pytestmark = pytest.mark.cluster
 
 
-async def request(client: HttpClient, method: str, path: str, body: object = None) -> Reply:
+async def request_with_retry(
+    client: HttpClient, method: str, path: str, body: object = None
+) -> Reply:
     """Send a request, and retry it after 503, 429 or a connection error."""
     deadline = time.monotonic() + 20
     while True:
@@ -26,15 +28,17 @@ async def request(client: HttpClient, method: str, path: str, body: object = Non
         await asyncio.sleep(0.05)
 
 
-async def fill(client: HttpClient, queue: str, count: int, size: int = 10) -> None:
+async def produce_numbered(client: HttpClient, queue: str, count: int, size: int = 10) -> None:
     """Produce `count` messages whose bodies start with their number."""
     for start in range(0, count, 500):
         bodies = [{"body": f"{n}/" + "x" * size} for n in range(start, min(start + 500, count))]
-        reply = await request(client, "POST", "/produce", {"queue": queue, "messages": bodies})
+        reply = await request_with_retry(
+            client, "POST", "/produce", {"queue": queue, "messages": bodies}
+        )
         assert reply.status == 201, reply
 
 
-def number_of(message: dict[str, str]) -> int:
+def message_number(message: dict[str, str]) -> int:
     return int(message["body"].partition("/")[0])
 
 
@@ -46,22 +50,24 @@ async def test_backlog_larger_than_memory_keeps_order_after_power_cut(
     async with queue_cluster(tmp_path, flags=flags) as cluster:
         async with cluster.client(0) as client:
             first = {"queue": "deep", "body": "0/", "headers": {"k": "v"}}
-            assert (await request(client, "POST", "/produce", first)).status == 201
+            assert (await request_with_retry(client, "POST", "/produce", first)).status == 201
             for start in range(1, 2501, 500):
                 messages = [
                     {"body": f"{n}/" + "x" * 2000, "headers": {"n": n}}
                     for n in range(start, start + 500)
                 ]
-                produced = await request(
+                produced = await request_with_retry(
                     client, "POST", "/produce", {"queue": "deep", "messages": messages}
                 )
                 assert produced.status == 201, produced
             # Ack one message deep in the queue and delay another, although neither was delivered.
             ids = produced.json["ids"]
-            assert (await request(client, "POST", "/ack", {"message_id": ids[0]})).status == 200
+            assert (
+                await request_with_retry(client, "POST", "/ack", {"message_id": ids[0]})
+            ).status == 200
             delayed_nack = {"message_id": ids[1], "delay_ms": 3_600_000}
-            assert (await request(client, "POST", "/nack", delayed_nack)).status == 200
-            status = (await request(client, "GET", "/queues/deep")).json
+            assert (await request_with_retry(client, "POST", "/nack", delayed_nack)).status == 200
+            status = (await request_with_retry(client, "GET", "/queues/deep")).json
             assert (status["ready"], status["delayed"]) == (2499, 1)
             assert status["oldest_age_ms"] is not None
         cluster.power_cut()
@@ -69,13 +75,19 @@ async def test_backlog_larger_than_memory_keeps_order_after_power_cut(
         seen: list[int] = []
         async with cluster.client(1) as client:
             while len(seen) < 2500:
-                reply = await request(client, "GET", "/consume?queue=deep&max=500&wait_ms=5000")
+                reply = await request_with_retry(
+                    client, "GET", "/consume?queue=deep&max=500&wait_ms=5000"
+                )
                 assert reply.status == 200
                 received = reply.json["messages"]
-                assert all(m["headers"] == {"n": number_of(m)} for m in received if number_of(m))
-                seen += [number_of(m) for m in received]
+                assert all(
+                    m["headers"] == {"n": message_number(m)} for m in received if message_number(m)
+                )
+                seen += [message_number(m) for m in received]
                 ids = [m["id"] for m in received]
-                assert (await request(client, "POST", "/ack", {"message_ids": ids})).status == 200
+                assert (
+                    await request_with_retry(client, "POST", "/ack", {"message_ids": ids})
+                ).status == 200
         # The nack's delay is not durable and ends with the power cut. The ack is durable.
         assert seen == [n for n in range(2501) if n != 2001]
 
@@ -89,42 +101,46 @@ async def test_large_redrive_continues_after_failover_without_duplicates(
         reply = await client.request("PUT", "/queues/sick", body=msgspec.json.encode(settings))
         assert isinstance(reply, Reply)
         assert reply.status == 200
-        await fill(client, "sick", count)
+        await produce_numbered(client, "sick", count)
         for _ in range(count // 1000):
-            await request(client, "GET", "/consume?queue=sick&max=1000")
+            await request_with_retry(client, "GET", "/consume?queue=sick&max=1000")
 
         async def all_dead() -> bool:
-            return (await request(client, "GET", "/queues/sick")).json["dead"] == count  # type: ignore[no-any-return]
+            return (await request_with_retry(client, "GET", "/queues/sick")).json["dead"] == count  # type: ignore[no-any-return]
 
         await until("all messages are dead letters", all_dead)
-        peek = (await request(client, "GET", "/queues/sick.dead/peek?max=1")).json["messages"][0]
+        peek = (await request_with_retry(client, "GET", "/queues/sick.dead/peek?max=1")).json[
+            "messages"
+        ][0]
         assert (peek["source"], peek["reason"]) == ("sick", "max_deliveries")
         settings = {"max_deliveries": 5, "visibility_ms": 600_000}
         await client.request("PUT", "/queues/sick", body=msgspec.json.encode(settings))
         owner = await owner_of(cluster, "sick.dead")
         async with cluster.client((owner + 1) % 3) as other:
-            third = cluster.client((owner + 2) % 3)
-            running = asyncio.create_task(third.post("/queues/sick/redrive", {}))
+            redrive_client = cluster.client((owner + 2) % 3)
+            redrive_request = asyncio.create_task(redrive_client.post("/queues/sick/redrive", {}))
 
             async def redrive_has_started() -> bool:
-                return (await request(other, "GET", "/queues/sick")).json["ready"] > 0  # type: ignore[no-any-return]
+                return (await request_with_retry(other, "GET", "/queues/sick")).json["ready"] > 0  # type: ignore[no-any-return]
 
             await until("the redrive has started", redrive_has_started)
             cluster.nodes[owner].kill()
-            await running
-            third.close()
+            await redrive_request
+            redrive_client.close()
             await until("the redrive has finished", lambda: _redrive_has_finished(other, count))
             seen: list[int] = []
             while len(seen) < count:
-                reply = await request(other, "GET", "/consume?queue=sick&max=1000&wait_ms=5000")
+                reply = await request_with_retry(
+                    other, "GET", "/consume?queue=sick&max=1000&wait_ms=5000"
+                )
                 assert reply.status == 200, f"{len(seen)} of {count}"
-                seen += [number_of(m) for m in reply.json["messages"]]
+                seen += [message_number(m) for m in reply.json["messages"]]
             assert sorted(seen) == list(range(count))
             # The redrive has ended, so a new one is accepted and finds nothing.
-            again = await request(other, "POST", "/queues/sick/redrive", {})
-            assert (again.status, again.json["messages"]) == (200, 0)
+            second_redrive = await request_with_retry(other, "POST", "/queues/sick/redrive", {})
+            assert (second_redrive.status, second_redrive.json["messages"]) == (200, 0)
 
 
 async def _redrive_has_finished(client: HttpClient, count: int) -> bool:
-    stats = (await request(client, "GET", "/queues/sick")).json
+    stats = (await request_with_retry(client, "GET", "/queues/sick")).json
     return bool(stats["dead"] == 0 and stats["ready"] >= count)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.placement.ring import partition_of
-from queue_support.nodes import Recorder, is_stored, leftovers, owner_of, queue_cluster, until
+from queue_support.nodes import Recorder, is_stored, lease_ready_ids, owner_of, queue_cluster, until
 from queue_support.pipelining import Pipeline, post_request
 from testkit.checkers import total_queue
 from testkit.cluster import Cluster, Reply
@@ -23,7 +23,7 @@ from testkit.history import History
 pytestmark = pytest.mark.cluster
 
 
-async def test_power_cut_of_all_nodes_loses_and_resurrects_nothing(
+async def test_power_cut_of_all_nodes_preserves_produces_and_acks(
     tmp_path: Path,
 ) -> None:
     history = History()
@@ -47,7 +47,7 @@ async def test_power_cut_of_all_nodes_loses_and_resurrects_nothing(
 
         stored: list[str] = []
 
-        async def pipeliner(number: int) -> None:
+        async def pipelining_producer(number: int) -> None:
             """Pipeline twenty produces at a time, and record the IDs that are confirmed."""
             client = await Pipeline.open(cluster, number)
             with suppress(OSError, EOFError):
@@ -62,13 +62,13 @@ async def test_power_cut_of_all_nodes_loses_and_resurrects_nothing(
 
         clients = [asyncio.create_task(producer(n)) for n in range(4)]
         clients += [asyncio.create_task(consumer(n)) for n in range(2)]
-        clients += [asyncio.create_task(pipeliner(n)) for n in range(2)]
-        await until("300 operations have succeeded", lambda: at_least(history, 300))
+        clients += [asyncio.create_task(pipelining_producer(n)) for n in range(2)]
+        await until("300 operations have succeeded", lambda: has_succeeded(history, 300))
         cluster.power_cut()
         stop.set()
         await asyncio.gather(*clients)
         await cluster.start_all()
-        surviving = set().union(*[await leftovers(cluster, f"lines-{n}") for n in range(2)])
+        surviving = set().union(*[await lease_ready_ids(cluster, f"lines-{n}") for n in range(2)])
         assert stored
         assert not set(stored) - surviving
         await check_no_loss(cluster, history, "cut")
@@ -84,9 +84,9 @@ async def long_poll(cluster: Cluster, index: int, queue: str) -> str:
     return message_id
 
 
-async def at_least(history: History, count: int) -> bool:
+async def has_succeeded(history: History, count: int) -> bool:
     """Return whether at least `count` operations in the history have succeeded."""
-    return sum(o.status == "ok" for o in history) >= count
+    return sum(operation.status == "ok" for operation in history) >= count
 
 
 async def check_no_loss(cluster: Cluster, history: History, queue: str) -> None:
@@ -98,7 +98,7 @@ async def check_no_loss(cluster: Cluster, history: History, queue: str) -> None:
     async with cluster.client(0) as client:
         stats_reply = await client.get(f"/queues/{queue}")
     assert isinstance(stats_reply, Reply)
-    ready = await leftovers(cluster, queue)
+    ready = await lease_ready_ids(cluster, queue)
     stored = sum(stats_reply.json[key] for key in ("ready", "in_flight", "delayed"))
     in_flight = delivered_not_acked(history, queue)
     verdict = total_queue.check(
@@ -111,12 +111,16 @@ async def check_no_loss(cluster: Cluster, history: History, queue: str) -> None:
 
 def delivered_not_acked(history: History, queue: str) -> set[str]:
     """Return the IDs of the messages that may still be leased."""
-    acked = {o.argument for o in history if o.kind == "ack" and o.status == "ok"}
+    acked = {
+        operation.argument
+        for operation in history
+        if operation.kind == "ack" and operation.status == "ok"
+    }
     delivered = {
         message["id"]
-        for o in history
-        if o.kind == "consume" and o.key == queue and o.status == "ok"
-        for message in o.result or ()
+        for operation in history
+        if operation.kind == "consume" and operation.key == queue and operation.status == "ok"
+        for message in operation.result or ()
     }
     return delivered - acked
 
@@ -148,40 +152,40 @@ async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
 
         clients = [asyncio.create_task(producer(n)) for n in range(4)]
         clients.append(asyncio.create_task(consumer()))
-        await until("the load is running", lambda: at_least(history, 200))
+        await until("the load is running", lambda: has_succeeded(history, 200))
         # Also start a long poll through another node, for a delayed message in the same partition.
         # It must survive the owner's failure.
-        quiet = next(
+        quiet_queue = next(
             candidate
             for n in range(10_000)
             if partition_of(candidate := f"q{n}") == partition_of("load")
         )
         async with cluster.client(others[1]) as client:
-            delayed_message = {"queue": quiet, "body": "late", "delay_ms": 3_000}
+            delayed_message = {"queue": quiet_queue, "body": "late", "delay_ms": 3_000}
             delayed = await client.post("/produce", delayed_message)
         assert isinstance(delayed, Reply)
         assert delayed.status == 201
-        waiting = asyncio.create_task(long_poll(cluster, others[1], quiet))
+        poll_task = asyncio.create_task(long_poll(cluster, others[1], quiet_queue))
 
         async def poll_is_waiting() -> bool:
             async with cluster.client(others[0]) as client:
-                stats_reply = await client.get(f"/queues/{quiet}")
+                stats_reply = await client.get(f"/queues/{quiet_queue}")
             return isinstance(stats_reply, Reply) and stats_reply.json["waiting_consumers"] == 1
 
         await until("the long poll has reached the owner", poll_is_waiting)
         cluster.kill(owner)
-        killed = time.monotonic()
+        killed_at_s = time.monotonic()
         probe = Recorder(cluster, history, "probe", others[0])
         probes = itertools.count()
 
-        async def taken_over() -> bool:
+        async def has_new_owner() -> bool:
             return is_stored(await probe.produce("load", f"probe/{next(probes)}"))
 
-        await until("a new owner has taken over", taken_over)
-        outage_s = time.monotonic() - killed
-        done = sum(o.status == "ok" for o in history)
-        await until("the load has resumed", lambda: at_least(history, done + 100))
-        assert await waiting == delayed.json["id"]
+        await until("a new owner has taken over", has_new_owner)
+        outage_s = time.monotonic() - killed_at_s
+        succeeded = sum(operation.status == "ok" for operation in history)
+        await until("the load has resumed", lambda: has_succeeded(history, succeeded + 100))
+        assert await poll_task == delayed.json["id"]
         stop.set()
         await asyncio.gather(*clients)
         probe.close()
@@ -196,36 +200,41 @@ async def test_isolated_owner_rejects_requests_and_is_replaced(
     async with queue_cluster(tmp_path, proxied=True) as cluster:
         owner = await owner_of(cluster, "split")
         others = [n for n in range(3) if n != owner]
-        async with cluster.client(owner) as inside, cluster.client(others[0]) as outside:
-            first = await inside.post("/produce", {"queue": "split", "body": "before"})
+        async with (
+            cluster.client(owner) as isolated_client,
+            cluster.client(others[0]) as majority_client,
+        ):
+            first = await isolated_client.post("/produce", {"queue": "split", "body": "before"})
             assert isinstance(first, Reply)
             assert first.status == 201
             cluster.partition({owner}, set(others), silent=True)
-            started = time.monotonic()
-            rejected = await inside.post("/produce", {"queue": "split", "body": "lost side"})
+            started_s = time.monotonic()
+            rejected = await isolated_client.post(
+                "/produce", {"queue": "split", "body": "lost side"}
+            )
             assert isinstance(rejected, Reply)
             assert rejected.status == 503
             assert "definite" in rejected.json
-            assert time.monotonic() - started < 5, "the guarantee is 2 s on an idle machine"
+            assert time.monotonic() - started_s < 5, "the guarantee is 2 s on an idle machine"
 
             async def majority_serves() -> bool:
-                reply = await outside.post("/produce", {"queue": "split", "body": "after"})
+                reply = await majority_client.post("/produce", {"queue": "split", "body": "after"})
                 return isinstance(reply, Reply) and reply.status == 201
 
             await until("the majority has an owner", majority_serves)
-            stale = await inside.get("/consume?queue=split")
+            stale = await isolated_client.get("/consume?queue=split")
             assert isinstance(stale, Reply)
             assert stale.status == 503
             cluster.heal()
 
             async def is_ready() -> bool:
-                reply = await inside.get("/readyz")
+                reply = await isolated_client.get("/readyz")
                 return isinstance(reply, Reply) and reply.status == 200
 
             await until("the isolated node is ready again", is_ready)
-            seen = await inside.get("/queues/split/peek?max=100")
-            assert isinstance(seen, Reply)
-            bodies = [m["body"] for m in seen.json["messages"]]
+            peek_reply = await isolated_client.get("/queues/split/peek?max=100")
+            assert isinstance(peek_reply, Reply)
+            bodies = [m["body"] for m in peek_reply.json["messages"]]
             assert bodies[0] == "before"
             assert "after" in bodies
             # A produce with an unknown outcome may be stored, but a definitely rejected one must
@@ -244,13 +253,13 @@ async def test_resumed_owner_does_not_deliver_acked_message(tmp_path: Path) -> N
             message_id = reply.json["id"]
             cluster.pause(owner)
 
-            async def acked() -> bool:
+            async def is_acked() -> bool:
                 ack = await client.post("/ack", {"message_id": message_id})
                 return isinstance(ack, Reply) and ack.status == 200
 
-            await until("a new owner accepts the ack", acked)
-            async with cluster.client(owner) as sleeper:
-                request = asyncio.create_task(sleeper.get("/consume?queue=pause"))
+            await until("a new owner accepts the ack", is_acked)
+            async with cluster.client(owner) as paused_client:
+                request = asyncio.create_task(paused_client.get("/consume?queue=pause"))
                 await asyncio.sleep(0.1)
                 cluster.resume(owner)
                 response = await request
@@ -258,7 +267,7 @@ async def test_resumed_owner_does_not_deliver_acked_message(tmp_path: Path) -> N
                 if isinstance(response, Reply):
                     assert response.status in (204, 503)
                 for _ in range(5):
-                    again = await sleeper.get("/consume?queue=pause")
+                    again = await paused_client.get("/consume?queue=pause")
                     assert isinstance(again, Reply)
                     assert again.status in (204, 503)
 
@@ -291,7 +300,7 @@ async def test_wiped_node_recovers_data_from_peers(tmp_path: Path) -> None:
             await start_and_wait(cluster, index)
         remaining = set()
         for n in range(7):
-            remaining |= await leftovers(cluster, f"disk{n}", via=2)
+            remaining |= await lease_ready_ids(cluster, f"disk{n}", via=2)
         assert remaining == set(ids[10:])
 
 
@@ -338,7 +347,7 @@ async def test_flipped_bit_is_reported_quarantined_and_repaired(
         await start_and_wait(cluster, 0)
         remaining = set()
         for n in range(5):
-            remaining |= await leftovers(cluster, f"flip{n}", via=1)
+            remaining |= await lease_ready_ids(cluster, f"flip{n}", via=1)
         assert remaining == ids
 
 
@@ -356,9 +365,9 @@ async def test_sigterm_hands_over_without_loss_or_duplicates(tmp_path: Path) -> 
             assert isinstance(reply, Reply)
             leased = reply.json["messages"]
             assert await cluster.nodes[owner].terminate() == 0
-            again = await leftovers(cluster, "handover", via=other)
+            ready_ids = await lease_ready_ids(cluster, "handover", via=other)
             # The new owner keeps the leases, and accepts their receipts.
-            assert again == set(produced[5:])
+            assert ready_ids == set(produced[5:])
             for message in leased:
                 body = {"message_id": message["id"], "receipt": message["receipt"]}
                 ack = await client.post("/ack", body)

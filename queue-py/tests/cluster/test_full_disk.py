@@ -41,14 +41,14 @@ async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
     tmp_path: Path, small_disk: Path
 ) -> None:
     queue = queue_owned_by(0)
-    big = "x" * 200_000
+    padding = "x" * 200_000
     async with queue_cluster(tmp_path) as cluster:
         async with cluster.client(0) as client:
             await until("node 0 owns the queue", lambda: is_local_owner(client, queue))
             ids = []
             rejection = None
             for n in range(200):
-                reply = await client.post("/produce", {"queue": queue, "body": f"{n}{big}"})
+                reply = await client.post("/produce", {"queue": queue, "body": f"{n}{padding}"})
                 assert isinstance(reply, Reply)
                 if reply.status == 507:
                     rejection = reply
@@ -74,11 +74,11 @@ async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
                 assert ack.status == 200, ack
             assert set(ids) <= seen
 
-            async def recovered() -> bool:
+            async def has_recovered() -> bool:
                 reply = await client.post("/produce", {"queue": queue, "body": "after"})
                 return isinstance(reply, Reply) and reply.status == 201
 
-            await until("the node accepts messages again", recovered)
+            await until("the node accepts messages again", has_recovered)
         assert cluster.nodes[0].running
         cluster.power_cut()
         # Fill the disk to check that the node still starts.

@@ -35,12 +35,12 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
     async with queue_cluster(tmp_path, flags=flags, main=("-c", SMALL_MEMORY_SCRIPT)) as cluster:
         owner = await owner_of(cluster, "full")
         async with cluster.client(owner) as client, cluster.client((owner + 1) % 3) as other:
-            kinds = ({"delay_ms": 3_600_000}, {"group_id": "g"}, {"ttl_ms": 3_600_000}, {})
+            options = ({"delay_ms": 3_600_000}, {"group_id": "g"}, {"ttl_ms": 3_600_000}, {})
             stored: list[str] = []
             leased: list[dict[str, str]] = []
             rejection = None
             for n in range(100):
-                batch = [{"body": n, **kinds[n % len(kinds)]} for _ in range(BATCH_SIZE)]
+                batch = [{"body": n, **options[n % len(options)]} for _ in range(BATCH_SIZE)]
                 reply = await post(client, "/produce", {"queue": "full", "messages": batch})
                 if reply.status == 429:
                     rejection = reply
@@ -56,8 +56,10 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             status = (await client.get("/status")).json  # type: ignore[union-attr]
             # The node measures its memory ten times per second, so a few more batches can get in.
             assert status["message_memory_bytes"] < 1_500_000 + 16 * BATCH_SIZE * ENTRY_BYTES
-            again = await post(other, "/produce", {"queue": "full", "body": "through another node"})
-            assert (again.status, "retry-after" in again.headers) == (429, True)
+            forwarded = await post(
+                other, "/produce", {"queue": "full", "body": "through another node"}
+            )
+            assert (forwarded.status, "retry-after" in forwarded.headers) == (429, True)
 
             # Ack, nack, extend, and ack with `next` all still work.
             one, two, three = leased[:3]
@@ -69,16 +71,16 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             assert (
                 await post(client, "/extend", {**delivery, "visibility_ms": 60_000})
             ).status == 200
-            fetch = {**delivery, "next": {"queue": "full", "max": 1}}
-            assert (await post(client, "/ack", fetch)).status == 200
+            ack_with_next = {**delivery, "next": {"queue": "full", "max": 1}}
+            assert (await post(client, "/ack", ack_with_next)).status == 200
 
             for start in range(0, len(stored), 1000):
                 ids = stored[start : start + 1000]
                 acked = await post(client, "/ack", {"message_ids": ids})
                 assert acked.status == 200
 
-            async def recovered() -> bool:
+            async def has_recovered() -> bool:
                 reply = await post(other, "/produce", {"queue": "full", "body": "after"})
                 return reply.status == 201
 
-            await until("the node accepts messages again", recovered)
+            await until("the node accepts messages again", has_recovered)

@@ -207,14 +207,22 @@ async def test_ack_succeeds_without_receipt_and_for_removed_messages(
 
 
 async def test_batch_ack_reports_status_of_each_id(client: HttpClient) -> None:
-    one = await produce(client, "each", 1)
-    reply = await post(client, "/ack", {"message_ids": [one, "0-1-1-0000", one]})
+    message_id = await produce(client, "each", 1)
+    reply = await post(client, "/ack", {"message_ids": [message_id, "0-1-1-0000", message_id]})
     assert reply.status == 200
-    assert [r["message_id"] for r in reply.json["results"]] == [one, "0-1-1-0000", one]
+    assert [r["message_id"] for r in reply.json["results"]] == [
+        message_id,
+        "0-1-1-0000",
+        message_id,
+    ]
     statuses = [r["status"] for r in reply.json["results"]]
     assert statuses == ["acknowledged", "not found", "acknowledged"]
-    bad: list[dict[str, Any]] = [{}, {"message_id": one, "message_ids": [one]}, {"message_ids": []}]
-    for invalid in bad:
+    invalid_bodies: list[dict[str, Any]] = [
+        {},
+        {"message_id": message_id, "message_ids": [message_id]},
+        {"message_ids": []},
+    ]
+    for invalid in invalid_bodies:
         assert (await post(client, "/ack", invalid)).status == 400
 
 
@@ -259,8 +267,8 @@ async def test_ack_with_next_consumes_after_ack(cluster: Cluster, client: HttpCl
     reply = await post(client, "/ack", {**ack, "next": {"queue": "and-next", "max": 2}})
     assert [m["body"] for m in reply.json["messages"]] == [1, 2]
     # A failed ack does not consume.
-    never = {"message_id": "0-1-1-0000", "next": {"queue": "and-next"}}
-    assert (await post(client, "/ack", never)).status == 404
+    unissued_ack = {"message_id": "0-1-1-0000", "next": {"queue": "and-next"}}
+    assert (await post(client, "/ack", unissued_ack)).status == 404
     poll = {**ack, "next": {"queue": "and-next", "wait_ms": 20_000, "visibility_ms": 60_000}}
     waiting = asyncio.create_task(post(client, "/ack", poll))
     async with cluster.client(0) as other:
@@ -414,11 +422,15 @@ async def test_redrive_accepts_source_or_dead_letter_queue_name(
         await consume_one(client, "mill")
         assert (await post(client, "/nack", {"message_id": message_id})).status == 200
     await until("all messages are dead letters", lambda: has_ready_count(client, "morgue", 3))
-    none = await post(client, "/queues/unrelated/redrive", {})
-    assert (none.status, none.json["messages"]) == (200, 0)
+    empty_redrive = await post(client, "/queues/unrelated/redrive", {})
+    assert (empty_redrive.status, empty_redrive.json["messages"]) == (200, 0)
     for queue, limit in (("morgue", 1), ("mill", 2)):
-        sent = await post(client, f"/queues/{queue}/redrive", {"max": limit})
-        assert (sent.status, sent.json["messages"], sent.json["queue"]) == (200, limit, "morgue")
+        redrive = await post(client, f"/queues/{queue}/redrive", {"max": limit})
+        assert (redrive.status, redrive.json["messages"], redrive.json["queue"]) == (
+            200,
+            limit,
+            "morgue",
+        )
     assert [(await consume_one(client, "mill"))["body"] for _ in range(3)] == [0, 1, 2]
 
 

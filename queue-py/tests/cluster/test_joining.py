@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from queue_support.nodes import Recorder, leftovers, until
+from queue_support.nodes import Recorder, lease_ready_ids, until
 from queue_support.ring_cluster import (
     INITIAL_NODES,
     bootstrapped,
@@ -59,10 +59,10 @@ class Workload:
         """Wait until 40 more operations have started."""
         target = len(self.history) + 40
 
-        async def enough() -> bool:
+        async def has_progressed() -> bool:
             return len(self.history) >= target
 
-        await until("the clients have made progress", enough)
+        await until("the clients have made progress", has_progressed)
 
     def _iterations(self, seed: int) -> Iterator[tuple[str, random.Random]]:
         rng = random.Random(seed)
@@ -92,7 +92,7 @@ class Workload:
     async def check(self, via: int) -> Verdict:
         remaining: set[str] = set()
         for queue in QUEUES:
-            remaining |= await leftovers(self.cluster, queue, via)
+            remaining |= await lease_ready_ids(self.cluster, queue, via)
         # In a planned change, a new owner does not justify a duplicate delivery.
         causes = {total_queue.LEASE} if self.planned else {total_queue.LEASE, total_queue.OWNER}
         return total_queue.check(
@@ -209,14 +209,14 @@ async def test_cancel_join_invalid_changes_and_node_replacement(
         accepted = await post_with_retry(cluster, 1, "/admin/join", absent_node)
         assert accepted.status == 202
         # The node that accepted the change must already show it in /ring.
-        seen = await get_ring(cluster, 1)
-        assert (seen["version"], seen["change"]["kind"]) == (accepted.json["version"], "join")
+        ring = await get_ring(cluster, 1)
+        assert (ring["version"], ring["change"]["kind"]) == (accepted.json["version"], "join")
         assert accepted.json["status"] == "joining"
         assert accepted.json["position"] == 3
-        other = await post_with_retry(cluster, 0, "/admin/join", {"addr": "127.0.0.1:9"})
-        assert other.status == 409
-        assert other.json["error"] == "Another ring change is in progress"
-        assert other.json["change"]["addr"] == absent_node["addr"]
+        conflicting = await post_with_retry(cluster, 0, "/admin/join", {"addr": "127.0.0.1:9"})
+        assert conflicting.status == 409
+        assert conflicting.json["error"] == "Another ring change is in progress"
+        assert conflicting.json["change"]["addr"] == absent_node["addr"]
         repeated = await post_with_retry(cluster, 2, "/admin/join", absent_node)
         assert repeated.status == 202
         assert (await post_with_retry(cluster, 2, "/admin/leave", absent_node)).status == 202
@@ -245,9 +245,11 @@ async def test_cancel_join_invalid_changes_and_node_replacement(
 
         assert (await post_with_retry(cluster, 1, "/admin/leave", {"addr": address})).status == 202
         await wait_for_members(cluster, 1, 6, {1, 2})
-        last = await post_with_retry(cluster, 1, "/admin/leave", {"addr": cluster.views[1].bind()})
-        assert last.status == 409
-        assert last.json["error"] == "Too few nodes would be left"
+        last_leave = await post_with_retry(
+            cluster, 1, "/admin/leave", {"addr": cluster.views[1].bind()}
+        )
+        assert last_leave.status == 409
+        assert last_leave.json["error"] == "Too few nodes would be left"
         cluster.start(3)
         await wait_for_members(cluster, 2, 8, {1, 2, 4})
         await cluster.ready(3)

@@ -28,7 +28,7 @@ from message_queue.client import (
     Unavailable,
     connection,
 )
-from queue_support.nodes import MAIN, leftovers, owner_of, queue_cluster, until
+from queue_support.nodes import MAIN, lease_ready_ids, owner_of, queue_cluster, until
 from testkit.cluster import Cluster, Reply
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
@@ -68,7 +68,7 @@ async def test_message_is_acked_when_block_completes(cluster: Cluster, q: QueueC
         assert message.headers == {"trace": "abc"}
         assert (message.queue, message.attempt) == ("simple", 1)
     assert (await queue_stats(cluster, "simple"))["in_flight"] == 0
-    assert await leftovers(cluster, "simple") == set()
+    assert await lease_ready_ids(cluster, "simple") == set()
 
 
 async def test_message_is_nacked_when_block_raises(q: QueueClient) -> None:
@@ -289,12 +289,12 @@ async def test_client_stores_and_processes_everything_across_node_failures(
                     group.create_task(work_on(message))
 
         async def wait_for_fifty_more(description: str) -> None:
-            enough = len(produced) + 50
+            target_count = len(produced) + 50
 
-            async def grown() -> bool:
-                return len(produced) >= enough
+            async def has_grown() -> bool:
+                return len(produced) >= target_count
 
-            await until(description, grown)
+            await until(description, has_grown)
 
         producers = [asyncio.create_task(producer()) for _ in range(6)]
         consuming = asyncio.create_task(consumer())

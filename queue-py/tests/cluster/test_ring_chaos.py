@@ -50,7 +50,7 @@ class Operator:
         """The only machine whose disk is wiped, so that every confirmed record has another copy."""
         self.members = set(range(INITIAL_NODES))
         """The machines in the last ring seen, including any that is joining or leaving."""
-        self.new: set[int] = set()
+        self.pending_machines: set[int] = set()
         """Machines that were started with an empty disk and have not appeared in the ring yet."""
         self.counts: dict[str, int] = {}
         self.addresses = [view.bind() for view in cluster.views]
@@ -81,7 +81,7 @@ class Operator:
             self.changing_machine = (
                 self.machine_by_addr[change["addr"]] if change is not None else None
             )
-            self.new -= self.members
+            self.pending_machines -= self.members
         return newest
 
     async def request_change(self, action: str, machine: int) -> int:
@@ -103,14 +103,14 @@ class Operator:
         spare = [machine for machine in range(MACHINES) if machine not in self.members]
         if change is None:
             for machine in spare:
-                if machine not in self.new:
+                if machine not in self.pending_machines:
                     self.erase(machine)
             if spare and (len(self.members) <= INITIAL_NODES or rng.random() < 0.5):
                 machine = rng.choice(spare)
-                if rng.random() < 0.5 or machine in self.new:
+                if rng.random() < 0.5 or machine in self.pending_machines:
                     await self.request_change("join", machine)
-                if machine not in self.new:
-                    self.new.add(machine)
+                if machine not in self.pending_machines:
+                    self.pending_machines.add(machine)
                     configure_to_join(self.cluster, machine, sorted(self.members))
                     self.cluster.start(machine)
                     self.count("join")
@@ -119,8 +119,8 @@ class Operator:
                 self.count("leave" if status == 202 else "leave rejected")
         elif rng.random() < 0.15:
             machine = self.machine_by_addr[change["addr"]]
-            other = "leave" if change["kind"] == "join" else "join"
-            if await self.request_change(other, machine) == 202:
+            opposite = "leave" if change["kind"] == "join" else "join"
+            if await self.request_change(opposite, machine) == 202:
                 self.count(f"{change['kind']} canceled")
         await asyncio.sleep(rng.choice((0.0, rng.uniform(0, 0.4), rng.uniform(0, 2))))
         if rng.random() < 0.75:
@@ -202,7 +202,7 @@ class Operator:
         await asyncio.gather(*(self.cluster.ready(m, CHANGE_TIMEOUT_S) for m in self.members))
 
 
-async def test_ring_changes_under_faults_lose_and_resurrect_nothing(
+async def test_ring_changes_under_faults_preserve_produces_and_acks(
     tmp_path: Path,
 ) -> None:
     history = History()

@@ -32,10 +32,12 @@ async def queue_stats(cluster: Cluster, queue: str) -> dict[str, Any]:
     return reply.json
 
 
-@pytest.mark.parametrize("shift", [0, 1])
-async def test_stream_operations_match_http_on_any_node(cluster: Cluster, shift: int) -> None:
-    queue = f"items-{shift}"
-    index = (await owner_of(cluster, queue) + shift) % 3
+@pytest.mark.parametrize("owner_offset", [0, 1])
+async def test_stream_operations_match_http_on_any_node(
+    cluster: Cluster, owner_offset: int
+) -> None:
+    queue = f"items-{owner_offset}"
+    index = (await owner_of(cluster, queue) + owner_offset) % 3
     async with StreamClient(cluster, index) as stream:
         produced = await stream.request(
             "produce", queue=queue, body={"n": [1, None]}, headers={"h": "é"}

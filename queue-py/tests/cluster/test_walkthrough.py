@@ -22,14 +22,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    cluster = queue_cluster(tmp_path_factory.mktemp("walkthrough"), later={1})
+    cluster = queue_cluster(tmp_path_factory.mktemp("walkthrough"), future_release={1})
     cluster.prepare()
     try:
         cluster.start(0)
         cluster.start(1)
         await until(
             "two initial nodes report that they wait for the third",
-            lambda: _waits_for_the_third(cluster),
+            lambda: _is_waiting_for_third_node(cluster),
         )
         await cluster.start_all()
         yield cluster
@@ -37,7 +37,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         cluster.close()
 
 
-async def _waits_for_the_third(cluster: Cluster) -> bool:
+async def _is_waiting_for_third_node(cluster: Cluster) -> bool:
     async with cluster.client(0) as client:
         reply = await client.get("/readyz")
     if not isinstance(reply, Reply):
@@ -46,10 +46,10 @@ async def _waits_for_the_third(cluster: Cluster) -> bool:
     return reply.status == 503 and str(reply.json["reason"]).endswith(third)
 
 
-@pytest.mark.parametrize("shift", [0, 1, 2])
-async def test_walkthrough_works_through_any_node(cluster: Cluster, shift: int) -> None:
-    nodes = [cluster.client((shift + n) % 3) for n in range(3)]
-    queue = f"nama-antrean-{shift}"
+@pytest.mark.parametrize("first_node", [0, 1, 2])
+async def test_walkthrough_works_through_any_node(cluster: Cluster, first_node: int) -> None:
+    nodes = [cluster.client((first_node + n) % 3) for n in range(3)]
+    queue = f"nama-antrean-{first_node}"
     reply = await post(nodes[0], "/produce", {"queue": queue, "body": "isi pesan baru"})
     assert reply.status == 201
     assert reply.json == {"id": reply.json["id"], "queue": queue, "status": "created"}
@@ -164,10 +164,12 @@ async def test_disconnected_consumer_leases_nothing(cluster: Cluster) -> None:
     for index in (owner, (owner + 1) % 3):
         async with cluster.client(owner) as client:
             await put(client, "/queues/hang-up", {"visibility_ms": 30_000})
-            doomed_client = cluster.client(index)
-            poll = asyncio.create_task(doomed_client.get("/consume?queue=hang-up&wait_ms=15000"))
+            disconnecting_client = cluster.client(index)
+            poll = asyncio.create_task(
+                disconnecting_client.get("/consume?queue=hang-up&wait_ms=15000")
+            )
             await until("the poll is waiting", lambda: has_waiting_consumer(client, "hang-up"))
-            doomed_client.close()
+            disconnecting_client.close()
             poll.cancel()
             message_id = await produce(client, "hang-up", "x")
             received = (await get(client, "/consume?queue=hang-up&wait_ms=10000")).json
@@ -205,10 +207,10 @@ async def test_disconnect_with_pipelined_polls_leases_nothing(cluster: Cluster) 
     async with cluster.client(owner) as client:
         await put(client, "/queues/hang-up-behind", {"visibility_ms": 30_000})
         for index in (owner, (owner + 1) % 3):
-            doomed_client = await Pipeline.open(cluster, index)
-            doomed_client.write([get_request(poll)] * 5)
+            disconnecting_client = await Pipeline.open(cluster, index)
+            disconnecting_client.write([get_request(poll)] * 5)
             await until("a poll is waiting", lambda: has_waiting_consumer(client, "hang-up-behind"))
-            await doomed_client.close()
+            await disconnecting_client.close()
             message_id = await produce(client, "hang-up-behind", "x")
             received = (await get(client, "/consume?queue=hang-up-behind&wait_ms=10000")).json
             assert (received["id"], received["attempt"]) == (message_id, 1)

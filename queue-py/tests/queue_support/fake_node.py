@@ -86,7 +86,7 @@ class FakeNode:
         if not operation.queue.startswith("ready"):
             return None
         self.operations.append(operation)
-        return self._delivered(operation)
+        return self._make_delivery(operation)
 
     async def _route(self, operation: Operation, forward: bool) -> Delivered:
         if not forward:
@@ -166,9 +166,9 @@ class FakeNode:
                 await done
             finally:
                 self.polls -= 1
-        return Delivered(Response(204)) if queue == "empty" else self._delivered(operation)
+        return Delivered(Response(204)) if queue == "empty" else self._make_delivery(operation)
 
-    def _delivered(self, operation: Consume) -> Delivered:
+    def _make_delivery(self, operation: Consume) -> Delivered:
         self.leased += 1
         item = b'{"id":"i","queue":%b,"body":%b}' % (
             msgspec.json.encode(operation.queue),

@@ -47,12 +47,12 @@ def produce(queue: str, header_lines: bytes = HEADERS, **fields: object) -> byte
 
 def ack(*targets: tuple[int, int], **fields: object) -> bytes:
     """Return an ack request. Each target is a pair of a partition and a sequence number."""
-    ids: Sequence[str] = [fake_id(*each) for each in targets]
+    ids: Sequence[str] = [fake_id(*target) for target in targets]
     id_fields = {"message_id": ids[0]} if len(ids) == 1 else {"message_ids": ids}
     return post(b"/ack", id_fields | fields)
 
 
-NEXT = {"queue": "ready", "max": 3, "wait_ms": 5}
+NEXT_CONSUME = {"queue": "ready", "max": 3, "wait_ms": 5}
 COMMON_REQUESTS = {
     "produce": produce("q"),
     "batch": post(b"/produce", {"queue": "q", "messages": [{"body": 1}, {"body": {"a": []}}]}),
@@ -104,9 +104,9 @@ COMMON_REQUESTS = {
     "acks with a receipt": ack((1, 1), (1, 2), receipt="5.1"),
     "ack nothing": post(b"/ack", {}),
     "ack twice": post(b"/ack", {"message_id": "a", "message_ids": ["a"]}),
-    "ack and fetch": ack((1, 1), next=NEXT),
-    "acks and fetch": ack((1, 1), (2, 1), next=NEXT | {"queue": "later"}),
-    "ack, overtaken, fetches nothing": ack((1, 7), next=NEXT),
+    "ack and fetch": ack((1, 1), next=NEXT_CONSUME),
+    "acks and fetch": ack((1, 1), (2, 1), next=NEXT_CONSUME | {"queue": "later"}),
+    "ack, overtaken, fetches nothing": ack((1, 7), next=NEXT_CONSUME),
     "ack and fetch a long name": ack((1, 1), next={"queue": "ü" * 200}),
     "ack and fetch crashes": ack((1, 1), next={"queue": "boom"}),
     "nack": post(b"/nack", {"message_id": fake_id(1, 1), "receipt": "5.1", "delay_ms": 9}),

@@ -34,7 +34,7 @@ def queue_cluster(
     proxied: bool = False,
     flags: tuple[str, ...] = (),
     main: tuple[str, ...] = (str(MAIN),),
-    later: Set[int] = frozenset(),
+    future_release: Set[int] = frozenset(),
 ) -> Cluster:
     """Create a cluster of queue nodes.
 
@@ -51,7 +51,7 @@ def queue_cluster(
         return [
             sys.executable,
             *proxy_launcher_args(view),
-            *((str(LATER_RELEASE),) if view.index in later else main),
+            *((str(LATER_RELEASE),) if view.index in future_release else main),
             f"--id=node{view.index}",
             f"--addr={view.bind()}",
             f"--peers={','.join(view.real_addresses())}",
@@ -133,14 +133,14 @@ class Recorder:
         self.name = name
         self.target = target
         self._client: HttpClient | None = None
-        self._connected = -1
+        self._client_target = -1
 
     async def _request(self, method: str, path: str, body: object = None) -> Outcome:
-        if self._client is None or self._connected != self.target:
+        if self._client is None or self._client_target != self.target:
             if self._client is not None:
                 self._client.close()
             self._client = self.cluster.client(self.target)
-            self._connected = self.target
+            self._client_target = self.target
         if method == "GET":
             return await self._client.get(path)
         return await self._client.post(path, body)
@@ -200,7 +200,7 @@ class Recorder:
             self._client.close()
 
 
-async def leftovers(cluster: Cluster, queue: str, via: int = 0) -> set[str]:
+async def lease_ready_ids(cluster: Cluster, queue: str, via: int = 0) -> set[str]:
     """Lease all ready messages in a queue, and return their IDs."""
     async with cluster.client(via) as client:
         ids: set[str] = set()
@@ -217,12 +217,12 @@ async def configure(cluster: Cluster, queue: str) -> None:
     """Give a queue short leases, and disable dead-lettering, which would change message IDs."""
     settings = msgspec.json.encode({"visibility_ms": VISIBILITY_MS, "max_deliveries": None})
 
-    async def done() -> bool:
+    async def is_configured() -> bool:
         async with cluster.client(0) as client:
             reply = await client.request("PUT", f"/queues/{queue}", body=settings)
         return isinstance(reply, Reply) and reply.status == 200
 
-    await until(f"{queue} is configured", done)
+    await until(f"{queue} is configured", is_configured)
 
 
 async def producer(
@@ -290,5 +290,5 @@ async def drain(cluster: Cluster, queues: Sequence[str], via: int = 0) -> set[st
             return isinstance(reply, Reply) and reply.status == 200 and not reply.json["in_flight"]
 
         await until(f"{queue} has no messages in flight", has_no_leases)
-        ids |= await leftovers(cluster, queue, via)
+        ids |= await lease_ready_ids(cluster, queue, via)
     return ids

@@ -65,8 +65,8 @@ class SoloNode:
         self.reject: Callable[[Operation], Response | None] = lambda _: None
         """A hook with which a test can return an error instead of running an operation."""
         self.tasks: set[asyncio.Task[None]] = set()
-        self.batch = 0
-        self.waiting: dict[int, tuple[PartitionLeader, int]] = {}
+        self.last_batch = 0
+        self.uncommitted: dict[int, tuple[PartitionLeader, int]] = {}
         """The leader and the last sequence number of each batch that is being written."""
 
     @classmethod
@@ -88,7 +88,7 @@ class SoloNode:
             directory,
             segment_bytes=1 << 20,
             fsync=Fsync.NEVER,
-            on_durable=self.durable,
+            on_durable=self.on_durable,
             on_halt=pytest.fail,
             on_blocked=lambda _: None,
         )
@@ -129,7 +129,7 @@ class SoloNode:
         for leader in self.leaders.values():
             leader.end(clean=False)
         self.leaders.clear()
-        self.waiting.clear()
+        self.uncommitted.clear()
         self.epoch += 64
 
     # --- The LeadingNode interface ----------------------------------------------------------------
@@ -177,18 +177,18 @@ class SoloNode:
         entries = to_log_entries(drafts, first)
         if entries:
             record = AppendRecord(leader.partition, leader.machine.epoch, entries)
-            gone = state.apply(record)
-            self.batch += 1
-            self.waiting[self.batch] = leader, last_seq(entries[-1])
-            self.store.persist(self.batch, [record])
-            self.store.forget(leader.partition, gone)
+            removed = state.apply(record)
+            self.last_batch += 1
+            self.uncommitted[self.last_batch] = leader, last_seq(entries[-1])
+            self.store.persist(self.last_batch, [record])
+            self.store.forget(leader.partition, removed)
         leader.machine.proposed(batched, first if entries else 0, self.now_ms)
         leader.process_output()
 
-    def durable(self, batch: int) -> None:
+    def on_durable(self, batch: int) -> None:
         """Commit the batches up to `batch`, which are now on disk."""
-        for number in sorted(n for n in self.waiting if n <= batch):
-            leader, upto = self.waiting.pop(number)
+        for number in sorted(n for n in self.uncommitted if n <= batch):
+            leader, upto = self.uncommitted.pop(number)
             if not leader.ended:
                 leader.committed(upto, self.now_ms)
 
@@ -224,7 +224,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def fill(node: SoloNode, queue: str, count: int, **fields: Any) -> list[str]:
+async def produce_numbered(node: SoloNode, queue: str, count: int, **fields: Any) -> list[str]:
     """Produce one batch of messages with the bodies 0 to `count - 1`, and return their IDs."""
     messages = tuple(NewMessage(b"%d" % n, b'{"n":%d}' % n, **fields) for n in range(count))
     response = await node.execute(Produce(queue, messages, batch=True))
@@ -247,13 +247,13 @@ async def exhaust(node: SoloNode, queue: str, count: int) -> None:
     await node.execute(Configure(queue, b'{"max_deliveries":1}'))
     leader = await node.leader(queue)
     for message in await consume(node, queue, count):
-        name = parse_id(message["id"])
-        assert name is not None
-        response = await perform(leader, Nack(name.partition, name.lsn))
+        parsed_id = parse_id(message["id"])
+        assert parsed_id is not None
+        response = await perform(leader, Nack(parsed_id.partition, parsed_id.lsn))
         assert response is not None
         assert response.status == 200
 
 
-def length(node: SoloNode, queue: str) -> int:
+def queue_length(node: SoloNode, queue: str) -> int:
     leader = node.leaders.get(partition_of(queue))
     return leader.machine.queues.length(queue) if leader is not None else 0

@@ -29,7 +29,7 @@ from message_queue.vendor.nodekit.http.request import Request
 
 pytestmark = pytest.mark.full
 
-LONG = "Number.java.lang.Long"
+JAVA_LONG_TYPE = "Number.java.lang.Long"
 
 
 @pytest.mark.parametrize(
@@ -39,12 +39,15 @@ LONG = "Number.java.lang.Long"
             {"SOME_Valid.attribute-Name": AttributeValue("Number", "1493147359900")},
             "36655e7e9d7c0e8479fa3f3f42247ae7",
         ),
-        ({"timestamp": AttributeValue(LONG, "1493147359900")}, "2e2e4876d8e0bd6b8c2c8f556831c349"),
+        (
+            {"timestamp": AttributeValue(JAVA_LONG_TYPE, "1493147359900")},
+            "2e2e4876d8e0bd6b8c2c8f556831c349",
+        ),
         (
             {
                 "id": AttributeValue("String", "453ae55e-f03b-21a6-a4b1-70c2e2e8fe71"),
                 "mybin": AttributeValue("Binary", BinaryValue="a2VrY2hlYnVrZWs="),
-                "timestamp": AttributeValue(LONG, "1603134247654"),
+                "timestamp": AttributeValue(JAVA_LONG_TYPE, "1603134247654"),
                 "contentType": AttributeValue("String", "application/json"),
             },
             "049075255ebc53fb95f7f9f3cedf3c50",
@@ -120,7 +123,9 @@ def test_queue_attribute_length_is_limited(name: str) -> None:
         attributes.validate("q", {name: "1" * 30_000})
 
 
-def signed(secret: str, body: bytes, path: str = "/", *, with_action: bool = True) -> Request:
+def signed_request(
+    secret: str, body: bytes, path: str = "/", *, with_action: bool = True
+) -> Request:
     """Return a request that botocore has signed."""
     request = AWSRequest("POST", f"http://127.0.0.1:8000{path}", data=body)
     if with_action:
@@ -135,20 +140,20 @@ def test_request_needs_valid_signature_and_permission() -> None:
     access_key = Token("shop", "write", access_key="AKID", secret_key="s/+")
     tokens = Tokens("queue", {}, {"AKID": access_key})
     for path in ("/", "/000000000000/a%20b.fifo"):
-        signatures.authorize(tokens, signed("s/+", b"{}", path), "write")
-    tampered = signed("s/+", b"{}")
+        signatures.authorize(tokens, signed_request("s/+", b"{}", path), "write")
+    tampered = signed_request("s/+", b"{}")
     tampered.body = b"{ }"
-    unsigned = signed("s/+", b"{}")
+    unsigned = signed_request("s/+", b"{}")
     unsigned.headers = {}
-    expired = signed("s/+", b"{}")
+    expired = signed_request("s/+", b"{}")
     expired.headers = CIMultiDict({**expired.headers, "X-Amz-Date": "20200101T000000Z"})
     for http_request, permission, code in (
-        (signed("other", b"{}"), "write", "SignatureDoesNotMatch"),
+        (signed_request("other", b"{}"), "write", "SignatureDoesNotMatch"),
         (tampered, "write", "SignatureDoesNotMatch"),
         (expired, "write", "SignatureDoesNotMatch"),
-        (signed("s/+", b"{}", with_action=False), "write", "IncompleteSignature"),
+        (signed_request("s/+", b"{}", with_action=False), "write", "IncompleteSignature"),
         (unsigned, "read", "MissingAuthenticationToken"),
-        (signed("s/+", b"{}"), "admin", "AccessDenied"),
+        (signed_request("s/+", b"{}"), "admin", "AccessDenied"),
     ):
         with pytest.raises(SqsError) as exc_info:
             signatures.authorize(tokens, http_request, permission)  # type: ignore[arg-type]
@@ -157,7 +162,7 @@ def test_request_needs_valid_signature_and_permission() -> None:
 
 def test_valid_signature_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     tokens = Tokens("queue", {}, {"AKID": Token("shop", "read", "", "AKID", "s")})
-    http_request = signed("s", b"{}")
+    http_request = signed_request("s", b"{}")
     signatures.authorize(tokens, http_request, "read")
     monkeypatch.setattr(signatures, "time", lambda: time() + 16 * 60)
     with pytest.raises(SqsError, match="expired"):

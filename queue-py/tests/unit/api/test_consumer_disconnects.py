@@ -16,7 +16,7 @@ from queue_support.fake_node import RawConnection, RecordingServer, connected, s
 from queue_support.http_requests import (
     COMMON_REQUESTS,
     HEADERS,
-    NEXT,
+    NEXT_CONSUME,
     WAITING_PARTITION,
     ack,
     get,
@@ -24,10 +24,10 @@ from queue_support.http_requests import (
     produce,
 )
 
-STORED = Response(201, b'{"id":"i","queue":"wait","status":"created"}')
-SETTLED = Response(200, msgspec.msgpack.encode(AckStatuses((200,))))
-READY = get(b"/consume?queue=ready")
-POLL = get(b"/consume?queue=wait&wait_ms=20000")
+STORED_RESPONSE = Response(201, b'{"id":"i","queue":"wait","status":"created"}')
+SETTLED_RESPONSE = Response(200, msgspec.msgpack.encode(AckStatuses((200,))))
+CONSUME_REQUEST = get(b"/consume?queue=ready")
+LONG_POLL_REQUEST = get(b"/consume?queue=wait&wait_ms=20000")
 
 
 async def _start_request(
@@ -45,10 +45,10 @@ async def _start_request(
 async def test_pipelined_requests_wait_for_previous_response(tmp_path: Path) -> None:
     async with serving(tmp_path) as server, connected(server) as connection:
         respond = await _start_request(server, connection, produce("wait"))
-        connection.writer.write(READY + produce("q") + get(b"/status"))
+        connection.writer.write(CONSUME_REQUEST + produce("q") + get(b"/status"))
         await until(lambda: server.clients[0]._buffer.endswith(get(b"/status")))
         assert [type(op) for op in server.node.operations] == [Produce]
-        respond(STORED)
+        respond(STORED_RESPONSE)
         # The next request must not start while the leader is still completing its batch.
         assert len(server.node.operations) == 1
         status_lines = [(await connection.read_response())[0] for _ in range(4)]
@@ -67,12 +67,12 @@ async def test_fragmented_body_is_not_parsed_as_request(
     request = post(b"/produce", {"queue": "q", "body": inner.decode()})
     outer = b"POST /produce HTTP/1.1\r\n%bContent-Length: %d\r\n\r\n" % (HEADERS, len(inner))
     async with serving(tmp_path) as server, connected(server) as connection:
-        for cut in (len(request) - 300, len(request) - 1, request.find(b"POST", 9)):
-            status_line, _, _ = await connection.request(request[:cut], request[cut:])
+        for split_at in (len(request) - 300, len(request) - 1, request.find(b"POST", 9)):
+            status_line, _, _ = await connection.request(request[:split_at], request[split_at:])
             assert status_line == b"HTTP/1.1 201 Created"
         assert len(server.node.operations) == 3
         assert (await connection.request(outer, inner))[0] == b"HTTP/1.1 400 Bad Request"
-        assert (await connection.request(READY))[0] == b"HTTP/1.1 200 OK"
+        assert (await connection.request(CONSUME_REQUEST))[0] == b"HTTP/1.1 200 OK"
         assert [getattr(op, "queue", "") for op in server.node.operations] == ["q"] * 3 + ["ready"]
 
 
@@ -91,7 +91,7 @@ async def test_disconnect_during_body_has_no_effect(tmp_path: Path) -> None:
 async def test_disconnect_cancels_long_poll(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         async with connected(server) as connection:
-            await _start_request(server, connection, POLL)
+            await _start_request(server, connection, LONG_POLL_REQUEST)
             assert server.node.polls == 1
         await until(lambda: not server.node.polls)
         assert server.node.leased == 0
@@ -101,7 +101,7 @@ async def test_disconnect_cancels_long_poll(tmp_path: Path) -> None:
 async def test_disconnect_during_delivery_releases_message(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         async with connected(server) as connection:
-            respond = await _start_request(server, connection, POLL)
+            respond = await _start_request(server, connection, LONG_POLL_REQUEST)
             transport = server.clients[0].transport
             assert transport is not None
             respond(Response(200))
@@ -112,11 +112,11 @@ async def test_disconnect_during_delivery_releases_message(tmp_path: Path) -> No
             assert server.node.leased == 0
         async with connected(server) as connection:
             respond = await _start_request(
-                server, connection, ack((WAITING_PARTITION, 1), next=NEXT)
+                server, connection, ack((WAITING_PARTITION, 1), next=NEXT_CONSUME)
             )
             transport = server.clients[1].transport
             assert transport is not None
-            respond(SETTLED)
+            respond(SETTLED_RESPONSE)
             transport.abort()
             await until(lambda: server.clients[1].transport is None)
             assert server.node.leased == 0
@@ -129,11 +129,11 @@ async def test_response_to_disconnected_client_is_dropped(
     async with serving(tmp_path) as server:
         async with connected(server) as connection:
             respond = await _start_request(server, connection, produce("wait"))
-            connection.writer.write(READY)
+            connection.writer.write(CONSUME_REQUEST)
         await until(lambda: server.clients[0].transport is None)
-        respond(STORED)
+        respond(STORED_RESPONSE)
         async with connected(server) as connection:
-            assert (await connection.request(READY))[0] == b"HTTP/1.1 200 OK"
+            assert (await connection.request(CONSUME_REQUEST))[0] == b"HTTP/1.1 200 OK"
         assert len(server.node.operations) == 2
 
 
@@ -148,7 +148,7 @@ async def test_output_to_slow_reader_is_bounded(tmp_path: Path) -> None:
             client = server.clients[0]
             assert client.transport is not None
             client.transport.set_write_buffer_limits(high=100_000)
-            connection.writer.write(READY * 120)
+            connection.writer.write(CONSUME_REQUEST * 120)
             await until(lambda: client._is_write_paused)
             await asyncio.sleep(0.05)
             assert len(server.node.operations) < 80
@@ -182,23 +182,23 @@ async def test_unexpected_exception_returns_500_and_keeps_connection(
             assert "(request r-1)" in record.getMessage()
             assert record.exc_info is not None
         assert server.node.metrics.errors == 6
-        assert (await connection.request(READY))[0] == b"HTTP/1.1 200 OK"
+        assert (await connection.request(CONSUME_REQUEST))[0] == b"HTTP/1.1 200 OK"
 
 
 # --- Closing connections --------------------------------------------------------------------------
 
 
-async def test_idle_timeout_spares_request_in_flight(
+async def test_idle_timeout_does_not_apply_to_request_in_flight(
     tmp_path: Path,
 ) -> None:
     async with serving(tmp_path) as server, connected(server) as connection:
         now_s = asyncio.get_running_loop().time()
         respond = await _start_request(server, connection, produce("wait"))
         server.close_expired(now_s + 2 * IDLE_TIMEOUT_S)
-        respond(STORED)
+        respond(STORED_RESPONSE)
         assert (await connection.read_response())[0] == b"HTTP/1.1 201 Created"
         server.close_expired(now_s + 2.9 * IDLE_TIMEOUT_S)  # The idle time starts at the response.
-        assert (await connection.request(READY))[0] == b"HTTP/1.1 200 OK"
+        assert (await connection.request(CONSUME_REQUEST))[0] == b"HTTP/1.1 200 OK"
         server.close_expired(now_s + 4 * IDLE_TIMEOUT_S)
         async with asyncio.timeout(20):
             assert await connection.reader.read() == b""
@@ -217,11 +217,11 @@ async def test_shutdown_finishes_requests_in_flight(tmp_path: Path) -> None:
         await until(lambda: all(client._buffer or client.is_idle for client in server.clients[::2]))
         stopping = asyncio.ensure_future(server.stop(20.0))
         await until(lambda: server.is_stopping)
-        respond(STORED)
+        respond(STORED_RESPONSE)
         assert (await busy.read_response())[0] == b"HTTP/1.1 201 Created"
         async with asyncio.timeout(20):
-            for each in (busy, idle, partial):
-                assert await each.reader.read() == b"", "no further response is expected"
+            for connection in (busy, idle, partial):
+                assert await connection.reader.read() == b"", "no further response is expected"
             await stopping
         assert len(server.node.operations) == 1
 
@@ -230,7 +230,7 @@ async def test_shutdown_cancels_long_poll_without_leasing(
     tmp_path: Path,
 ) -> None:
     async with serving(tmp_path) as server, connected(server) as connection:
-        await _start_request(server, connection, POLL)
+        await _start_request(server, connection, LONG_POLL_REQUEST)
         await server.stop(0.05)
         async with asyncio.timeout(20):
             assert await connection.reader.read() == b""

@@ -28,7 +28,7 @@ def depth(value: Any) -> int:
     return 1 + max(map(depth, value), default=0) if isinstance(value, list) else 0
 
 
-def wrapped(value: Any, levels: int) -> Any:
+def nest(value: Any, levels: int) -> Any:
     """Wrap `value` in `levels` of arrays and objects, whose keys contain misleading brackets."""
     for level in range(levels):
         value = [value] if level % 3 else {'"]\\': value}
@@ -38,7 +38,7 @@ def wrapped(value: Any, levels: int) -> Any:
 @settings(max_examples=60)
 @given(values=st.lists(_values, max_size=5), levels=st.integers(MAX_JSON_DEPTH - 8, 70))
 def test_depth_check_matches_actual_depth(values: list[Any], levels: int) -> None:
-    value = [wrapped(values, levels), [[]] * MAX_JSON_DEPTH]
+    value = [nest(values, levels), [[]] * MAX_JSON_DEPTH]
     assert may_be_deep(json.dumps(value).encode()) == (depth(value) > MAX_JSON_DEPTH)
 
 
@@ -48,7 +48,7 @@ def test_depth_check_distinguishes_wide_from_deep_batches() -> None:
     assert not may_be_deep(text)
     decode_json(text, _produce_decoder)
     for levels, is_rejected in ((50, False), (80, True)):
-        messages = [*small, {"body": wrapped(["]" * 100], levels)}]
+        messages = [*small, {"body": nest(["]" * 100], levels)}]
         text = json.dumps({"queue": "q", "messages": messages}).encode()
         if not is_rejected:
             decode_json(text, _produce_decoder)

@@ -19,7 +19,7 @@ from message_queue.api.websocket import (
 )
 
 
-def masked(
+def masked_frame(
     payload: bytes, opcode: int, mask: bytes = b"\x01\xfe\x00\x99", last: bool = True
 ) -> bytes:
     """Encode a masked frame, as a client sends it."""
@@ -36,7 +36,7 @@ def test_frames_are_parsed_from_arbitrary_chunks() -> None:
     for size in (0, 1, 2, 125, 126, 127, 300, 65_535, 65_536, 70_001):
         mask = rng.choice((b"\0\0\0\0", rng.randbytes(4)))
         sent.append((rng.choice((TEXT, BINARY)), rng.randbytes(size), mask))
-    stream = b"".join(masked(payload, opcode, mask) for opcode, payload, mask in sent)
+    stream = b"".join(masked_frame(payload, opcode, mask) for opcode, payload, mask in sent)
     for max_chunk in (1, 3, 7, 1000, 1 << 20):
         reader, received, offset = FrameReader(1 << 20), [], 0
         while offset < len(stream):
@@ -48,10 +48,10 @@ def test_frames_are_parsed_from_arbitrary_chunks() -> None:
 
 def test_fragmented_message_is_reassembled_around_ping() -> None:
     reader = FrameReader(10)
-    assert reader.feed(masked(b"abc", TEXT, last=False)) == []
-    assert reader.feed(masked(b"now", PING)) == [(PING, b"now")]
-    assert reader.feed(masked(b"", CONTINUATION, last=False)) == []
-    assert reader.feed(masked(b"def", CONTINUATION) + masked(b"x", BINARY)) == [
+    assert reader.feed(masked_frame(b"abc", TEXT, last=False)) == []
+    assert reader.feed(masked_frame(b"now", PING)) == [(PING, b"now")]
+    assert reader.feed(masked_frame(b"", CONTINUATION, last=False)) == []
+    assert reader.feed(masked_frame(b"def", CONTINUATION) + masked_frame(b"x", BINARY)) == [
         (TEXT, b"abcdef"),
         (BINARY, b"x"),
     ]
@@ -60,7 +60,7 @@ def test_fragmented_message_is_reassembled_around_ping() -> None:
 def test_valid_close_payloads_are_accepted() -> None:
     for payload in (b"", b"\x03\xe8", b"\x0f\xa1" + "é".encode()):
         reader = FrameReader(10)
-        assert reader.feed(masked(payload, CLOSE)) == [(CLOSE, payload)]
+        assert reader.feed(masked_frame(payload, CLOSE)) == [(CLOSE, payload)]
 
 
 @pytest.mark.parametrize(
@@ -69,20 +69,23 @@ def test_valid_close_payloads_are_accepted() -> None:
         (encode_frame(b"plain", TEXT) + b"....", WSCloseCode.PROTOCOL_ERROR),
         (b"\xc1\x80....", WSCloseCode.PROTOCOL_ERROR),
         (b"\x83\x80....", WSCloseCode.PROTOCOL_ERROR),
-        (masked(b"x" * 126, PING), WSCloseCode.PROTOCOL_ERROR),
-        (masked(b"", CLOSE, last=False), WSCloseCode.PROTOCOL_ERROR),
-        (masked(b"\x03", CLOSE), WSCloseCode.PROTOCOL_ERROR),
+        (masked_frame(b"x" * 126, PING), WSCloseCode.PROTOCOL_ERROR),
+        (masked_frame(b"", CLOSE, last=False), WSCloseCode.PROTOCOL_ERROR),
+        (masked_frame(b"\x03", CLOSE), WSCloseCode.PROTOCOL_ERROR),
         *(
-            (masked(code.to_bytes(2, "big"), CLOSE), WSCloseCode.PROTOCOL_ERROR)
+            (masked_frame(code.to_bytes(2, "big"), CLOSE), WSCloseCode.PROTOCOL_ERROR)
             for code in (0, 999, 1004, 1005, 1006, 1015, 2999, 5000)
         ),
-        (masked(b"\x03\xe8\xff", CLOSE), WSCloseCode.INVALID_TEXT),
-        (masked(b"", CONTINUATION), WSCloseCode.PROTOCOL_ERROR),
-        (masked(b"a", TEXT, last=False) + masked(b"b", TEXT), WSCloseCode.PROTOCOL_ERROR),
-        (masked(b"x" * 101, TEXT), WSCloseCode.MESSAGE_TOO_BIG),
+        (masked_frame(b"\x03\xe8\xff", CLOSE), WSCloseCode.INVALID_TEXT),
+        (masked_frame(b"", CONTINUATION), WSCloseCode.PROTOCOL_ERROR),
+        (
+            masked_frame(b"a", TEXT, last=False) + masked_frame(b"b", TEXT),
+            WSCloseCode.PROTOCOL_ERROR,
+        ),
+        (masked_frame(b"x" * 101, TEXT), WSCloseCode.MESSAGE_TOO_BIG),
         (b"\x81\xff" + b"\x7f" * 12, WSCloseCode.MESSAGE_TOO_BIG),
         (
-            masked(b"x" * 60, TEXT, last=False) + masked(b"x" * 60, CONTINUATION),
+            masked_frame(b"x" * 60, TEXT, last=False) + masked_frame(b"x" * 60, CONTINUATION),
             WSCloseCode.MESSAGE_TOO_BIG,
         ),
     ],

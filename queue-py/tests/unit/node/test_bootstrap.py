@@ -55,7 +55,7 @@ def config(tmp_path: Path, *flags: str, node_id: str = "b", port: int = 2) -> Co
     return parse(argv, {"CLUSTER_SECRET": "s3cret"})
 
 
-def peers(*ports: int) -> str:
+def peers_flag(*ports: int) -> str:
     return "--peers=" + ",".join(f"127.0.0.1:{port}" for port in ports)
 
 
@@ -69,7 +69,7 @@ def simulate_earlier_run(config: Config, ring: Membership | None) -> None:
 
 
 def test_initial_node_takes_position_from_peers(tmp_path: Path) -> None:
-    assignment = initial_assignment(config(tmp_path, peers(1, 2, 3)))
+    assignment = initial_assignment(config(tmp_path, peers_flag(1, 2, 3)))
     assert assignment is not None
     assert assignment.position == 1
     assert assignment.ring.version == 1
@@ -85,33 +85,33 @@ def test_joining_node_has_no_initial_assignment(tmp_path: Path) -> None:
 
 
 def test_stored_ring_overrides_peers_and_join(tmp_path: Path) -> None:
-    first = config(tmp_path, peers(1, 2, 3))
-    simulate_earlier_run(first, FOUR_NODES)
-    for flags in (peers(1, 2, 3), peers(2, 3, 4), "--join=127.0.0.1:1"):
+    initial_config = config(tmp_path, peers_flag(1, 2, 3))
+    simulate_earlier_run(initial_config, FOUR_NODES)
+    for flags in (peers_flag(1, 2, 3), peers_flag(2, 3, 4), "--join=127.0.0.1:1"):
         assignment = initial_assignment(config(tmp_path, flags))
-        assert assignment == RingAssignment(1, fingerprint(first), FOUR_NODES)
+        assert assignment == RingAssignment(1, fingerprint(initial_config), FOUR_NODES)
 
 
 def test_initial_ring_is_not_stored(tmp_path: Path) -> None:
-    first = config(tmp_path, peers(1, 2, 3))
-    simulate_earlier_run(first, THREE_NODES)
-    assert read_ring(first.data_dir) is None
+    initial_config = config(tmp_path, peers_flag(1, 2, 3))
+    simulate_earlier_run(initial_config, THREE_NODES)
+    assert read_ring(initial_config.data_dir) is None
 
 
 def test_departed_node_does_not_start(tmp_path: Path) -> None:
-    first = config(tmp_path, peers(1, 2, 3))
-    simulate_earlier_run(first, WITHOUT_B)
+    initial_config = config(tmp_path, peers_flag(1, 2, 3))
+    simulate_earlier_run(initial_config, WITHOUT_B)
     with pytest.raises(ConfigError, match="has left the cluster"):
-        initial_assignment(first)
+        initial_assignment(initial_config)
 
 
 def test_invalid_stored_ring_is_rejected(tmp_path: Path) -> None:
-    first = config(tmp_path, peers(1, 2, 3))
-    simulate_earlier_run(first, FOUR_NODES)
+    initial_config = config(tmp_path, peers_flag(1, 2, 3))
+    simulate_earlier_run(initial_config, FOUR_NODES)
     for content in (b"", b"{", msgspec.json.encode(FOUR_NODES)[:-4], b"[2,3,128,3,[],null,null,4]"):
-        (first.data_dir / "ring.json").write_bytes(content)
+        (initial_config.data_dir / "ring.json").write_bytes(content)
         with pytest.raises(ConfigError, match=r"ring\.json"):
-            initial_assignment(first)
+            initial_assignment(initial_config)
 
 
 def test_peers_or_join_is_required(tmp_path: Path) -> None:

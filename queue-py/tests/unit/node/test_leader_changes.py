@@ -45,7 +45,7 @@ from queue_support.solo_partition import perform
 
 QUEUE = "jobs"
 PARTITION = partition_of(QUEUE)
-EARLIER, FIRST, SECOND = 1025, 2048, 3072
+EARLIER_EPOCH, FIRST_EPOCH, SECOND_EPOCH = 1025, 2048, 3072
 """An epoch of another node, and two epochs of this node, which has position 0."""
 
 
@@ -145,15 +145,15 @@ async def wait_for_tasks(node: QueueNode) -> None:
             await asyncio.gather(*node._tasks)
 
 
-def fill(node: QueueNode, chunks: int) -> AppendRecord:
+def add_earlier_messages(node: QueueNode, chunks: int) -> AppendRecord:
     """Add messages from an earlier epoch, enough for `chunks` restore steps.
 
     Return their record, which is not on disk yet.
     """
     meta = encode_meta(MessageMeta(QUEUE, 0, 7))
     run = put_entry(1, meta, [b"0"] * (1024 * chunks - 1))
-    replicator(node).seal(EARLIER)
-    record = AppendRecord(PARTITION, EARLIER, (run,))
+    replicator(node).seal(EARLIER_EPOCH)
+    record = AppendRecord(PARTITION, EARLIER_EPOCH, (run,))
     replicator(node).state(PARTITION).apply(record)
     return record
 
@@ -164,11 +164,11 @@ async def test_leadership_lost_during_restore_builds_no_leader(
     node: QueueNode, built_epochs: list[int], chunks: int, iterations: int
 ) -> None:
     if chunks:
-        node.store.persist(0, [fill(node, chunks)])
+        node.store.persist(0, [add_earlier_messages(node, chunks)])
         await node.store.flush()
     elif iterations:
         return  # An empty partition is restored in a single iteration.
-    node.apply(replicator(node).elect(FIRST))
+    node.apply(replicator(node).elect(FIRST_EPOCH))
     for _ in range(iterations):
         await asyncio.sleep(0)
     node.apply(replicator(node).depose())
@@ -181,74 +181,74 @@ async def test_reelection_during_restore_builds_only_new_leader(
     node: QueueNode, built_epochs: list[int], chunks: int
 ) -> None:
     if chunks:
-        node.store.persist(0, [fill(node, chunks)])
+        node.store.persist(0, [add_earlier_messages(node, chunks)])
         await node.store.flush()
-    node.apply(replicator(node).elect(FIRST))
+    node.apply(replicator(node).elect(FIRST_EPOCH))
     if chunks:
         await asyncio.sleep(0)
     node.apply(replicator(node).depose())
-    node.apply(replicator(node).elect(SECOND))
+    node.apply(replicator(node).elect(SECOND_EPOCH))
     await wait_for_tasks(node)
-    assert built_epochs == [SECOND]
-    assert node.leaders[PARTITION].machine.epoch == SECOND
+    assert built_epochs == [SECOND_EPOCH]
+    assert node.leaders[PARTITION].machine.epoch == SECOND_EPOCH
 
 
 async def test_slow_restore_does_not_replace_its_successor(
     node: QueueNode, built_epochs: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first restore waits a long time for records that are not on the local disk yet."""
-    unwritten = fill(node, 2)
-    disk = asyncio.Event()
-    waiting = asyncio.Event()
-    flushed = node.store.flush
+    unwritten = add_earlier_messages(node, 2)
+    disk_ready = asyncio.Event()
+    flush_started = asyncio.Event()
+    real_flush = node.store.flush
 
     async def slow_flush() -> None:
-        waiting.set()
-        await disk.wait()
-        await flushed()
+        flush_started.set()
+        await disk_ready.wait()
+        await real_flush()
 
     monkeypatch.setattr(node.store, "flush", slow_flush)
-    node.apply(replicator(node).elect(FIRST))
+    node.apply(replicator(node).elect(FIRST_EPOCH))
     async with asyncio.timeout(20):
-        await waiting.wait()
-    monkeypatch.setattr(node.store, "flush", flushed)
+        await flush_started.wait()
+    monkeypatch.setattr(node.store, "flush", real_flush)
     node.store.persist(0, [unwritten])
-    await flushed()
+    await real_flush()
     node.apply(replicator(node).depose())
-    node.apply(replicator(node).elect(SECOND))
+    node.apply(replicator(node).elect(SECOND_EPOCH))
     async with asyncio.timeout(20):
         while PARTITION not in node.leaders:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0)
     assert node.leaders[PARTITION].machine.queues.held == 2047
     # All messages are acked meanwhile. The first restore must not report them as damaged.
-    acked = AppendRecord(PARTITION, SECOND, (Ack(1, ((EARLIER, 1, 2047),)),))
+    acked = AppendRecord(PARTITION, SECOND_EPOCH, (Ack(1, ((EARLIER_EPOCH, 1, 2047),)),))
     node.store.forget(PARTITION, replicator(node).state(PARTITION).apply(acked))
-    disk.set()
+    disk_ready.set()
     await wait_for_tasks(node)
-    assert built_epochs == [SECOND]
+    assert built_epochs == [SECOND_EPOCH]
     assert not node.halted.done()
 
 
 async def test_loss_and_reelection_in_one_step_replace_leader(
     node: QueueNode, built_epochs: list[int]
 ) -> None:
-    node.apply(replicator(node).elect(FIRST))
+    node.apply(replicator(node).elect(FIRST_EPOCH))
     await wait_for_tasks(node)
     old = node.leaders[PARTITION]
     poll = asyncio.create_task(perform(old, Consume(QUEUE, 1, wait_ms=20_000)))
     produced = asyncio.create_task(perform(old, Produce(QUEUE, (NewMessage(b"1"),))))
     while not replicator(node).proposed:  # noqa: ASYNC110 - no event to wait for
         await asyncio.sleep(0)
-    lost, acquired = replicator(node).depose(), replicator(node).elect(SECOND)
+    lost, acquired = replicator(node).depose(), replicator(node).elect(SECOND_EPOCH)
     node.apply(Effects(lost=lost.lost, acquired=acquired.acquired))
     response = await produced
     assert isinstance(response, Response)
     assert response.status == 503
     assert await poll is None, "the long poll must be retried"
     await wait_for_tasks(node)
-    assert built_epochs == [FIRST, SECOND]
+    assert built_epochs == [FIRST_EPOCH, SECOND_EPOCH]
     assert old.ended
-    assert node.leaders[PARTITION].machine.epoch == SECOND
+    assert node.leaders[PARTITION].machine.epoch == SECOND_EPOCH
     # Late effects for the first epoch must not affect the second.
     pending = asyncio.create_task(
         perform(node.leaders[PARTITION], Produce(QUEUE, (NewMessage(b"2"),)))
@@ -257,14 +257,16 @@ async def test_loss_and_reelection_in_one_step_replace_leader(
         await asyncio.sleep(0)
     node.apply(
         Effects(
-            committed=[Committed(PARTITION, FIRST, 99)],
-            lost=[LeadershipLost(PARTITION, FIRST, clean=False)],
+            committed=[Committed(PARTITION, FIRST_EPOCH, 99)],
+            lost=[LeadershipLost(PARTITION, FIRST_EPOCH, clean=False)],
         )
     )
     await asyncio.sleep(0)
     assert not pending.done()
-    assert node.leaders[PARTITION].machine.epoch == SECOND
-    node.apply(Effects(committed=[Committed(PARTITION, SECOND, replicator(node).proposed[-1])]))
+    assert node.leaders[PARTITION].machine.epoch == SECOND_EPOCH
+    node.apply(
+        Effects(committed=[Committed(PARTITION, SECOND_EPOCH, replicator(node).proposed[-1])])
+    )
     stored = await pending
     assert isinstance(stored, Response)
     assert stored.status == 201

@@ -32,7 +32,15 @@ from message_queue.core.operations import (
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.storage.log import WriteBlockReason
-from queue_support.solo_partition import SoloNode, consume, exhaust, fill, length, perform, until
+from queue_support.solo_partition import (
+    SoloNode,
+    consume,
+    exhaust,
+    perform,
+    produce_numbered,
+    queue_length,
+    until,
+)
 
 
 @pytest_asyncio.fixture
@@ -45,12 +53,12 @@ async def test_disk_only_messages_are_delivered_in_order_with_headers(
     node: SoloNode,
 ) -> None:
     (await node.leader("q")).machine.keep_bodies = node.memory.keep_bodies = False
-    ids = await fill(node, "q", 700)
+    ids = await produce_numbered(node, "q", 700)
     queues = (await node.leader("q")).machine.queues
     assert queues.length("q") == 700
     assert queues.memory_bytes == QUEUE_BYTES
     node.memory.keep_bodies = True
-    ids += await fill(node, "q", 300)
+    ids += await produce_numbered(node, "q", 300)
     for first in range(0, 1000, 90):
         messages = await consume(node, "q", 90)
         assert [m["id"] for m in messages] == ids[first : first + 90]
@@ -62,7 +70,7 @@ async def test_consume_now_serves_only_messages_in_memory(
 ) -> None:
     leader = await node.leader("q")
     assert leader.consume_now(Consume("q", 5, True)) is None, "the queue is empty"
-    ids = await fill(node, "q", 7)
+    ids = await produce_numbered(node, "q", 7)
     delivered = leader.consume_now(Consume("q", 5, True))
     assert delivered is not None
     assert [m["id"] for m in msgspec.json.decode(delivered.response.body)["messages"]] == ids[:5]
@@ -74,10 +82,10 @@ async def test_consume_now_serves_only_messages_in_memory(
     )
     again.undo()
     leader.machine.keep_bodies = node.memory.keep_bodies = False
-    ids = await fill(node, "p", 3)
+    ids = await produce_numbered(node, "p", 3)
     other = await node.leader("p")
     other.machine.keep_bodies = False
-    ids += await fill(node, "p", 3)
+    ids += await produce_numbered(node, "p", 3)
     for _ in range(3):
         assert other.consume_now(Consume("p", 6, True)) is None
     messages = await consume(node, "p", 6)
@@ -92,7 +100,7 @@ async def test_cancel_after_delivery_releases_message(
     responses: list[Response | None] = []
     cancel = leader.begin(Consume("q", 1, False, 10_000), responses.append)
     assert cancel is not None
-    await fill(node, "q", 1)
+    await produce_numbered(node, "q", 1)
     assert [response and response.status for response in responses] == [200]
     cancel()
     (message,) = await consume(node, "q", 1)
@@ -106,11 +114,11 @@ async def test_cancel_after_delivery_releases_message(
 async def test_purge_of_disk_only_messages_survives_failover(node: SoloNode) -> None:
     await node.leader("q")
     node.leaders[partition_of("q")].machine.keep_bodies = node.memory.keep_bodies = False
-    await fill(node, "q", 300)
-    await fill(node, "q", 5, group_id="g")
+    await produce_numbered(node, "q", 300)
+    await produce_numbered(node, "q", 5, group_id="g")
     response = await node.execute(Purge("q"))
     assert msgspec.json.decode(response.body)["messages"] == 305
-    assert length(node, "q") == 0
+    assert queue_length(node, "q") == 0
     node.crash()
     assert (await node.leader("q")).machine.queues.length("q") == 0
     assert node.store.stats()["stored_records"] == 0
@@ -121,9 +129,9 @@ async def test_consumer_receives_message_produced_during_purge(
 ) -> None:
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
     monkeypatch.setattr("message_queue.node.partition_leader.PURGE_WAIT_MS", 60_000)
-    await fill(node, "q", 50, group_id="g")
+    await produce_numbered(node, "q", 50, group_id="g")
     (await node.leader("q")).begin(Purge("q"), lambda _: None)
-    late = await fill(node, "q", 1)
+    late = await produce_numbered(node, "q", 1)
     assert [message["id"] for message in await consume(node, "q", 1)] == late
 
 
@@ -131,7 +139,7 @@ async def test_purge_timeout_restarts_with_each_slice(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
-    await fill(node, "q", 10, group_id="g")
+    await produce_numbered(node, "q", 10, group_id="g")
     leader, loop = await node.leader("q"), asyncio.get_running_loop()
     responses: list[Response | None] = []
     with monkeypatch.context() as patch:
@@ -150,13 +158,13 @@ async def test_purge_timeout_restarts_with_each_slice(
 async def test_ack_of_message_being_purged_waits_for_purge(node: SoloNode) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
-    name = parse_id((await fill(node, "q", 3))[1])
-    assert name is not None
+    parsed_id = parse_id((await produce_numbered(node, "q", 3))[1])
+    assert parsed_id is not None
     leader.machine.purge(99, Purge("q", delete=False), node.now_ms)
-    assert leader.machine.settle(98, Settle(name.partition, (name.lsn,), (None,))) is None
+    assert leader.machine.settle(98, Settle(parsed_id.partition, (parsed_id.lsn,), (None,))) is None
     node.flush(leader)
     await until(lambda: not leader.machine.in_flight)
-    assert length(node, "q") == 0
+    assert queue_length(node, "q") == 0
 
 
 async def test_dead_letter_stays_at_source_until_target_stores_it(node: SoloNode) -> None:
@@ -168,11 +176,11 @@ async def test_dead_letter_stays_at_source_until_target_stores_it(node: SoloNode
         return error_response(503, "not now") if 0 < attempts <= 2 else None
 
     node.reject = reject_twice
-    ids = await fill(node, "s", 150)
+    ids = await produce_numbered(node, "s", 150)
     await exhaust(node, "s", 150)
     await until(lambda: attempts == 2)
-    assert length(node, "s") == 150
-    await until(lambda: length(node, "s") == 0)
+    assert queue_length(node, "s") == 150
+    await until(lambda: queue_length(node, "s") == 0)
     letters = await consume(node, "s.dead", 1000)
     assert [m["source_id"] for m in letters] == ids
     assert all((m["source"], m["reason"]) == ("s", "max_deliveries") for m in letters)
@@ -183,7 +191,7 @@ async def test_dead_letter_stays_at_source_until_target_stores_it(node: SoloNode
 async def test_interrupted_dead_letter_move_resumes_without_duplicates(
     node: SoloNode,
 ) -> None:
-    await fill(node, "s", 40)
+    await produce_numbered(node, "s", 40)
     stored = asyncio.Event()
     real_execute = node.execute
 
@@ -205,18 +213,18 @@ async def test_interrupted_dead_letter_move_resumes_without_duplicates(
 
 
 async def test_client_dedupe_id_cannot_suppress_dead_letter(node: SoloNode) -> None:
-    (source_id,) = await fill(node, "s", 1)
+    (source_id,) = await produce_numbered(node, "s", 1)
     decoy = NewMessage(b'"decoy"', dedupe_id=f"dead/{source_id}")
     assert (await node.execute(Produce("s.dead", (decoy,)))).status == 201
     await exhaust(node, "s", 1)
-    await until(lambda: length(node, "s") == 0)
+    await until(lambda: queue_length(node, "s") == 0)
     assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["decoy", 0]
 
 
 async def test_redrive_is_exclusive_and_moves_only_dead_letters(node: SoloNode) -> None:
-    await fill(node, "s", 250)
+    await produce_numbered(node, "s", 250)
     await exhaust(node, "s", 250)
-    await until(lambda: length(node, "s") == 0)
+    await until(lambda: queue_length(node, "s") == 0)
     await node.execute(Produce("s.dead", (NewMessage(b'"stays"'),)))
     first, second = await asyncio.gather(
         node.execute(Redrive("s.dead", "s")), node.execute(Redrive("s.dead", "s"))
@@ -233,9 +241,9 @@ async def test_redrive_is_exclusive_and_moves_only_dead_letters(node: SoloNode) 
 async def test_interrupted_redrive_is_finished_by_next_owner(
     node: SoloNode,
 ) -> None:
-    await fill(node, "s", 350)
+    await produce_numbered(node, "s", 350)
     await exhaust(node, "s", 350)
-    await until(lambda: length(node, "s") == 0)
+    await until(lambda: queue_length(node, "s") == 0)
     real_execute, sent = node.execute, 0
 
     async def crash_on_second_batch(operation: Operation) -> Response:
@@ -260,7 +268,7 @@ async def test_interrupted_redrive_is_finished_by_next_owner(
 async def test_dead_letter_move_retries_failed_note(
     node: SoloNode,
 ) -> None:
-    await fill(node, "s", 2)
+    await produce_numbered(node, "s", 2)
     leader = await node.leader("s")
     real_store_note, calls = leader.store_note, 0
 
@@ -271,7 +279,7 @@ async def test_dead_letter_move_retries_failed_note(
 
     leader.store_note = fails_once  # type: ignore[method-assign]  # no quorum for a moment
     await exhaust(node, "s", 2)
-    await until(lambda: (length(node, "s.dead"), length(node, "s")) == (2, 0))
+    await until(lambda: (queue_length(node, "s.dead"), queue_length(node, "s")) == (2, 0))
 
 
 async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode) -> None:
@@ -281,12 +289,12 @@ async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode
         if isinstance(op, Produce) and op.queue == "s.dead"
         else None
     )
-    await fill(node, "s", 3)
-    await fill(node, other, 3)
+    await produce_numbered(node, "s", 3)
+    await produce_numbered(node, other, 3)
     await exhaust(node, "s", 3)
     await exhaust(node, other, 3)
-    await until(lambda: length(node, f"{other}.dead") == 3)
-    assert length(node, "s") == 3
+    await until(lambda: queue_length(node, f"{other}.dead") == 3)
+    assert queue_length(node, "s") == 3
     # Removing the dead-letter queue makes the messages deliverable again.
     await node.execute(Configure("s", b'{"dead_letter":null}'))
     messages: list[dict[str, Any]] = []
@@ -297,7 +305,7 @@ async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode
     assert [m["body"] for m in messages] == [0, 1, 2]
     node.crash()
     await node.leader("s")
-    assert length(node, "s") == 3
+    assert queue_length(node, "s") == 3
     assert len(await consume(node, "s", 9)) == 3, "the note has been cleared"
 
 
@@ -308,7 +316,7 @@ async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode
 async def test_full_node_rejects_produces_but_accepts_acks(
     node: SoloNode, block_reason: WriteBlockReason | None, status: int
 ) -> None:
-    await fill(node, "q", 3)
+    await produce_numbered(node, "q", 3)
     idempotent = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
     assert (await node.execute(idempotent)).status == 201
     node.store.log.block_reason = block_reason
@@ -323,25 +331,25 @@ async def test_full_node_rejects_produces_but_accepts_acks(
     assert len(messages) == 4
     leader = await node.leader("q")
     for message in messages:
-        name = parse_id(message["id"])
-        assert name is not None
-        acked = await perform(leader, Settle(name.partition, (name.lsn,), (None,)))
+        parsed_id = parse_id(message["id"])
+        assert parsed_id is not None
+        acked = await perform(leader, Settle(parsed_id.partition, (parsed_id.lsn,), (None,)))
         assert acked is not None
-    assert length(node, "q") == 0
+    assert queue_length(node, "q") == 0
 
 
 async def test_retention_expires_disk_only_messages(node: SoloNode) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     await node.execute(Configure("q", b'{"retention_ms":5000}'))
-    await fill(node, "q", 600)
+    await produce_numbered(node, "q", 600)
     node.now_ms += 4_000
-    await fill(node, "q", 10)
+    await produce_numbered(node, "q", 10)
     node.now_ms += 1_500
     while leader.machine.is_due(node.now_ms):
         leader.machine.tick(node.now_ms)
         leader.process_output()
-    await until(lambda: length(node, "q") == 10)
+    await until(lambda: queue_length(node, "q") == 10)
     assert len(await consume(node, "q", 100)) == 10
 
 

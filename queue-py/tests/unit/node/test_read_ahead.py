@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from message_queue.core.operations import Consume, NewMessage, Produce
 from message_queue.node.body_reader import READ_AHEAD_BYTES
-from queue_support.solo_partition import SoloNode, consume, fill, until
+from queue_support.solo_partition import SoloNode, consume, produce_numbered, until
 
 
 @pytest_asyncio.fixture
@@ -24,7 +24,7 @@ async def test_bodies_are_read_ahead_when_memory_is_available(
 ) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
-    ids = await fill(node, "q", 900)
+    ids = await produce_numbered(node, "q", 900)
     messages = await consume(node, "q", 50)
     assert leader.machine.queues.waiting_batches.bytes == 0, "memory is full"
     node.memory.keep_bodies = True
@@ -43,9 +43,9 @@ async def test_consume_now_leases_nothing_if_some_bodies_are_on_disk(
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
-    ids = await fill(node, "q", 20)
+    ids = await produce_numbered(node, "q", 20)
     leader.machine.keep_bodies = node.memory.keep_bodies = False
-    ids += await fill(node, "q", 20)
+    ids += await produce_numbered(node, "q", 20)
     assert leader.consume_now(Consume("q", 40, True)) is None
     messages = await consume(node, "q", 40)
     assert [m["id"] for m in messages] == ids
@@ -61,7 +61,7 @@ async def test_read_ahead_respects_byte_limit_with_skewed_sizes(
     for _ in range(3):
         await node.execute(Produce("q", (large, large), batch=True))
     for _ in range(2):
-        await fill(node, "q", 1000)
+        await produce_numbered(node, "q", 1000)
     node.memory.keep_bodies = True
     await leader._read_ahead.wait("q")
     assert (

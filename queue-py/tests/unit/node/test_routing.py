@@ -67,7 +67,7 @@ class FakeCluster:
         self.owner: int | None = None
         """The owner according to the local node."""
         self.rejection: str | None = None
-        self.wire: list[tuple[int, NodeMessage]] = []
+        self.in_transit: list[tuple[int, NodeMessage]] = []
         self.statuses: dict[int, int] = {}
         self.position, self.addresses, self.metrics = LOCAL, {REMOTE: "there:1"}, Metrics()
         self.begin = self.local.begin
@@ -86,13 +86,13 @@ class FakeCluster:
         return []
 
     def send(self, to: int, message: NodeMessage) -> bool:
-        self.wire.append((to, message))
+        self.in_transit.append((to, message))
         return True
 
     def deliver(self, count: int) -> None:
         """Deliver up to `count` of the messages in transit."""
-        for _ in range(min(count, len(self.wire))):
-            _, message = self.wire.pop(0)
+        for _ in range(min(count, len(self.in_transit))):
+            _, message = self.in_transit.pop(0)
             if isinstance(message, Forward):
                 self.handler.serve(LOCAL, message)
             elif isinstance(message, ForwardResponse):
@@ -203,7 +203,7 @@ async def test_wait_for_leader_counts_toward_response_timeout(
     async with asyncio.timeout(20):
         while not cluster.statuses:  # noqa: ASYNC110 - a condition without an event
             await asyncio.sleep(0)
-    assert len(callbacks) + len(cluster.wire) == 1
+    assert len(callbacks) + len(cluster.in_transit) == 1
     for done in callbacks:
         done(Response(201))
     await run_iterations(cluster)
