@@ -21,6 +21,7 @@ Callback = Callable[..., int]
 # A long flag with an optional `=value`. Word processors replace `--` with typographic dashes, so
 # those are accepted too.
 _FLAG = re.compile(r"[-\u2010-\u2015\u2212]{1,2}([A-Za-z][\w-]+)(=.*)?", re.DOTALL)
+_NEGATIVE_NUMBER = re.compile(r"-\d+|-\d*\.\d+")
 
 
 class Command(click.Command):
@@ -39,10 +40,15 @@ class Command(click.Command):
         flags = {canonical_flag(flag): flag for option in options for flag in option.opts}
         end = args.index("--") if "--" in args else len(args)
         normalized = [_normalize_flag(arg, flags) for arg in args[:end]]
-        _reject_missing_values(normalized, options)
+        if isinstance(self, click.Group):
+            args = normalized + args[end:]
+        else:
+            args = _move_positionals_last(normalized, options) + args[end + 1 :]
         try:
-            return super().parse_args(ctx, normalized + args[end:])
+            return super().parse_args(ctx, args)
         except click.NoSuchOption as e:
+            if not set(ctx.help_option_names).isdisjoint(normalized):
+                return super().parse_args(ctx, ["--help"])
             matches = difflib.get_close_matches(canonical_flag(e.option_name), flags, n=1)
             hint = f" (did you mean {flags[matches[0]]}?)" if matches else ""
             raise click.UsageError(f"unknown option {e.option_name}{hint}") from None
@@ -97,14 +103,32 @@ def _normalize_flag(arg: str, flags: dict[str, str]) -> str:
     return flags[canonical_flag(match[1])] + (match[2] or "")
 
 
-def _reject_missing_values(args: Sequence[str], options: Sequence[click.Option]) -> None:
-    """Reject `--name --json`, where click would silently take `--json` as the name."""
-    needs_value = {
-        flag
-        for option in options
-        if not option.is_flag and not option.hidden
-        for flag in option.opts
-    }
-    for arg, following in itertools.pairwise(args):
-        if arg in needs_value and following.startswith("--") and " " not in following:
-            raise click.UsageError(f"option {arg} requires a value")
+def _move_positionals_last(args: Sequence[str], options: Sequence[click.Option]) -> list[str]:
+    """Reorder the arguments into the flags with their values, `--`, and the positional arguments.
+
+    This applies argparse's rules, which existing scripts rely on. Without them, click would reject
+    the key `-5` as an unknown flag, and would silently take `-h` as the name in `--name -h`.
+
+    Raises:
+        click.UsageError: A flag lacks its value.
+    """
+    known = {flag: option for option in options for flag in option.opts}
+    flags_and_values, positionals = [], []
+    for previous, arg in itertools.pairwise(["", *args, "--"]):
+        option = known.get(previous)
+        is_flag = arg.partition("=")[0] in known or _looks_like_flag(arg)
+        if option is not None and not option.is_flag:
+            is_value_optional = isinstance(option.flag_value, str)
+            if is_flag and not is_value_optional:
+                raise click.UsageError(f"option {previous} requires a value")
+            flags_and_values.append(arg)
+        elif is_flag:
+            flags_and_values.append(arg)
+        else:
+            positionals.append(arg)
+    return flags_and_values + positionals
+
+
+def _looks_like_flag(arg: str) -> bool:
+    is_text = arg == "-" or " " in arg or _NEGATIVE_NUMBER.fullmatch(arg)
+    return arg.startswith("-") and not is_text

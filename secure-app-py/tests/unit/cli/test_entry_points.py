@@ -64,3 +64,23 @@ def test_cert_on_full_disk_reports_path(
     files = ["--cert", str(tmp_path / "a.crt"), "--key", str(tmp_path / "a.key")]
     assert script.main(["cert", *files]) == 2
     assert f"{tmp_path / 'a.crt'}: " in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("args", "exit_code"),
+    [
+        (["-5", "--file", "p.json"], 0),
+        (["-a b", "--file", "p.json"], 0),
+        (["--file", "p.json", "--", "-k"], 0),
+        (["-k", "--file", "p.json"], 2),
+        (["k", "--file", "p.json", "--ca", "-h"], 2),
+        (["k", "--file", "p.json", "--ca"], 2),
+        (["k", "--unknown", "--help"], 0),
+    ],
+)
+def test_arguments_with_leading_hyphen_follow_argparse_rules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, args: list[str], exit_code: int
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("p.json").write_text('[{"pattern":"*","verbs":["read"]}]')
+    assert script.main(["policy", "check", "reader", "read", *args]) == exit_code
