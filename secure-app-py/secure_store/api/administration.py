@@ -47,8 +47,8 @@ _policy_decoder = msgspec.json.Decoder(PolicyBody)
 _promote_decoder = msgspec.json.Decoder(PromoteBody)
 _rotate_decoder = msgspec.json.Decoder(RotateBody)
 _encode = msgspec.json.Encoder().encode
-TOKEN_BATCH_SIZE = 1000  # Yield to the event loop after this many, so listing does not block it.
-MAX_CEILINGS = 8  # The most distinct sets of ancestor roles that a token may have.
+TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
+MAX_CEILINGS = 8  # Limit on the distinct role sets among a token's ancestors.
 
 
 def whoami(context: RequestContext) -> Response:

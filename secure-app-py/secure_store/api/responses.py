@@ -1,5 +1,8 @@
 """The schemas of response bodies, for `/openapi.json`.
 
+The class names appear in that document as schema names, from which clients generate code, so they
+must not change.
+
 Handlers on the hot path build their JSON by hand. `tests/cluster/test_openapi.py` checks the
 responses of a running pair against these schemas.
 """
@@ -87,7 +90,7 @@ class AuditPage(_Exact, frozen=True):
 
 
 class Rights(_Exact, frozen=True):
-    """The administrative data that a token may read."""
+    """Whether a token may read the audit log, the policies and the token list."""
 
     audit: bool
     policies: bool
@@ -214,7 +217,7 @@ class Replication(_Exact, frozen=True, kw_only=True):
     last_contact_ms_ago: Count | None
     peer: Peer
     refused: str | None
-    apart: str | None  # Why the nodes are disconnected.
+    apart: str | None  # Why the nodes are disconnected, or null while they are connected.
     sealed: bool
     replica_lag: int | msgspec.UnsetType | None = msgspec.UNSET
 

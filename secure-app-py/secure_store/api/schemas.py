@@ -68,7 +68,10 @@ class VersionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TxnOp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One operation of a transaction. `set` requires `value`, and `check` a version."""
+    """One operation of a transaction.
+
+    `set` requires `value`. `check` requires `expected_version`.
+    """
 
     op: Literal["set", "delete", "check"]
     key: Key
@@ -111,7 +114,7 @@ class PromoteBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of `POST /admin/rotate`. `master` also installs `<master key>.next`."""
+    """The body of `POST /admin/rotate`. If `master` is true, the master key is rotated too."""
 
     master: bool = False
 
@@ -163,9 +166,9 @@ class WatchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AuditQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query of `GET /audit`.
 
-    By default, entries after `after` are returned. With `search`, the newest matching entries
-    before `before` are returned, where 0 means the end of the log. `node` selects the peer's log by
-    name.
+    Without `search`, the response contains the entries that follow sequence number `after`. With
+    `search`, it contains the newest matching entries that precede sequence number `before`, or the
+    end of the log if that is 0. `node` selects the peer's log by name.
     """
 
     after: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
@@ -178,8 +181,8 @@ class AuditQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class EventsQuery(msgspec.Struct, frozen=True):
     """The query of `GET /events`.
 
-    `kinds` is a comma-separated list of event kinds. A client that sets it also receives the peer's
-    state and audit entries, unless `here` is true.
+    `kinds` is a comma-separated list of event kinds. If it is set, the stream also includes the
+    peer's state and audit entries. `here=true` limits the stream to this node's events.
     """
 
     kinds: Annotated[str, Meta(max_length=256)] = ""

@@ -1,6 +1,9 @@
 """The interface that the HTTP handlers require of the node.
 
 It is defined as a protocol so that the API layer does not import the node.
+
+A write is *decided* when it is durable on enough nodes to be acknowledged and read. See
+`core/pair.py`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The `audit` commands, which verify and archive an audit log."""
+"""The `audit` commands, which verify and archive an audit log.
+
+An *anchor* is a signed checkpoint of a node's audit log that its peer stores.
+"""
 
 from __future__ import annotations
 

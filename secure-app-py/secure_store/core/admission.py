@@ -2,6 +2,9 @@
 
 A new write is admitted, rejected, or held for up to one second while the primary connects to its
 replica. The node plans and appends an admitted write immediately.
+
+`pair.py` explains the in-step flag. The rejection reasons are the `error` values of the HTTP API,
+so they must not be reworded.
 """
 
 from __future__ import annotations

@@ -182,7 +182,7 @@ class VerifyResult(msgspec.Struct, frozen=True):
         entries: Sequence number of the last valid entry.
         unanchored: Number of entries after the last anchor.
         first: Sequence number of the first entry in the log.
-        is_text: Whether an editor has changed line endings or added a byte order mark.
+        was_reformatted: Whether an editor has changed line endings or added a byte order mark.
     """
 
     code: VerifyCode
@@ -201,6 +201,9 @@ def verify(
     start: StartMarker | None = None,
 ) -> VerifyResult:
     """Verify a complete audit log.
+
+    `audit archive --accept` copies a failure's reason into the authenticated start marker, so those
+    reasons keep their released wording. A *torn* line is one whose write was interrupted.
 
     Args:
         raw_lines: The lines of the log, oldest first, including newlines.
@@ -223,7 +226,7 @@ def verify(
                 return _failure(
                     VerifyCode.EDIT,
                     count + 1,
-                    "An incomplete line is followed by more lines",
+                    "A line is torn, and others follow it",
                     count,
                 )
             torn = VerifyResult(VerifyCode.TORN, count + 1, "The last line is incomplete", count, 0)
@@ -231,7 +234,7 @@ def verify(
         expected = count + 1
         parsed = parse_line(raw)
         if parsed is None:
-            return _failure(VerifyCode.EDIT, expected, "The line is not in canonical form", count)
+            return _failure(VerifyCode.EDIT, expected, "Not a canonical line", count)
         is_text = is_text or normalize_line(raw) != raw
         line, body = parsed
         if count == 0 and start is not None and _matches_start_marker(start, line, raw, key):
@@ -241,7 +244,7 @@ def verify(
             return _classify_gap(line.seq, expected, lines, count)
         mac = compute_mac(key, previous, body)
         if not hmac.compare_digest(mac.hex(), line.mac):
-            return _failure(VerifyCode.EDIT, expected, "The line does not match its MAC", count)
+            return _failure(VerifyCode.EDIT, expected, "The line does not fit its MAC", count)
         previous = mac
         count = expected
         if rewritten is None and count in anchors and mac.hex() not in anchors[count]:
@@ -263,16 +266,12 @@ def _failure(code: VerifyCode, seq: int, reason: str, count: int) -> VerifyResul
 def _classify_gap(actual: int, expected: int, rest: Iterable[bytes], count: int) -> VerifyResult:
     """Report a gap as a reordering if the expected entry appears later, or else as a deletion."""
     if actual < expected:
-        return _failure(VerifyCode.REORDER, expected, f"Entry {actual} appears in its place", count)
+        return _failure(VerifyCode.REORDER, expected, f"Entry {actual} stands in its place", count)
     for raw in rest:
         parsed = parse_line(raw)
         if parsed is not None and parsed[0].seq == expected:
-            return _failure(
-                VerifyCode.REORDER, expected, f"Entry {actual} appears before it", count
-            )
-    return _failure(
-        VerifyCode.DELETE, expected, f"The entry is missing; entry {actual} follows", count
-    )
+            return _failure(VerifyCode.REORDER, expected, f"Entry {actual} stands before it", count)
+    return _failure(VerifyCode.DELETE, expected, f"Missing; entry {actual} follows", count)
 
 
 def _compare_with_anchors(

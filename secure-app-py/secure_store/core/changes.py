@@ -62,7 +62,7 @@ class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="token"):
     expires_ms: int  # 0 means never.
     uses_left: int  # -1 means unlimited.
     parent: str  # Accessor of the token that created this one, or the name of a static token.
-    # The roles of each ancestor, which limit this token.
+    # The roles of each ancestor token. A request must also be allowed by each of these sets.
     ceilings: tuple[tuple[str, ...], ...] = ()
 
 

@@ -1,4 +1,4 @@
-"""The commit rule, which determines when a write is decided."""
+"""The commit rule, which determines when a write is decided (may be acknowledged and read)."""
 
 from __future__ import annotations
 

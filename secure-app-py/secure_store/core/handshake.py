@@ -2,6 +2,9 @@
 
 The primary compares the two logs and recovers any records that it lost in a restart. It then starts
 a catch-up or a snapshot, or concludes that the two nodes are incompatible.
+
+The reasons and notes below reach the audit log and HTTP error responses, so they keep their
+released wording. "Out of turn" means that a message arrived in the wrong phase.
 """
 
 from __future__ import annotations

@@ -50,9 +50,10 @@ def start_catchup(state: PairState, effects: Effects, position: Position, now_ms
 
 
 def start_snapshot(state: PairState, effects: Effects, *, set_aside: bool) -> None:
-    """Start a snapshot.
+    """Start sending a snapshot.
 
-    Pass `set_aside` if the replica's log may have diverged in an older epoch.
+    If `set_aside` is true, the replica first saves a quarantined copy of its database, because its
+    log may have diverged in an older epoch.
     """
     session = state.session
     if session is not None:

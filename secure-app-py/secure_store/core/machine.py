@@ -1,6 +1,7 @@
 """Entry points of the replication state machine: `start` and `step`.
 
-See `pair.py` for a description of the protocol.
+See `pair.py` for a description of the protocol. The reasons for closing a link are sent to the peer
+and written to the audit log, so they keep their released wording.
 """
 
 from __future__ import annotations

@@ -60,7 +60,8 @@ MAX_WAITING_WRITES = 10_000  # Maximum number of held and undecided writes.
 class Phase(Enum):
     """The phase of a session.
 
-    The last two phases are the replica's, and the others the primary's.
+    `FOLLOWING` and `INSTALLING` apply to the replica, and the others to the primary. The values
+    appear as `link` in `GET /status`.
     """
 
     GREETING = "greeting"  # Waiting for the handshake to complete.
@@ -126,8 +127,9 @@ class PairState:
     last: Position  # The last appended record.
     durable_seq: int
     visible_seq: int
-    confirmed: bool = True  # False after a restart in step, until the replica is reached.
-    restart_seq: int = 0  # After a restart in step: the end of the log at that time.
+    # False from a restart with the in-step flag set until the replica is reached.
+    confirmed: bool = True
+    restart_seq: int = 0  # The end of the log at a restart with the in-step flag set.
     connect_deadline_ms: int = 0  # Until this time, writes wait for a link to be established.
     barrier_seq: int = 0  # The last record appended before the in-step flag was set.
     handing_over: bool = False  # Whether the primary has stopped admitting writes for a handover.
@@ -172,7 +174,7 @@ class PairState:
         return self.is_primary and self.wants_replica and not live
 
     def has_unconfirmed_tail(self) -> bool:
-        """Return whether records from before a restart in step are still undecided.
+        """Return whether the primary restarted with the in-step flag set and has undecided records.
 
         These records may have been visible before the restart. Reads of the keys that they touch
         must wait, because they could otherwise return older data.

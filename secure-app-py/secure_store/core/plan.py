@@ -116,7 +116,10 @@ Op = KeyOp | RevokeOp | UseTokenOp | AddOp
 
 @dataclass(frozen=True, slots=True)
 class Idempotency:
-    """The hashes that identify a retry: one of the principal and key, and one of the request."""
+    """The data that identifies a retry.
+
+    `scope_hash` covers the principal and the idempotency key. `request_hash` covers the request.
+    """
 
     scope_hash: bytes
     request_hash: bytes

@@ -1,4 +1,8 @@
-"""The replica role: joining a primary, following its log and being promoted."""
+"""The replica role: joining a primary, following its log and being promoted.
+
+The reasons and notes below reach the audit log and HTTP error responses, so they keep their
+released wording. "Out of turn" means that a message arrived in the wrong phase.
+"""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from secure_store.core.changes import AuditInfo, Change, decode_changes
 from secure_store.core.records import Record
 from secure_store.storage.audit_log import AuditLog
 
-# Limits how many entries a start must scan, even after many reads.
+# Limits how many entries the node must scan at startup, even after many reads.
 MAX_LINES_AFTER_WATERMARK = 10_000
 
 

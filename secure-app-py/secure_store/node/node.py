@@ -62,7 +62,7 @@ UNCONFIRMED_READ_TIMEOUT_S = 1.0
 MAX_SCANNED_KEYS = 2_000
 MAX_DATA_KEYS = 16
 MAX_CACHED_TOKENS = 4_096
-MAX_SEARCHED_ENTRIES = 10_000  # The most audit entries that one search examines.
+MAX_SEARCHED_ENTRIES = 10_000  # Limit on the audit entries that one search examines.
 WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
 )
@@ -112,7 +112,8 @@ class StoreNode:
         self.outbox = AuditOutbox(config.node_id, audit)
         self._dashboard = DashboardFeed(self, self.events)
         self._peer_proxy = PeerProxy(tls, lambda: state.desired.peer_url or config.replica or "")
-        # Explanations name keys, so they go only to the log. Any token may read /events.
+        # Explanations contain key names, so they are only logged. They are not published on
+        # /events, which any token may read.
         self.explainer = Explainer(log, lambda *_, **__: None)
         self._token_cache: dict[bytes, Principal] = {}  # By token hash. A revocation clears it.
         self.engine = Engine(

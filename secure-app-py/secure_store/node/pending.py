@@ -109,7 +109,10 @@ class PendingRequests:
             )
 
     def resolve(self, effects: Effects, audit_seqs: dict[int, int]) -> None:
-        """Complete the requests that `effects` settle. `audit_seqs` maps records to entries."""
+        """Complete the requests whose outcome `effects` reports.
+
+        `audit_seqs` maps the sequence number of each record to that of its audit entry.
+        """
         for decided in effects.done:
             pending = self._writes.pop(decided.request)
             if pending.write_plan is not None and not pending.future.done():

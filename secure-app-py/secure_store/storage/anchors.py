@@ -91,8 +91,8 @@ class AnchorFile:
     def _thin_out(self) -> None:
         """Drop every other checkpoint in the older half of the file.
 
-        Truncating or rewriting the log also invalidates the newest checkpoints, so those are
-        enough.
+        This loses no protection, because truncating or rewriting the log also invalidates the
+        newest checkpoints.
         """
         pin, checkpoints = read_anchors(self.path)
         half = len(checkpoints) // 2

@@ -40,7 +40,7 @@ class Sink:
 
     Data stays in memory until it is durable, because the contents of the file are undefined after a
     failed write or fsync. If another process deletes, replaces or truncates the file, the buffered
-    data goes to a new file and the incident is added to `losses`.
+    data goes to a new file and a message is added to `loss_reports`.
     """
 
     def __init__(self, path: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
@@ -53,7 +53,7 @@ class Sink:
         self._written_bytes = 0  # How much of `_unsynced` has been passed to the OS.
         self._needs_truncate = False  # Whether the file may contain garbage after the durable part.
         self.failure: str | None = None
-        self.losses: deque[str] = deque()  # Incidents that have not been reported yet.
+        self.losses: deque[str] = deque()  # Messages that the log has not collected yet.
 
     def open(self) -> None:
         """Open the current segment for appending."""
@@ -207,13 +207,13 @@ def raw_lines(path: Path) -> Iterator[bytes]:
 
 
 class LogTail:
-    """The end of a sink: its last complete entry and any incomplete line after it."""
+    """The end of a sink: its last complete entry, and any *torn* (incomplete) line after it."""
 
     def __init__(self, line: AuditLine | None, torn: bytes, *, is_chain_valid: bool) -> None:
         self.seq = line.seq if line is not None else 0
         self.mac = bytes.fromhex(line.mac) if line is not None else FIRST_MAC
         self.torn = torn
-        self.is_chain_valid = is_chain_valid  # Whether the last MAC matches the previous line.
+        self.is_chain_valid = is_chain_valid  # Whether the last line's MAC is correct.
 
 
 def read_tail(path: Path, key: bytes) -> LogTail:
@@ -284,7 +284,8 @@ def newest_record(path: Path, key: bytes, after_seq: int) -> tuple[int, int, int
     Entries with an invalid MAC are ignored.
 
     Returns:
-        The record's epoch and sequence number and the entry's sequence number, or three zeros.
+        (record epoch, record sequence number, entry sequence number), or (0, 0, 0) if there is
+        none.
     """
     newest = (0, 0, 0)
     previous = FIRST_MAC

@@ -16,7 +16,11 @@ WRITES_AFTER_SLOW = 100
 
 
 class FlushUrgency(IntEnum):
-    """How soon a line must reach the disk: with the next batch, in the OS now, or fsynced now."""
+    """How soon a line must reach the disk.
+
+    `BATCHED` waits for the next batch. `WRITTEN` passes the line to the OS immediately. `SYNCED`
+    also fsyncs it immediately.
+    """
 
     BATCHED = 0
     WRITTEN = 1

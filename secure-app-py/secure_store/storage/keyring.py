@@ -291,7 +291,10 @@ def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyr
 
 
 def _open_with_any_master(keyring_path: Path, master_path: Path) -> tuple[Keyring, str]:
-    """Return the keyring and the suffix of the master key file that opens it ("" for none)."""
+    """Return the keyring and the suffix of the file whose master key opens it.
+
+    The suffix is "" if that file is `master_path` itself.
+    """
     try:
         return Keyring.open_or_create(keyring_path, read_master_key(master_path)), ""
     except ConfigError:

@@ -119,7 +119,7 @@ class StateTables(Connection):
         return ORIGIN if raw is None else _decode_position(raw)
 
     def agreed_ms(self, now_ms: int) -> int:
-        """Return the stored agreed time (see `core/cluster_clock.py`).
+        """Return the stored reading of the conservative clock (see `core/cluster_clock.py`).
 
         If none is stored, return `now_ms` for a new database and 0 for an existing one.
         """

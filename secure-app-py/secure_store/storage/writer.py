@@ -105,7 +105,7 @@ class Writer:
         self._mean_commit_s = 0.0
         self._thread_commits_left = 0  # Nonzero after the disk was slow.
         self._unreported = 0  # Submissions that the thread has not reported back yet.
-        # Shared with the thread and guarded by `_wake`. Work is done in submission order.
+        # Shared with the thread and guarded by `_condition`. Work is done in submission order.
         self._wake = threading.Condition()
         self._queue: list[PersistOp] = []
         self._tasks: list[Callable[[], None]] = []
@@ -156,8 +156,8 @@ class Writer:
     def update_watermark(self, watermark: AuditWatermark, installs: int) -> None:
         """Save the audit watermark with the next batch of applied records.
 
-        `installs` is the number of snapshot installations that the caller has seen. The watermark
-        is ignored if another snapshot has been installed since.
+        `snapshot_count` is the number of snapshot installations that the caller has seen. The
+        watermark is ignored if another snapshot has been installed since.
         """
         with self._wake:
             if installs == self._installs:

@@ -14,7 +14,10 @@ GRACE_PERIOD_S = 1.0
 
 
 class LinkMonitor:
-    """The source of the `apart` and `linked` events. Use it only on the event loop."""
+    """The source of the events `apart` (disconnected) and `linked` (reconnected).
+
+    Use it only on the event loop. The event names and texts are released and appear in audit logs.
+    """
 
     def __init__(self, report_event: Callable[[str, str], None]) -> None:
         self._report_event = report_event

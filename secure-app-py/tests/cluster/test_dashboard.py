@@ -119,7 +119,7 @@ async def test_dashboard_respects_token_permissions(visitor: Visitor, cluster: P
     await expect(key_button(page, "wifi/guests")).to_be_visible()
     await request_json(cluster, "POST", "/set", {"key": "shop/other", "value": 1})
     await request_json(cluster, "POST", "/set", {"key": "wifi/staff", "value": 1})
-    # So the earlier write has been processed too.
+    # Events arrive in order, so this also shows that the write to shop/other was processed.
     await expect(key_button(page, "wifi/staff")).to_be_visible()
     await expect(page.get_by_text("may not see the policies")).to_be_visible()
     await expect(page.get_by_text("may not read the audit log")).to_be_visible()

@@ -136,7 +136,7 @@ async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> 
 
         rng = random.Random(6)
         deadline = time.monotonic() + 60 * float(os.environ.get("SOAK", "0"))
-        # Each runs once, then they are chosen at random.
+        # Each fault is injected once. In a longer run, further faults are chosen at random.
         faults = ["power cut", "kill", "kill twice"]
         round_number = 0
         while faults or time.monotonic() < deadline:

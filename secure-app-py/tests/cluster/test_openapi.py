@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
 STREAM_PATHS = ("/events", "/watch")  # These responses never end.
-# Same schemas as /destroy and /get, so only fuzzing covers them.
+# These have the same schemas as /destroy and /get, so they are tested only when fuzzing.
 DUPLICATE_SCHEMA_PATHS = (
     "/undelete",
     "/history",

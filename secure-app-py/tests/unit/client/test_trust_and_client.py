@@ -302,7 +302,7 @@ async def test_non_json_argument_is_rejected_by_name(tmp_path: Path) -> None:
             with pytest.raises((TypeError, ValueError), match=r"^ops\[0\]\.value"):
                 await store.txn([{"op": "set", "key": "k", "value": value}])
         for name, call in (
-            # Encoded as null, it would never expire.
+            # Infinity would be encoded as null, and the value would never expire.
             ("ttl_ms", store.set("k", 1, ttl_ms=math.inf)),
             ("uses", store.create_token(["user"], uses=math.nan)),
             ("key", store.destroy(b"k")),

@@ -71,6 +71,8 @@ class Model:
 
 
 class Simulation:
+    """Random writes, expiries and crashes on two databases, mirrored in a `Model`."""
+
     def __init__(self, seed: int, directory: Path, keyring: Keyring) -> None:
         self.rng = random.Random(seed)
         self.now_ms = 1_000

@@ -506,7 +506,7 @@ async def test_archive_and_remaining_log_both_verify(keyring, tmp_path) -> None:
     assert archive_entries() == 0
     await append_entries(20)
     older = segments(path)
-    # Left by an interrupted run.
+    # Simulate a copy that an interrupted run has left behind.
     (archive_dir / "audit.log.000099").write_bytes(older[0].read_bytes())
     assert archive_entries() > first
     assert verify_both() == (VerifyCode.OK, VerifyCode.OK)
