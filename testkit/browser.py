@@ -134,7 +134,7 @@ def tokens_file(directory: Path, **permissions: str) -> str:
 
 
 class Visitor:
-    """A browser user who starts without cookies, local storage or cached files."""
+    """A browser session that starts without cookies, local storage or cached files."""
 
     def __init__(self, browser: Browser) -> None:
         self._browser = browser

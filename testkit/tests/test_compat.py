@@ -1,5 +1,8 @@
 """Tests that the earlier spellings of public names still work."""
 
+# The old spellings are added at run time, so mypy cannot see them.
+# mypy: disable-error-code="attr-defined, call-arg"
+
 import pytest
 
 from testkit import cluster, sim
