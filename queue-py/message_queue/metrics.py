@@ -63,7 +63,7 @@ class Metrics:
 
         Args:
             queues: Statistics of the queues that get their own series.
-            led: Total number of queues that this node leads.
+            queues_led: Total number of queues that this node leads.
         """
         values = self.as_json() | {
             "queues_led": queues_led,

@@ -25,7 +25,7 @@ let changes = ""; // the nodes' change counters when the queues were last loaded
 let name = ""; // name of the open queue, or "" in the list view
 let detail = null; // statistics of the open queue
 let detailError = ""; // why the statistics could not be loaded
-let state = "ready";
+let state = "ready"; // which of the open queue's messages are shown
 let messages = [];
 let peekLimit = INITIAL_PEEK_LIMIT;
 let expandedId = null; // ID of the message whose body is shown in full
@@ -46,6 +46,7 @@ const live = new Live({
   changed: redraw,
 });
 
+// Each loader's function returns the minimum delay, in milliseconds, before it may run again.
 const ringLoader = new Loader(async () => {
   ring = await live.request("ring");
   return 450;
@@ -101,7 +102,8 @@ const depthHistory = (queue) => [...(depths.get(queue.queue) ?? []), depth(queue
 const age = (queue, at) => (queue.oldest_age_ms === null ? "" : formatDuration(queue.oldest_age_ms + performance.now() - at));
 const nameOf = (addr) => ring?.nodes.find((node) => node.addr === addr)?.id ?? addr;
 
-function open() {
+/** Show the queue named in the URL fragment, or the list view if the fragment is empty. */
+function openFromUrl() {
   name = location.hash.slice(1);
   try {
     name = decodeURIComponent(name);
@@ -113,7 +115,7 @@ function open() {
   scrollTo(0, 0);
   redraw();
 }
-addEventListener("hashchange", open);
+addEventListener("hashchange", openFromUrl);
 
 // --- Ring --------------------------------------------------------------------------------------------
 
@@ -127,14 +129,14 @@ function RingAndNodes() {
   };
   const { change } = ring;
   const copies = Math.min(ring.replication_factor, ring.nodes.length);
-  const orphans = ring.partitions.filter((partition) => !partition.owner).length;
+  const leaderless = ring.partitions.filter((partition) => !partition.owner).length;
   return html`
     <section aria-labelledby="ring">
       <div class="head"><h2 id="ring">Ring</h2>
-        <span role="status" class=${orphans ? "bad" : "soft"}>
+        <span role="status" class=${leaderless ? "bad" : "soft"}>
           ${change
             ? `${nameOf(change.addr)} ${change.kind === "join" ? "is joining" : "is leaving"}: ${change.moved} of ${change.partitions} partitions have moved`
-            : orphans ? `${orphans} partitions have no leader, so their queues are unavailable` : `${copies} ${copies === 1 ? "replica" : "replicas"} of each partition`}
+            : leaderless ? `${leaderless} partitions have no leader, so their queues are unavailable` : `${copies} ${copies === 1 ? "replica" : "replicas"} of each partition`}
         </span>
       </div>
       <div class="ring-and-nodes">
@@ -290,7 +292,7 @@ const Messages = ({ total }) => html`
   ${total > messages.length && messages.length === peekLimit && html`
     <p class="more">The first ${messages.length} of ${formatNumber(total)}. ${peekLimit < MAX_ROWS && html`<button class="plain" onClick=${() => { peekLimit = MAX_ROWS; detailLoader.now(); }}>Show more</button>`}</p>`}`;
 
-open();
+openFromUrl();
 draw(() => html`
   <${Frame} name="Message queue" node=${nodes[0]?.id} live=${live}>
     ${name ? html`<${QueueDetail} />` : html`<${RingAndNodes} /><${Queues} />`}

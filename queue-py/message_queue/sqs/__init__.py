@@ -8,6 +8,5 @@ This layer has no storage of its own. SQS-specific properties of a queue, such a
 stored under `sqs` in the queue's settings. Those of a message are stored in headers whose names
 begin with `AWS.`.
 
-Many error messages copy the wording of SQS, including its grammar, because applications match on
-them.
+Many error messages copy the wording of SQS, including its grammar.
 """

@@ -98,30 +98,34 @@ async def test_large_redrive_continues_after_failover_without_duplicates(
     count = 3000
     async with queue_cluster(tmp_path) as cluster, cluster.client(0) as client:
         settings = {"max_deliveries": 1, "visibility_ms": 0}
-        reply = await client.request("PUT", "/queues/sick", body=msgspec.json.encode(settings))
+        reply = await client.request("PUT", "/queues/failing", body=msgspec.json.encode(settings))
         assert isinstance(reply, Reply)
         assert reply.status == 200
-        await produce_numbered(client, "sick", count)
+        await produce_numbered(client, "failing", count)
         for _ in range(count // 1000):
-            await request_with_retry(client, "GET", "/consume?queue=sick&max=1000")
+            await request_with_retry(client, "GET", "/consume?queue=failing&max=1000")
 
         async def all_dead() -> bool:
-            return (await request_with_retry(client, "GET", "/queues/sick")).json["dead"] == count  # type: ignore[no-any-return]
+            return (await request_with_retry(client, "GET", "/queues/failing")).json[
+                "dead"
+            ] == count  # type: ignore[no-any-return]
 
         await until("all messages are dead letters", all_dead)
-        peek = (await request_with_retry(client, "GET", "/queues/sick.dead/peek?max=1")).json[
+        peek = (await request_with_retry(client, "GET", "/queues/failing.dead/peek?max=1")).json[
             "messages"
         ][0]
-        assert (peek["source"], peek["reason"]) == ("sick", "max_deliveries")
+        assert (peek["source"], peek["reason"]) == ("failing", "max_deliveries")
         settings = {"max_deliveries": 5, "visibility_ms": 600_000}
-        await client.request("PUT", "/queues/sick", body=msgspec.json.encode(settings))
-        owner = await owner_of(cluster, "sick.dead")
+        await client.request("PUT", "/queues/failing", body=msgspec.json.encode(settings))
+        owner = await owner_of(cluster, "failing.dead")
         async with cluster.client((owner + 1) % 3) as other:
             redrive_client = cluster.client((owner + 2) % 3)
-            redrive_request = asyncio.create_task(redrive_client.post("/queues/sick/redrive", {}))
+            redrive_request = asyncio.create_task(
+                redrive_client.post("/queues/failing/redrive", {})
+            )
 
             async def redrive_has_started() -> bool:
-                return (await request_with_retry(other, "GET", "/queues/sick")).json["ready"] > 0  # type: ignore[no-any-return]
+                return (await request_with_retry(other, "GET", "/queues/failing")).json["ready"] > 0  # type: ignore[no-any-return]
 
             await until("the redrive has started", redrive_has_started)
             cluster.nodes[owner].kill()
@@ -131,16 +135,16 @@ async def test_large_redrive_continues_after_failover_without_duplicates(
             seen: list[int] = []
             while len(seen) < count:
                 reply = await request_with_retry(
-                    other, "GET", "/consume?queue=sick&max=1000&wait_ms=5000"
+                    other, "GET", "/consume?queue=failing&max=1000&wait_ms=5000"
                 )
                 assert reply.status == 200, f"{len(seen)} of {count}"
                 seen += [message_number(m) for m in reply.json["messages"]]
             assert sorted(seen) == list(range(count))
             # The redrive has ended, so a new one is accepted and finds nothing.
-            second_redrive = await request_with_retry(other, "POST", "/queues/sick/redrive", {})
+            second_redrive = await request_with_retry(other, "POST", "/queues/failing/redrive", {})
             assert (second_redrive.status, second_redrive.json["messages"]) == (200, 0)
 
 
 async def _redrive_has_finished(client: HttpClient, count: int) -> bool:
-    stats = (await request_with_retry(client, "GET", "/queues/sick")).json
+    stats = (await request_with_retry(client, "GET", "/queues/failing")).json
     return bool(stats["dead"] == 0 and stats["ready"] >= count)

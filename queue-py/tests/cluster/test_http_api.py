@@ -134,13 +134,13 @@ async def test_full_queue_rejects_whole_batch(client: HttpClient) -> None:
 
 
 async def test_max_selects_list_response_and_parameters_are_validated(client: HttpClient) -> None:
-    await produce(client, "most", 1)
-    many = (await get(client, "/consume?queue=most&max=1")).json
+    await produce(client, "list", 1)
+    many = (await get(client, "/consume?queue=list&max=1")).json
     assert [m["body"] for m in many["messages"]] == [1]
     for query in ("max=0", "max=1001", "max=x", "wait_ms=20001", "wait_ms=-1", "visibility_ms=-1"):
-        reply = await get(client, f"/consume?queue=most&{query}")
+        reply = await get(client, f"/consume?queue=list&{query}")
         assert (reply.status, reply.json["field"]) == (400, query.partition("=")[0])
-    assert (await get(client, "/consume?queue=most&max=1000")).status == 204
+    assert (await get(client, "/consume?queue=list&max=1000")).status == 204
 
 
 async def test_large_messages_are_split_across_responses(
@@ -163,14 +163,14 @@ async def test_large_messages_are_split_across_responses(
 async def test_unknown_queue_is_empty_and_can_be_long_polled(
     cluster: Cluster, client: HttpClient
 ) -> None:
-    assert (await get(client, "/consume?queue=unheard")).status == 204
+    assert (await get(client, "/consume?queue=unknown")).status == 204
     # Consuming did not create the queue.
-    assert (await get(client, "/queues/unheard")).status == 404
+    assert (await get(client, "/queues/unknown")).status == 404
     async with cluster.client(2) as other:
-        poll = asyncio.create_task(get(other, "/consume?queue=unheard&wait_ms=20000"))
+        poll = asyncio.create_task(get(other, "/consume?queue=unknown&wait_ms=20000"))
         await asyncio.sleep(0.1)
         assert not poll.done()
-        message_id = await produce(client, "unheard", "first")
+        message_id = await produce(client, "unknown", "first")
         assert (await poll).json["id"] == message_id
 
 
@@ -301,8 +301,8 @@ async def test_unissued_receipt_is_rejected(client: HttpClient) -> None:
 
 
 async def test_full_queue_accepts_retry_of_stored_message(client: HttpClient) -> None:
-    await put(client, "/queues/brim", {"max_length": 1})
-    fields = {"queue": "brim", "body": 1, "dedupe_id": "once"}
+    await put(client, "/queues/at-limit", {"max_length": 1})
+    fields = {"queue": "at-limit", "body": 1, "dedupe_id": "once"}
     first = await post(client, "/produce", fields)
     again = await post(client, "/produce", fields)
     assert (first.status, again.status) == (201, 200)
@@ -317,14 +317,14 @@ async def test_queue_reports_counts_placement_and_settings(
     cluster: Cluster, client: HttpClient
 ) -> None:
     settings: dict[str, Any] = {"visibility_ms": 5_000, "max_deliveries": 3, "max_length": 100}
-    settings |= {"retention_ms": 60_000, "dead_letter": "figures-morgue"}
-    reply = await put(client, "/queues/figures", settings)
+    settings |= {"retention_ms": 60_000, "dead_letter": "stats-failed"}
+    reply = await put(client, "/queues/stats", settings)
     assert (reply.status, reply.json["settings"]) == (200, settings)
-    await put(client, "/queues/figures", {"max_deliveries": None})
+    await put(client, "/queues/stats", {"max_deliveries": None})
     for n in range(3):
-        await produce(client, "figures", "x" * 100, delay_ms=60_000 if n == 2 else 0)
-    await consume_one(client, "figures")
-    stats = (await get(client, "/queues/figures")).json
+        await produce(client, "stats", "x" * 100, delay_ms=60_000 if n == 2 else 0)
+    await consume_one(client, "stats")
+    stats = (await get(client, "/queues/stats")).json
     assert (stats["ready"], stats["in_flight"], stats["delayed"], stats["dead"]) == (1, 1, 1, 0)
     assert stats["bytes"] >= 300
     assert stats["settings"] == {**settings, "max_deliveries": None}
@@ -333,7 +333,7 @@ async def test_queue_reports_counts_placement_and_settings(
     assert set(stats["replicas"]) == addresses
     assert any("oldest" in key for key in stats)
     listed = (await get(client, "/queues")).json["queues"]
-    assert [q["ready"] for q in listed if q["queue"] == "figures"] == [1]
+    assert [q["ready"] for q in listed if q["queue"] == "stats"] == [1]
 
 
 async def test_dead_letter_cycles_are_rejected(client: HttpClient) -> None:
@@ -416,22 +416,22 @@ async def test_dead_letters_record_source_and_redrive_is_exclusive(
 async def test_redrive_accepts_source_or_dead_letter_queue_name(
     client: HttpClient,
 ) -> None:
-    await put(client, "/queues/mill", {"max_deliveries": 1, "dead_letter": "morgue"})
-    ids = [await produce(client, "mill", n, headers={"source_id": 1}) for n in range(3)]
+    await put(client, "/queues/source", {"max_deliveries": 1, "dead_letter": "failed"})
+    ids = [await produce(client, "source", n, headers={"source_id": 1}) for n in range(3)]
     for message_id in ids:
-        await consume_one(client, "mill")
+        await consume_one(client, "source")
         assert (await post(client, "/nack", {"message_id": message_id})).status == 200
-    await until("all messages are dead letters", lambda: has_ready_count(client, "morgue", 3))
+    await until("all messages are dead letters", lambda: has_ready_count(client, "failed", 3))
     empty_redrive = await post(client, "/queues/unrelated/redrive", {})
     assert (empty_redrive.status, empty_redrive.json["messages"]) == (200, 0)
-    for queue, limit in (("morgue", 1), ("mill", 2)):
+    for queue, limit in (("failed", 1), ("source", 2)):
         redrive = await post(client, f"/queues/{queue}/redrive", {"max": limit})
         assert (redrive.status, redrive.json["messages"], redrive.json["queue"]) == (
             200,
             limit,
-            "morgue",
+            "failed",
         )
-    assert [(await consume_one(client, "mill"))["body"] for _ in range(3)] == [0, 1, 2]
+    assert [(await consume_one(client, "source"))["body"] for _ in range(3)] == [0, 1, 2]
 
 
 # --- Routing and cluster information --------------------------------------------------------------
@@ -482,9 +482,9 @@ async def test_server_header_does_not_reveal_implementation(cluster: Cluster) ->
 
 
 async def test_queue_list_shows_waiting_consumers(cluster: Cluster, client: HttpClient) -> None:
-    await put(client, "/queues/patience", {"visibility_ms": 30_000})
+    await put(client, "/queues/polled", {"visibility_ms": 30_000})
     async with cluster.client(0) as other:
-        poll = asyncio.create_task(get(other, "/consume?queue=patience&wait_ms=20000"))
-        await until("the consumer is waiting", lambda: has_waiting_consumer(client, "patience"))
-        await produce(client, "patience", 1)
+        poll = asyncio.create_task(get(other, "/consume?queue=polled&wait_ms=20000"))
+        await until("the consumer is waiting", lambda: has_waiting_consumer(client, "polled"))
+        await produce(client, "polled", 1)
         assert (await poll).status == 200

@@ -331,5 +331,5 @@ async def test_server_stops_reading_from_client_that_does_not_read(cluster: Clus
                     await stalled.ws.send_str(frame)
                 pytest.fail("the node accepted 500 MB from a client that reads nothing")
         async with StreamClient(cluster, 0) as other:
-            assert (await other.request("produce", queue="deaf", body=1))["status"] == 201
+            assert (await other.request("produce", queue="unaffected", body=1))["status"] == 201
         stalled.ws._response.close()  # Skip the close handshake, which would block.

@@ -160,19 +160,19 @@ async def test_long_poll_is_woken_by_produce_delay_and_nack(cluster: Cluster) ->
 
 
 async def test_disconnected_consumer_leases_nothing(cluster: Cluster) -> None:
-    owner = await owner_of(cluster, "hang-up")
+    owner = await owner_of(cluster, "disconnect")
     for index in (owner, (owner + 1) % 3):
         async with cluster.client(owner) as client:
-            await put(client, "/queues/hang-up", {"visibility_ms": 30_000})
+            await put(client, "/queues/disconnect", {"visibility_ms": 30_000})
             disconnecting_client = cluster.client(index)
             poll = asyncio.create_task(
-                disconnecting_client.get("/consume?queue=hang-up&wait_ms=15000")
+                disconnecting_client.get("/consume?queue=disconnect&wait_ms=15000")
             )
-            await until("the poll is waiting", lambda: has_waiting_consumer(client, "hang-up"))
+            await until("the poll is waiting", lambda: has_waiting_consumer(client, "disconnect"))
             disconnecting_client.close()
             poll.cancel()
-            message_id = await produce(client, "hang-up", "x")
-            received = (await get(client, "/consume?queue=hang-up&wait_ms=10000")).json
+            message_id = await produce(client, "disconnect", "x")
+            received = (await get(client, "/consume?queue=disconnect&wait_ms=10000")).json
             assert received["id"] == message_id
             # Even if the message was briefly leased to the closed connection, that is not an
             # attempt.
@@ -202,17 +202,17 @@ async def test_pipelined_requests_run_in_order_on_any_node(
 
 
 async def test_disconnect_with_pipelined_polls_leases_nothing(cluster: Cluster) -> None:
-    owner = await owner_of(cluster, "hang-up-behind")
-    poll = "/consume?queue=hang-up-behind&wait_ms=15000"
+    owner = await owner_of(cluster, "pipelined-polls")
+    poll = "/consume?queue=pipelined-polls&wait_ms=15000"
     async with cluster.client(owner) as client:
-        await put(client, "/queues/hang-up-behind", {"visibility_ms": 30_000})
+        await put(client, "/queues/pipelined-polls", {"visibility_ms": 30_000})
         for index in (owner, (owner + 1) % 3):
             disconnecting_client = await Pipeline.open(cluster, index)
             disconnecting_client.write([get_request(poll)] * 5)
-            await until("a poll is waiting", lambda: has_waiting_consumer(client, "hang-up-behind"))
+            await until("a poll waits", lambda: has_waiting_consumer(client, "pipelined-polls"))
             await disconnecting_client.close()
-            message_id = await produce(client, "hang-up-behind", "x")
-            received = (await get(client, "/consume?queue=hang-up-behind&wait_ms=10000")).json
+            message_id = await produce(client, "pipelined-polls", "x")
+            received = (await get(client, "/consume?queue=pipelined-polls&wait_ms=10000")).json
             assert (received["id"], received["attempt"]) == (message_id, 1)
             await post(client, "/ack", {"message_id": message_id})
 

@@ -147,7 +147,7 @@ class FakeNode:
 
     @staticmethod
     def _status(packed: int) -> int:
-        """Return 404 for sequence numbers that are multiples of 5, 409 for those of 7, or else 200."""
+        """Return 404 if the sequence number is a multiple of 5, 409 if of 7, or else 200."""
         seq = unpack_lsn(packed)[1]
         return 404 if seq % 5 == 0 else 409 if seq % 7 == 0 else 200
 

@@ -18,7 +18,7 @@ import pytest
 from testkit.cluster import Cluster, NodeView
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
-KEY, SECRET = "AKIDANYBODY", "any secret"
+KEY, SECRET = "AKIDEXAMPLE", "any secret"
 ENVIRONMENT = {
     "AWS_ACCESS_KEY_ID": KEY,
     "AWS_SECRET_ACCESS_KEY": SECRET,

@@ -54,7 +54,7 @@ async def test_wait_for_ring_returns_when_version_arrives(tmp_path: Path) -> Non
             node.replicator.ring = replace(INITIAL_RING, version=4)
 
     node.wait_for_change = wait_for_change
-    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # a part
+    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # partial fake
     assert await membership.wait_for_ring(Response(202, b'{"version":4}'))
     assert polls == 3
     assert not await membership.wait_for_ring(Response(202, b'{"version":5}'), timeout_s=0.0)
@@ -77,7 +77,7 @@ async def test_ring_writes_are_serialized_and_latest_wins(
 
     monkeypatch.setattr("message_queue.node.membership.save_ring", slow_save)
     node = FakeNode(INITIAL_RING)
-    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # a part
+    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # partial fake
     for version in (2, 3, 4):
         node.adopt(membership, version)
         await asyncio.sleep(0)
@@ -96,7 +96,7 @@ async def test_failed_ring_write_is_retried_on_next_change(
         raise OSError(28, "No space left on device")
 
     node = FakeNode(INITIAL_RING)
-    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # a part
+    membership = ClusterMembership(node, RingAssignment(0, "c", INITIAL_RING), tmp_path)  # type: ignore[arg-type]  # partial fake
     with monkeypatch.context() as patched:
         patched.setattr("message_queue.node.membership.save_ring", failing_save)
         node.adopt(membership, 2)
@@ -117,7 +117,7 @@ async def test_moved_member_receives_addresses_of_others(tmp_path: Path) -> None
     node.config.peers = ()
     moves: list[tuple[int, str]] = []
     node.links = SimpleNamespace(connected=set(), add_urls=lambda *move: moves.append(move))
-    membership = ClusterMembership(node, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
+    membership = ClusterMembership(node, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # partial fake
     assignment = await membership.admit(JoinRequest("d", "d:2", 3))
     assert isinstance(assignment, RingAssignment)
     assert dict(assignment.ring.members) == {0: Member("a:1"), 3: Member("d:2", "d")}
@@ -132,7 +132,7 @@ async def test_moved_member_receives_addresses_of_others(tmp_path: Path) -> None
 async def test_announced_addresses_are_stored(tmp_path: Path) -> None:
     ring = replace(INITIAL_RING, version=4)
     node = FakeNode(ring)
-    membership = ClusterMembership(node, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
+    membership = ClusterMembership(node, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # partial fake
     membership.record_announcement(2, "c:9", "c")
     await asyncio.gather(*node.tasks)
     stored = read_ring(tmp_path)
