@@ -43,8 +43,8 @@ def command_line(command: str) -> str:
 
 def _parse_name(text: str) -> str:
     """Validate a node name. Its characters are restricted because it appears in paths and logs."""
-    is_valid_length = text and len(text.encode()) <= MAX_NAME_BYTES and not text.startswith(".")
-    if not (is_valid_length and all(c.isascii() and (c.isalnum() or c in "._-") for c in text)):
+    has_valid_form = text and len(text.encode()) <= MAX_NAME_BYTES and not text.startswith(".")
+    if not (has_valid_form and all(c.isascii() and (c.isalnum() or c in "._-") for c in text)):
         raise ValueError(f"expected 1-64 letters, digits, '.', '_' or '-', got {text!r}")
     return text
 

@@ -10,7 +10,7 @@ from secure_store.core.policy import Effect, PolicySet, Verb, find_deciding_rule
 from secure_store.core.tokens import Principal
 
 
-def denied(
+def describe_denial(
     policies: PolicySet, principal: Principal, verb: Verb, key: str, display_key: str | None = None
 ) -> str:
     """Explain a denial, as in `DENIED user: write kunci1 (no rule allows it)`.
@@ -30,7 +30,7 @@ def denied(
     return f"DENIED {roles_text}: {verb} {key if display_key is None else display_key} ({reason})"
 
 
-def decided(
+def describe_decision(
     seq: int, changes: Sequence[Change], format_key: Callable[[str], str], *, alone: bool
 ) -> str:
     """Explain that a record is decided. `format_key` formats key names for the log."""
@@ -60,7 +60,7 @@ def describe_changes(changes: Sequence[Change], format_key: Callable[[str], str]
     return ", ".join(parts) or "internal changes only"
 
 
-def sent(message: Message) -> str | None:
+def describe_message(message: Message) -> str | None:
     """Explain an outgoing replication message, or return None if it is not worth logging."""
     match message:
         case Records(_, records) if records:

@@ -77,8 +77,8 @@ def run(config: Config) -> int:
     sys.setswitchinterval(0.0005)
     # Check the socket and the configured files before touching the data directory, so that a failed
     # start leaves nothing behind.
-    listening = process.bind(config.addr, "--addr")
-    with listening:
+    listening_socket = process.bind(config.addr, "--addr")
+    with listening_socket:
         static_tokens = load_tokens(config)
         base_roles = load_policies(config)
         if config.master_key_file is not None:
@@ -93,7 +93,7 @@ def run(config: Config) -> int:
                 return runner.run(
                     serve(
                         config,
-                        listening,
+                        listening_socket,
                         keyring,
                         static_tokens,
                         base_roles,
@@ -181,7 +181,7 @@ def load_state(
 
 async def serve(
     config: Config,
-    listening: socket.socket,
+    listening_socket: socket.socket,
     keyring: Keyring,
     static_tokens: dict[bytes, Principal],
     base_roles: dict[str, tuple[Rule, ...]] | None,
@@ -252,11 +252,13 @@ async def serve(
     reload_task = asyncio.create_task(reload_certificates(tls), name="certificates")
     try:
         audit.start()
-        lost = recover_audit_entries(node, database, state.visible_seq)
-        report_startup(config, node, audit, generated_cert=generated_cert, lost_lines=lost)
+        recovered_entries = recover_audit_entries(node, database, state.visible_seq)
+        report_startup(
+            config, node, audit, generated_cert=generated_cert, recovered_entries=recovered_entries
+        )
         engine.start(writer, links, recovered, effects)
         node.start_background_tasks(clock)
-        await http_server.listen(listening, None, listener.accept)
+        await http_server.listen(listening_socket, None, listener.accept)
         process.tune_garbage_collector()
         log.info("listening on https://%s", config.addr)
         await stop.wait()
@@ -264,8 +266,8 @@ async def serve(
         listener.close()
         async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
             await node.hand_over()
-            for stream in (node.events, node.watches):
-                stream.close()
+            for stream_hub in (node.events, node.watches):
+                stream_hub.close()
             await links.stop()
             await http_server.stop(DRAIN_TIMEOUT_S)  # Let requests in flight finish and be audited.
             await node.stop()
@@ -289,7 +291,12 @@ def recover_audit_entries(node: StoreNode, database: Database, visible_seq: int)
 
 
 def report_startup(
-    config: Config, node: StoreNode, audit: AuditLog, *, generated_cert: bool, lost_lines: int
+    config: Config,
+    node: StoreNode,
+    audit: AuditLog,
+    *,
+    generated_cert: bool,
+    recovered_entries: int,
 ) -> None:
     """Log startup warnings, and record the start in the audit log."""
     if generated_cert:
@@ -306,10 +313,10 @@ def report_startup(
         log.warning(
             "moved an incomplete last line of %d bytes out of the audit log", audit.torn_bytes
         )
-    if lost_lines:
-        log.warning("recovered %d audit entries for writes of the previous run", lost_lines)
-    if audit.missing:
-        node.on_audit_lost(audit.missing)
+    if recovered_entries:
+        log.warning("recovered %d audit entries for writes of the previous run", recovered_entries)
+    if audit.loss_description:
+        node.on_audit_lost(audit.loss_description)
     if audit.has_broken_chain:
         log.error(
             "the last audit entry does not match its MAC: run %s", command_line("audit verify")

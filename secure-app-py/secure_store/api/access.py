@@ -29,7 +29,7 @@ def authenticate(context: RequestContext) -> None:
     if _SIMPLE_TARGET.fullmatch(context.target) is None:
         parameters = parse_qsl(context.target.partition("?")[2], keep_blank_values=True)
         if not _TOKEN_PARAMETERS.isdisjoint(name.lower() for name, _ in parameters):
-            raise _invalid_request("A token must not stand in the URL")
+            raise _invalid_request_error("A token must not stand in the URL")
     token = (
         bearer_token(context.headers)
         if context.dialect is None
@@ -49,19 +49,19 @@ def bearer_token(headers: Mapping[str, str]) -> str:
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
-def check_one_token(values: list[str]) -> None:
+def reject_duplicate_authorization(values: list[str]) -> None:
     """Raise a 400 if there is more than one `Authorization` header."""
     if len(values) > 1:
-        raise _invalid_request("More than one Authorization header")
+        raise _invalid_request_error("More than one Authorization header")
 
 
-def invalid_token() -> ApiError:
+def invalid_token_error() -> ApiError:
     """Build the 401 for a token that is not valid."""
     challenge = REALM + ', error="invalid_token"'
     return ApiError(401, UNAUTHORIZED, headers={"WWW-Authenticate": challenge})
 
 
-def _invalid_request(error: str) -> ApiError:
+def _invalid_request_error(error: str) -> ApiError:
     challenge = REALM + ', error="invalid_request"'
     return ApiError(400, error, headers={"WWW-Authenticate": challenge})
 
@@ -71,7 +71,7 @@ def _count_invalid_token(context: RequestContext) -> ApiError:
     service = context.service
     wait_ms = service.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
     if not wait_ms:
-        return invalid_token()
+        return invalid_token_error()
     service.metrics.throttled += 1
     seconds = str(-(-wait_ms // 1000))
     return ApiError(429, "Too many invalid tokens", headers={"Retry-After": seconds})
@@ -97,10 +97,10 @@ def require(context: RequestContext, verb: Verb, key: str) -> None:
     """Raise a 403 unless the principal may perform `verb` on `key`."""
     if not context.service.allows(context.principal, verb, key):
         context.service.log_denied(context.principal, verb, key)
-        raise forbidden()
+        raise forbidden_error()
 
 
-def forbidden(reason: str = "") -> ApiError:
+def forbidden_error(reason: str = "") -> ApiError:
     """Build a 403. All denials have the same body, so `reason` goes into `WWW-Authenticate`."""
     challenge = REALM + ', error="insufficient_scope"'
     if reason:
@@ -111,16 +111,16 @@ def forbidden(reason: str = "") -> ApiError:
 def require_primary(service: Service) -> None:
     """Raise a 421 on a replica."""
     if not service.accepts_writes():
-        raise not_primary(service)
+        raise not_primary_error(service)
 
 
 def check_read_from(context: RequestContext) -> None:
     """Raise a 421 on a replica if the request has the header `X-Read-From: primary`."""
     if not context.service.accepts_writes() and context.headers.get("X-Read-From") == "primary":
-        raise not_primary(context.service)
+        raise not_primary_error(context.service)
 
 
-def not_primary(service: Service) -> ApiError:
+def not_primary_error(service: Service) -> ApiError:
     """Build the 421 that directs a client to the primary."""
     return ApiError(421, "Not the primary", primary=service.primary_url())
 
@@ -132,7 +132,7 @@ def audit_outcome(status: int) -> str:
     return "denied" if status in (401, 403, 429) else "failed"
 
 
-def audit_unavailable() -> ApiError:
+def audit_unavailable_error() -> ApiError:
     """Build the 503 for requests that arrive while the audit log cannot be written."""
     headers = {"Retry-After": "1"}
     return ApiError(503, "Audit log unavailable", headers=headers, definite=True)
@@ -184,7 +184,7 @@ async def wait_for_audit(
         await durable  # The audit log fails this future if the disk fails or hangs.
     except Exception as e:
         context.service.metrics.audit_refusals += 1
-        error = audit_unavailable()
+        error = audit_unavailable_error()
         error.details["definite"] = audit_outcome(status) != "allowed"
         raise error from e
 

@@ -73,15 +73,15 @@ async def list_tokens(context: RequestContext) -> Response:
     """List all tokens, or one page of them if the query has a `limit`."""
     query = read_query(context, TokensQuery)
     access.require(context, "admin", "tokens")
-    tokens, parts = context.service.tokens(), []
+    tokens, encoded_batches = context.service.tokens(), []
     if query.limit is not None:
         return await _list_token_page(tokens, query.limit, query.after)
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
-        parts.append(
+        encoded_batches.append(
             _encode([_describe_token(t) for t in tokens[start : start + TOKEN_BATCH_SIZE]])[1:-1]
         )
         await asyncio.sleep(0)
-    return Response(b'{"tokens":[%s]}' % b",".join(parts))
+    return Response(b'{"tokens":[%s]}' % b",".join(encoded_batches))
 
 
 async def _list_token_page(tokens: tuple[PutToken, ...], limit: int, after: str) -> Response:
@@ -142,7 +142,7 @@ async def create_token(context: RequestContext) -> Response:
     try:
         return await write(context, (AddOp(change),), lambda _: response_body, cache_response=False)
     except OperationFailedError:  # The caller's token was revoked in the meantime.
-        raise access.invalid_token() from None
+        raise access.invalid_token_error() from None
 
 
 def _child_ceilings(
@@ -150,12 +150,12 @@ def _child_ceilings(
 ) -> tuple[tuple[str, ...], ...]:
     """Return the ancestor roles that limit a new token, or raise a 403 if it is not allowed."""
     if principal.uses_left >= 0:
-        raise access.forbidden("a token with a use limit cannot create tokens")
+        raise access.forbidden_error("a token with a use limit cannot create tokens")
     if service.would_escalate(principal, roles):
-        raise access.forbidden("the requested roles have more permissions than this token")
+        raise access.forbidden_error("the requested roles have more permissions than this token")
     ceilings = tuple(dict.fromkeys((*principal.ceilings, principal.roles)))
     if len(ceilings) > MAX_CEILINGS:
-        raise access.forbidden("the chain of parent tokens is too long")
+        raise access.forbidden_error("the chain of parent tokens is too long")
     return ceilings
 
 
@@ -218,8 +218,8 @@ async def put_policy(context: RequestContext) -> Response:
     service, principal = context.service, context.principal
     if role in principal.roles:
         policies = {**service.policies(), role: body.rules}
-        pooled = [rule for name in principal.roles for rule in policies.get(name, ())]
-        if not is_allowed(pooled, "admin", "policies"):
+        combined_rules = [rule for name in principal.roles for rule in policies.get(name, ())]
+        if not is_allowed(combined_rules, "admin", "policies"):
             raise ApiError(409, "This would lock you out of the policies")
     response_body = _encode({"status": "ok", "role": role})
     return await write(context, (AddOp(PutPolicy(role, body.rules)),), lambda _: response_body)

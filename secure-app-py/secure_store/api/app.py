@@ -74,7 +74,7 @@ class SecureApi(Api):
     def _admit(self, route: Route, context: RequestContext) -> None:
         """Check the audit log and the token, or raise a 503, 400, 401 or 429."""
         if not route.is_probe and self._service.audit.unavailable_reason() is not None:
-            raise access.audit_unavailable()
+            raise access.audit_unavailable_error()
         if not route.is_public:
             access.authenticate(context)
 
@@ -193,7 +193,7 @@ class SecureApi(Api):
         )
         try:
             try:
-                access.check_one_token(request.headers.getall("Authorization", []))
+                access.reject_duplicate_authorization(request.headers.getall("Authorization", []))
                 self._admit(route, context)
             except ApiError as e:
                 response: web.StreamResponse = self._error_response(request, context, e)
@@ -218,10 +218,10 @@ class SecureApi(Api):
 
     def _find_route(self, request: web.BaseRequest) -> Route:
         try:
-            result, _ = self.route_table.find(request.method, request.raw_path.partition("?")[0])
+            match, _ = self.route_table.find(request.method, request.raw_path.partition("?")[0])
         except ApiError:
             return _UNKNOWN_ROUTE
-        return self._routes[result.method, result.path]
+        return self._routes[match.method, match.path]
 
     def _error_response(
         self, request: web.BaseRequest, context: RequestContext, e: ApiError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from secure_store.api.access import not_primary
+from secure_store.api.access import not_primary_error
 from secure_store.api.service import PromotionRejectedError, Service
 from secure_store.core import kv, plan
 from secure_store.core.policy import PolicyError
@@ -25,7 +25,7 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
         case plan.PreconditionFailedError():
             return ApiError(412, "Precondition failed", current_version=error.current)
         case plan.WriteRejectedError() if error.not_primary:
-            return not_primary(service)
+            return not_primary_error(service)
         case plan.WriteRejectedError():
             return ApiError(503, error.reason, headers=RETRY_HEADERS, definite=True)
         case plan.OutcomeUnknownError():

@@ -23,7 +23,7 @@ Count = Annotated[int, Meta(ge=0)]
 Ok = Literal["ok"]
 
 
-class _Exact(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _StrictResponse(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Base class for responses that have no additional fields."""
 
 
@@ -43,14 +43,14 @@ class Problem(msgspec.Struct, frozen=True):
     instance: str
 
 
-class Value(_Exact, frozen=True):
+class Value(_StrictResponse, frozen=True):
     """The response to `GET /get`."""
 
     key: str
     value: msgspec.Raw
 
 
-class Stored(_Exact, frozen=True):
+class Stored(_StrictResponse, frozen=True):
     """The response to `POST /set`."""
 
     status: Ok
@@ -58,28 +58,28 @@ class Stored(_Exact, frozen=True):
     value: msgspec.Raw
 
 
-class Changed(_Exact, frozen=True):
+class Changed(_StrictResponse, frozen=True):
     """The response to `POST /delete`, `/undelete` and `/destroy`."""
 
     status: Ok
     key: str
 
 
-class Transacted(_Exact, frozen=True):
+class Transacted(_StrictResponse, frozen=True):
     """The response to `POST /txn`, with the resulting version of each operation."""
 
     status: Ok
     versions: tuple[Count, ...]
 
 
-class History(_Exact, frozen=True):
+class History(_StrictResponse, frozen=True):
     """The response to `GET /history`, oldest version first."""
 
     key: str
     versions: tuple[VersionInfo, ...]
 
 
-class AuditPage(_Exact, frozen=True):
+class AuditPage(_StrictResponse, frozen=True):
     """The response to `GET /audit`.
 
     For a search, pass `before` to get the next page. It is null if there are no older entries.
@@ -89,7 +89,7 @@ class AuditPage(_Exact, frozen=True):
     before: Count | msgspec.UnsetType | None = msgspec.UNSET
 
 
-class Rights(_Exact, frozen=True):
+class Rights(_StrictResponse, frozen=True):
     """Whether a token may read the audit log, the policies and the token list."""
 
     audit: bool
@@ -97,7 +97,7 @@ class Rights(_Exact, frozen=True):
     tokens: bool
 
 
-class Whoami(_Exact, frozen=True):
+class Whoami(_StrictResponse, frozen=True):
     """The response to `GET /whoami`. `expires_ms` is in UTC milliseconds, or null for never."""
 
     node: str  # The node that responded.
@@ -107,7 +107,7 @@ class Whoami(_Exact, frozen=True):
     may_see: Rights
 
 
-class TokenInfo(_Exact, frozen=True):
+class TokenInfo(_StrictResponse, frozen=True):
     """A token without its secret. Times are UTC milliseconds, and null means never."""
 
     accessor: str
@@ -119,7 +119,7 @@ class TokenInfo(_Exact, frozen=True):
     parent: str | None
 
 
-class Tokens(_Exact, frozen=True):
+class Tokens(_StrictResponse, frozen=True):
     """The response to `GET /tokens`. `total` and `next` are present if `limit` was given."""
 
     tokens: tuple[TokenInfo, ...]
@@ -127,7 +127,7 @@ class Tokens(_Exact, frozen=True):
     next: str | None = None
 
 
-class TokenMade(_Exact, frozen=True):
+class TokenMade(_StrictResponse, frozen=True):
     """The response to `POST /tokens`. The token cannot be retrieved again."""
 
     status: Ok
@@ -136,34 +136,34 @@ class TokenMade(_Exact, frozen=True):
     expires_ms: Count | None
 
 
-class TokenRevoked(_Exact, frozen=True):
+class TokenRevoked(_StrictResponse, frozen=True):
     """The response to `DELETE /tokens`."""
 
     status: Ok
     accessor: str
 
 
-class Policies(_Exact, frozen=True):
+class Policies(_StrictResponse, frozen=True):
     """The response to `GET /policies`."""
 
     roles: dict[str, tuple[Rule, ...]]
 
 
-class Policy(_Exact, frozen=True):
+class Policy(_StrictResponse, frozen=True):
     """The response to `GET /policies/{role}`."""
 
     role: str
     rules: tuple[Rule, ...]
 
 
-class PolicyPut(_Exact, frozen=True):
+class PolicyPut(_StrictResponse, frozen=True):
     """The response to `PUT /policies/{role}`."""
 
     status: Ok
     role: str
 
 
-class PolicyVerdict(_Exact, frozen=True):
+class PolicyVerdict(_StrictResponse, frozen=True):
     """The response to `GET /policies/{role}/check`. `rule` is null if no rule matches."""
 
     role: str
@@ -173,7 +173,7 @@ class PolicyVerdict(_Exact, frozen=True):
     rule: Rule | None
 
 
-class Promoted(_Exact, frozen=True):
+class Promoted(_StrictResponse, frozen=True):
     """The response to `POST /admin/promote`."""
 
     status: Ok
@@ -182,7 +182,7 @@ class Promoted(_Exact, frozen=True):
     forced: bool
 
 
-class Rotated(_Exact, frozen=True):
+class Rotated(_StrictResponse, frozen=True):
     """The response to `POST /admin/rotate`."""
 
     status: Ok
@@ -191,14 +191,14 @@ class Rotated(_Exact, frozen=True):
     master: bool
 
 
-class Peer(_Exact, frozen=True):
+class Peer(_StrictResponse, frozen=True):
     """The name and URL of the peer. They are empty if unknown."""
 
     id: str
     url: str
 
 
-class Replication(_Exact, frozen=True, kw_only=True):
+class Replication(_StrictResponse, frozen=True, kw_only=True):
     """The response to `GET /replication`.
 
     `replica_lag` is present only on a connected primary. It counts records, and is null if unknown.
@@ -222,7 +222,7 @@ class Replication(_Exact, frozen=True, kw_only=True):
     replica_lag: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
-class AuditState(_Exact, frozen=True):
+class AuditState(_StrictResponse, frozen=True):
     """The state of this node's audit log, and the last anchor stored for the peer's log."""
 
     seq: Count
@@ -242,13 +242,13 @@ class Status(Replication, frozen=True, kw_only=True):
     demo_tokens: bool
 
 
-class Alive(_Exact, frozen=True):
+class Alive(_StrictResponse, frozen=True):
     """The response to `GET /healthz`."""
 
     status: Literal["alive"]
 
 
-class Ready(_Exact, frozen=True):
+class Ready(_StrictResponse, frozen=True):
     """The response to `GET /readyz`."""
 
     status: Literal["ready"]

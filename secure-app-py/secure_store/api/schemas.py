@@ -25,16 +25,16 @@ MAX_TTL_MS = 10 * 365 * 86_400_000
 
 T = TypeVar("T")
 MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
-_TOO_LONG = b"0" * (MAX_DIGITS + 1)
-_DIGITS = bytes.maketrans(b"123456789", b"000000000")
+_OVERLONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
+_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
 _ops_decoder = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])
 _cached_decoder = cache(msgspec.json.Decoder)
 _MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # Parsing -0 as an integer would lose the sign.
 
 
 # The patterns only document the schema. core.policy performs the full validation.
-_NO_CONTROLS = {"pattern": r"^[^\u0000-\u001f\u007f]+$", "examples": ["a/b"]}
-Key = Annotated[str, Meta(min_length=1, max_length=256, extra_json_schema=_NO_CONTROLS)]
+_KEY_SCHEMA = {"pattern": r"^[^\u0000-\u001f\u007f]+$", "examples": ["a/b"]}
+Key = Annotated[str, Meta(min_length=1, max_length=256, extra_json_schema=_KEY_SCHEMA)]
 RoleName = Annotated[str, Meta(extra_json_schema={"pattern": r"^[a-z][a-z0-9._-]{0,63}$"})]
 VersionNumber = Annotated[int, Meta(ge=1, le=1 << 53)]
 ExpectedVersion = Annotated[int, Meta(ge=0, le=1 << 53)]
@@ -308,8 +308,8 @@ def _decode_with_raw_numbers(raw: bytes) -> Any:
         return _exact_number_decoder.decode(raw)
     if (
         len(raw) > MAX_DIGITS
-        and _TOO_LONG in raw.translate(_DIGITS)
-        and _TOO_LONG in json_body.strip_strings(raw).translate(_DIGITS)
+        and _OVERLONG_DIGIT_RUN in raw.translate(_DIGITS_TO_ZERO)
+        and _OVERLONG_DIGIT_RUN in json_body.strip_strings(raw).translate(_DIGITS_TO_ZERO)
     ):
         raise ValueError("Number out of range")
     if b"-0" in raw and _MINUS_ZERO.search(raw):

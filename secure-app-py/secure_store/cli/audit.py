@@ -96,7 +96,7 @@ def verify_log(
         summary += (
             f", {result.unanchored} after the last anchor" if anchors else ", no anchors given"
         )
-        if result.is_text:
+        if result.was_reformatted:
             summary += "; the line endings or encoding changed, but the content is intact"
         echo(summary)
     else:

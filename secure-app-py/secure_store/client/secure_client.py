@@ -107,9 +107,9 @@ class SecureClient:
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        exc_type: type[BaseException] | None,
+        exc_value: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         session_key = _current_session_key()
         if self._open_counts[session_key] > 1:

@@ -191,7 +191,7 @@ class VerifyResult(msgspec.Struct, frozen=True):
     entries: int
     unanchored: int
     first: int = 1
-    is_text: bool = False
+    was_reformatted: bool = False
 
 
 def verify(
@@ -215,11 +215,11 @@ def verify(
     for checkpoint in checkpoints:
         anchors.setdefault(checkpoint.seq, set()).add(checkpoint.mac)
     lines = iter(raw_lines)
-    previous = FIRST_MAC
+    previous_mac = FIRST_MAC
     count = 0
     first = 1
-    is_text = False
-    rewritten: int | None = None
+    was_reformatted = False
+    rewritten_seq: int | None = None
     for raw in lines:
         if not raw.endswith(b"\n"):
             if next(lines, None) is not None:
@@ -230,27 +230,27 @@ def verify(
                     count,
                 )
             torn = VerifyResult(VerifyCode.TORN, count + 1, "The last line is incomplete", count, 0)
-            return _compare_with_anchors(count, rewritten, anchors, torn)
-        expected = count + 1
+            return _compare_with_anchors(count, rewritten_seq, anchors, torn)
+        expected_seq = count + 1
         parsed = parse_line(raw)
         if parsed is None:
-            return _failure(VerifyCode.EDIT, expected, "Not a canonical line", count)
-        is_text = is_text or normalize_line(raw) != raw
+            return _failure(VerifyCode.EDIT, expected_seq, "Not a canonical line", count)
+        was_reformatted = was_reformatted or normalize_line(raw) != raw
         line, body = parsed
         if count == 0 and start is not None and _matches_start_marker(start, line, raw, key):
-            previous, count, first = bytes.fromhex(line.mac), line.seq, line.seq
+            previous_mac, count, first = bytes.fromhex(line.mac), line.seq, line.seq
             continue
-        if line.seq != expected:
-            return _classify_gap(line.seq, expected, lines, count)
-        mac = compute_mac(key, previous, body)
+        if line.seq != expected_seq:
+            return _classify_gap(line.seq, expected_seq, lines, count)
+        mac = compute_mac(key, previous_mac, body)
         if not hmac.compare_digest(mac.hex(), line.mac):
-            return _failure(VerifyCode.EDIT, expected, "The line does not fit its MAC", count)
-        previous = mac
-        count = expected
-        if rewritten is None and count in anchors and mac.hex() not in anchors[count]:
-            rewritten = count
-    result = _compare_with_anchors(count, rewritten, anchors, None)
-    return msgspec.structs.replace(result, first=first, is_text=is_text)
+            return _failure(VerifyCode.EDIT, expected_seq, "The line does not fit its MAC", count)
+        previous_mac = mac
+        count = expected_seq
+        if rewritten_seq is None and count in anchors and mac.hex() not in anchors[count]:
+            rewritten_seq = count
+    result = _compare_with_anchors(count, rewritten_seq, anchors, None)
+    return msgspec.structs.replace(result, first=first, was_reformatted=was_reformatted)
 
 
 def _matches_start_marker(start: StartMarker, line: AuditLine, raw: bytes, key: bytes) -> bool:
@@ -275,23 +275,25 @@ def _classify_gap(actual: int, expected: int, rest: Iterable[bytes], count: int)
 
 
 def _compare_with_anchors(
-    count: int, rewritten: int | None, anchors: dict[int, set[str]], torn: VerifyResult | None
+    count: int, rewritten_seq: int | None, anchors: dict[int, set[str]], torn: VerifyResult | None
 ) -> VerifyResult:
-    last = max(anchors, default=0)
+    last_anchor_seq = max(anchors, default=0)
     for seq in sorted(anchors):
         if len(anchors[seq]) > 1:
             return _failure(
                 VerifyCode.FORK, seq, "Two different checkpoints were signed for this entry", count
             )
-    if rewritten is not None:
-        return _failure(VerifyCode.REWRITE, rewritten, "The chain does not match its anchor", count)
-    if last > count:
+    if rewritten_seq is not None:
+        return _failure(
+            VerifyCode.REWRITE, rewritten_seq, "The chain does not match its anchor", count
+        )
+    if last_anchor_seq > count:
         return _failure(
             VerifyCode.CUT,
             count + 1,
-            f"An anchor shows that the log had at least {last} entries",
+            f"An anchor shows that the log had at least {last_anchor_seq} entries",
             count,
         )
     if torn is not None:
         return torn
-    return VerifyResult(VerifyCode.OK, 0, "", count, count - last if anchors else count)
+    return VerifyResult(VerifyCode.OK, 0, "", count, count - last_anchor_seq if anchors else count)

@@ -17,13 +17,13 @@ def advance_commit(state: PairState, effects: Effects, now_ms: int) -> None:
         return
     replicated_seq = state.session.acked_visible_seq if state.session is not None else 0
     if not state.wants_replica or not (state.durable.in_step or state.desired.in_step):
-        decided = state.durable_seq
+        decided_seq = state.durable_seq
     else:
         unreplicated_limit = state.barrier_seq if state.desired.in_step else 0
-        decided = min(state.durable_seq, max(replicated_seq, unreplicated_limit))
-    if decided > state.visible_seq:
-        state.visible_seq = decided
-        effects.visible = decided
+        decided_seq = min(state.durable_seq, max(replicated_seq, unreplicated_limit))
+    if decided_seq > state.visible_seq:
+        state.visible_seq = decided_seq
+        effects.visible = decided_seq
     while state.pending and state.pending[0].seq <= state.visible_seq:
         write = state.pending.popleft()
         degraded = state.wants_replica and write.seq > replicated_seq

@@ -164,14 +164,14 @@ def update_in_step(state: PairState, effects: Effects, now_ms: int) -> None:
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
-    near = state.last.seq - session.acked_seq <= MAX_IN_STEP_LAG
-    if not state.desired.in_step and not state.durable.in_step and near:
+    is_near = state.last.seq - session.acked_seq <= MAX_IN_STEP_LAG
+    if not state.desired.in_step and not state.durable.in_step and is_near:
         state.barrier_seq = state.last.seq
         save_state(state, effects, in_step=True)
     # Writes that the primary acknowledged alone must be durable and visible on the replica before
     # the session goes live.
-    caught_up = near and session.acked_visible_seq >= state.barrier_seq
-    if state.in_step and session.phase is Phase.CATCHUP and caught_up:
+    is_caught_up = is_near and session.acked_visible_seq >= state.barrier_seq
+    if state.in_step and session.phase is Phase.CATCHUP and is_caught_up:
         session.phase = Phase.LIVE
         effects.notes.append(("in_step", f"replica {state.desired.peer_id} is in step"))
         send(state, effects, InStep(), now_ms)

@@ -70,9 +70,9 @@ class TokenSet:
             heapq.heappush(self._expiring, entry)
         return [accessor for _, accessor in entries]
 
-    def find(self, hashed: bytes, now_ms: int) -> Principal | None:
+    def find(self, digest: bytes, now_ms: int) -> Principal | None:
         """Return the principal for a token hash, or None if the token is not valid now."""
-        accessor = self._by_hash.get(hashed)
+        accessor = self._by_hash.get(digest)
         if accessor is None:
             return None
         token = self.by_accessor[accessor]

@@ -31,7 +31,7 @@ class AuditOutbox:
         self._pending_watermarks: deque[tuple[AuditWatermark, int]] = deque()
         self._watermark = AuditWatermark()
         self._visible_seq = 0
-        self.installs = 0
+        self.snapshot_count = 0
 
     def recover(
         self, watermark: AuditWatermark, records: Iterable[Record], visible_seq: int
@@ -120,4 +120,4 @@ class AuditOutbox:
         self._existing.clear()
         self._visible_seq = seq
         self._watermark = AuditWatermark(seq, self._watermark.line)
-        self.installs += 1
+        self.snapshot_count += 1

@@ -129,8 +129,8 @@ class Engine:
         self._replica_flag = replica_flag
         self._slow_motion = SlowMotion(CLASSROOM_DELAY_S) if slow_motion else None
         self._events: deque[Event] = deque()
-        self._arriving: list[int] = []
-        self._stepping = False
+        self._new_requests: list[int] = []
+        self._is_stepping = False
         self.pending = PendingRequests()
         self._undecided: deque[tuple[Record, tuple[Change, ...]]] = deque()
         self._planned: deque[tuple[int, tuple[Change, ...]]] = deque()
@@ -138,7 +138,7 @@ class Engine:
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
         self._batching = BatchScheduler(
-            self._loop, lambda: len(self._arriving), self._submit_arrivals
+            self._loop, lambda: len(self._new_requests), self._submit_arrivals
         )
         self.last_checkpoint_s = 0.0
 
@@ -156,9 +156,9 @@ class Engine:
             self.link_monitor.set_reason(
                 f"nothing is heard of the primary {self.state.desired.peer_url}"
             )
-        self._stepping = True
+        self._is_stepping = True
         self._run_effects(effects)
-        self._stepping = False
+        self._is_stepping = False
         self._drain()
         self._spawn(self._tick_loop())
 
@@ -173,15 +173,15 @@ class Engine:
             Exception: Any error of `plan.plan`.
         """
         request, future = self.pending.add_write(write)
-        if not self._arriving:  # Writes that arrive together are planned as one batch.
+        if not self._new_requests:  # Writes that arrive together are planned as one batch.
             self._batching.begin()
-        self._arriving.append(request)
+        self._new_requests.append(request)
         return await future
 
     def _submit_arrivals(self) -> None:
-        arrived, self._arriving = tuple(self._arriving), []
-        self._batching.record_batch(len(arrived))
-        self.feed(WritesArrived(arrived, monotonic_ms()))
+        requests, self._new_requests = tuple(self._new_requests), []
+        self._batching.record_batch(len(requests))
+        self.feed(WritesArrived(requests, monotonic_ms()))
 
     async def promote(self, *, force: bool) -> PromotionResult:
         """Try to promote this node, and return the outcome."""
@@ -246,7 +246,7 @@ class Engine:
             self.feed(Tick(monotonic_ms()))
             self.pending.tick()
             self.writer.update_watermark(
-                self._node.outbox.durable_watermark(), self._node.outbox.installs
+                self._node.outbox.durable_watermark(), self._node.outbox.snapshot_count
             )
             if self.writer.is_full:
                 self.pending.abandon_writes(DISK_FULL)
@@ -264,14 +264,14 @@ class Engine:
         self._drain()
 
     def _drain(self) -> None:
-        if self._stepping:
+        if self._is_stepping:
             return  # An effect has queued an event. The running loop below will handle it.
-        self._stepping = True
+        self._is_stepping = True
         try:
             while self._events:
                 self._run_effects(machine.step(self.state, self._events.popleft()))
         finally:
-            self._stepping = False
+            self._is_stepping = False
         self.links.flush()
         self._update_dial_target()
 
@@ -333,7 +333,10 @@ class Engine:
     def _send(self, messages: list[tuple[int, Message]]) -> None:
         for link, message in messages:
             self.links.send(link, message)
-            if self._node.explainer.enabled and (text := explain.sent(message)) is not None:
+            if (
+                self._node.explainer.enabled
+                and (text := explain.describe_message(message)) is not None
+            ):
                 self._node.explainer.step(text)
         self._send_checkpoint(messages[-1][0])
 

@@ -155,12 +155,14 @@ class StoreNode:
             and not 0 < cached.expires_ms <= wall_ms()
         ):
             return cached
-        static = self._static_tokens.get(digest)
-        hashed = token_hash(view.token_key or b"", token)
-        stored = view.tokens.find(hashed, wall_ms())
-        if stored is not None and self.engine.state.has_unconfirmed_tail():
-            stored = view.head_tokens.find(hashed, wall_ms())  # Honor an undecided revocation.
-        principal = static or stored
+        static_principal = self._static_tokens.get(digest)
+        keyed_digest = token_hash(view.token_key or b"", token)
+        stored_principal = view.tokens.find(keyed_digest, wall_ms())
+        if stored_principal is not None and self.engine.state.has_unconfirmed_tail():
+            stored_principal = view.head_tokens.find(
+                keyed_digest, wall_ms()
+            )  # Honor an undecided revocation.
+        principal = static_principal or stored_principal
         if principal is not None and principal.uses_left < 0:
             if len(self._token_cache) >= MAX_CACHED_TOKENS:
                 self._token_cache.clear()
@@ -189,7 +191,7 @@ class StoreNode:
     def log_denied(self, principal: Principal, verb: Verb, key: str) -> None:
         """Log a denial and the rule that caused it."""
         self.explainer.event(
-            explain.denied(self._view.policies, principal, verb, key, self.audit_key(key))
+            explain.describe_denial(self._view.policies, principal, verb, key, self.audit_key(key))
         )
 
     def would_escalate(self, principal: Principal, roles: tuple[str, ...]) -> bool:
@@ -546,7 +548,9 @@ class StoreNode:
         if self.explainer.enabled:
             state = self.engine.state
             alone = state.is_primary and (state.degraded or not state.wants_replica)
-            self.explainer.step(explain.decided(position.seq, changes, self.audit_key, alone=alone))
+            self.explainer.step(
+                explain.describe_decision(position.seq, changes, self.audit_key, alone=alone)
+            )
         audit_seq = self.outbox.on_decided(changes, position.seq, position.epoch)
         self.watches.publish(changes, position)
         self._dashboard.on_decided(changes)

@@ -53,7 +53,7 @@ class Sink:
         self._written_bytes = 0  # How much of `_unsynced` has been passed to the OS.
         self._needs_truncate = False  # Whether the file may contain garbage after the durable part.
         self.failure: str | None = None
-        self.losses: deque[str] = deque()  # Messages that the log has not collected yet.
+        self.loss_reports: deque[str] = deque()  # Messages that the log has not collected yet.
 
     def open(self) -> None:
         """Open the current segment for appending."""
@@ -143,7 +143,7 @@ class Sink:
             problem = "was cut"
         else:
             return False
-        self.losses.append(f"{self.path} {problem}")
+        self.loss_reports.append(f"{self.path} {problem}")
         self._durable_bytes = self._written_bytes = 0
         self._needs_truncate = False
         self.rotate()
@@ -209,16 +209,16 @@ def raw_lines(path: Path) -> Iterator[bytes]:
 class LogTail:
     """The end of a sink: its last complete entry, and any *torn* (incomplete) line after it."""
 
-    def __init__(self, line: AuditLine | None, torn: bytes, *, is_chain_valid: bool) -> None:
+    def __init__(self, line: AuditLine | None, torn_line: bytes, *, is_chain_valid: bool) -> None:
         self.seq = line.seq if line is not None else 0
         self.mac = bytes.fromhex(line.mac) if line is not None else FIRST_MAC
-        self.torn = torn
+        self.torn_line = torn_line
         self.is_chain_valid = is_chain_valid  # Whether the last line's MAC is correct.
 
 
 def read_tail(path: Path, key: bytes) -> LogTail:
     """Read and check the last lines of a sink. Use `verify` to check the whole log."""
-    torn = b""
+    torn_line = b""
     complete_lines: list[bytes] = []
     for segment in reversed(segments(path)):
         with segment.open("rb") as f:
@@ -226,7 +226,7 @@ def read_tail(path: Path, key: bytes) -> LogTail:
             f.seek(max(0, size - _TAIL_BYTES))
             *lines, rest = f.read().split(b"\n")
         if segment == path:
-            torn = rest
+            torn_line = rest
         complete_lines = [line + b"\n" for line in lines] + complete_lines
         if len(complete_lines) >= 2:
             break
@@ -237,18 +237,22 @@ def read_tail(path: Path, key: bytes) -> LogTail:
             is_chain_valid = False
             continue
         previous_line = parse_line(complete_lines[-1]) if complete_lines else None
-        previous = bytes.fromhex(previous_line[0].mac) if previous_line is not None else FIRST_MAC
-        is_chain_valid = is_chain_valid and compute_mac(key, previous, last[1]).hex() == last[0].mac
-        return LogTail(last[0], torn, is_chain_valid=is_chain_valid)
-    return LogTail(None, torn, is_chain_valid=is_chain_valid)
+        previous_mac = (
+            bytes.fromhex(previous_line[0].mac) if previous_line is not None else FIRST_MAC
+        )
+        is_chain_valid = (
+            is_chain_valid and compute_mac(key, previous_mac, last[1]).hex() == last[0].mac
+        )
+        return LogTail(last[0], torn_line, is_chain_valid=is_chain_valid)
+    return LogTail(None, torn_line, is_chain_valid=is_chain_valid)
 
 
-def remove_torn_line(path: Path, torn: bytes) -> None:
+def remove_torn_line(path: Path, torn_line: bytes) -> None:
     """Truncate an incomplete last line, and save its bytes in a separate file."""
-    new_size = path.stat().st_size - len(torn)
+    new_size = path.stat().st_size - len(torn_line)
     saved_path = path.with_name(f"{path.name}.torn-{new_size}")
     with saved_path.open("wb") as f:
-        f.write(torn)
+        f.write(torn_line)
         f.flush()
         sync(f.fileno())
     with path.open("r+b") as f:
@@ -288,13 +292,13 @@ def newest_record(path: Path, key: bytes, after_seq: int) -> tuple[int, int, int
         none.
     """
     newest = (0, 0, 0)
-    previous = FIRST_MAC
+    previous_mac = FIRST_MAC
     for line, raw in entries_after(path, max(0, after_seq - 1)):
         if line.seq > after_seq and (line.epoch, line.record) > newest[:2]:
             parsed = parse_line(raw)
-            if parsed is not None and compute_mac(key, previous, parsed[1]).hex() == line.mac:
+            if parsed is not None and compute_mac(key, previous_mac, parsed[1]).hex() == line.mac:
                 newest = (line.epoch, line.record, line.seq)
-        previous = bytes.fromhex(line.mac)
+        previous_mac = bytes.fromhex(line.mac)
     return newest
 
 

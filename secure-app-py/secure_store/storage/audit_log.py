@@ -88,11 +88,11 @@ class AuditLog:
         self._on_state = on_state
         self._on_lost = on_lost
         self.torn_bytes = 0
-        self.missing = ""
+        self.loss_description = ""
         """A description of the entries that were lost since the last run, if any."""
         self.has_broken_chain = False
         sinks = [Sink(path) for path in paths]
-        self._last = self._durable_end = self._recover(sinks, known_seq)
+        self._chain_end = self._durable_end = self._recover(sinks, known_seq)
         self._written_seq = self._durable_end[0]
         self._workers = [SinkWorker(sink, self._durable_end, self._on_progress) for sink in sinks]
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -119,9 +119,9 @@ class AuditLog:
         try:
             tails = [read_tail(sink.path, self._key) for sink in sinks]
             for sink, tail in zip(sinks, tails, strict=True):
-                if tail.torn:
-                    remove_torn_line(sink.path, tail.torn)
-                    self.torn_bytes += len(tail.torn)
+                if tail.torn_line:
+                    remove_torn_line(sink.path, tail.torn_line)
+                    self.torn_bytes += len(tail.torn_line)
                 self.has_broken_chain = self.has_broken_chain or not tail.is_chain_valid
             longest = max(range(len(tails)), key=lambda i: tails[i].seq)
             for sink, tail in zip(sinks, tails, strict=True):
@@ -131,7 +131,7 @@ class AuditLog:
                         (raw for _, raw in entries_after(sinks[longest].path, tail.seq)), sink
                     )
             if tails[longest].seq < known_seq:
-                self.missing = (
+                self.loss_description = (
                     f"it ended with entry {tails[longest].seq}, and {known_seq} was written"
                 )
                 for sink in sinks:
@@ -157,7 +157,7 @@ class AuditLog:
         """The sequence number of the last entry, whether or not it is durable."""
         if self._pending_reads:
             self._chain_reads()
-        return self._last[0]
+        return self._chain_end[0]
 
     @property
     def fsyncs(self) -> int:
@@ -193,7 +193,7 @@ class AuditLog:
         """
         if self._failure is not None:
             return self._failure
-        unwritten = self._last[0] - self._written_seq
+        unwritten = self._chain_end[0] - self._written_seq
         return "too many lines are waiting" if unwritten > MAX_UNWRITTEN_ENTRIES else None
 
     def append(
@@ -218,7 +218,7 @@ class AuditLog:
         """
         if self._pending_reads:
             self._chain_reads()  # Preserve the order of requests.
-        seq = self._last[0] + 1
+        seq = self._chain_end[0] + 1
         entry = AuditEntry(
             action=action,
             addr=addr,
@@ -234,8 +234,8 @@ class AuditLog:
             ts=self.format_timestamp(at_ms),
             who=who,
         )
-        line, mac = self._encoder.encode(self._last[1], entry)
-        self._last = end = (seq, mac)
+        line, mac = self._encoder.encode(self._chain_end[1], entry)
+        self._chain_end = end = (seq, mac)
         self._start_watchdog()
         urgency = FlushUrgency.SYNCED if urgent else FlushUrgency.BATCHED
         for worker in self._workers:
@@ -258,7 +258,7 @@ class AuditLog:
         reads, self._pending_reads = self._pending_reads, []
         if not reads:
             return
-        seq, mac = self._last
+        seq, mac = self._chain_end
         encode, node = self._encoder.encode, self._node_id
         lines: list[bytes] = []
         for action, addr, request_id, who, key, at_ms in reads:
@@ -277,7 +277,7 @@ class AuditLog:
             )
             line, mac = encode(mac, entry)
             lines.append(line)
-        self._last = end = (seq, mac)
+        self._chain_end = end = (seq, mac)
         self._start_watchdog()
         for worker in self._workers:
             worker.put(b"".join(lines), end, FlushUrgency.BATCHED)
@@ -350,8 +350,8 @@ class AuditLog:
     def _update_progress(self) -> None:
         """Wake up waiters, detect failure or recovery, and abandon lagging sinks."""
         for worker in self._workers:
-            while worker.sink.losses:
-                self._on_lost(worker.sink.losses.popleft())
+            while worker.sink.loss_reports:
+                self._on_lost(worker.sink.loss_reports.popleft())
         active = [w for w in self._workers if not w.abandoned]
         durable = max((w.durable for w in self._workers), key=lambda end: end[0])
         written_seq = max(w.written[0] for w in self._workers)
@@ -364,7 +364,7 @@ class AuditLog:
         failures = [w.failure for w in active if w.failure is not None]
         if len(failures) == len(active):
             self._fail("; ".join(failures))
-        elif self._failure is not None and self.seq == self._last[0]:
+        elif self._failure is not None and self.seq == self._chain_end[0]:
             self._failure = None
             self._on_state(None)
             self._log_rejections()
@@ -393,7 +393,7 @@ class AuditLog:
     def _check_for_hang(self) -> None:
         """Fail the log if pending entries make no progress, so that requests do not hang."""
         self._watchdog = None
-        if self._durable_end[0] == self._last[0] or self._loop is None:
+        if self._durable_end[0] == self._chain_end[0] or self._loop is None:
             self._stalled_checks = 0
             return
         self._stalled_checks += 1

@@ -12,7 +12,7 @@ from secure_store.storage.audit_files import Sink
 BATCH_INTERVAL_S = 0.1
 RETRY_INTERVAL_S = 0.2
 SLOW_WRITE_S = 0.005  # After a direct write this slow, the thread handles the next writes.
-WRITES_AFTER_SLOW = 100
+THREAD_WRITES_AFTER_SLOW = 100
 
 
 class FlushUrgency(IntEnum):
@@ -47,7 +47,7 @@ class SinkWorker:
         self.abandoned = False
         self.fsyncs = 0
         self._on_progress = on_progress
-        self._lock = threading.Condition()
+        self._condition = threading.Condition()
         self._lines: list[bytes] = []
         self._bytes = 0
         self._last = end
@@ -59,16 +59,16 @@ class SinkWorker:
 
     def put(self, line: bytes, end: ChainEnd, urgency: FlushUrgency) -> None:
         """Queue encoded lines. `end` identifies the last of them."""
-        with self._lock:
+        with self._condition:
             self._lines.append(line)
             self._bytes += len(line)
             self._last = end
             if self._sync_deadline is None:
                 self._sync_deadline = time.monotonic() + BATCH_INTERVAL_S
-                self._lock.notify()
+                self._condition.notify()
             if urgency > self._urgency:
                 self._urgency = urgency
-                self._lock.notify()
+                self._condition.notify()
 
     def try_write_directly(self) -> bool:
         """Pass all queued lines to the OS without waking the thread. Return whether that worked."""
@@ -88,20 +88,20 @@ class SinkWorker:
                 return False  # The thread retries and reports the failure.
             self.written = last
             if time.monotonic() - started_at > SLOW_WRITE_S:
-                self._direct_writes_to_skip = WRITES_AFTER_SLOW
+                self._direct_writes_to_skip = THREAD_WRITES_AFTER_SLOW
         finally:
             self.sink.mutex.release()
         return True
 
     def raise_urgency(self, urgency: FlushUrgency) -> None:
         """Raise the urgency of the queued lines."""
-        with self._lock:
+        with self._condition:
             if urgency > self._urgency:
                 self._urgency = urgency
-                self._lock.notify()
+                self._condition.notify()
 
     def _take_lines(self) -> tuple[bytes, ChainEnd]:
-        with self._lock:
+        with self._condition:
             lines, self._lines, self._bytes = self._lines, [], 0
             return b"".join(lines), self._last
 
@@ -112,16 +112,16 @@ class SinkWorker:
 
     def abandon(self) -> None:
         """Stop writing to a sink that is too far behind. The next start repairs it."""
-        with self._lock:
+        with self._condition:
             self.abandoned = True
             self._lines.clear()
-            self._lock.notify()
+            self._condition.notify()
 
     def stop(self) -> None:
         """Ask the thread to write the remaining lines and exit."""
-        with self._lock:
+        with self._condition:
             self._stopping = True
-            self._lock.notify()
+            self._condition.notify()
 
     def _run(self) -> None:
         while (needs_sync := self._wait_for_work()) is not None:
@@ -145,19 +145,19 @@ class SinkWorker:
             if self._stopping:
                 return
             time.sleep(RETRY_INTERVAL_S)
-            with self._lock:
+            with self._condition:
                 self._urgency = FlushUrgency.SYNCED  # Retry, including any new lines.
 
     def _wait_for_work(self) -> bool | None:
         """Wait for work. Return whether to fsync, or None if the thread should exit."""
-        with self._lock:
+        with self._condition:
             while not (self._stopping or self.abandoned or self._urgency):
                 remaining_s = (
                     None if self._sync_deadline is None else self._sync_deadline - time.monotonic()
                 )
                 if remaining_s is not None and remaining_s <= 0:
                     break
-                self._lock.wait(remaining_s)
+                self._condition.wait(remaining_s)
             if self.abandoned or (self._stopping and self._sync_deadline is None):
                 return None
             overdue = self._sync_deadline is not None and self._sync_deadline <= time.monotonic()
@@ -166,7 +166,7 @@ class SinkWorker:
             return needs_sync
 
     def _reset_sync_deadline(self) -> None:
-        with self._lock:
+        with self._condition:
             has_pending = self._last != self.durable
             self._sync_deadline = time.monotonic() + BATCH_INTERVAL_S if has_pending else None
 

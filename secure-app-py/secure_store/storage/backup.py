@@ -95,19 +95,26 @@ def create(data_dir: Path, keyring: Keyring, out: Path, *, node: str, made_at: s
     """
     if out.exists():
         raise BackupError(f"{out} already exists and will not be overwritten")
-    copy = out.with_name(f".{out.name}.{os.getpid()}.db")
+    database_copy = out.with_name(f".{out.name}.{os.getpid()}.db")
     temp_path = out.with_name(f".{out.name}.{os.getpid()}.new")
     try:
-        manifest, keyring_file = _copy_database(data_dir, keyring, copy, node=node, made_at=made_at)
+        manifest, keyring_file = _copy_database(
+            data_dir, keyring, database_copy, node=node, made_at=made_at
+        )
         fd = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(fd, "wb") as f:
             make_private(temp_path)  # Windows ignores the mode passed to os.open().
             mac = hmac.new(keyring.derive(b"backup"), digestmod="sha256")
-            text = msgspec.json.encode(manifest)
-            for chunk in (MAGIC, len(text).to_bytes(4, "big"), text, keyring_file):
+            manifest_json = msgspec.json.encode(manifest)
+            for chunk in (
+                MAGIC,
+                len(manifest_json).to_bytes(4, "big"),
+                manifest_json,
+                keyring_file,
+            ):
                 f.write(chunk)
                 mac.update(chunk)
-            with copy.open("rb") as source:
+            with database_copy.open("rb") as source:
                 while chunk := source.read(_CHUNK_BYTES):
                     f.write(chunk)
                     mac.update(chunk)
@@ -125,21 +132,21 @@ def create(data_dir: Path, keyring: Keyring, out: Path, *, node: str, made_at: s
         is_output_error = getattr(e, "sqlite_errorname", "") in _OUTPUT_ERRORS
         raise BackupError(f"{out.parent if is_output_error else data_dir}: {e}") from None
     finally:
-        copy.unlink(missing_ok=True)
+        database_copy.unlink(missing_ok=True)
         temp_path.unlink(missing_ok=True)
     return manifest
 
 
 def _copy_database(
-    data_dir: Path, keyring: Keyring, copy: Path, *, node: str, made_at: str
+    data_dir: Path, keyring: Keyring, database_copy: Path, *, node: str, made_at: str
 ) -> tuple[Manifest, bytes]:
     """Copy and verify the database. Return the manifest and the contents of the keyring file."""
-    with closing(Database(data_dir / "store.db", keyring)) as live:
-        live.copy_to(copy)
+    with closing(Database(data_dir / "store.db", keyring)) as source:
+        source.copy_to(database_copy)
     # Read the keyring after the copy, so that it includes any key added in between. If a rotation
     # has just retired a key that the copy needs, the inspection below fails.
     keyring_file = (data_dir / "keyring.json").read_bytes()
-    with closing(Database(copy, keyring)) as database:
+    with closing(Database(database_copy, keyring)) as database:
         database.begin_read()
         if problems := list(database.inspect()):
             raise BackupError(
@@ -156,7 +163,7 @@ def _copy_database(
     audit_tail = read_tail(data_dir / "audit" / "audit.log", keyring.audit_mac_key)
     parts = (
         Part(PARTS[0], len(keyring_file), hashlib.sha256(keyring_file).hexdigest()),
-        Part(PARTS[1], copy.stat().st_size, _sha256(copy)),
+        Part(PARTS[1], database_copy.stat().st_size, _sha256(database_copy)),
     )
     manifest = Manifest(
         made_at,
@@ -284,7 +291,7 @@ def restore(
         OSError: A file cannot be read or written.
     """
     dir_exists = data_dir.exists()
-    if dir_exists and any(path_entry.name != "lost+found" for path_entry in data_dir.iterdir()):
+    if dir_exists and any(entry.name != "lost+found" for entry in data_dir.iterdir()):
         raise BackupError(f"{data_dir} is not empty and will not be overwritten")
     data_dir.parent.mkdir(parents=True, exist_ok=True)
     temp_path = (
@@ -323,14 +330,14 @@ def _move_into_data_dir(temp_path: Path, data_dir: Path) -> None:
     owner = data_dir.stat()
     moved: list[Path] = []
     try:
-        for path_entry in sorted(temp_path.iterdir()):
+        for entry in sorted(temp_path.iterdir()):
             if sys.platform != "win32" and os.geteuid() == 0:
-                os.chown(path_entry, owner.st_uid, owner.st_gid)
-            moved.append(path_entry.rename(data_dir / path_entry.name))
+                os.chown(entry, owner.st_uid, owner.st_gid)
+            moved.append(entry.rename(data_dir / entry.name))
         sync_directory(data_dir)
     except OSError:
-        for path_entry in moved:
-            path_entry.unlink()
+        for entry in moved:
+            entry.unlink()
         raise
 
 

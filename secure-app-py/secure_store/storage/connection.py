@@ -232,21 +232,21 @@ class Connection:
 
     # The integrity summary
 
-    def row_hash(self, name: bytes, ciphertext: bytes) -> int:
+    def row_hash(self, row_id: bytes, ciphertext: bytes) -> int:
         """Return a row's contribution to the set hash."""
         digest = self._row_hasher.copy()
-        digest.update(ciphertext[:HEADER_BYTES] + name)
+        digest.update(ciphertext[:HEADER_BYTES] + row_id)
         return int.from_bytes(digest.digest(), "big")
 
-    def track_insert(self, name: bytes, ciphertext: bytes) -> None:
+    def track_insert(self, row_id: bytes, ciphertext: bytes) -> None:
         """Add a row to the summary."""
-        self._set_hash ^= self.row_hash(name, ciphertext)
+        self._set_hash ^= self.row_hash(row_id, ciphertext)
         self._rows += 1
         self._changed = True
 
-    def track_delete(self, name: bytes, ciphertext: bytes) -> None:
+    def track_delete(self, row_id: bytes, ciphertext: bytes) -> None:
         """Remove a deleted or replaced row from the summary. The ciphertext's header is enough."""
-        self._set_hash ^= self.row_hash(name, ciphertext)
+        self._set_hash ^= self.row_hash(row_id, ciphertext)
         self._rows -= 1
         self._changed = True
 

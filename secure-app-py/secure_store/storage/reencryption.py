@@ -44,16 +44,16 @@ class _Table:
         aad: Callable[..., bytes],
         row_id: Callable[..., bytes] | None,
     ) -> None:
-        self.order = columns.split(",")[0]
+        self.sort_column = columns.split(",")[0]
         self.page_sql = (
-            f"SELECT {columns}, {HEADER_SQL} FROM {table} WHERE {self.order} > ? "  # noqa: S608 - constants
-            f"ORDER BY {self.order} LIMIT {BATCH_ROWS}"
+            f"SELECT {columns}, {HEADER_SQL} FROM {table} WHERE {self.sort_column} > ? "  # noqa: S608 - constants
+            f"ORDER BY {self.sort_column} LIMIT {BATCH_ROWS}"
         )
-        self.read_sql = f"SELECT sealed FROM {table} WHERE {self.order} = ?"  # noqa: S608 - constants
-        self.write_sql = f"UPDATE {table} SET sealed = ? WHERE {self.order} = ?"  # noqa: S608 - constants
+        self.read_sql = f"SELECT sealed FROM {table} WHERE {self.sort_column} = ?"  # noqa: S608 - constants
+        self.write_sql = f"UPDATE {table} SET sealed = ? WHERE {self.sort_column} = ?"  # noqa: S608 - constants
         self.aad = aad
         self.row_id = row_id
-        self.before_first: Any = -(1 << 63) if self.order in ("seq", "id") else ""
+        self.before_first: Any = -(1 << 63) if self.sort_column in ("seq", "id") else ""
 
 
 def _named_aad(table: str) -> Callable[[str], bytes]:

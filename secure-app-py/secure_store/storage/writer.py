@@ -106,7 +106,7 @@ class Writer:
         self._thread_commits_left = 0  # Nonzero after the disk was slow.
         self._unreported = 0  # Submissions that the thread has not reported back yet.
         # Shared with the thread and guarded by `_condition`. Work is done in submission order.
-        self._wake = threading.Condition()
+        self._condition = threading.Condition()
         self._queue: list[PersistOp] = []
         self._tasks: list[Callable[[], None]] = []
         self._submissions = 0
@@ -117,7 +117,7 @@ class Writer:
         self._backlog = Backlog(database, now_ms)
         self._log_first, self._log_count, self._log_bytes = database.log_size()
         self._watermark = self._pending_watermark = database.load_watermark()
-        self._installs = 0
+        self._snapshot_count = 0
         self._saving_watermark = False
         self._wal_bytes_left = CHECKPOINT_BYTES
         self.commits = 0
@@ -153,14 +153,14 @@ class Writer:
         self._backlog.put(decided)
         self._schedule_apply()
 
-    def update_watermark(self, watermark: AuditWatermark, installs: int) -> None:
+    def update_watermark(self, watermark: AuditWatermark, snapshot_count: int) -> None:
         """Save the audit watermark with the next batch of applied records.
 
         `snapshot_count` is the number of snapshot installations that the caller has seen. The
         watermark is ignored if another snapshot has been installed since.
         """
-        with self._wake:
-            if installs == self._installs:
+        with self._condition:
+            if snapshot_count == self._snapshot_count:
                 self._pending_watermark = watermark
         if watermark.line - self._watermark.line > WATERMARK_INTERVAL_LINES and not (
             self._saving_watermark or self._failed
@@ -181,9 +181,9 @@ class Writer:
             on_done: Called on the writer thread after the last step.
             undo: Called after a step was rolled back.
         """
-        with self._wake:
+        with self._condition:
             self._job, self._job_at_s = _Job(job, on_done, undo), 0.0
-            self._wake.notify()
+            self._condition.notify()
         self._submit()  # From now on, the thread owns the database.
 
     async def stop(self) -> None:
@@ -191,9 +191,9 @@ class Writer:
         if self._apply_handle is not None:
             self._apply_handle.cancel()
         self._submit()
-        with self._wake:
+        with self._condition:
             self._stopping = True
-            self._wake.notify()
+            self._condition.notify()
         await self._loop.run_in_executor(None, self._thread.join)
 
     # Code that runs on the event loop
@@ -216,11 +216,11 @@ class Writer:
         if self._failed or not (ops or tasks):
             return
         self._unreported += 1
-        with self._wake:
+        with self._condition:
             self._queue.extend(ops)
             self._tasks.extend(tasks)
             self._submissions += 1
-            self._wake.notify()
+            self._condition.notify()
 
     def _commit_inline(self) -> None:
         if not self._inline_ops or self._failed:
@@ -363,14 +363,14 @@ class Writer:
 
         The result is empty if only the background job is due.
         """
-        with self._wake:
+        with self._condition:
             while not (self._submissions or self._stopping):
                 wait_s = None
                 if self._job is not None:
                     wait_s = self._job_at_s - time.monotonic()
                     if wait_s <= 0:
                         break
-                self._wake.wait(wait_s)
+                self._condition.wait(wait_s)
             if self._stopping and not self._submissions:
                 return None
             work = self._queue, self._tasks, self._submissions
@@ -385,7 +385,7 @@ class Writer:
             job.undo()
             raise
         on_done = None
-        with self._wake:
+        with self._condition:
             self._job_at_s = time.monotonic() + JOB_PAUSE_S
             if is_finished and self._job is job:
                 on_done, self._job = job.on_done, None
@@ -415,8 +415,8 @@ class Writer:
         for op in ops:
             if isinstance(op, InstallSnapshot):
                 self._backlog.reset(op.begin.position.seq)
-                with self._wake:
-                    self._installs += 1
+                with self._condition:
+                    self._snapshot_count += 1
                     self._watermark = self._pending_watermark = self._database.load_watermark()
 
     def _persist(self, op: PersistOp) -> None:

@@ -46,17 +46,17 @@ class Listener:
         self._on_handshake_failed = on_handshake_failed
         self._accept_task: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
-        self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
+        self._silent_connections: dict[socket.socket, asyncio.TimerHandle] = {}
         self._handshakes: dict[asyncio.Task[None], None] = {}  # An ordered set, oldest first.
         self._resume_timer: asyncio.TimerHandle | None = None
 
     async def accept(
-        self, listening: socket.socket, factory: ProtocolFactory, _: ssl.SSLContext | None
+        self, listening_socket: socket.socket, factory: ProtocolFactory, _: ssl.SSLContext | None
     ) -> Callable[[], None]:
         """Start accepting connections for `HttpServer`, and return a function that stops it."""
-        self._listening, self._factory = listening, factory
+        self._listening_socket, self._factory = listening_socket, factory
         try:
-            self._loop.add_reader(self._listening, self._accept)
+            self._loop.add_reader(self._listening_socket, self._accept)
         except NotImplementedError:
             self._accept_task = self._loop.create_task(self._accept_by_task(), name="accept")
         return self.close
@@ -66,10 +66,10 @@ class Listener:
         if self._accept_task is not None:
             self._accept_task.cancel()
         else:
-            self._loop.remove_reader(self._listening)
+            self._loop.remove_reader(self._listening_socket)
         if self._resume_timer is not None:
             self._resume_timer.cancel()
-        for connection in list(self._silent):
+        for connection in list(self._silent_connections):
             self._drop(connection)
         for task in self._handshakes:
             task.cancel()
@@ -77,12 +77,12 @@ class Listener:
     def _accept(self) -> None:
         for _ in range(ACCEPT_BATCH_SIZE):
             try:
-                connection, _ = self._listening.accept()
+                connection, _ = self._listening_socket.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as e:  # Out of file descriptors. Pause to serve existing connections.
                 log.error("cannot accept connections: %s", e)
-                self._loop.remove_reader(self._listening)
+                self._loop.remove_reader(self._listening_socket)
                 self._resume_timer = self._loop.call_later(1.0, self._resume_accepting)
                 return
             connection.setblocking(False)
@@ -91,17 +91,17 @@ class Listener:
 
     def _evict_if_full(self) -> None:
         """At the limit, drop the oldest silent connection, or else the oldest handshake."""
-        if len(self._silent) + len(self._handshakes) < self._max_pending:
+        if len(self._silent_connections) + len(self._handshakes) < self._max_pending:
             return
-        if self._silent:
-            self._drop(next(iter(self._silent)))
+        if self._silent_connections:
+            self._drop(next(iter(self._silent_connections)))
         else:
             next(iter(self._handshakes)).cancel()
 
     async def _accept_by_task(self) -> None:
         while True:
             try:
-                connection, _ = await self._loop.sock_accept(self._listening)
+                connection, _ = await self._loop.sock_accept(self._listening_socket)
             except ConnectionError as e:
                 log.debug("a client disconnected before it was accepted: %s", e)
             except OSError as e:
@@ -131,16 +131,16 @@ class Listener:
             self._reject(connection, first_byte)
 
     def _resume_accepting(self) -> None:
-        self._loop.add_reader(self._listening, self._accept)
+        self._loop.add_reader(self._listening_socket, self._accept)
 
     def _inspect(self, connection: socket.socket) -> None:
         """Start TLS or reject the connection, depending on its first byte, or wait for it."""
         try:
             first_byte = connection.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
-            if connection not in self._silent:
+            if connection not in self._silent_connections:
                 timer = self._loop.call_later(FIRST_BYTE_TIMEOUT_S, self._drop, connection)
-                self._silent[connection] = timer
+                self._silent_connections[connection] = timer
                 self._loop.add_reader(connection, self._inspect, connection)
             return
         except OSError:
@@ -162,7 +162,7 @@ class Listener:
         connection.close()
 
     def _stop_watching(self, connection: socket.socket) -> None:
-        timer = self._silent.pop(connection, None)
+        timer = self._silent_connections.pop(connection, None)
         if timer is not None:
             timer.cancel()
             self._loop.remove_reader(connection)

@@ -423,13 +423,13 @@ async def patch_metadata(request: RequestContext) -> Response:
     body = read_json(request, _metadata_decoder)
     fields: dict[str, object] = dict(_requested_settings(body))
     entries = body.custom_metadata or {}
-    new = _validate_custom_metadata(
+    new_notes = _validate_custom_metadata(
         {name: note for name, note in entries.items() if note is not None}
     )
 
     def change(old: KeySettings) -> KeySettings:
         notes = {name: note for name, note in old.notes.items() if name not in entries}
-        return msgspec.structs.replace(old, **fields, notes={**notes, **new})
+        return msgspec.structs.replace(old, **fields, notes={**notes, **new_notes})
 
     access.require_primary(request.service)
     await _key_state(request, key)

@@ -177,13 +177,13 @@ async def _change_state(request: RequestContext, key: str, op: Op) -> Response:
     """Apply `op` if the caller holds the lock, or if it names no lock and the state is unlocked."""
     lock_id = request.query().get("ID", "")
     for _ in range(MAX_ATTEMPTS):
-        own = await _read_lock(request, _locked_state_key(key) + LOCK_SUFFIX)
-        if own.version and own.id != lock_id:
-            return Response(own.document, 423)
-        locks = [own]
-        if lock_id and not own.version:
+        state_lock = await _read_lock(request, _locked_state_key(key) + LOCK_SUFFIX)
+        if state_lock.version and state_lock.id != lock_id:
+            return Response(state_lock.document, 423)
+        locks = [state_lock]
+        if lock_id and not state_lock.version:
             locks.append(await _find_lock(request, lock_id))
-        checks = (CheckOp(each.key, each.version) for each in locks)
+        checks = (CheckOp(held_lock.key, held_lock.version) for held_lock in locks)
         try:
             _, headers = await submit_write(request, (*checks, op), ignore_missing=True)
         except OperationFailedError:  # The lock changed after it was read.

@@ -25,7 +25,7 @@ from testkit.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
 TOKEN = "token-admin-123"
-HAS_MODES = sys.platform != "win32"  # Windows ACLs are tested in nodekit.
+HAS_POSIX_MODES = sys.platform != "win32"  # Windows ACLs are tested in nodekit.
 
 
 async def run(root: Path, *args: str, token: str = TOKEN) -> subprocess.CompletedProcess[str]:
@@ -57,7 +57,7 @@ async def test_token_and_policy_commands(tmp_path: Path) -> None:
             *urls,
         )
         assert created.returncode == 0, created.stderr
-        assert not HAS_MODES or stat.S_IMODE((tmp_path / "ci.token").stat().st_mode) == 0o600
+        assert not HAS_POSIX_MODES or stat.S_IMODE((tmp_path / "ci.token").stat().st_mode) == 0o600
         accessor = created.stdout.split("accessor ")[1].split(";")[0]
         rejected = await run(
             tmp_path, "token", "create", "--role", "admin", "--out", "none/x", *urls
@@ -172,7 +172,7 @@ async def test_token_bootstrap_works_offline(tmp_path: Path) -> None:
     text = (tmp_path / "t.json").read_text()
     assert first.stdout.strip() not in text
     assert [row["name"] for row in json.loads(text)] == ["ops", "b"]
-    assert not HAS_MODES or stat.S_IMODE((tmp_path / "t.json").stat().st_mode) == 0o600
+    assert not HAS_POSIX_MODES or stat.S_IMODE((tmp_path / "t.json").stat().st_mode) == 0o600
     again = await run(tmp_path, "token", "bootstrap", "t.json", "--name", "b")
     assert again.returncode == 2
 
@@ -183,22 +183,22 @@ async def test_key_rotation_online_and_offline(tmp_path) -> None:
             for i in range(120):
                 await store.set(f"k{i % 30}", {"n": i, "pad": "x" * 500})
             created = await store.create_token(["user"])
-            serving = asyncio.create_task(_write_forever(store))
+            writer_task = asyncio.create_task(_write_forever(store))
             result = await run(tmp_path, "key", "rotate", "--master", "--url", cluster.url(0))
             assert (result.returncode, result.stdout) == (
                 0,
                 "nodeA: all rows are encrypted with data key 2\n",
             )
-            serving.cancel()
-        old = tmp_path / "data" / "nodeA" / "master.key.old"
-        assert old.exists()
-        old.unlink()
+            writer_task.cancel()
+        old_key_path = tmp_path / "data" / "nodeA" / "master.key.old"
+        assert old_key_path.exists()
+        old_key_path.unlink()
         cluster.power_cut()
-        with sqlite3.connect(tmp_path / "data" / "nodeA" / "store.db") as raw:
+        with sqlite3.connect(tmp_path / "data" / "nodeA" / "store.db") as connection:
             for table in ("meta", "log", "keys", "vals", "tokens"):
-                for (ciphertext,) in raw.execute(f"SELECT sealed FROM {table}"):  # noqa: S608
+                for (ciphertext,) in connection.execute(f"SELECT sealed FROM {table}"):  # noqa: S608
                     assert int.from_bytes(ciphertext[:4], "big") == 2, table
-        raw.close()
+        connection.close()
         await cluster.start_all()
         async with make_client(cluster, tmp_path, created.token) as reader:
             assert (await reader.get("k29")).value["n"] == 119, "rotation must not affect tokens"
@@ -222,7 +222,7 @@ async def _write_forever(store: SecureClient) -> None:
 
 
 async def test_doctor_production_checklist(tmp_path: Path) -> None:
-    first = await run(tmp_path, "token", "bootstrap", "tokens.json", "--name", "ops")
+    bootstrap = await run(tmp_path, "token", "bootstrap", "tokens.json", "--name", "ops")
     for args in (["cert"], ["cert", "--cert", "b.crt", "--key", "b.pem"]):
         assert (await run(tmp_path, *args)).returncode == 0
 
@@ -251,7 +251,7 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         replica = await run(tmp_path, "doctor", "--only", "replication", "--id", "nodeB")
         assert failed_checks(replica) == set(), replica.stdout
     shutil.rmtree(tmp_path / "data")
-    token = first.stdout.strip()
+    token = bootstrap.stdout.strip()
 
     hardened_cluster = make_pair(
         tmp_path, "--tokens_file=tokens.json", headers={"Authorization": f"Bearer {token}"}
@@ -282,10 +282,10 @@ async def test_doctor_production_checklist(tmp_path: Path) -> None:
         (tmp_path / "data" / "nodeA" / "quarantine-epoch1-seq1.db").touch()
         result = await run(tmp_path, *doctor_args, "--master_key_file", "moved.key", token=token)
         assert failed_checks(result) == {"audit", "data"} | (
-            {"certificate"} if HAS_MODES else set()
+            {"certificate"} if HAS_POSIX_MODES else set()
         )
-        plain = ["doctor", "--id", "nodeA", "--master_key_file", "moved.key", "--key", "b.pem"]
-        assert "does not match the certificate" in (await run(tmp_path, *plain)).stdout
+        basic_args = ["doctor", "--id", "nodeA", "--master_key_file", "moved.key", "--key", "b.pem"]
+        assert "does not match the certificate" in (await run(tmp_path, *basic_args)).stdout
 
 
 async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
@@ -293,9 +293,9 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
         async with make_client(cluster, tmp_path) as store:
             await store.set("kept", "before")
             token = await store.create_token(["user"])
-            busy = asyncio.create_task(_write_forever(store))
+            writer_task = asyncio.create_task(_write_forever(store))
             created = await run(tmp_path, "backup", "--id", "nodeA", "--out", "b1")
-            busy.cancel()
+            writer_task.cancel()
             assert created.returncode == 0, created.stderr
             await store.set("kept", "after")
             await store.revoke_token(token.accessor)
@@ -328,25 +328,25 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
             assert (await http_get(admin, "/get?key=kept")).json["value"] == "before"
             audit = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
             await eventually(lambda: _evaluate(lambda: "restored" in audit.read_text()))
-        async with cluster.client(1) as old:
-            assert (await http_get(old, "/get?key=kept")).json["value"] == "after"
+        async with cluster.client(1) as old_replica:
+            assert (await http_get(old_replica, "/get?key=kept")).json["value"] == "after"
         # An empty node can join, even though nothing has been written since the restore.
         assert await cluster.nodes[1].terminate() == 0
         shutil.rmtree(tmp_path / "data" / "nodeB")
         cluster.start(1)
         await cluster.ready(1)
-        async with cluster.client(1, headers=USER) as fresh:
+        async with cluster.client(1, headers=USER) as new_replica:
 
-            async def joined() -> bool:
-                return (await http_get(fresh, "/get?key=kept")).status == 200
+            async def has_joined() -> bool:
+                return (await http_get(new_replica, "/get?key=kept")).status == 200
 
-            await eventually(joined)
+            await eventually(has_joined)
         async with make_client(cluster, tmp_path) as store:
 
-            async def writes() -> bool:
+            async def write_is_replicated() -> bool:
                 return not (await store.set("kept", "again")).degraded
 
-            await eventually(writes)
+            await eventually(write_is_replicated)
         await cluster.terminate_all()
     for name in ("nodeA", "nodeB"):
         assert (await run(tmp_path, "doctor", "--id", name)).stdout == "ok\n"
@@ -364,10 +364,10 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
                 if change.kind == "set":
                     seen.append(change.value)
 
-        watching = asyncio.create_task(listen())
+        watch_task = asyncio.create_task(listen())
         acknowledged = 0
 
-        async def count() -> None:
+        async def increment() -> None:
             nonlocal acknowledged
             version = 0
             while acknowledged < 60:
@@ -376,7 +376,7 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
                 version = written.version or 0
                 acknowledged += 1
 
-        counting = asyncio.create_task(count())
+        writer_task = asyncio.create_task(increment())
         await eventually(lambda: _evaluate(lambda: acknowledged >= 15))
         handed_over = await run(tmp_path, "promote", "--url", cluster.url(1))
         assert handed_over.returncode == 0, handed_over.stderr
@@ -386,11 +386,11 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
         cluster.start(1)
         if promoted.returncode:  # A 409 is correct if the replica is not in step yet.
             assert "409" in promoted.stderr
-        await asyncio.wait_for(counting, 60)
+        await asyncio.wait_for(writer_task, 60)
         assert (await store.get("n")).value == 60
         assert len(await store.history("n")) == 20
         await eventually(lambda: _evaluate(lambda: seen[-1:] == [60]))
-        watching.cancel()
+        watch_task.cancel()
         assert seen == sorted(set(seen)), "events must be ordered and unique"
 
 

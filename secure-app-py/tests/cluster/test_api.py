@@ -125,25 +125,30 @@ async def test_duplicate_fields_are_rejected_outside_values(admin: HttpClient) -
     ):
         rejected = await admin.request("POST", path, body=body)
         assert (rejected.status, rejected.json["error"]) == (400, "Duplicate field"), body
-    own = b'{"ops":[{"op":"set","key":"own","value":{"key":1,"value":{"key":2}}}]}'
-    assert (await admin.request("POST", "/txn", body=own)).status == 200
+    nested_duplicates = b'{"ops":[{"op":"set","key":"own","value":{"key":1,"value":{"key":2}}}]}'
+    assert (await admin.request("POST", "/txn", body=nested_duplicates)).status == 200
 
 
 async def test_large_value_is_accepted_by_all_write_routes(admin: HttpClient) -> None:
     # The Terraform route accepts only documents that look like a state.
-    many = {"version": 4, **{f"name{n}": [n] for n in range(5000)}}
+    large_value = {"version": 4, **{f"name{n}": [n] for n in range(5000)}}
     check = {"op": "check", "key": "many/1", "expected_version": 1}
     for method, path, body, key in (
-        ("POST", "/set", {"key": "many/1", "value": many}, "many/1"),
-        ("POST", "/txn", {"ops": [check, {"op": "set", "key": "many/2", "value": many}]}, "many/2"),
-        ("POST", "/v1/secret/data/many/3", {"data": many}, "many/3"),
+        ("POST", "/set", {"key": "many/1", "value": large_value}, "many/1"),
+        (
+            "POST",
+            "/txn",
+            {"ops": [check, {"op": "set", "key": "many/2", "value": large_value}]},
+            "many/2",
+        ),
+        ("POST", "/v1/secret/data/many/3", {"data": large_value}, "many/3"),
         ("PATCH", "/v1/secret/data/many/3", {"data": {"absent": None}}, "many/3"),
-        ("POST", "/terraform/many", many, "terraform/many"),
+        ("POST", "/terraform/many", large_value, "terraform/many"),
     ):
         assert (await admin.request(method, path, body=json_body(body), timeout_s=60)).status == 200
-        assert (await http_get(admin, f"/get?key={key}")).json["value"] == many
+        assert (await http_get(admin, f"/get?key={key}")).json["value"] == large_value
     names = await http_get(admin, "/v1/secret/subkeys/many/3")
-    assert names.json["data"]["subkeys"] == dict.fromkeys(many)
+    assert names.json["data"]["subkeys"] == dict.fromkeys(large_value)
 
 
 async def test_list_page_ends_after_many_deleted_keys(admin: HttpClient) -> None:
@@ -212,8 +217,8 @@ async def test_conditional_requests(admin: HttpClient) -> None:
     for tags in ('"2"', 'W/"2"', '"1", "2"', "*"):
         assert await send("GET", "/get?key=etag", If_None_Match=tags) == (304, '"2"'), tags
     assert await send("GET", "/get?key=etag", If_None_Match='"1"') == (200, '"2"')
-    in_two_lines = {"If_None_Match": '"1"', "if_none_match": '"2"'}
-    assert (await send("POST", "/set", body_fields, **in_two_lines))[0] == 412
+    repeated_header = {"If_None_Match": '"1"', "if_none_match": '"2"'}
+    assert (await send("POST", "/set", body_fields, **repeated_header))[0] == 412
     assert (await send("GET", "/get?key=etag", If_Match='"1"'))[0] == 412
     assert (await send("POST", "/set", body_fields, If_Match="2"))[0] == 400, (
         "an ETag must be quoted"
@@ -229,11 +234,11 @@ async def test_expired_value_is_unreadable_on_both_nodes(cluster: Cluster, admin
     await set_value(admin, "brief", 1, ttl_ms=300)
     assert (await http_get(admin, "/get?key=brief")).status == 200
 
-    async def gone() -> bool:
+    async def is_gone_on_replica() -> bool:
         async with cluster.client(1) as replica:
             return (await http_get(replica, "/get?key=brief")).status == 404
 
-    await eventually(gone)
+    await eventually(is_gone_on_replica)
     assert (await http_get(admin, "/get?key=brief")).status == 404
 
 
@@ -244,17 +249,17 @@ async def test_expired_value_is_destroyed_on_both_disks(
     await set_value(admin, "over", "v1", ttl_ms=50)
     await set_value(admin, "over", "v2")
 
-    def stored(index: int) -> list[tuple[str, int]]:
+    def stored_versions(index: int) -> list[tuple[str, int]]:
         path = cluster.root / "data" / f"node{'AB'[index]}" / "store.db"
         with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as db:
             return db.execute(
                 "SELECT key, version FROM vals WHERE key IN ('over', 'kept') ORDER BY key"
             ).fetchall()
 
-    async def gone() -> bool:
-        return all(stored(index) == [("kept", 1), ("over", 2)] for index in (0, 1))
+    async def is_destroyed_on_both_nodes() -> bool:
+        return all(stored_versions(index) == [("kept", 1), ("over", 2)] for index in (0, 1))
 
-    await eventually(gone)
+    await eventually(is_destroyed_on_both_nodes)
     for index in (0, 1):
         async with cluster.client(index) as client:
             versions = (await http_get(client, "/history?key=over")).json["versions"]
@@ -455,8 +460,8 @@ async def test_audit_entry_identifies_request_without_value(admin: HttpClient) -
         after = page[-1]["seq"]
         if any(e["request_id"] == "my-req" for e in page):
             break
-    (own,) = [e for e in entries if e["request_id"] == "my-req"]
-    assert (own["who"], own["action"], own["key"], own["status"], own["outcome"]) == (
+    (entry,) = [e for e in entries if e["request_id"] == "my-req"]
+    assert (entry["who"], entry["action"], entry["key"], entry["status"], entry["outcome"]) == (
         "demo:admin",
         "set_value",
         "aud",

@@ -30,7 +30,7 @@ from testkit.cluster import CAN_LIMIT_FILE_SIZE, Cluster, NodeView, Reply, limit
 pytestmark = pytest.mark.cluster
 
 
-async def status(cluster, index: int) -> dict:
+async def get_status(cluster, index: int) -> dict:
     async with cluster.client(index) as client:
         return (await http_get(client, "/status")).json
 
@@ -79,10 +79,10 @@ async def test_killed_replica_degrades_primary_then_catches_up(tmp_path: Path) -
             await set_value(admin, f"big{i}", "x" * 900_000)
         cluster.start(1)
 
-        async def caught_up() -> bool:
-            return (await status(cluster, 0))["link"] == "live"
+        async def is_caught_up() -> bool:
+            return (await get_status(cluster, 0))["link"] == "live"
 
-        await eventually(caught_up)
+        await eventually(is_caught_up)
         reply = await set_value(admin, "a", 3)
         assert "x-replication" not in reply.headers
         async with cluster.client(1) as replica:
@@ -104,10 +104,10 @@ async def test_strict_mode_rejects_writes_without_replica(tmp_path: Path) -> Non
         assert (await http_get(admin, "/get?key=a")).json["value"] == 1
         cluster.start(1)
 
-        async def works() -> bool:
+        async def write_succeeds() -> bool:
             return (await set_value(admin, "a", 3)).status == 200
 
-        await eventually(works)
+        await eventually(write_succeeds)
 
 
 async def test_paused_replica_times_out_then_rejoins(tmp_path: Path) -> None:
@@ -118,10 +118,10 @@ async def test_paused_replica_times_out_then_rejoins(tmp_path: Path) -> None:
         assert reply.headers["x-replication"] == "degraded"
         cluster.resume(1)
 
-        async def in_step() -> bool:
+        async def is_in_step() -> bool:
             return "x-replication" not in (await set_value(admin, "a", 3)).headers
 
-        await eventually(in_step)
+        await eventually(is_in_step)
         async with cluster.client(1) as replica:
             assert (await http_get(replica, "/get?key=a")).json["value"] == 3
 
@@ -143,10 +143,10 @@ async def test_primary_restarted_in_step_waits_for_replica(tmp_path: Path) -> No
             assert (await http_get(admin, "/get?key=a")).status in (200, 503)
             cluster.start(1)
 
-            async def writes() -> bool:
+            async def write_succeeds() -> bool:
                 return (await set_value(admin, "a", 3)).status == 200
 
-            await eventually(writes)
+            await eventually(write_succeeds)
             assert (await http_get(admin, "/get?key=a")).json["value"] == 3
 
 
@@ -158,11 +158,11 @@ async def test_promotion_hands_over_and_old_primary_follows(tmp_path: Path) -> N
             assert isinstance(promoted, Reply)
             assert promoted.json["forced"] is False
 
-            async def moved() -> bool:
+            async def new_primary_replicates() -> bool:
                 reply = await set_value(node_b, "a", 2)
                 return reply.status == 200 and "x-replication" not in reply.headers
 
-            await eventually(moved)
+            await eventually(new_primary_replicates)
             assert (await set_value(admin, "a", 3)).status == 421
             assert (await http_get(admin, "/get?key=a")).json["value"] == 2
         # After a clean shutdown, the peer can be promoted without force.
@@ -193,19 +193,19 @@ async def test_unsafe_promotion_needs_force_and_quarantines(tmp_path: Path) -> N
             await set_value(node_b, "a", "new")
             cluster.start(0)
 
-            async def joined() -> bool:
-                return (await status(cluster, 1))["link"] == "live"
+            async def has_joined() -> bool:
+                return (await get_status(cluster, 1))["link"] == "live"
 
-            await eventually(joined)
-        async with cluster.client(0) as old:
-            assert (await http_get(old, "/get?key=a")).json["value"] == "new"
-            assert (await http_get(old, "/get?key=lone")).status == 404
-            assert (await set_value(old, "a", 1)).status == 421
+            await eventually(has_joined)
+        async with cluster.client(0) as old_primary:
+            assert (await http_get(old_primary, "/get?key=a")).json["value"] == "new"
+            assert (await http_get(old_primary, "/get?key=lone")).status == 404
+            assert (await set_value(old_primary, "a", 1)).status == 421
         assert list((tmp_path / "data" / "nodeA").glob("quarantine-epoch1-*.db"))
-        visible = run_command(tmp_path, "quarantine", "--id", "nodeA")
-        assert visible.returncode == 0, visible.stderr
-        (lone,) = [json.loads(line) for line in visible.stdout.splitlines()]
-        assert (lone["change"], lone["key"], lone["value"]) == ("set", "lone", 1)
+        result = run_command(tmp_path, "quarantine", "--id", "nodeA")
+        assert result.returncode == 0, result.stderr
+        (lost_write,) = [json.loads(line) for line in result.stdout.splitlines()]
+        assert (lost_write["change"], lost_write["key"], lost_write["value"]) == ("set", "lone", 1)
 
 
 async def test_wiped_primary_is_rejected_by_replica(tmp_path: Path) -> None:
@@ -268,10 +268,10 @@ async def test_audit_verify_classifies_tampering(tmp_path: Path) -> None:
             for i in range(10):
                 await set_value(admin, f"k{i}", i)
 
-            async def anchored() -> bool:
-                return ((await status(cluster, 1))["audit"]["peer_anchor_seq"] or 0) >= 10
+            async def is_anchored() -> bool:
+                return ((await get_status(cluster, 1))["audit"]["peer_anchor_seq"] or 0) >= 10
 
-            await eventually(anchored)
+            await eventually(is_anchored)
         url = cluster.url(1)
         path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
         lines = path.read_bytes().splitlines(keepends=True)

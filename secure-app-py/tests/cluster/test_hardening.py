@@ -145,10 +145,10 @@ async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> 
             count = len(acknowledged)
             tasks = [asyncio.create_task(writer(f"r{round_number}w{n}")) for n in range(4)]
 
-            async def enough(expected: int = count + rng.randrange(10, 30)) -> bool:
+            async def has_enough_writes(expected: int = count + rng.randrange(10, 30)) -> bool:
                 return len(acknowledged) >= expected
 
-            await eventually(enough)
+            await eventually(has_enough_writes)
             if fault == "power cut":
                 cluster.power_cut()
             else:
@@ -194,14 +194,14 @@ async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
         writer.transport.abort()
         cluster.resume(1)
 
-        async def decided() -> bool:
+        async def is_decided() -> bool:
             return (await http_get(admin, "/get?key=k")).json["value"] == "after"
 
-        await eventually(decided)
+        await eventually(is_decided)
         assert await cluster.terminate_all() == [0, 0]
     log = (tmp_path / "data" / "nodeA" / "audit" / "audit.log").read_bytes().splitlines()
-    own = [entry for entry in map(json.loads, log) if entry["request_id"] == "went-away"]
-    assert [e["record"] for e in own if e["outcome"] == "allowed"] == [before + 1]
+    entries = [entry for entry in map(json.loads, log) if entry["request_id"] == "went-away"]
+    assert [e["record"] for e in entries if e["outcome"] == "allowed"] == [before + 1]
 
 
 async def test_bootstrapping_write_is_idempotent(tmp_path: Path) -> None:

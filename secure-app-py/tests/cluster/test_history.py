@@ -22,7 +22,7 @@ from testkit.history import History
 
 pytestmark = pytest.mark.cluster
 
-SECONDS = 60 * float(os.environ.get("SOAK", "0")) or 7.0
+DURATION_S = 60 * float(os.environ.get("SOAK", "0")) or 7.0
 KEYS = ("x", "y", "z")
 
 
@@ -117,19 +117,19 @@ async def inject_faults(cluster: Cluster, deadline: float) -> None:
             await asyncio.sleep(rng.uniform(0.1, 0.6))
 
 
-@pytest.mark.timeout(120 * TIMEOUT_SCALE + 2 * SECONDS)
+@pytest.mark.timeout(120 * TIMEOUT_SCALE + 2 * DURATION_S)
 async def test_history_is_linearizable_under_faults(tmp_path: Path) -> None:
     history = History()
     async with make_pair(tmp_path, proxied=True) as cluster:
-        deadline = time.monotonic() + SECONDS
+        deadline = time.monotonic() + DURATION_S
         clients = [run_client(cluster, history, f"c{n}", deadline) for n in range(4)]
         await asyncio.gather(*clients, inject_faults(cluster, deadline))
 
-        async def live() -> bool:
+        async def is_live() -> bool:
             async with cluster.client(0) as admin:
                 return (await http_get(admin, "/status")).json["link"] == "live"
 
-        await eventually(live)
+        await eventually(is_live)
         async with cluster.client(0) as admin, cluster.client(1) as replica:
             for key in KEYS:
                 operation = history.invoke("last", "read", key)

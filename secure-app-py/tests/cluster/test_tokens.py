@@ -132,9 +132,9 @@ async def test_use_limit_is_exact_under_concurrency(cluster: Cluster, admin: Htt
 
     async def all_uses_are_audited() -> bool:
         entries = (await http_get(admin, "/audit?limit=1000")).json["entries"]
-        own = [e["action"] for e in entries if e["who"] == f"token:{three_uses['accessor']}"]
-        assert len(own) <= 3
-        return own == ["list_keys"] * 3
+        actions = [e["action"] for e in entries if e["who"] == f"token:{three_uses['accessor']}"]
+        assert len(actions) <= 3
+        return actions == ["list_keys"] * 3
 
     await eventually(all_uses_are_audited)
     limited = await create_token(admin, roles=["admin"], uses=5)

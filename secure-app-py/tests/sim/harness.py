@@ -79,7 +79,7 @@ class WipedPrimaryHarness(PairHarness):
     async def operator(self) -> None:
         world = self.world
         await world.sleep_ms(world.rng.uniform(300, 3_000))
-        self.forced = True  # Writes that only A had are lost with its disk.
+        self.has_forced_promotion = True  # Writes that only A had are lost with its disk.
         world.wipe("A")
         await world.sleep_ms(world.rng.uniform(20, 600))
         world.start("A")
@@ -95,7 +95,7 @@ class WipedPrimaryHarness(PairHarness):
             if response is not TIMED_OUT and not response.ok and "never had" in response.reason:
                 return  # The nodes had never connected, so B simply joins A's new cluster.
             await world.sleep_ms(100)
-        self.flagged.clear()
+        self.nodes_with_replica_flag.clear()
         world.wipe("A")
         await world.sleep_ms(50)
         world.start("A")

@@ -51,13 +51,13 @@ class SimNode:
         self.harness = harness
         self.state: PairState
         self.streams: dict[int, Stream] = {}
-        self.links = 0
+        self.link_count = 0
         self.incarnation = host.rng.getrandbits(40)
         self.events: list[Event] = []
         self.undecided: list[Record] = []
         self.to_apply: list[Record] = []
-        self.waiting: dict[int, tuple[bytes, Any]] = {}
-        self.requests = 0
+        self.pending_writes: dict[int, tuple[bytes, Any]] = {}
+        self.request_count = 0
         self.promotions: dict[int, Any] = {}
         self.stepping = False
         self.to_commit: list[Any] = []  # Persist operations for the next transaction.
@@ -79,9 +79,11 @@ class SimNode:
             durable=durable,
             last=log[-1].position if log else applied,
             visible_seq=applied.seq,
-            has_replica_flag=self.host.name in self.harness.flagged,
+            has_replica_flag=self.host.name in self.harness.nodes_with_replica_flag,
             may_bootstrap=False,
-            requested_mode=settings.mode if self.host.name in self.harness.flagged else None,
+            requested_mode=settings.mode
+            if self.host.name in self.harness.nodes_with_replica_flag
+            else None,
             fresh_cluster_id=f"cluster-{self.incarnation:x}",
             genesis=b"genesis",
             now_ms=self.host.now_ms(),
@@ -131,19 +133,21 @@ class SimNode:
                 del self.streams[stream.link]
         if any(s.dialed for s in self.streams.values()):
             return
-        self.links += 1
-        connection = (self.host.name, self.incarnation, self.links)
-        self.streams[self.links] = Stream(self.links, connection, dialed=True)
+        self.link_count += 1
+        connection = (self.host.name, self.incarnation, self.link_count)
+        self.streams[self.link_count] = Stream(self.link_count, connection, dialed=True)
         self.host.send(self.host.peers[0], Syn(connection))
 
     def on_message(self, source: str, packet: Any) -> None:
         match packet:
             case Syn(connection) if connection[0] != self.host.name:
                 if not any(s.connection == connection for s in self.streams.values()):
-                    self.links += 1
-                    self.streams[self.links] = Stream(self.links, connection, dialed=False)
+                    self.link_count += 1
+                    self.streams[self.link_count] = Stream(
+                        self.link_count, connection, dialed=False
+                    )
                     self.host.send(source, Syn(connection))
-                    self.feed(LinkUp(self.links, False, self.host.now_ms()))
+                    self.feed(LinkUp(self.link_count, False, self.host.now_ms()))
             case Syn(connection):
                 for stream in list(self.streams.values()):
                     if stream.connection == connection and not stream.established:
@@ -209,8 +213,8 @@ class SimNode:
             stream = self.streams.get(link)
             if stream is not None:
                 stream.sent += 1
-                part = Segment(stream.connection, stream.sent, message)
-                self.host.send(self.host.peers[0], part)
+                segment = Segment(stream.connection, stream.sent, message)
+                self.host.send(self.host.peers[0], segment)
         for link, _ in effects.close:
             stream = self.streams.get(link)
             if stream is not None:
@@ -230,17 +234,17 @@ class SimNode:
         if effects.visible is not None:
             self.make_visible(effects.visible)
         if effects.admit:
-            entries = tuple((r, self.waiting[r][0]) for r in effects.admit)
+            entries = tuple((r, self.pending_writes[r][0]) for r in effects.admit)
             self.events.insert(0, WritesPlanned(entries, self.host.now_ms()))
         for decided in effects.done:
-            payload, reply = self.waiting.pop(decided.request)
+            payload, reply = self.pending_writes.pop(decided.request)
             self.harness.on_acknowledged(self, payload, decided)
             reply.resolve(("ok", decided.degraded))
         for request, _ in effects.unknown:
-            self.waiting.pop(request)[1].resolve(("unknown", None))
+            self.pending_writes.pop(request)[1].resolve(("unknown", None))
         for rejected in effects.reject:
             kind = "not_primary" if rejected.not_primary else "rejected"
-            self.waiting.pop(rejected.request)[1].resolve((kind, None))
+            self.pending_writes.pop(rejected.request)[1].resolve((kind, None))
         for promotion in effects.promotions:
             self.promotions.pop(promotion.request).resolve(promotion)
         for note, _ in effects.notes:
@@ -298,9 +302,9 @@ class SimNode:
         applied = self.to_apply[-1].seq
         self.to_apply.clear()
         log = self.disk.log()
-        extra = sum(1 for r in log[: max(0, len(log) - LOG_RETENTION)] if r.seq <= applied)
-        if extra > LOG_RETENTION:
-            self.disk.drop_prefix(extra)
+        trimmable = sum(1 for r in log[: max(0, len(log) - LOG_RETENTION)] if r.seq <= applied)
+        if trimmable > LOG_RETENTION:
+            self.disk.drop_prefix(trimmable)
 
     def make_visible(self, seq: int) -> None:
         while self.undecided and self.undecided[0].seq <= seq:
@@ -336,22 +340,22 @@ class SimNode:
         ]
         for message in messages:
             stream.sent += 1
-            part = Segment(stream.connection, stream.sent, message)
-            self.host.send(self.host.peers[0], part)
+            segment = Segment(stream.connection, stream.sent, message)
+            self.host.send(self.host.peers[0], segment)
         self.host.cover("sent_snapshot")
         self.events.append(SnapshotSent(request.link, position, self.host.now_ms()))
 
     # Interface for the harness
 
     def submit(self, payload: bytes, reply: Any) -> None:
-        self.requests += 1
-        self.waiting[self.requests] = (payload, reply)
-        self.feed(WritesArrived((self.requests,), self.host.now_ms()))
+        self.request_count += 1
+        self.pending_writes[self.request_count] = (payload, reply)
+        self.feed(WritesArrived((self.request_count,), self.host.now_ms()))
 
     def promote(self, force: bool, reply: Any) -> None:
-        self.requests += 1
-        self.promotions[self.requests] = reply
-        self.feed(Promote(self.requests, force, self.host.now_ms()))
+        self.request_count += 1
+        self.promotions[self.request_count] = reply
+        self.feed(Promote(self.request_count, force, self.host.now_ms()))
 
     def contents(self) -> list[bytes]:
         """Return the payloads of all visible records, in order."""

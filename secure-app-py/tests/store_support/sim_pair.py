@@ -32,12 +32,14 @@ class PairHarness(Harness[SimNode]):
 
     def __init__(self, world: World[SimNode]) -> None:
         super().__init__(world)
-        self.acked: list[tuple[bytes, int, int, bool]] = []  # (payload, epoch, seq, degraded)
-        self.durable: dict[str, set[bytes]] = {name: set() for name in world.names}
+        self.acknowledged_writes: list[
+            tuple[bytes, int, int, bool]
+        ] = []  # (payload, epoch, seq, degraded)
+        self.durable_hashes: dict[str, set[bytes]] = {name: set() for name in world.names}
         self.visible_hash: dict[int, bytes] = {}
         self.last_visible: dict[str, int] = {}
-        self.flagged = {"A"}  # The nodes that are started with --replica.
-        self.forced = False
+        self.nodes_with_replica_flag = {"A"}  # The nodes that are started with --replica.
+        self.has_forced_promotion = False
         self.newest_epoch = 0
         self.read_seq = 0
 
@@ -51,12 +53,12 @@ class PairHarness(Harness[SimNode]):
         name = node.host.name
         for record in node.disk.log():
             if record.seq <= node.state.durable_seq:
-                self.durable[name].add(record.hash)
+                self.durable_hashes[name].add(record.hash)
 
     def on_visible(self, node: SimNode, record: Record) -> None:
         """Check that no other record with this sequence number has ever been visible."""
         known = self.visible_hash.setdefault(record.seq, record.hash)
-        if not self.forced:
+        if not self.has_forced_promotion:
             assert known == record.hash, f"two different records were visible at {record.seq}"
 
     def on_reset(self, node: SimNode) -> None:
@@ -64,21 +66,23 @@ class PairHarness(Harness[SimNode]):
 
     def on_acknowledged(self, node: SimNode, payload: bytes, decided: Any) -> None:
         state = node.state
-        self.acked.append((payload, state.desired.epoch, decided.seq, decided.degraded))
+        self.acknowledged_writes.append(
+            (payload, state.desired.epoch, decided.seq, decided.degraded)
+        )
         node.host.cover("degraded_ack" if decided.degraded else "ack")
-        latest = max(epoch for _, epoch, _, _ in self.acked)
-        if not self.forced:
+        latest = max(epoch for _, epoch, _, _ in self.acknowledged_writes)
+        if not self.has_forced_promotion:
             assert state.desired.epoch == latest, "an old primary acknowledged a write"
         record = next((r for r in node.disk.log() if r.seq == decided.seq), None)
         if record is None or not state.wants_replica:
             return
         own_name, peer = node.host.name, node.host.peers[0]
-        assert record.hash in self.durable[own_name] or decided.seq <= state.durable_seq
+        assert record.hash in self.durable_hashes[own_name] or decided.seq <= state.durable_seq
         if decided.degraded:
             is_allowed = not state.durable.in_step or decided.seq <= state.barrier_seq
             assert is_allowed, "acknowledged alone while the in-step flag was durably set"
         else:
-            assert record.hash in self.durable[peer], "acknowledged before both disks had it"
+            assert record.hash in self.durable_hashes[peer], "acknowledged before both disks had it"
         if state.durable.mode is Mode.STRICT:
             assert not decided.degraded, "strict mode acknowledged alone"
 
@@ -86,9 +90,9 @@ class PairHarness(Harness[SimNode]):
 
     def begin(self) -> None:
         for number in range(self.settings.writers):
-            self.world.spawn(self.writer(f"w{number}"))
+            self.world.spawn(self.run_writer(f"w{number}"))
         if self.settings.promotes:
-            self.world.spawn(self.promoter())
+            self.world.spawn(self.run_promotions())
 
     def check(self, name: str) -> None:
         states = {n: node.state for n, node in self.world.nodes.items() if hasattr(node, "state")}
@@ -96,7 +100,7 @@ class PairHarness(Harness[SimNode]):
             check_node(states[name])
             check_early_sends(states[name])
         check_pair(states)
-        if name in states and not self.forced:
+        if name in states and not self.has_forced_promotion:
             self.check_reads(states[name])
 
     def check_reads(self, state: PairState) -> None:
@@ -108,7 +112,7 @@ class PairHarness(Harness[SimNode]):
             assert state.visible_seq >= self.read_seq, "a read went back in time"
             self.read_seq = state.visible_seq
 
-    async def writer(self, writer_name: str) -> None:
+    async def run_writer(self, writer_name: str) -> None:
         world = self.world
         target = "A"
         for i in range(200):
@@ -124,7 +128,7 @@ class PairHarness(Harness[SimNode]):
                 target = "B" if target == "A" else "A"
             await world.sleep_ms(world.rng.choice((0, 1, 20, 150)))
 
-    async def promoter(self) -> None:
+    async def run_promotions(self) -> None:
         world = self.world
         for _ in range(4):
             await world.sleep_ms(world.rng.uniform(300, 2_000))
@@ -134,7 +138,7 @@ class PairHarness(Harness[SimNode]):
             force = self.settings.force and world.rng.random() < 0.8
             node = world.node(target)
             if force and node is not None and node.state.desired.role is Role.REPLICA:
-                self.forced = True
+                self.has_forced_promotion = True
             reply = world.promise(timeout_ms=5_000)
             world.submit(target, lambda node, f=force, r=reply: node.promote(f, r))
             response = await reply
@@ -154,10 +158,12 @@ class PairHarness(Harness[SimNode]):
         assert primary.contents() == replica.contents(), "the nodes hold different data"
         retained = set(primary.contents())
         quarantined = {p for n in nodes.values() for p in n.disk.get("quarantine", ())}
-        for payload, epoch, seq, degraded in self.acked:
+        for payload, epoch, seq, degraded in self.acknowledged_writes:
             if payload in retained:
                 continue
-            assert self.forced, f"acknowledged write {payload!r} ({epoch}, {seq}) was lost"
+            assert self.has_forced_promotion, (
+                f"acknowledged write {payload!r} ({epoch}, {seq}) was lost"
+            )
             self.check_lost_write(payload, degraded, quarantined)
         assert len(retained) == len(primary.contents()), "a write was applied twice"
 

@@ -31,12 +31,12 @@ def test_denial_names_deciding_rule(
 ) -> None:
     policies = PolicySet()
     policies.put("user", (Rule("*", ("read",)), Rule("gaji/*", ("read",), Effect.DENY)))
-    assert explain.denied(policies, principal, verb, key) == message
+    assert explain.describe_denial(policies, principal, verb, key) == message
 
 
 def test_messages_use_audit_key_format_and_omit_values() -> None:
     change = PutValue("kunci1", 3, b'"rahasia"', 0, 0)
-    message = explain.decided(7, (change,), "hmac:{}".format, alone=False)
+    message = explain.describe_decision(7, (change,), "hmac:{}".format, alone=False)
     assert message == "record 7 is on both disks and is now committed: hmac:kunci1 has version 3"
-    denied = explain.denied(PolicySet(), USER, "write", "kunci1", "hmac:1f")
+    denied = explain.describe_denial(PolicySet(), USER, "write", "kunci1", "hmac:1f")
     assert denied == "DENIED user: write hmac:1f (no rule allows it)"

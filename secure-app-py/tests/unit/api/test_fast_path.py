@@ -69,9 +69,9 @@ class StubService:
         self.metrics, self.limiter = Metrics(), AuthFailureLimiter()
         self.tokens = {"good": ADMIN, "limited": LIMITED}
         self.is_primary = True
-        self.degraded = self.unsettled = False
+        self.degraded = self.has_undecided_writes = False
         self.uses = 0
-        self.settle = asyncio.Event()
+        self.writes_decided = asyncio.Event()
 
     def audit_key(self, key: str) -> str:
         return key
@@ -95,10 +95,10 @@ class StubService:
         return "https://elsewhere"
 
     def has_unconfirmed_writes(self) -> bool:
-        return self.unsettled
+        return self.has_undecided_writes
 
     async def wait_until_decided(self, key: str) -> None:
-        await self.settle.wait()
+        await self.writes_decided.wait()
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
         if key == "broken":
@@ -247,10 +247,10 @@ async def test_audit_failure_gives_503_and_replica_redirects() -> None:
                 " 421 "
                 in (await server.send(GET + "X-Read-From: primary\r\n" + extra_header))[0][0]
             )
-            server.service.unsettled = True
-            server.service.settle.set()
+            server.service.has_undecided_writes = True
+            server.service.writes_decided.set()
             assert " 200 " in (await server.send(GET + extra_header))[0][0]
-            server.service.unsettled, server.service.is_primary = False, True
+            server.service.has_undecided_writes, server.service.is_primary = False, True
 
 
 async def test_invalid_tokens_are_rejected_before_body_and_throttled() -> None:
@@ -281,14 +281,14 @@ async def test_revocation_applies_to_open_connection() -> None:
 async def test_pipelined_responses_keep_request_order() -> None:
     async with run_server() as server:
         reader, writer = await server.open()
-        server.service.unsettled = True  # The first request blocks in its handler.
+        server.service.has_undecided_writes = True  # The first request blocks in its handler.
         writer.write((GET + "\r\n").encode())
         await asyncio.sleep(0.05)
-        server.service.unsettled = False
+        server.service.has_undecided_writes = False
         missing = GET.replace("key=a", "key=gone") + "\r\n"
         writer.write((missing + GET + "\r\n" + missing).encode())
         await asyncio.sleep(0.05)
-        server.service.settle.set()
+        server.service.writes_decided.set()
         heads = [(await read_response(reader))[0] for _ in range(4)]
         assert [head.split(" ")[1] for head in heads] == ["200", "404", "200", "404"]
         writer.close()
@@ -296,7 +296,7 @@ async def test_pipelined_responses_keep_request_order() -> None:
 
 async def test_client_disconnect_is_audited() -> None:
     async with run_server() as server:
-        server.service.unsettled = True
+        server.service.has_undecided_writes = True
         for extra_header in ("", AIOHTTP_ONLY_HEADER):
             server.service.audit.lines.clear()
             server.service.audit.appended.clear()

@@ -40,13 +40,13 @@ def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterato
     steps = [0]
 
     def inject_failure(real, *, needs_space: bool):
-        def change(*args, **kwargs):
+        def wrapper(*args, **kwargs):
             steps[0] += 1
             if steps[0] == step or (steps[0] > step and needs_space and code == errno.ENOSPC):
                 raise OSError(code, os.strerror(code))
             return real(*args, **kwargs)
 
-        return change
+        return wrapper
 
     sync = "fsync" if sys.platform == "win32" else "fdatasync"
     with monkeypatch.context() as m:
@@ -56,9 +56,9 @@ def failing_at(step: int, monkeypatch: pytest.MonkeyPatch, code: int) -> Iterato
 
 
 @pytest.mark.parametrize("code", [errno.EBUSY, errno.ENOSPC])
-@pytest.mark.parametrize("prepared", [False, True])
+@pytest.mark.parametrize("has_next_key", [False, True])
 def test_failed_master_key_rotation_changes_no_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, prepared: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, has_next_key: bool
 ) -> None:
     """EBUSY is the error for replacing a file that is a mount point."""
     for step in range(1, 40):
@@ -67,7 +67,7 @@ def test_failed_master_key_rotation_changes_no_file(
         master = directory / "master.key"
         make_master_key(directory / "master.key.old")
         keyring = Keyring.open_or_create(directory / "keyring.json", make_master_key(master))
-        if prepared:
+        if has_next_key:
             make_master_key(directory / "master.key.next")
         ciphertext, before = keyring.encrypt(b"n", b"x"), snapshot_files(directory)
         with failing_at(step, monkeypatch, code) as steps:
@@ -98,12 +98,12 @@ def test_mounted_master_key_is_not_replaced(
     keyring = Keyring.open_or_create(tmp_path / "keyring.json", make_master_key(master))
     replace = Path.replace
 
-    def mounted(self: Path, target: Path) -> Path:
+    def replace_unless_mounted(self: Path, target: Path) -> Path:
         if target == master:
             raise OSError(errno.EBUSY, "Device or resource busy")
         return replace(self, target)
 
-    monkeypatch.setattr(Path, "replace", mounted)
+    monkeypatch.setattr(Path, "replace", replace_unless_mounted)
     before = snapshot_files(tmp_path)
     with pytest.raises(OSError, match="busy"):
         replace_master(keyring, master)
@@ -202,17 +202,19 @@ def test_restore_into_existing_directory_is_atomic(
         )
 
     rename = Path.rename
-    for last in (1, 2, 3):
+    for failing_step in (1, 2, 3):
         renamed = []
 
-        def failing(self: Path, to: Path, renamed=renamed, last=last) -> Path:
+        def failing_rename(
+            self: Path, to: Path, renamed=renamed, failing_step=failing_step
+        ) -> Path:
             renamed.append(to)
-            if len(renamed) == last:
+            if len(renamed) == failing_step:
                 raise OSError(errno.EIO, "Input/output error")
             return rename(self, to)
 
         with monkeypatch.context() as m:
-            m.setattr(Path, "rename", failing)
+            m.setattr(Path, "rename", failing_rename)
             with pytest.raises(OSError, match="Input"):
                 attempt()
         assert [p.name for p in target.iterdir()] == ["lost+found"]

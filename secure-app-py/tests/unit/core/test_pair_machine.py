@@ -41,7 +41,7 @@ class ManualPair:
         self.unreachable: set[str] = set()
         self.sent: list[tuple[str, object]] = []
         self.results: dict[str, list] = {"A": [], "B": []}
-        self.disk: dict[str, int] = {"A": 0, "B": 0}
+        self.last_op_number: dict[str, int] = {"A": 0, "B": 0}
         self.logs: dict[str, list] = {"A": [], "B": []}
         self.states = {}
         for name in "AB":
@@ -64,7 +64,7 @@ class ManualPair:
         for op in effects.persist:
             self.logs[name] += getattr(op, "records", ())
         if effects.persist:
-            self.disk[name] = effects.persist[-1].number
+            self.last_op_number[name] = effects.persist[-1].number
         other = "B" if name == "A" else "A"
         for _, message in effects.send:
             self.sent.append((name, message))
@@ -90,7 +90,7 @@ class ManualPair:
 
     def sync(self, *names: str) -> None:
         for name in names or "AB":
-            self.feed(name, Persisted(self.disk[name], self.now_ms))
+            self.feed(name, Persisted(self.last_op_number[name], self.now_ms))
 
     def deliver(self) -> None:
         for _ in range(len(self.in_transit) + 50):
@@ -183,10 +183,10 @@ def test_unresponsive_replica_times_out_after_one_second(pair: ManualPair) -> No
 def test_no_degraded_ack_before_cleared_flag_is_durable(pair: ManualPair) -> None:
     pair.unreachable = {"B"}
     pair.write(1)
-    record = pair.disk["A"]
+    append_op = pair.last_op_number["A"]
     pair.advance(1_100)
     assert not pair.states["A"].desired.in_step
-    pair.feed("A", Persisted(record, pair.now_ms))
+    pair.feed("A", Persisted(append_op, pair.now_ms))
     assert pair.states["A"].durable_seq == 2
     assert pair.results["A"] == [], "after a crash, the flag would still be set"
     pair.sync("A")
@@ -224,13 +224,13 @@ def test_write_waits_for_link_only_until_deadline() -> None:
     assert pair.results["A"] == []
     pair.connect()
     assert pair.results["A"][0].degraded is False
-    lone = ManualPair()
-    lone.sync()
-    lone.now_ms = 600
-    lone.write(1)
-    lone.advance(500)
-    lone.sync("A")
-    assert lone.results["A"][0].degraded is True
+    disconnected = ManualPair()
+    disconnected.sync()
+    disconnected.now_ms = 600
+    disconnected.write(1)
+    disconnected.advance(500)
+    disconnected.sync("A")
+    assert disconnected.results["A"][0].degraded is True
 
 
 def test_strict_mode_distinguishes_unknown_from_rejected() -> None:

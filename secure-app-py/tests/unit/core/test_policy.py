@@ -179,14 +179,16 @@ def test_escalation_check_agrees_with_brute_force(child: list[Rule], parent: lis
 
 
 def test_overly_complex_policy_counts_as_escalation() -> None:
-    hard = [
+    complex_rules = [
         Rule("/".join("+" if i != index else f"s{i}{n}" for i in range(24)) + "/*", ("read",))
         for index in range(24)
         for n in range(10)
     ]
-    denied = [Rule(r.pattern, r.verbs, Effect.DENY) for r in hard]
-    child = CompiledRules([*hard, Rule("x", ("read",))])
-    assert exceeds_permissions(child, CompiledRules([*denied, Rule("*", ("read",)), *hard]))
+    denied = [Rule(r.pattern, r.verbs, Effect.DENY) for r in complex_rules]
+    child = CompiledRules([*complex_rules, Rule("x", ("read",))])
+    assert exceeds_permissions(
+        child, CompiledRules([*denied, Rule("*", ("read",)), *complex_rules])
+    )
     assert not exceeds_permissions(child, CompiledRules([Rule("*", VERBS)]))
 
 

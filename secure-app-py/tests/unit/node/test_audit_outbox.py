@@ -67,9 +67,9 @@ async def decide_all(
     """Decide all records, stop cleanly, and return the watermark that could be saved."""
     audit, outbox = audit_dir.open()
     for changes, record in history:
-        line = outbox.on_decided(changes, record.seq)
-        assert line == audit.last_seq
-        if (written := audit.wait_written(line)) is not None:
+        entry_seq = outbox.on_decided(changes, record.seq)
+        assert entry_seq == audit.last_seq
+        if (written := audit.wait_written(entry_seq)) is not None:
             await written
     audit.stop()
     return outbox.durable_watermark()
@@ -79,8 +79,8 @@ async def test_entry_is_in_file_when_reported_written(audit_dir: AuditDirectory)
     history = make_history(3)
     audit, outbox = audit_dir.open()
     for changes, record in history:
-        line = outbox.on_decided(changes, record.seq)
-        if (written := audit.wait_written(line)) is not None:
+        entry_seq = outbox.on_decided(changes, record.seq)
+        if (written := audit.wait_written(entry_seq)) is not None:
             await written
         assert audit_dir.audited_records()[-1] == record.seq
     audit.stop()
@@ -140,7 +140,7 @@ async def test_records_after_snapshot_get_new_entries(audit_dir: AuditDirectory)
     old = [record for _, record in make_history(4)]
     outbox.recover(AuditWatermark(1, 1), old, 1)
     outbox.on_snapshot(2)  # Records 3 and 4 have been quarantined.
-    assert (outbox.durable_watermark(), outbox.installs) == (AuditWatermark(2, 1), 1)
+    assert (outbox.durable_watermark(), outbox.snapshot_count) == (AuditWatermark(2, 1), 1)
     changes = (AuditInfo("nodeA", "set_value", "", "other", "other-3", 9_000, "me"),)
     assert outbox.on_decided(changes, 3) > 0
     audit.stop()

@@ -113,14 +113,14 @@ async def test_log_is_unavailable_without_writable_sink_and_loses_nothing(
     broken = True
     append = Sink.append
 
-    def failing(self: Sink, data: bytes) -> bool:
+    def failing_append(self: Sink, data: bytes) -> bool:
         if broken:
             self._unsynced += data
             self.failure = "no space left"
             return False
         return append(self, data)
 
-    monkeypatch.setattr(Sink, "append", failing)
+    monkeypatch.setattr(Sink, "append", failing_append)
     with pytest.raises(AuditUnavailableError):
         await append_entry(log, "during")
     assert log.unavailable_reason() == "no space left"
@@ -233,7 +233,7 @@ async def test_log_becomes_unavailable_if_all_sinks_hang(keyring, tmp_path) -> N
 async def test_data_is_rewritten_after_failed_fsync(keyring, tmp_path) -> None:
     path = tmp_path / "a.log"
     log = AuditLog("nodeA", "log", keyring, (path,), on_state=lambda _: None)
-    real = audit_files.sync
+    real_function = audit_files.sync
     fails = [True]
 
     def fsync(fd: int) -> None:
@@ -241,7 +241,7 @@ async def test_data_is_rewritten_after_failed_fsync(keyring, tmp_path) -> None:
             fails.clear()
             os.ftruncate(fd, os.fstat(fd).st_size - 5)  # The failed fsync loses data.
             raise OSError(5, "Input/output error")
-        real(fd)
+        real_function(fd)
 
     log.start()
     with pytest.MonkeyPatch.context() as patch:
@@ -316,13 +316,13 @@ async def test_direct_write_proceeds_during_fsync(keyring, tmp_path) -> None:
     path = tmp_path / "a.log"
     log = AuditLog("nodeA", "log", keyring, (path,), on_state=lambda _: None)
     fsync_started, release = threading.Event(), threading.Event()
-    real = audit_files.sync
+    real_function = audit_files.sync
 
     def fsync(fd: int) -> None:
         if threading.current_thread().name == "audit" and not release.is_set():
             fsync_started.set()
             release.wait(30)
-        real(fd)
+        real_function(fd)
 
     log.start()
     with pytest.MonkeyPatch.context() as patch:
@@ -342,14 +342,14 @@ def test_data_appended_during_fsync_is_not_counted_as_durable(tmp_path) -> None:
     sink = Sink(tmp_path / "a.log")
     sink.open()
     sink.append(b"one\n")
-    real = audit_files.sync
+    real_function = audit_files.sync
 
     def append_during_sync(fd: int) -> None:
         with sink.mutex:
             sink.append(b"two\n")
-        real(fd)
+        real_function(fd)
 
-    def failing(fd: int) -> None:
+    def failing_sync(fd: int) -> None:
         os.ftruncate(fd, 4)
         raise OSError(5, "Input/output error")
 
@@ -357,7 +357,7 @@ def test_data_appended_during_fsync_is_not_counted_as_durable(tmp_path) -> None:
         patch.setattr(audit_files, "sync", append_during_sync)
         assert sink.sync()
         assert sink.backlog_bytes == 4, "the fsync may not have covered this data"
-        patch.setattr(audit_files, "sync", failing)
+        patch.setattr(audit_files, "sync", failing_sync)
         assert not sink.sync()
     assert not sink.can_append_directly(1)
     assert sink.append(b"three\n")
@@ -440,15 +440,15 @@ async def test_truncation_on_full_disk_leaves_no_nul_bytes(keyring, tmp_path) ->
     path = tmp_path / "audit.log"
     log = open_log(keyring, path)
     await append_entry(log, "one")
-    real = os.write
+    real_function = os.write
 
-    def full(fd: int, data) -> int:
+    def write_to_full_disk(fd: int, data) -> int:
         if threading.current_thread().name == "audit":
             raise OSError(28, "No space left on device")
-        return real(fd, data)
+        return real_function(fd, data)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "write", full)
+        patch.setattr(os, "write", write_to_full_disk)
         with pytest.raises(AuditUnavailableError):
             await append_entry(log, "two")
         os.truncate(path, 0)  # An operator frees up space.
@@ -469,7 +469,7 @@ async def test_log_deleted_while_stopped_is_detected_at_start(keyring, tmp_path)
     log.stop()
     path.unlink()
     reopened = AuditLog("nodeA", "log", keyring, (path,), on_state=lambda _: None, known_seq=2)
-    assert "ended with entry 0" in reopened.missing
+    assert "ended with entry 0" in reopened.loss_description
     reopened.start()
     await append_entry(reopened, "three")
     assert reopened.seq > 3, "sequence numbers must not be reused"
@@ -544,6 +544,6 @@ async def test_changed_line_endings_and_encoding_are_not_reported_as_edit(
     raw = path.read_bytes()
     path.write_bytes(save(raw))
     actual = verify(raw_lines(path), keyring.audit_mac_key)
-    assert (actual.code, actual.is_text, actual.entries) == (VerifyCode.OK, True, 2)
+    assert (actual.code, actual.was_reformatted, actual.entries) == (VerifyCode.OK, True, 2)
     path.write_bytes(save(raw.replace(b"one", b"eno")))
     assert verify_file(keyring, path) is VerifyCode.EDIT

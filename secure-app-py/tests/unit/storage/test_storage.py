@@ -74,18 +74,18 @@ ENCRYPTED_TABLES = [
 def test_flipped_ciphertext_byte_raises_error(tmp_path: Path, table: str, name: str) -> None:
     database, keyring = make_database(tmp_path)
     database.close()
-    raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
-    raw.execute("PRAGMA synchronous = OFF")
+    connection = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
+    connection.execute("PRAGMA synchronous = OFF")
     select = f"SELECT {name}, sealed FROM {table}"  # noqa: S608 - constants above
     update = f"UPDATE {table} SET sealed = ? WHERE {name} = ?"  # noqa: S608
-    for identity, ciphertext in raw.execute(select).fetchall():
+    for identity, ciphertext in connection.execute(select).fetchall():
         for offset in range(len(ciphertext)):
             flipped = bytearray(ciphertext)
             flipped[offset] ^= 0x10
-            raw.execute(update, (bytes(flipped), identity))
+            connection.execute(update, (bytes(flipped), identity))
             with pytest.raises(CorruptDataError):
                 read_contents(Database(tmp_path / "store.db", keyring))
-        raw.execute(update, (ciphertext, identity))
+        connection.execute(update, (ciphertext, identity))
     read_contents(Database(tmp_path / "store.db", keyring))
 
 
@@ -93,9 +93,9 @@ def test_inspect_reports_only_corrupt_database(tmp_path) -> None:
     database, keyring = make_database(tmp_path)
     assert list(database.inspect()) == []
     database.close()
-    raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
+    connection = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
     for table in ("log", "vals", "tokens", "meta"):
-        raw.execute(f"UPDATE {table} SET sealed = zeroblob(length(sealed))")  # noqa: S608
+        connection.execute(f"UPDATE {table} SET sealed = zeroblob(length(sealed))")  # noqa: S608
         problems = list(Database(tmp_path / "store.db", keyring).inspect())
         assert problems, table
 
@@ -103,16 +103,16 @@ def test_inspect_reports_only_corrupt_database(tmp_path) -> None:
 def test_renamed_rows_cannot_be_decrypted(tmp_path: Path) -> None:
     database, keyring = make_database(tmp_path)
     database.close()
-    raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
-    raw.execute("UPDATE vals SET version = 3 WHERE key = 'a' AND version = 1")
+    connection = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
+    connection.execute("UPDATE vals SET version = 3 WHERE key = 'a' AND version = 1")
     with pytest.raises(CorruptDataError):
         Database(tmp_path / "store.db", keyring).value("a", 3)
-    raw.execute("UPDATE keys SET key = 'c' WHERE key = 'b'")
+    connection.execute("UPDATE keys SET key = 'c' WHERE key = 'b'")
     with pytest.raises(CorruptDataError):
         Database(tmp_path / "store.db", keyring).keys_from("", 10)
     with pytest.raises(CorruptDataError):
         Database(tmp_path / "store.db", keyring).key_state("c")
-    raw.execute("UPDATE log SET seq = 100 WHERE seq = 9")
+    connection.execute("UPDATE log SET seq = 100 WHERE seq = 9")
     with pytest.raises(CorruptDataError):
         Database(tmp_path / "store.db", keyring).last()
 
@@ -217,9 +217,9 @@ def test_reads_see_decided_records_and_plans_see_appended(tmp_path: Path) -> Non
 def test_missing_or_outdated_row_is_detected(tmp_path: Path) -> None:
     database, keyring = make_database(tmp_path)
     database.check_rows()
-    before = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
-    old_state = before.execute("SELECT sealed FROM keys WHERE key = 'a'").fetchone()[0]
-    before.close()
+    connection = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
+    old_state = connection.execute("SELECT sealed FROM keys WHERE key = 'a'").fetchone()[0]
+    connection.close()
     records = make_records(
         PutValue("a", 3, b"3", 8, 0),
         CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50),
@@ -247,7 +247,7 @@ def test_missing_or_outdated_row_is_detected(tmp_path: Path) -> None:
     intact = Database(tmp_path / "store.db", keyring)
     intact.check_rows()
     intact.close()
-    damages = [
+    tampering_statements = [
         "DELETE FROM keys WHERE key = 'b'",
         "DELETE FROM vals WHERE key = 'a' AND version = 1",
         "DELETE FROM tokens",
@@ -259,10 +259,10 @@ def test_missing_or_outdated_row_is_detected(tmp_path: Path) -> None:
         "DELETE FROM log WHERE seq = 9",
         "UPDATE keys SET sealed = :old WHERE key = 'a'",
     ]
-    for damage in damages:
+    for statement in tampering_statements:
         (tmp_path / "store.db").write_bytes(original)
         raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
-        raw.execute(damage, {"old": old_state} if ":old" in damage else {})
+        raw.execute(statement, {"old": old_state} if ":old" in statement else {})
         raw.close()
         damaged = Database(tmp_path / "store.db", keyring)
         with pytest.raises(CorruptDataError):

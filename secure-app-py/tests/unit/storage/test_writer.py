@@ -56,7 +56,7 @@ class WriterHarness:
             now_ms=lambda: 0,
         )
         self.writer.start()
-        self.number = 0
+        self.last_op_number = 0
         self.last = self.database.last()
 
     def _durable(self, number: int, applied_seq: int) -> None:
@@ -66,8 +66,8 @@ class WriterHarness:
     def append(self, *changes: Change) -> tuple[Record, ...]:
         records = make_records(*changes, start=self.last)
         self.last = records[-1].position
-        self.number += 1
-        self.writer.persist([AppendLog(self.number, records)])
+        self.last_op_number += 1
+        self.writer.persist([AppendLog(self.last_op_number, records)])
         return records
 
     async def wait_until(self, predicate: Callable[[], bool]) -> None:
@@ -107,8 +107,10 @@ async def test_order_is_kept_when_loop_and_thread_alternate(tmp_path, monkeypatc
         if rng.random() < 0.7:
             await asyncio.sleep(rng.choice([0, 0, 0.002]))
         if round_number % 6 == 0:
-            await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.number])
-    await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.number])
+            await harness.wait_until(
+                lambda: harness.committed_ops()[-1:] == [harness.last_op_number]
+            )
+    await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.last_op_number])
     assert harness.committed_ops() == sorted(harness.committed_ops())
     assert 0 < harness.writer.inline_commits < harness.writer.commits, (
         "both the loop and the thread must have committed"
@@ -126,7 +128,7 @@ async def test_thread_takes_over_temporarily_on_slow_disk(tmp_path, monkeypatch)
     harness = WriterHarness(tmp_path)
     for version in range(1, 6):
         harness.append(put("a", version))
-        await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.number])
+        await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.last_op_number])
     assert harness.writer.inline_commits == 2
     assert harness.writer.commits == 5
     await harness.writer.stop()
@@ -137,10 +139,10 @@ async def test_failed_commit_stops_all_further_writes(tmp_path, monkeypatch) -> 
     harness = WriterHarness(tmp_path)
     real = harness.database.commit
 
-    def failing() -> None:
+    def failing_commit() -> None:
         raise sqlite3.OperationalError("disk I/O error")
 
-    monkeypatch.setattr(harness.database, "commit", failing)
+    monkeypatch.setattr(harness.database, "commit", failing_commit)
     harness.append(put("a", 1))
     await harness.wait_until(lambda: bool(harness.failures))
     monkeypatch.setattr(harness.database, "commit", real)
@@ -229,12 +231,14 @@ async def test_background_job_has_exclusive_database_access(tmp_path, monkeypatc
         harness.append(put("a", version))
         await asyncio.sleep(0)
     await harness.wait_until(
-        lambda: finished == [True] and harness.committed_ops()[-1:] == [harness.number]
+        lambda: finished == [True] and harness.committed_ops()[-1:] == [harness.last_op_number]
     )
     assert set(thread_names) == {"writer"}
     harness.append(put("a", 20))
     await asyncio.sleep(0)
-    assert harness.committed_ops()[-1] == harness.number, "inline commits must resume after the job"
+    assert harness.committed_ops()[-1] == harness.last_op_number, (
+        "inline commits must resume after the job"
+    )
     await harness.writer.stop()
     harness.open_reader().check_rows()
 
@@ -250,7 +254,7 @@ async def test_decided_records_are_applied_in_batches_without_fsync(
     records: list[Record] = []
     for n in range(35):
         records += harness.append(put(f"k{n % 7}", n // 7 + 1, b"%d" % n))
-    await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.number])
+    await harness.wait_until(lambda: harness.committed_ops()[-1:] == [harness.last_op_number])
     commits = harness.writer.commits
     harness.writer.apply(
         [
@@ -367,11 +371,13 @@ def test_unsynced_apply_is_atomic_after_power_failure(tmp_path: Path) -> None:
     database_file = (tmp_path / "store.db").read_bytes()
     database.db.close()
     lost = survived = 0
-    page = 4096 + 24
+    frame_bytes = 4096 + 24
     assert len(wal) == len(synced), "the WAL is preallocated"
-    starts = range(32, len(wal), page)
+    starts = range(32, len(wal), frame_bytes)
     unsynced = [
-        offset for offset in starts if wal[offset : offset + page] != synced[offset : offset + page]
+        offset
+        for offset in starts
+        if wal[offset : offset + frame_bytes] != synced[offset : offset + frame_bytes]
     ]
     for cut in (*unsynced, len(wal)):
         directory = tmp_path / str(cut)
