@@ -57,7 +57,19 @@ LOG_TAIL_LINES = 20
 
 @dataclass(frozen=True)
 class RunningNode:
-    """The contents of a node's .json file."""
+    """A node that the scripts have started, as recorded in its .json file.
+
+    Attributes:
+        service: The name of its service.
+        name: The name of the node.
+        pid: The process ID.
+        started: The start time of the process, which distinguishes it from a later one with the
+            same PID.
+        base: The first HTTP port of its cluster.
+        ports: The ports that it listens on, starting with the HTTP port.
+        url: The URL of its HTTP API.
+        log: The path of its log file.
+    """
 
     service: str
     name: str
@@ -78,7 +90,8 @@ def _read_record(path: Path) -> RunningNode | None:
         fields = json.loads(path.read_text())
         return RunningNode(**{**fields, "ports": tuple(fields["ports"])})
     except (OSError, ValueError, TypeError, KeyError):
-        return None  # Only a power failure truncates the file, and that also ends the process.
+        # Only a power failure can truncate the file, so the process is no longer running.
+        return None
 
 
 def _delete_record(path: Path) -> None:
@@ -249,8 +262,11 @@ def start(services: list[Service], shell: Shell, classroom: bool = False) -> Non
 def launch(plan: dict[Service, Conditions], shell: Shell, only: str = "") -> list[RunningNode]:
     """Start the missing nodes of the clusters, wait until all are ready, and return the new nodes.
 
-    If `only` names a node, start just that node and wait only until it is alive. It may never
-    become ready while its peers are down.
+    Args:
+        plan: The services to start, and the conditions under which each one runs.
+        shell: The shell for which suggested commands are formatted.
+        only_node: The name of the only node to start. In that case, wait only until it responds to
+            /healthz, because it may never become ready while its peers are down.
     """
     for service, conditions in plan.items():
         if conditions.proxied and proxies.read_status(service) is None and running_nodes(service):

@@ -1,7 +1,7 @@
 """The conditions that a cluster runs under: classroom mode, proxies and injected faults.
 
-They are stored in .run/<service>/faults/ from start to stop, so that a killed node is restarted
-with the same settings.
+They are stored in .run/<service>/faults/ until the cluster is stopped, so that a killed node is
+restarted with the same settings.
 """
 
 from __future__ import annotations

@@ -134,7 +134,7 @@ def demo_deadlock(client: ShellClient, leader: str) -> None:
         waiters = send_quietly(f"{leader}/locks/demo-right").fields.get("waiters", [])
         return any(waiter["client_id"] == "klien-A" for waiter in waiters)
 
-    step("Deadlock: A holds left and requests right, while B holds right and requests left")
+    step("Deadlock: A holds demo-left, B holds demo-right, and each requests the other's lock")
     expect(client.send(request("acquire", "demo-left", "klien-A")), 200, status="acquired")
     expect(client.send(request("acquire", "demo-right", "klien-B")), 200, status="acquired")
     with type(client)() as background_client:
@@ -203,7 +203,7 @@ def demo_queue(client: ShellClient, nodes: list[RunningNode]) -> None:
     step("With ?forward=false, a node that does not own the queue responds with the owner")
     poll(
         lambda: has_single_owner(client, nodes),
-        "expected 204 from one node and 421 from the others, but the responses still differ",
+        "still no single queue owner (one 204 response, and 421 from the other nodes)",
     )
 
 

@@ -27,7 +27,7 @@ from shells import CURL
 
 REQUEST_TIMEOUT_S = 30
 # These options are added to each curl command but not printed. They bypass any configured proxy,
-# because all nodes are local, and write the status code on a last line of its own.
+# because all nodes are local. They also make curl print the status code on a final line.
 _CURL_OPTIONS = f"-sS --noproxy '*' --max-time {REQUEST_TIMEOUT_S} -w '\\n%{{http_code}}'"
 _POWERSHELL_SESSION = Path(__file__).with_name("demo_session.ps1")
 
@@ -99,8 +99,8 @@ def _curl_command(request: Request) -> str:
 class ShellClient(ABC):
     """A client that sends requests by running commands of one shell.
 
-    `send()` does everything for one request. To leave a request in flight while sending others,
-    call `start()` and later `finish()`, and use a second client in between.
+    `send()` sends a request and waits for its response. To leave a request in flight, call
+    `start()` and later `finish()`. Use a second client for any requests in between.
     """
 
     prompt: str

@@ -22,7 +22,7 @@ NEWEST_TESTED_PYTHON = (3, 14)
 
 
 def interpreter_path(directory: Path) -> Path:
-    """Return the path of a virtual environment's interpreter."""
+    """Return the path of the interpreter of the virtual environment in `directory`."""
     return directory / ("Scripts/python.exe" if sys.platform == "win32" else "bin/python")
 
 
@@ -86,7 +86,7 @@ def prepare(directory: Path, requirements_files: list[Path]) -> None:
 
 
 def main(argv: list[str]) -> None:
-    """Prepare the environment that the command line names."""
+    """Prepare the environment that is given on the command line."""
     if len(argv) < 2:
         raise SystemExit(__doc__)
     if sys.version_info[:2] > NEWEST_TESTED_PYTHON:

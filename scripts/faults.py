@@ -90,8 +90,8 @@ def _restart_behind_proxies(service: Service, conditions: Conditions, shell: She
     proxies.require_testkit()
     if faults := _active_faults(service, conditions):
         raise ScriptError(
-            f"this fault requires a restart behind proxies, but {', '.join(faults)}."
-            f" First run: {shell.script('break', service.name, 'heal')}"
+            "this fault requires a restart behind proxies, which is not possible while "
+            f"{', '.join(faults)}. First run: {shell.script('break', service.name, 'heal')}"
         )
     echo(f"Restarting the {service.name} nodes with proxies between them. Their data is kept.")
     old_leader = find_raft_leader(service, conditions) if service.name == "lock" else None

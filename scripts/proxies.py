@@ -40,7 +40,8 @@ class ProxyStatus:
     Attributes:
         pid: The process ID.
         started: The start time of the process.
-        routes: The ROUTES argument of proxy_launcher.py, by node name.
+        routes: For each node, the comma-separated `peer address=proxy address` pairs that are
+            passed to proxy_launcher.py.
         applied: The conditions that are in effect.
     """
 
@@ -105,8 +106,8 @@ def clear(service: Service) -> None:
 
 def serve(service: Service) -> None:
     """Run the proxies until the conditions file is deleted."""
-    # Importing the testkit.cluster package would require the test dependencies, so load only the
-    # two modules that are needed.
+    # Importing the testkit.cluster package would require the test dependencies, so load its
+    # proxy.py as a top-level module. That file imports ports.py by its full name, hence the alias.
     sys.path.append(str(TESTKIT_CLUSTER))
     sys.modules["testkit.cluster.ports"] = importlib.import_module("ports")
     proxy_class = importlib.import_module("proxy").LinkProxy

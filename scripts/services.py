@@ -1,11 +1,11 @@
 """The nodes, ports and command-line flags with which the scripts start each service.
 
 A service that is started alone uses HTTP ports from 8000. When all four are started together, the
-queue, the cache and the secure store move up by 100, 200 and 300. The lock manager's Raft ports are
-1000 below its HTTP ports. The PORT_BASE environment variable moves all ports.
+ports of the queue, the cache and the secure store are 100, 200 and 300 higher. The lock manager's
+Raft ports are 1000 below its HTTP ports. The PORT_BASE environment variable moves all ports.
 
-The flags are those of docs/running.md. The `dev` subcommand of each installed service has its own
-layout, because it supports any number of nodes and must work without this directory.
+The flags are the ones shown in docs/running.md. The `dev` subcommand of an installed service does
+not use this module, because it supports any number of nodes and must work without the scripts.
 """
 
 from __future__ import annotations
@@ -47,11 +47,12 @@ class Service:
     Attributes:
         name: The name used on the command line.
         title: The name shown to the user.
-        main: Path of the service's main.py.
-        offset: Distance from PORT_BASE when all four services run together.
+        main_file: Path of the service's main.py.
+        port_offset: Distance of its first port from PORT_BASE when all four services run together.
         scheme: "http" or "https".
-        nodes: Returns the nodes, given the first HTTP port and the data directory.
-        example_request: Returns a command that the user can try, given the shell and a node's URL.
+        nodes: A function that returns the nodes, given the first HTTP port and the data directory.
+        example_request: A function that returns a command for the user to try, given the shell and
+            a node's URL.
     """
 
     name: str
@@ -68,7 +69,7 @@ class Service:
         return RUN_DIR / self.name
 
     def data_dir(self, base: int) -> Path:
-        """Return the data directory of the cluster whose first HTTP port is `base`."""
+        """Return the data directory of the cluster whose first HTTP port is `base_port`."""
         return self.run_dir / "data" / str(base)
 
     @property

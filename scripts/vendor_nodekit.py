@@ -16,7 +16,8 @@ SERVICE_PACKAGES = (
     "secure-app-py/secure_store",
 )
 NOT_SHIPPED = frozenset({"tests", "bench", "README.md", "__pycache__"})
-# testkit is installed on its own. It needs only this module, which no service imports.
+# testkit can be installed on its own, so it gets a copy of the one module that it needs. No service
+# imports that module, so the services' copies omit it.
 PROCESS_CONTROL = Path("system/process_control.py")
 
 

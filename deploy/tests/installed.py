@@ -27,7 +27,8 @@ SERVICES = {
 }
 _IGNORE_BYTECODE = shutil.ignore_patterns("__pycache__")
 _OFFLINE_PIP = {"PIP_NO_INDEX": "1", "PIP_CONFIG_FILE": os.devnull}
-# Builds wheels as pip would, but imports setuptools only once.
+# A program that builds wheels as pip would, but imports setuptools only once. Its arguments are the
+# output directory and the source directories.
 _BUILD_WHEELS = """
 import os, sys
 from setuptools.build_meta import build_wheel
@@ -151,7 +152,7 @@ def _read_containerfile(service: Path) -> list[tuple[str, str]]:
 
 
 def _simulate_image_build(service: Path, image: Path) -> list[str]:
-    """Apply the COPY and RUN instructions to the directory `image`.
+    """Simulate the COPY and RUN instructions, with the directory `image` as the filesystem root.
 
     `pip install` is not run. Its arguments are returned instead.
     """

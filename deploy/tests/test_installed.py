@@ -35,8 +35,8 @@ pytestmark = [
     pytest.mark.skipif(sys.platform == "win32", reason="parses the POSIX shell output of `dev`"),
 ]
 NODE_COUNTS = {"lock-manager": 3, "message-queue": 1, "mesi-cache": 1, "secure-store": 1}
-# These programs need consecutive ports, which a Reservation cannot provide. Ports below 32768 are
-# outside the ephemeral range, so no outgoing connection will take them.
+# `dev` and the web recipe need consecutive ports, which a Reservation cannot provide. Ports below
+# 32768 are outside the ephemeral range, so no outgoing connection will take them.
 FIRST_PORT = 21_800
 WEB_PORT = 21_700
 
@@ -71,6 +71,7 @@ def cluster_env(installation: Installation) -> Iterator[Mapping[str, str]]:
 def test_lock_is_held_while_command_runs(
     installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
+    """A nested `run` exits with 75 because the lock is held. The outer `run` returns the 3."""
     inner = "lock-manager run $LOCK_NAME --wait 0 -- echo no; echo $? $LOCK_FENCING_TOKEN; exit 3"
     command = ("lock-manager", "run", "backup", "--", "sh", "-c", inner)
     assert installation.run(*command, exit_code=3, env=cluster_env).split() == ["75", "1"]

@@ -33,7 +33,7 @@ _NOT_INHERITED = ("PYTEST_", "MAKE", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE")
 
 
 class Checkout(Sandbox):
-    """A full sandbox with an active virtual environment.
+    """A sandbox that contains the whole repository and an activated virtual environment.
 
     Ports in commands are shifted, so that port 8000 in a manual becomes `port_base`.
     """
@@ -79,7 +79,10 @@ class Checkout(Sandbox):
         return output
 
     def follow(self, page: str, heading: str = "") -> str:
-        """Run a section's commands, check the documented responses, and return all output."""
+        """Run a section's commands, check the documented responses, and return all output.
+
+        THE-ID is the manuals' placeholder for the ID of the message that was consumed last.
+        """
         outputs, message_id = [], ""
         for command, expected in shell_commands(page, heading):
             if command.startswith("grep "):  # A node may respond before it has written its log.

@@ -73,7 +73,10 @@ def shell_lines(page: str, heading: str = "") -> list[str]:
 
 
 def shell_commands(page: str, heading: str = "") -> list[tuple[str, str]]:
-    """Return each command with the JSON response shown in the comment below it, or with ""."""
+    """Return each command together with its expected response.
+
+    The expected response is the JSON shown in a comment below the command, or "" if there is none.
+    """
     commands = []
     for block in _shell_blocks(page, heading):
         for line in map(str.strip, block.replace("\\\n", "").replace("[\n", "[").splitlines()):

@@ -16,7 +16,7 @@ from scripts.tests.releases import MAIN
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import NodeProcess, Reservation, until, unverified_tls_context
 
-# Reserved ports have five digits, so an address is never replaced twice.
+# Only four-digit ports match. Reserved ports have five digits, so no address is replaced twice.
 _DOCUMENTED_ADDRESS = re.compile(r"127\.0\.0\.1:\d{4}\b")
 _FIELDS_THAT_VARY = ("id", "receipt", "enqueued_at")
 
@@ -110,7 +110,7 @@ class ManualRunner(ExitStack):
         return result.stdout
 
     async def wait_for_membership(self, path: str, version: int) -> None:
-        """Wait until the first two nodes report that membership change `version` is complete."""
+        """Wait until the nodes at ports 8000 and 8001 have completed membership change `version`."""
 
         async def is_complete() -> bool:
             views = [json.loads(await self.run(f"curl 127.0.0.1:800{n}{path}")) for n in (0, 1)]

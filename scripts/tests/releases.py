@@ -46,7 +46,7 @@ def extract_release(commit: str, main: str, root: Path) -> Path:
 
 
 def service_cluster(service: str, main: Path, root: Path) -> Cluster:
-    """Return a cluster, not yet started, whose nodes run `main` and keep their data in `root`."""
+    """Return an unstarted cluster whose nodes run `main_file` and keep their data in `root`."""
     layout = LAYOUTS[service]
 
     def argv(view: NodeView) -> list[str]:
@@ -67,6 +67,10 @@ async def send(cluster: Cluster, node: int, path: str, body: object = None) -> A
     """Send a request and return the JSON response, following redirects and retrying on 503."""
 
     async def attempt() -> tuple[Any] | None:
+        """Return the response in a tuple, so that an empty response is true.
+
+        Return None to retry.
+        """
         index = node
         for _ in range(3):
             async with cluster.client(index) as client:

@@ -17,8 +17,8 @@ from scripts.tests.manual_runner import ManualRunner
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import NodeProcess, until
 
-# Sourced before every command. The functions replace installed commands. The variables prevent
-# boto3 and Terraform from contacting anything but the local nodes.
+# A shell profile that is sourced before every command. Its functions stand in for the installed
+# commands. Its variables keep boto3 and Terraform from contacting anything but the local nodes.
 _PROFILE = f"""
 set -e -o pipefail
 python() {{ {shlex.quote(sys.executable)} "$@"; }}

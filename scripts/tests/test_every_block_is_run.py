@@ -1,8 +1,8 @@
 """Every block of shell commands or Python code in the manuals is used by a test.
 
-This module finds the uses by scanning the test files for calls with literal page names and
-headings, such as `follow("README.md", "Run")`. PowerShell blocks need no such call, because
-test_powershell.py runs all of them.
+This module scans the test files for calls whose arguments are a literal page name and heading, such
+as `follow("README.md", "Run")`. To cover a new block, add a test with such a call. PowerShell
+blocks need none, because test_powershell.py runs all of them.
 """
 
 import ast
@@ -46,6 +46,7 @@ def references() -> set[tuple[str, str, str]]:
 
 
 def enclosing_sections(block: CodeBlock) -> set[tuple[str, str]]:
+    """Return the (page, heading) pairs that include a block: its section and its whole page."""
     return {(block.page, block.heading), (block.page, "")}
 
 

@@ -1,4 +1,4 @@
-"""Clusters start on the data directories that the last release left after kill -9."""
+"""The current code reads the data that clusters of the last release left behind after kill -9."""
 
 import tarfile
 

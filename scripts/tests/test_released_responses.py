@@ -41,7 +41,8 @@ TIMING_DEPENDENT_FIELDS = {
     "epoch",
     "messages",
     "seq",
-    "peer_anchor_seq",  # The audit log receives anchors periodically.
+    # Depends on when the peer last sent an audit checkpoint, which it does periodically.
+    "peer_anchor_seq",
 }
 
 

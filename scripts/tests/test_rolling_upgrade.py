@@ -16,7 +16,8 @@ from testkit.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-# The oldest commits whose nodes can be mixed with current ones, and the last release.
+# For each service, the oldest commit whose nodes can be mixed with current ones, and the last
+# release.
 RELEASES = [
     ("lock", "8ff807f"),
     ("queue", "3fbfeb0"),

@@ -41,7 +41,7 @@ def report(*dependencies: dict[str, Any]) -> str:
 
 
 CLEAN = {"name": "aiohttp", "version": "1", "vulns": []}
-SKIPPED = {"name": "msgspec", "skip_reason": "Dependency not finding on PyPI"}
+SKIPPED = {"name": "msgspec", "skip_reason": "Dependency not found on PyPI"}
 VULNERABLE = {"name": "x", "version": "1", "vulns": [{"id": "CVE-1", "fix_versions": ["2"]}]}
 
 

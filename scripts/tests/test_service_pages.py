@@ -146,7 +146,7 @@ async def wait_for_replica(runner, primary):
 
 @pytest.fixture
 async def pair(tmp_path):
-    """Start the two secure store nodes of the README, with their self-signed certificate."""
+    """Start the README's two secure store nodes, and yield the runner that controls them."""
     with SessionRunner("secure", tmp_path) as runner:
         for node in shell_commands("secure-app-py/README.md", "Run")[:2]:
             await runner.run(*node)
@@ -255,6 +255,7 @@ async def renew_certificates(a, b):
 
 
 async def archive_audit_segment(a):
+    """Archive a closed segment of the audit log, and run the manual's checks on the result."""
     archive, *checks = shell_commands("secure-app-py/docs/operating.md", "Audit logs")
     # Rotate the audit log manually, because the node itself does so only after 64 MiB.
     await a.stop("a")
