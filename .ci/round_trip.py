@@ -44,7 +44,7 @@ def run_clusters_script(action: str) -> str:
 def send(service: str, path: str, body: object = None) -> tuple[int, Any]:
     """Send a request to a service, and return the status code and the JSON body."""
     definition = next(each for each in SERVICES if each.name == service)
-    url = f"{definition.scheme}://{HOST}:{port_base() + definition.offset}"
+    url = f"{definition.scheme}://{HOST}:{port_base() + definition.port_offset}"
     if service == "lock" and path != "/status":
         url = send("lock", "/status")[1]["leader"]
     context = ssl.create_default_context()

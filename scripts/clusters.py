@@ -112,21 +112,21 @@ def running_nodes(service: Service) -> list[RunningNode]:
 
 
 def _spawn(
-    service: Service, base: int, spec: NodeSpec, arguments: list[str]
+    service: Service, base_port: int, spec: NodeSpec, arguments: list[str]
 ) -> tuple[RunningNode, subprocess.Popen[bytes]]:
     """Start one node in the background and write its record."""
     log = service.run_dir / f"{spec.name}.log"
     process = start_detached([sys.executable, *arguments], cwd=service.run_dir, log=log)
     # A child that has already exited has no start time. `_wait_for` reports its exit code.
-    started = process_control.start_time(process.pid) or "gone"
+    start_time = process_control.start_time(process.pid) or "gone"
     url = f"{service.scheme}://{HOST}:{spec.ports[0]}"
     node = RunningNode(
-        service.name, spec.name, process.pid, started, base, spec.ports, url, str(log)
+        service.name, spec.name, process.pid, start_time, base_port, spec.ports, url, str(log)
     )
     path = service.run_dir / f"{spec.name}.json"
-    temporary = path.with_suffix(".part")
-    temporary.write_text(json.dumps(asdict(node)))
-    files.replace(temporary, path)
+    temporary_path = path.with_suffix(".part")
+    temporary_path.write_text(json.dumps(asdict(node)))
+    files.replace(temporary_path, path)
     path.with_suffix(".pid").write_text(f"{process.pid}\n")
     return node, process
 
@@ -185,7 +185,7 @@ def _probe(opener: urllib.request.OpenerDirector, url: str) -> str | None:
 
 
 def _wait_for(
-    path: str, nodes: list[RunningNode], children: dict[int, subprocess.Popen[bytes]]
+    endpoint: str, nodes: list[RunningNode], children: dict[int, subprocess.Popen[bytes]]
 ) -> None:
     """Poll `path` until every node responds with 200. Fail if a child exits or time runs out."""
     timeout_s = float(os.environ.get("START_TIMEOUT", "60"))
@@ -200,7 +200,7 @@ def _wait_for(
                 raise ScriptError(
                     f"{node.service} {node.name} exited with code {exit_code}.{_log_tail(node)}"
                 )
-            reason = _probe(opener, node.url + path)
+            reason = _probe(opener, node.url + endpoint)
             if reason is None:
                 del pending[node]
             else:
@@ -234,7 +234,7 @@ def start(services: list[Service], shell: Shell, classroom: bool = False) -> Non
         classroom: Run in slow motion and behind proxies. A cluster that is running at full speed
             is restarted.
     """
-    base = port_base()
+    base_port = port_base()
     if classroom:
         proxies.require_testkit()
     plan: dict[Service, Conditions] = {}
@@ -244,22 +244,22 @@ def start(services: list[Service], shell: Shell, classroom: bool = False) -> Non
             conditions = read_conditions(service) or Conditions(nodes[0].base)
         else:
             proxies.clear(service)
-            conditions = Conditions(base + (service.offset if len(services) > 1 else 0))
+            conditions = Conditions(base_port + (service.port_offset if len(services) > 1 else 0))
         if classroom and not conditions.classroom:
             if nodes:
                 echo(f"Restarting the {service.name} nodes in slow motion. Their data is kept.")
                 shut_down([service])
             conditions = Conditions(conditions.base, classroom=True, proxied=True)
-        if conditions.faults:
-            faults = ", ".join(conditions.faults)
+        if conditions.fault_descriptions:
+            faults = ", ".join(conditions.fault_descriptions)
             heal = shell.script("break", service.name, "heal")
             raise ScriptError(f"{service.name} has injected faults: {faults}. Undo: {heal}")
         plan[service] = conditions
-    started = launch(plan, shell)
-    _print_summary(plan, {node.service for node in started}, shell)
+    new_nodes = launch(plan, shell)
+    _print_summary(plan, {node.service for node in new_nodes}, shell)
 
 
-def launch(plan: dict[Service, Conditions], shell: Shell, only: str = "") -> list[RunningNode]:
+def launch(plan: dict[Service, Conditions], shell: Shell, only_node: str = "") -> list[RunningNode]:
     """Start the missing nodes of the clusters, wait until all are ready, and return the new nodes.
 
     Args:
@@ -272,63 +272,71 @@ def launch(plan: dict[Service, Conditions], shell: Shell, only: str = "") -> lis
         if conditions.proxied and proxies.read_status(service) is None and running_nodes(service):
             echo(f"The proxies of the {service.name} cluster have exited. Restarting the nodes.")
             shut_down([service])
-            conditions.paused, only = [], ""
+            conditions.paused, only_node = [], ""
     all_running = [node for service in SERVICES for node in running_nodes(service)]
     to_start: list[tuple[Service, NodeSpec]] = []
     already_running: list[RunningNode] = []
     for service, conditions in plan.items():
         nodes = [node for node in all_running if node.service == service.name]
         already_running += nodes
-        missing = set([only] if only else service.node_names) - {node.name for node in nodes}
+        missing_names = set([only_node] if only_node else service.node_names) - {
+            node.name for node in nodes
+        }
         data_dir = service.data_dir(conditions.base)
         if service.name == "lock" and not nodes:
             choose_raft_ports(conditions.base, data_dir)
         specs = service.nodes(conditions.base, data_dir)
-        to_start += [(service, spec) for spec in specs if spec.name in missing]
+        to_start += [(service, spec) for spec in specs if spec.name in missing_names]
     for service, _ in to_start:
-        if not service.main.exists():
-            main_file = service.main.relative_to(ROOT)
+        if not service.main_file.exists():
+            main_file = service.main_file.relative_to(ROOT)
             raise ScriptError(f"{main_file} is missing. Use a complete checkout of the repository.")
     _check_ports(to_start, all_running, shell)
     children: dict[int, subprocess.Popen[bytes]] = {}
-    started: list[RunningNode] = []
+    new_nodes: list[RunningNode] = []
     try:
-        launchers = {service: proxies.apply(service, plan[service]) for service in plan}
+        launcher_arguments = {service: proxies.apply(service, plan[service]) for service in plan}
         for service, spec in to_start:
             conditions = plan[service]
             service.data_dir(conditions.base).mkdir(parents=True, exist_ok=True)
-            arguments = [*launchers[service].get(spec.name, ()), str(service.main), *spec.flags]
+            arguments = [
+                *launcher_arguments[service].get(spec.name, ()),
+                str(service.main_file),
+                *spec.flags,
+            ]
             if conditions.classroom:
                 arguments.append("--classroom")
             node, child = _spawn(service, conditions.base, spec, arguments)
-            started.append(node)
+            new_nodes.append(node)
             children[child.pid] = child
-        if only or any(conditions.faults for conditions in plan.values()):
-            _wait_for("/healthz", started, children)
-            return started
-        if started:
-            count = "1 node" if len(started) == 1 else f"{len(started)} nodes"
+        if only_node or any(conditions.fault_descriptions for conditions in plan.values()):
+            _wait_for("/healthz", new_nodes, children)
+            return new_nodes
+        if new_nodes:
+            count = "1 node" if len(new_nodes) == 1 else f"{len(new_nodes)} nodes"
             echo(f"Started {count}, waiting until each is ready ...")
         if any(conditions.classroom for conditions in plan.values()):
             echo("In slow motion, a cluster can take half a minute to become ready.")
-        _wait_for("/readyz", already_running + started, children)
+        _wait_for("/readyz", already_running + new_nodes, children)
     except BaseException:
-        _stop_nodes(started)
+        _stop_nodes(new_nodes)
         for service in plan:
             if not running_nodes(service):
                 proxies.clear(service)
         raise
-    return started
+    return new_nodes
 
 
-def _print_summary(plan: dict[Service, Conditions], started: set[str], shell: Shell) -> None:
+def _print_summary(
+    plan: dict[Service, Conditions], started_services: set[str], shell: Shell
+) -> None:
     for service, conditions in plan.items():
         nodes = running_nodes(service)
         if not nodes:
             raise ScriptError(
                 f"the {service.name} nodes exited after becoming ready; see {service.run_dir}"
             )
-        note = "" if service.name in started else "  (already running, nothing changed)"
+        note = "" if service.name in started_services else "  (already running, nothing changed)"
         mode = ", in slow motion" if conditions.classroom else ""
         echo(f"\n{service.name}: {service.title}{mode}{note}")
         for node in nodes:
@@ -337,7 +345,7 @@ def _print_summary(plan: dict[Service, Conditions], started: set[str], shell: Sh
         echo(f"  dashboard  {first.url}/")
         echo(f"  try        {service.example_request(shell, first.url)}")
         if conditions.classroom:
-            echo(f"  watch      {shell.follow(os.path.relpath(first.log, ROOT))}")
+            echo(f"  watch      {shell.follow_log(os.path.relpath(first.log, ROOT))}")
             echo(f"  break      {shell.script('break', service.name, 'partition', first.name)}")
     name = next(iter(plan)).name if len(plan) == 1 else "all"
     echo(f"\nLogs, PIDs and data: {RUN_DIR}{os.sep}<service>{os.sep}   Data is kept after a stop.")

@@ -34,7 +34,7 @@ class Conditions:
     slow_ms: dict[str, int] = field(default_factory=dict)
 
     @property
-    def faults(self) -> list[str]:
+    def fault_descriptions(self) -> list[str]:
         """A description of each active fault."""
         return [
             *(f"{name} is partitioned" for name in self.partitioned),

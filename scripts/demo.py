@@ -43,12 +43,12 @@ T = TypeVar("T")
 POLL_TIMEOUT_S = 20
 
 
-def heading(text: str) -> None:
+def print_heading(text: str) -> None:
     """Print the heading of one service's part of the walkthrough."""
     echo(f"\n== {text}")
 
 
-def step(text: str) -> None:
+def print_step(text: str) -> None:
     """Print the description of the next step."""
     echo(f"\n-- {text}")
 
@@ -93,65 +93,69 @@ def find_leader_and_follower(nodes: list[RunningNode]) -> tuple[str, str] | None
 
 def demo_lock(client: ShellClient, nodes: list[RunningNode]) -> None:
     """Show an exclusive lock, a redirect to the leader and deadlock detection."""
-    heading("A. Distributed lock manager (Raft)")
-    step("Find the leader with /status")
+    print_heading("A. Distributed lock manager (Raft)")
+    print_step("Find the leader with /status")
     leader, follower = poll(lambda: find_leader_and_follower(nodes), "no leader was elected")
     expect(client.send(Request(f"{leader}/status")), 200, state="LEADER")
-    acquire, release = f"{leader}/acquire", f"{leader}/release"
+    acquire_url, release_url = f"{leader}/acquire", f"{leader}/release"
 
     # Release any locks that an interrupted demo left behind.
     for client_id in ("klien-A", "klien-B"):
         for lock_name in ("kunci-raft", "demo-left", "demo-right"):
-            send_quietly(release, {"lock_name": lock_name, "client_id": client_id})
+            send_quietly(release_url, {"lock_name": lock_name, "client_id": client_id})
 
-    step("Acquire an exclusive lock on the leader")
+    print_step("Acquire an exclusive lock on the leader")
     body = {"lock_name": "kunci-raft", "lock_type": "exclusive", "client_id": "klien-A"}
-    response = client.send(Request(acquire, body))
+    response = client.send(Request(acquire_url, body))
     expect(response, 200, status="acquired", **body)
     check(response.fields.get("fencing_token", 0) > 0, "a fencing token", response)
 
-    step("Another client cannot acquire it (with wait_ms 0, the request does not wait)")
+    print_step("Another client cannot acquire it (with wait_ms 0, the request does not wait)")
     attempt = {"lock_name": "kunci-raft", "client_id": "klien-B", "wait_ms": 0}
-    expect(client.send(Request(acquire, attempt)), 409, error="Lock is held", status="held")
+    expect(client.send(Request(acquire_url, attempt)), 409, error="Lock is held", status="held")
 
-    step("A follower redirects to the leader with 307 (curl -L follows the redirect)")
+    print_step("A follower redirects to the leader with 307 (curl -L follows the redirect)")
     body = {"lock_name": "kunci-raft", "client_id": "klien-A"}
     response = client.send(Request(f"{follower}/release", body, expects_redirect=True))
     expect(response, 307, error="Not the leader", leader=leader)
 
-    step("Release the lock")
-    expect(client.send(Request(release, body)), 200, status="released")
+    print_step("Release the lock")
+    expect(client.send(Request(release_url, body)), 200, status="released")
     demo_deadlock(client, leader)
 
 
 def demo_deadlock(client: ShellClient, leader: str) -> None:
     """Let two clients request each other's locks, and resolve the resulting deadlock."""
 
-    def request(action: str, lock_name: str, client_id: str) -> Request:
+    def lock_request(action: str, lock_name: str, client_id: str) -> Request:
         return Request(f"{leader}/{action}", {"lock_name": lock_name, "client_id": client_id})
 
-    def a_is_waiting() -> bool:
+    def is_client_a_waiting() -> bool:
         waiters = send_quietly(f"{leader}/locks/demo-right").fields.get("waiters", [])
         return any(waiter["client_id"] == "klien-A" for waiter in waiters)
 
-    step("Deadlock: A holds demo-left, B holds demo-right, and each requests the other's lock")
-    expect(client.send(request("acquire", "demo-left", "klien-A")), 200, status="acquired")
-    expect(client.send(request("acquire", "demo-right", "klien-B")), 200, status="acquired")
+    print_step(
+        "Deadlock: A holds demo-left, B holds demo-right, and each requests the other's lock"
+    )
+    expect(client.send(lock_request("acquire", "demo-left", "klien-A")), 200, status="acquired")
+    expect(client.send(lock_request("acquire", "demo-right", "klien-B")), 200, status="acquired")
     with type(client)() as background_client:
-        background_client.start(request("acquire", "demo-right", "klien-A"))
+        background_client.start(lock_request("acquire", "demo-right", "klien-A"))
         echo("  (this request waits in the background)")
-        poll(a_is_waiting, "klien-A is still not waiting for demo-right")
-        response = client.send(request("acquire", "demo-left", "klien-B"))
+        poll(is_client_a_waiting, "klien-A is still not waiting for demo-right")
+        response = client.send(lock_request("acquire", "demo-left", "klien-B"))
         cycle = ["klien-B", "klien-A"]
         expect(response, 409, error="Deadlock detected", status="deadlock", cycle=cycle)
 
-        step("B releases its lock, and A's waiting request is granted immediately")
-        expect(client.send(request("release", "demo-right", "klien-B")), 200, status="released")
+        print_step("B releases its lock, and A's waiting request is granted immediately")
+        expect(
+            client.send(lock_request("release", "demo-right", "klien-B")), 200, status="released"
+        )
         response = background_client.finish()
     echo(f"  response to the waiting request: {response}")
     expect(response, 200, status="acquired", lock_name="demo-right", client_id="klien-A")
     for lock_name in ("demo-left", "demo-right"):
-        expect(client.send(request("release", lock_name, "klien-A")), 200, status="released")
+        expect(client.send(lock_request("release", lock_name, "klien-A")), 200, status="released")
 
 
 def has_single_owner(client: ShellClient, nodes: list[RunningNode]) -> bool:
@@ -174,7 +178,7 @@ def has_single_owner(client: ShellClient, nodes: list[RunningNode]) -> bool:
 
 def demo_queue(client: ShellClient, nodes: list[RunningNode]) -> None:
     """Show how a message is produced, consumed and acknowledged, and which node owns the queue."""
-    heading("B. Message queue (consistent hashing)")
+    print_heading("B. Message queue (consistent hashing)")
     node_a, node_b = nodes[0].url, nodes[1].url
     message = {"queue": "nama-antrean", "body": "isi pesan baru"}
 
@@ -187,20 +191,20 @@ def demo_queue(client: ShellClient, nodes: list[RunningNode]) -> None:
         response = client.send(Request(f"{node_b}/ack", {"message_id": message_id}))
         expect(response, 200, status="acknowledged")
 
-    step("Produce a message on any node, which forwards it to the queue's owner")
+    print_step("Produce a message on any node, which forwards it to the queue's owner")
     response = client.send(Request(f"{node_a}/produce", message))
     expect(response, 201, queue="nama-antrean", status="created")
     check("id" in response.fields, "a message ID", response)
 
-    step("Consume it through another node")
+    print_step("Consume it through another node")
     while (message_id := consume()) != response.fields["id"]:
         echo("  (an unacknowledged message from an interrupted demo was delivered again)")
         acknowledge(message_id)
 
-    step("Acknowledge it")
+    print_step("Acknowledge it")
     acknowledge(message_id)
 
-    step("With ?forward=false, a node that does not own the queue responds with the owner")
+    print_step("With ?forward=false, a node that does not own the queue responds with the owner")
     poll(
         lambda: has_single_owner(client, nodes),
         "still no single queue owner (one 204 response, and 421 from the other nodes)",
@@ -209,7 +213,7 @@ def demo_queue(client: ShellClient, nodes: list[RunningNode]) -> None:
 
 def demo_cache(client: ShellClient, nodes: list[RunningNode]) -> None:
     """Show a hit, a miss and the invalidation of a shared copy."""
-    heading("C. Coherent cache (MESI)")
+    print_heading("C. Coherent cache (MESI)")
     node_a, node_b, log_b = nodes[0].url, nodes[1].url, Path(nodes[1].log)
 
     def write(url: str, value: str) -> Response:
@@ -222,18 +226,20 @@ def demo_cache(client: ShellClient, nodes: list[RunningNode]) -> None:
         lines = log_b.read_text(encoding="utf-8", errors="replace").splitlines()
         return [line for line in lines if re.search("INVALIDATE.*key=nama-kota", line)]
 
-    step("Write on node A")
+    print_step("Write on node A")
     response = write(node_a, "Balikpapan")
     expect(response, 200, status="ok", key="nama-kota", value="Balikpapan", state="M")
 
-    step("Read on node A: a hit")
+    print_step("Read on node A: a hit")
     expect(read(node_a), 200, key="nama-kota", value="Balikpapan", hit=True, source="cache")
 
-    step("Read on node B: first a miss, which fetches the value, and then a hit")
+    print_step("Read on node B: first a miss, which fetches the value, and then a hit")
     expect(read(node_b), 200, value="Balikpapan", state="S", hit=False, source="memory")
     expect(read(node_b), 200, value="Balikpapan", state="S", hit=True, source="cache")
 
-    step("Update on node A: node B's copy is invalidated before the response, as its log shows")
+    print_step(
+        "Update on node A: node B's copy is invalidated before the response, as its log shows"
+    )
     old_count = len(invalidation_lines())
     expect(write(node_a, "Samarinda"), 200, status="ok", value="Samarinda", state="M")
     new_lines = poll(
@@ -242,7 +248,7 @@ def demo_cache(client: ShellClient, nodes: list[RunningNode]) -> None:
     echo(new_lines[-1])
     expect(read(node_b), 200, value="Samarinda", hit=False)
 
-    step("Get the metrics of node B")
+    print_step("Get the metrics of node B")
     response = client.send(Request(f"{node_b}/metrics"))
     expect(response, 200)
     for name, minimum in (("hits", 1), ("misses", 2), ("invalidations_received", 1)):
@@ -251,24 +257,24 @@ def demo_cache(client: ShellClient, nodes: list[RunningNode]) -> None:
 
 def demo_secure(client: ShellClient, nodes: list[RunningNode]) -> None:
     """Show authentication, role-based permissions and replication."""
-    heading("D. Secure key-value store (TLS, roles, audit)")
+    print_heading("D. Secure key-value store (TLS, roles, audit)")
     node_a, node_b = nodes[0].url, nodes[1].url
 
-    step("A request without a token is rejected")
+    print_step("A request without a token is rejected")
     response = client.send(Request(f"{node_a}/get?key=kunci1"))
     expect_exactly(response, 401, '{"error":"Authorization token required or invalid"}')
 
-    step("The user role cannot write")
+    print_step("The user role cannot write")
     body = {"key": "kunci1", "value": "gagal"}
     response = client.send(Request(f"{node_a}/set", body, USER_TOKEN))
     expect_exactly(response, 403, '{"error":"Insufficient permissions"}')
 
-    step("The admin role can write")
+    print_step("The admin role can write")
     body = {"key": "kunci1", "value": "berhasil"}
     response = client.send(Request(f"{node_a}/set", body, ADMIN_TOKEN))
     expect_exactly(response, 200, '{"status":"ok","key":"kunci1","value":"berhasil"}')
 
-    step("The value has been replicated to node B")
+    print_step("The value has been replicated to node B")
     response = client.send(Request(f"{node_b}/get?key=kunci1", token=USER_TOKEN))
     expect_exactly(response, 200, '{"key":"kunci1","value":"berhasil"}')
 
@@ -314,15 +320,17 @@ def main(argv: list[str]) -> int:
         return 2
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, signal.default_int_handler)
-    temporary = [service for service in services if not running_nodes(service)]
-    if temporary:
-        echo(f"Starting for this demo: {' '.join(service.name for service in temporary)}")
+    temporary_services = [service for service in services if not running_nodes(service)]
+    if temporary_services:
+        echo(f"Starting for this demo: {' '.join(service.name for service in temporary_services)}")
     stop_failed = False
     try:
         exit_code = run_demo(services, shell, stay="--stay" in argv)
     finally:
-        if temporary:
-            stop_failed = clusters.run_exclusively("stop", lambda: clusters.stop(temporary)) != 0
+        if temporary_services:
+            stop_failed = (
+                clusters.run_exclusively("stop", lambda: clusters.stop(temporary_services)) != 0
+            )
     return 1 if stop_failed else exit_code
 
 

@@ -28,13 +28,13 @@ def interpreter_path(directory: Path) -> Path:
 
 def _is_usable(directory: Path) -> bool:
     """Return whether the environment's interpreter runs, is recent enough and has pip."""
-    check = (
+    check_code = (
         "import sys, importlib.util as u; "
         f"sys.exit(sys.version_info < {MIN_PYTHON} or u.find_spec('pip') is None)"
     )
     try:
         result = subprocess.run(
-            [interpreter_path(directory), "-c", check], capture_output=True, check=False
+            [interpreter_path(directory), "-c", check_code], capture_output=True, check=False
         )
     except OSError:
         return False
@@ -65,8 +65,10 @@ def _create(directory: Path) -> None:
 
 def prepare(directory: Path, requirements_files: list[Path]) -> None:
     """Create the environment if necessary, and install the files that are not yet installed."""
-    lock = Path(__file__).resolve().parent.parent / ".run" / (directory.name.lstrip(".") + ".lock")
-    with exclusive_lock(lock, f"Waiting for another process that is preparing {directory}"):
+    lock_path = (
+        Path(__file__).resolve().parent.parent / ".run" / (directory.name.lstrip(".") + ".lock")
+    )
+    with exclusive_lock(lock_path, f"Waiting for another process that is preparing {directory}"):
         if not _is_usable(directory):
             _create(directory)
         missing = [file for file in requirements_files if not stamp_path(directory, file).exists()]

@@ -22,8 +22,8 @@ from processes import echo
 from services import ROOT, SERVICES, ScriptError, Service
 from shells import Shell, pop_calling_shell
 
-ARGUMENTS = "lock|queue|cache|secure partition|pause|kill|slow|heal [NODE] [MS]"
-FAULTS = {
+USAGE_ARGUMENTS = "lock|queue|cache|secure partition|pause|kill|slow|heal [NODE] [MS]"
+FAULT_DESCRIPTIONS = {
     "partition": "{node} is cut off from the other nodes, but clients can still reach it",
     "pause": "{node} is suspended, as in a long garbage collection, but its connections stay open",
     "kill": "{node} is killed without warning, and its data is kept",
@@ -54,7 +54,7 @@ def parse_arguments(arguments: list[str]) -> FaultRequest:
     service = next((service for service in SERVICES if service.name == name), None)
     if service is None:
         raise ValueError(f"unknown service {arguments[0]!r}")
-    if fault not in FAULTS:
+    if fault not in FAULT_DESCRIPTIONS:
         raise ValueError(f"unknown fault {arguments[1]!r}")
     if len(arguments) > (4 if fault == "slow" else 3):
         raise ValueError(f"too many arguments for {fault}")
@@ -113,7 +113,7 @@ def _active_faults(service: Service, conditions: Conditions) -> list[str]:
     """Describe the injected faults and the nodes that are down."""
     running = {node.name for node in running_nodes(service)}
     down = [f"{name} is down" for name in service.node_names if name not in running]
-    return conditions.faults + down
+    return conditions.fault_descriptions + down
 
 
 def _inject(request: FaultRequest, node: RunningNode, conditions: Conditions) -> None:
@@ -146,7 +146,7 @@ def _heal(request: FaultRequest, conditions: Conditions, shell: Shell) -> None:
     conditions.partitioned = [name for name in conditions.partitioned if name not in healed]
     conditions.paused = [name for name in conditions.paused if name not in healed]
     conditions.slow_ms = {name: ms for name, ms in conditions.slow_ms.items() if name not in healed}
-    clusters.launch({service: conditions}, shell, only=request.node)
+    clusters.launch({service: conditions}, shell, only_node=request.node)
 
 
 def execute(request: FaultRequest, shell: Shell) -> None:
@@ -155,15 +155,15 @@ def execute(request: FaultRequest, shell: Shell) -> None:
     nodes = running_nodes(service)
     conditions = read_conditions(service) or (Conditions(nodes[0].base) if nodes else None)
     if conditions is None or not (nodes or request.fault == "heal"):
-        start = shell.script("start", service.name, shell.switch("classroom"))
-        raise ScriptError(f"{service.name} is not running. Start it first: {start}")
+        start_command = shell.script("start", service.name, shell.switch("classroom"))
+        raise ScriptError(f"{service.name} is not running. Start it first: {start_command}")
     if request.fault == "heal":
         _heal(request, conditions, shell)
         _print_hints(request, "", conditions, shell)
         return
     if conditions.proxied and proxies.read_status(service) is None:
-        heal = shell.script("break", service.name, "heal")
-        raise ScriptError(f"the proxies between the nodes have exited. First run: {heal}")
+        heal_command = shell.script("break", service.name, "heal")
+        raise ScriptError(f"the proxies between the nodes have exited. First run: {heal_command}")
     if request.fault in ("partition", "slow") and not conditions.proxied:
         _restart_behind_proxies(service, conditions, shell)
     role = ""
@@ -176,15 +176,17 @@ def execute(request: FaultRequest, shell: Shell) -> None:
         role = "leader" if leader and leader.name == request.node else "follower"
     target = next((node for node in running_nodes(service) if node.name == request.node), None)
     if target is None:
-        heal = shell.script("break", service.name, "heal", request.node)
-        raise ScriptError(f"{request.node} is down. To restart it, run: {heal}")
+        heal_command = shell.script("break", service.name, "heal", request.node)
+        raise ScriptError(f"{request.node} is down. To restart it, run: {heal_command}")
     _inject(request, target, conditions)
     _print_hints(request, role, conditions, shell)
 
 
 def _print_hints(request: FaultRequest, role: str, conditions: Conditions, shell: Shell) -> None:
     service, name = request.service, request.node or "the cluster"
-    echo(f"{service.name}: {FAULTS[request.fault].format(node=name, ms=request.delay_ms)}.")
+    echo(
+        f"{service.name}: {FAULT_DESCRIPTIONS[request.fault].format(node=name, ms=request.delay_ms)}."
+    )
     service_hints = tomllib.loads(HINTS_FILE.read_text(encoding="utf-8"))[service.name]
     hints = service_hints.get(role, service_hints)[request.fault]
     responsive = [node for node in running_nodes(service) if node.name not in conditions.paused]
@@ -198,21 +200,21 @@ def _print_hints(request: FaultRequest, role: str, conditions: Conditions, shell
     if responsive:
         echo("\nDashboards and logs")
     for node in responsive:
-        echo(f"  {node.name}  {node.url}/   {shell.follow(os.path.relpath(node.log, ROOT))}")
+        echo(f"  {node.name}  {node.url}/   {shell.follow_log(os.path.relpath(node.log, ROOT))}")
     if faults := _active_faults(service, conditions):
         echo(f"\nNow {', '.join(faults)}. Undo: {shell.script('break', service.name, 'heal')}")
         if not conditions.classroom:
-            start = shell.script("start", service.name, shell.switch("classroom"))
-            echo(f"To run in slow motion and log every step: {start}")
+            start_command = shell.script("start", service.name, shell.switch("classroom"))
+            echo(f"To run in slow motion and log every step: {start_command}")
 
 
 def main(argv: list[str]) -> int:
     """Run the command line and return the exit code."""
     shell = pop_calling_shell(argv)
-    usage = f"usage: {shell.script('break', ARGUMENTS)}"
+    usage = f"usage: {shell.script('break', USAGE_ARGUMENTS)}"
     if {"-h", "-help", "--help"} & set(argv):
         echo(usage)
-        for fault, description in FAULTS.items():
+        for fault, description in FAULT_DESCRIPTIONS.items():
             echo(f"  {fault:<10} {description.format(node='NODE', ms='MS')}")
         echo(
             "For the lock manager, NODE may be `leader`. Without a NODE, heal applies to all nodes."

@@ -111,10 +111,10 @@ def serve(service: Service) -> None:
     sys.path.append(str(TESTKIT_CLUSTER))
     sys.modules["testkit.cluster.ports"] = importlib.import_module("ports")
     proxy_class = importlib.import_module("proxy").LinkProxy
-    initial = read_conditions(service)
-    if initial is None:
+    initial_conditions = read_conditions(service)
+    if initial_conditions is None:
         raise SystemExit(f"error: cannot read {conditions_file(service)}")
-    nodes = service.nodes(initial.base, service.data_dir(initial.base))
+    nodes = service.nodes(initial_conditions.base, service.data_dir(initial_conditions.base))
     links = [
         (
             source.name,
@@ -132,19 +132,25 @@ def serve(service: Service) -> None:
         )
         for node in nodes
     }
-    started = process_control.start_time(os.getpid()) or ""
-    applied = None
+    start_time = process_control.start_time(os.getpid()) or ""
+    applied_conditions = None
     while conditions_file(service).exists():
-        requested = read_conditions(service)
-        if requested is not None and requested != applied:
+        requested_conditions = read_conditions(service)
+        if requested_conditions is not None and requested_conditions != applied_conditions:
             for source, target, proxy in links:
-                if source in requested.partitioned or target in requested.partitioned:
+                if (
+                    source in requested_conditions.partitioned
+                    or target in requested_conditions.partitioned
+                ):
                     proxy.blackhole()
                 else:
                     proxy.heal()
-                proxy.delay(requested.slow_ms.get(source, 0) + requested.slow_ms.get(target, 0))
-            applied = requested
-            status = ProxyStatus(os.getpid(), started, routes, asdict(applied))
+                proxy.delay(
+                    requested_conditions.slow_ms.get(source, 0)
+                    + requested_conditions.slow_ms.get(target, 0)
+                )
+            applied_conditions = requested_conditions
+            status = ProxyStatus(os.getpid(), start_time, routes, asdict(applied_conditions))
             _status_file(service).write_text(json.dumps(asdict(status)), encoding="utf-8")
         time.sleep(POLL_INTERVAL_S)
 

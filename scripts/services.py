@@ -57,8 +57,8 @@ class Service:
 
     name: str
     title: str
-    main: Path
-    offset: int
+    main_file: Path
+    port_offset: int
     scheme: str
     nodes: Callable[[int, Path], list[NodeSpec]]
     example_request: Callable[[Shell, str], str]
@@ -68,9 +68,9 @@ class Service:
         """The directory for this service's PID files, logs and data."""
         return RUN_DIR / self.name
 
-    def data_dir(self, base: int) -> Path:
+    def data_dir(self, base_port: int) -> Path:
         """Return the data directory of the cluster whose first HTTP port is `base_port`."""
-        return self.run_dir / "data" / str(base)
+        return self.run_dir / "data" / str(base_port)
 
     @property
     def node_names(self) -> list[str]:
@@ -86,23 +86,23 @@ def port_base() -> int:
     return int(text)
 
 
-def _addresses(base: int, count: int) -> list[str]:
-    return [f"{HOST}:{base + index}" for index in range(count)]
+def _addresses(base_port: int, count: int) -> list[str]:
+    return [f"{HOST}:{base_port + index}" for index in range(count)]
 
 
 def _raft_port_file(data_dir: Path) -> Path:
     return data_dir / "raft_port"
 
 
-def _first_raft_port(base: int, data_dir: Path) -> int:
+def _first_raft_port(base_port: int, data_dir: Path) -> int:
     """Return the port that `choose_raft_ports` recorded, or the default."""
     try:
         return int(_raft_port_file(data_dir).read_text())
     except FileNotFoundError:
-        return base + RAFT_PORT_OFFSET
+        return base_port + RAFT_PORT_OFFSET
 
 
-def choose_raft_ports(base: int, data_dir: Path) -> None:
+def choose_raft_ports(base_port: int, data_dir: Path) -> None:
     """Choose free Raft ports for a new lock cluster, and record them if they are not the default.
 
     The default is often unavailable: AirPlay listens on 7000 on macOS, and Windows reserves port
@@ -111,8 +111,8 @@ def choose_raft_ports(base: int, data_dir: Path) -> None:
     """
     if any(data_dir.glob("node*")):
         return
-    default_port = base + RAFT_PORT_OFFSET
-    for first_port in range(default_port, base, 100):
+    default_port = base_port + RAFT_PORT_OFFSET
+    for first_port in range(default_port, base_port, 100):
         if all(ports.is_free(first_port + index) for index in range(3)):
             files.unlink(_raft_port_file(data_dir), missing_ok=True)
             if first_port != default_port:
@@ -121,13 +121,13 @@ def choose_raft_ports(base: int, data_dir: Path) -> None:
             return
 
 
-def _lock_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
-    raft_base = _first_raft_port(base, data_dir)
-    http_addresses, raft_addresses = _addresses(base, 3), _addresses(raft_base, 3)
+def _lock_nodes(base_port: int, data_dir: Path) -> list[NodeSpec]:
+    raft_base = _first_raft_port(base_port, data_dir)
+    http_addresses, raft_addresses = _addresses(base_port, 3), _addresses(raft_base, 3)
     return [
         NodeSpec(
             name,
-            (base + index, raft_base + index),
+            (base_port + index, raft_base + index),
             (
                 f"--id={name}",
                 f"--raft_addr={raft_addresses[index]}",
@@ -141,12 +141,12 @@ def _lock_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
     ]
 
 
-def _queue_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
-    addresses = _addresses(base, 3)
+def _queue_nodes(base_port: int, data_dir: Path) -> list[NodeSpec]:
+    addresses = _addresses(base_port, 3)
     return [
         NodeSpec(
             name,
-            (base + index,),
+            (base_port + index,),
             (
                 f"--id={name}",
                 f"--addr={addresses[index]}",
@@ -158,12 +158,12 @@ def _queue_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
     ]
 
 
-def _cache_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
-    addresses = _addresses(base, 3)
+def _cache_nodes(base_port: int, data_dir: Path) -> list[NodeSpec]:
+    addresses = _addresses(base_port, 3)
     return [
         NodeSpec(
             name,
-            (base + index,),
+            (base_port + index,),
             (
                 f"--addr={addresses[index]}",
                 "--peers="
@@ -177,13 +177,13 @@ def _cache_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
     ]
 
 
-def _secure_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
-    primary, replica = _addresses(base, 2)
+def _secure_nodes(base_port: int, data_dir: Path) -> list[NodeSpec]:
+    primary, replica = _addresses(base_port, 2)
     # The first node creates server.crt and server.key in the working directory, .run/secure.
     return [
         NodeSpec(
             "nodeA",
-            (base,),
+            (base_port,),
             (
                 "--id=nodeA",
                 f"--addr={primary}",
@@ -193,7 +193,7 @@ def _secure_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
         ),
         NodeSpec(
             "nodeB",
-            (base + 1,),
+            (base_port + 1,),
             ("--id=nodeB", f"--addr={replica}", f"--data_dir={data_dir / 'nodeB'}"),
         ),
     ]
@@ -203,8 +203,8 @@ SERVICES = (
     Service(
         name="lock",
         title="distributed lock manager (Raft)",
-        main=ROOT / "distributed-lock-py" / "src" / "main.py",
-        offset=0,
+        main_file=ROOT / "distributed-lock-py" / "src" / "main.py",
+        port_offset=0,
         scheme="http",
         nodes=_lock_nodes,
         example_request=lambda shell, url: shell.get(f"{url}/status"),
@@ -212,8 +212,8 @@ SERVICES = (
     Service(
         name="queue",
         title="message queue (consistent hashing)",
-        main=ROOT / "queue-py" / "main.py",
-        offset=100,
+        main_file=ROOT / "queue-py" / "main.py",
+        port_offset=100,
         scheme="http",
         nodes=_queue_nodes,
         example_request=lambda shell, url: shell.post(
@@ -223,8 +223,8 @@ SERVICES = (
     Service(
         name="cache",
         title="coherent cache (MESI)",
-        main=ROOT / "cache-py" / "main.py",
-        offset=200,
+        main_file=ROOT / "cache-py" / "main.py",
+        port_offset=200,
         scheme="http",
         nodes=_cache_nodes,
         example_request=lambda shell, url: shell.post(
@@ -234,8 +234,8 @@ SERVICES = (
     Service(
         name="secure",
         title="secure key-value store (TLS, roles, audit)",
-        main=ROOT / "secure-app-py" / "main.py",
-        offset=300,
+        main_file=ROOT / "secure-app-py" / "main.py",
+        port_offset=300,
         scheme="https",
         nodes=_secure_nodes,
         example_request=lambda shell, url: shell.post(

@@ -30,7 +30,7 @@ class Bash:
         """Format a script option that takes no value."""
         return f"--{name}"
 
-    def follow(self, log: str) -> str:
+    def follow_log(self, log: str) -> str:
         """Format a command that prints a log file as it grows."""
         return f"tail -f {log}"
 
@@ -71,7 +71,7 @@ class PowerShell:
         """Format a script option that takes no value."""
         return f"-{name.capitalize()}"
 
-    def follow(self, log: str) -> str:
+    def follow_log(self, log: str) -> str:
         """Format a command that prints a log file as it grows."""
         return f"Get-Content {log} -Tail 10 -Wait"
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-ORIGINAL = ROOT / "nodekit"
+NODEKIT_DIR = ROOT / "nodekit"
 SERVICE_PACKAGES = (
     "distributed-lock-py/src/lock_manager",
     "queue-py/message_queue",
@@ -34,7 +34,7 @@ def shipped_files(package: Path) -> dict[Path, bytes]:
 
 def expected_copies() -> dict[Path, dict[Path, bytes]]:
     """Return the files that each copy must contain, keyed by the directory of the copy."""
-    files = shipped_files(ORIGINAL)
+    files = shipped_files(NODEKIT_DIR)
     testkit_files = {
         Path("__init__.py"): files[Path("__init__.py")],
         Path(PROCESS_CONTROL.name): files.pop(PROCESS_CONTROL),

@@ -148,7 +148,7 @@ def _read_containerfile(service: Path) -> list[tuple[str, str]]:
     """Return the keyword and arguments of each instruction in a service's Containerfile."""
     lines = (service / "deploy" / "Containerfile").read_text().splitlines()
     instructions = (line.partition(" ") for line in lines)
-    return [(keyword, rest) for keyword, _, rest in instructions if keyword != "#"]
+    return [(keyword, arguments) for keyword, _, arguments in instructions if keyword != "#"]
 
 
 def _simulate_image_build(service: Path, image: Path) -> list[str]:
@@ -157,8 +157,8 @@ def _simulate_image_build(service: Path, image: Path) -> list[str]:
     `pip install` is not run. Its arguments are returned instead.
     """
     pip_arguments: list[str] = []
-    for instruction, rest in _read_containerfile(service):
-        arguments = shlex.split(rest.replace(" /", f" {image}/"))
+    for instruction, argument_text in _read_containerfile(service):
+        arguments = shlex.split(argument_text.replace(" /", f" {image}/"))
         if instruction == "COPY":
             *sources, target = arguments
             for source in sources:
@@ -177,10 +177,10 @@ def _simulate_image_build(service: Path, image: Path) -> list[str]:
 class DevCluster:
     """A cluster started with a service's `dev` subcommand."""
 
-    def __init__(self, installation: Installation, name: str, port: int, nodes: int) -> None:
+    def __init__(self, installation: Installation, name: str, port: int, node_count: int) -> None:
         self.name = name
         self.variables: Mapping[str, str] = {}
-        self._process = installation.start(name, "dev", f"--port={port}", f"--nodes={nodes}")
+        self._process = installation.start(name, "dev", f"--port={port}", f"--nodes={node_count}")
         self._output: list[str] = []
 
     def wait_until_ready(self) -> Mapping[str, str]:
@@ -202,5 +202,5 @@ class DevCluster:
 
     def wait(self) -> tuple[int, str]:
         """Wait for the process to exit, and return its exit code and output."""
-        rest, _ = self._process.communicate(timeout=TIMEOUT_S)
-        return self._process.returncode, "".join(self._output) + rest
+        remaining_output, _ = self._process.communicate(timeout=TIMEOUT_S)
+        return self._process.returncode, "".join(self._output) + remaining_output

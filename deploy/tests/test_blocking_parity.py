@@ -48,20 +48,22 @@ ASYNC_ONLY_METHODS = {
     ],
 )
 def test_methods_have_same_names_and_signatures(module: str, name: str) -> None:
-    asynchronous = getattr(import_module(module), name)
-    blocking = getattr(import_module(f"{module.partition('.')[0]}.blocking"), name)
-    for method, function in inspect.getmembers(asynchronous, inspect.isfunction):
-        if not method.startswith("_") and method not in ASYNC_ONLY_METHODS.get(name, ()):
-            blocking_function = getattr(blocking, method)
-            if method not in ("close", "memoize"):  # These define their own signatures.
-                assert inspect.signature(blocking_function) == inspect.signature(function), method
+    async_class = getattr(import_module(module), name)
+    blocking_class = getattr(import_module(f"{module.partition('.')[0]}.blocking"), name)
+    for method_name, async_function in inspect.getmembers(async_class, inspect.isfunction):
+        if not method_name.startswith("_") and method_name not in ASYNC_ONLY_METHODS.get(name, ()):
+            blocking_function = getattr(blocking_class, method_name)
+            if method_name not in ("close", "memoize"):  # These define their own signatures.
+                assert inspect.signature(blocking_function) == inspect.signature(async_function), (
+                    method_name
+                )
 
 
 @pytest.mark.parametrize("module", ["lock_manager.client", "message_queue.client", "mesi_cache"])
 def test_exception_classes_are_shared(module: str) -> None:
-    asynchronous = import_module(module)
-    blocking = import_module(f"{module.partition('.')[0]}.blocking")
-    for name in asynchronous.__all__:
-        error = getattr(asynchronous, name)
-        if isinstance(error, type) and issubclass(error, Exception):
-            assert getattr(blocking, name) is error
+    async_module = import_module(module)
+    blocking_module = import_module(f"{module.partition('.')[0]}.blocking")
+    for name in async_module.__all__:
+        exported = getattr(async_module, name)
+        if isinstance(exported, type) and issubclass(exported, Exception):
+            assert getattr(blocking_module, name) is exported

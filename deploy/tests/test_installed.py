@@ -50,8 +50,8 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
 def cluster_env(installation: Installation) -> Iterator[Mapping[str, str]]:
     """Start all four services with `dev`, and yield the variables for connecting to them."""
     clusters = [
-        DevCluster(installation, name, FIRST_PORT + 10 * index, nodes)
-        for index, (name, nodes) in enumerate(NODE_COUNTS.items())
+        DevCluster(installation, name, FIRST_PORT + 10 * index, node_count)
+        for index, (name, node_count) in enumerate(NODE_COUNTS.items())
     ]
     try:
         yield {
@@ -72,8 +72,8 @@ def test_lock_is_held_while_command_runs(
     installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
     """A nested `run` exits with 75 because the lock is held. The outer `run` returns the 3."""
-    inner = "lock-manager run $LOCK_NAME --wait 0 -- echo no; echo $? $LOCK_FENCING_TOKEN; exit 3"
-    command = ("lock-manager", "run", "backup", "--", "sh", "-c", inner)
+    script = "lock-manager run $LOCK_NAME --wait 0 -- echo no; echo $? $LOCK_FENCING_TOKEN; exit 3"
+    command = ("lock-manager", "run", "backup", "--", "sh", "-c", script)
     assert installation.run(*command, exit_code=3, env=cluster_env).split() == ["75", "1"]
 
 
@@ -83,7 +83,7 @@ def test_work_retries_failed_messages(
     installation.run(
         "message-queue", "send", "jobs", "--lines", stdin="a\r\n\r\nb", env=cluster_env
     )
-    work = 'echo "$(cat) $MESSAGE_ATTEMPT"; test $MESSAGE_ATTEMPT = 2'
+    handler_script = 'echo "$(cat) $MESSAGE_ATTEMPT"; test $MESSAGE_ATTEMPT = 2'
     output = installation.run(
         "message-queue",
         "work",
@@ -93,7 +93,7 @@ def test_work_retries_failed_messages(
         "--",
         "sh",
         "-c",
-        work,
+        handler_script,
         env=cluster_env,
     )
     assert sorted(output.splitlines()) == ["a 1", "a 2", "b 1", "b 2"]
@@ -159,37 +159,39 @@ async def test_compose_file_forms_cluster(
         assert "docker" not in script, "the indented comment lines must contain only the setup"
         installation.run("sh", "-ec", script, cwd=tmp_path)
     services = yaml.safe_load(text)["services"]
-    (published,) = services.pop("network")["ports"]
-    assert published == "127.0.0.1:8000-{0}:8000-{0}".format(7999 + len(services))
+    (published_ports,) = services.pop("network")["ports"]
+    assert published_ports == "127.0.0.1:8000-{0}:8000-{0}".format(7999 + len(services))
     with ExitStack() as stack:
-        reserved = {port: Reservation() for port in set(re.findall(r":(\d{4})\b", text))}
-        for reservation in reserved.values():
+        reservations = {port: Reservation() for port in set(re.findall(r":(\d{4})\b", text))}
+        for reservation in reservations.values():
             stack.callback(reservation.release)
 
-        def localize(argument: str) -> str:
+        def use_local_paths_and_ports(argument: str) -> str:
             argument = re.sub(
-                r"[\d.]{7,}:(\d{4})\b", lambda match: reserved[match[1]].address, argument
+                r"[\d.]{7,}:(\d{4})\b", lambda match: reservations[match[1]].address, argument
             )
             return argument.replace("/secrets", f"{tmp_path}/secrets")
 
         nodes_by_url = {}
         for port, (host, service) in enumerate(services.items(), 8000):
-            serve, *flags = service["command"]
-            *check, url = service["healthcheck"]["test"]
-            assert (serve, check) == ("serve", ["CMD", name, "status"])
+            subcommand, *flags = service["command"]
+            *check_command, url = service["healthcheck"]["test"]
+            assert (subcommand, check_command) == ("serve", ["CMD", name, "status"])
             assert service["network_mode"] == "service:network"
             assert f"addr=0.0.0.0:{port} --advertise" in " ".join(flags)
             assert "--insecure" in flags or any("--tokens_file" in flag for flag in flags)
             assert url.endswith(f"//127.0.0.1:{port}")
             node = NodeProcess(
                 host,
-                [sys.executable, _main_path(name), *map(localize, flags)],
+                [sys.executable, _main_path(name), *map(use_local_paths_and_ports, flags)],
                 log=tmp_path / host,
                 cwd=tmp_path,
                 env={"CLUSTER_SECRET": "x" * 32},
                 fork=True,
             )
-            nodes_by_url[localize(url).removeprefix("--url=")] = stack.enter_context(node)
+            nodes_by_url[use_local_paths_and_ports(url).removeprefix("--url=")] = (
+                stack.enter_context(node)
+            )
         for url, node in nodes_by_url.items():
             await node.wait_url(
                 f"{url}/readyz", tls=unverified_tls_context() if "https" in url else None
@@ -206,8 +208,8 @@ async def test_commands_trust_ca_from_tls_manual(
     script = "\n".join(command for command, _ in shell_commands("deploy/tls.md"))
     installation.run("bash", "-ec", script, cwd=tmp_path)
     ca = tmp_path / "ca.crt"
-    strict = ssl.create_default_context(cafile=ca)
-    strict.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
+    strict_context = ssl.create_default_context(cafile=ca)
+    strict_context.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
     # For each service: its address flags, followed by the client commands to run.
     scenarios = {
         "lock-manager": (
@@ -220,17 +222,17 @@ async def test_commands_trust_ca_from_tls_manual(
     }
     with ExitStack() as stack:
         nodes = {}
-        for name, (addresses, *_) in scenarios.items():
-            ports = Reservation(), Reservation()
-            for port in ports:
-                stack.callback(port.release)
-            flags = addresses.format(*(port.address for port in ports))
+        for name, (address_flags, *_) in scenarios.items():
+            reservations = Reservation(), Reservation()
+            for reservation in reservations:
+                stack.callback(reservation.release)
+            flags = address_flags.format(*(reservation.address for reservation in reservations))
             flags += f" --id={name} --tls_cert=node.crt --tls_key=node.key --tls_ca=ca.crt"
             argv = [sys.executable, _main_path(name), *flags.split()]
             node = NodeProcess(name, argv, log=tmp_path / name, cwd=tmp_path, fork=True)
-            nodes[name] = stack.enter_context(node), f"https://{ports[0].address}"
+            nodes[name] = stack.enter_context(node), f"https://{reservations[0].address}"
         for name, (node, url) in nodes.items():
-            await node.wait_url(f"{url}/readyz", tls=strict)
+            await node.wait_url(f"{url}/readyz", tls=strict_context)
             main = import_module(f"{name.replace('-', '_')}.cli.main").main
             for command in scenarios[name][1:]:
                 subcommand, *operands = command.split()
@@ -259,8 +261,8 @@ def test_systemd_units_are_valid(installation: Installation, tmp_path: Path) -> 
 
 
 def test_alerts_and_dashboard_use_exported_metrics(cluster_env: Mapping[str, str]) -> None:
-    produce = f"{cluster_env['MESSAGE_QUEUE_URL']}/produce"
-    urllib.request.urlopen(produce, b'{"queue": "watched", "body": 1}').close()  # noqa: S310
+    produce_url = f"{cluster_env['MESSAGE_QUEUE_URL']}/produce"
+    urllib.request.urlopen(produce_url, b'{"queue": "watched", "body": 1}').close()  # noqa: S310
     exported = {"up"}
     for name in NODE_COUNTS:
         url = cluster_env[f"{name.replace('-', '_').upper()}_URL"].partition(",")[0]
@@ -332,9 +334,9 @@ def test_shared_cache_recipe_never_serves_stale_value(installation: Installation
     recipe = (installation.python, RECIPES / "shared_cache.py", str(WEB_PORT))
     with installation.start(
         *recipe, env={"CACHE_PORT": str(WEB_PORT + 1)}, start_new_session=True
-    ) as web:
+    ) as web_server:
         try:
-            assert _read_line(web) == "ready"
+            assert _read_line(web_server) == "ready"
             workers = {request()[1]}
             while len(workers) < 2:
                 workers.add(request()[1])
@@ -345,16 +347,16 @@ def test_shared_cache_recipe_never_serves_stale_value(installation: Installation
                 assert "Siti" in page
                 workers.add(worker)
         finally:
-            os.killpg(web.pid, signal.SIGKILL)  # wsgiref swallows SIGINT during a request.
-            print(web.communicate()[0])  # pytest shows this if the test fails.
+            os.killpg(web_server.pid, signal.SIGKILL)  # wsgiref swallows SIGINT during a request.
+            print(web_server.communicate()[0])  # pytest shows this if the test fails.
 
 
 def test_migration_recipe_runs_once(
     installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
     recipe = (installation.python, RECIPES / "migration.py", "shop.db")
-    machines = [installation.start(*recipe, env=cluster_env) for _ in range(2)]
-    output = sorted(machine.communicate(timeout=60)[0] for machine in machines)
+    processes = [installation.start(*recipe, env=cluster_env) for _ in range(2)]
+    output = sorted(process.communicate(timeout=60)[0] for process in processes)
     assert output == ["applied 0 migrations\n", "applied 2 migrations\n"]
 
 
@@ -362,7 +364,7 @@ def test_deploy_recipe_passes_secrets_but_not_token(
     installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
     installation.run("secure-store", "set", "shop/db-password", stdin="s3cret", env=cluster_env)
-    show = "echo $DB_PASSWORD [$SECURE_STORE_TOKEN]"
+    script = "echo $DB_PASSWORD [$SECURE_STORE_TOKEN]"
     output = installation.run(
         installation.python,
         RECIPES / "deploy_secrets.py",
@@ -370,7 +372,7 @@ def test_deploy_recipe_passes_secrets_but_not_token(
         "--",
         "sh",
         "-c",
-        show,
+        script,
         env=cluster_env,
     )
     assert output == "s3cret []\n"

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from vendor_nodekit import ORIGINAL, expected_copies, shipped_files
+from vendor_nodekit import NODEKIT_DIR, expected_copies, shipped_files
 
-MODULES = sorted(ORIGINAL / name for name in shipped_files(ORIGINAL) if name.suffix == ".py")
+MODULES = sorted(NODEKIT_DIR / name for name in shipped_files(NODEKIT_DIR) if name.suffix == ".py")
 
 
 def test_vendored_copies_match_the_original() -> None:

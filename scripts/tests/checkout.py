@@ -29,7 +29,7 @@ CHECKOUT_MARKS = [
 # setuptools of this test run and downloads nothing.
 _OFFLINE_PIP = {"PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0", "PIP_CONFIG_FILE": os.devnull}
 # Prefixes of variables that would couple a command to this test run or disable bytecode caching.
-_NOT_INHERITED = ("PYTEST_", "MAKE", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE")
+_EXCLUDED_VARIABLE_PREFIXES = ("PYTEST_", "MAKE", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE")
 
 
 class Checkout(Sandbox):
@@ -43,7 +43,7 @@ class Checkout(Sandbox):
         env = {
             name: value
             for name, value in super().environment().items()
-            if not name.startswith(_NOT_INHERITED)
+            if not name.startswith(_EXCLUDED_VARIABLE_PREFIXES)
         }
         path = f"{self.root / '.venv/bin'}:{env['PATH']}"
         return env | _OFFLINE_PIP | {"PATH": path, "no_proxy": "*", "TEST_WORKERS": "0"}
@@ -78,7 +78,7 @@ class Checkout(Sandbox):
         assert process.returncode == exit_code, f"{command}\n{output[-4000:]}"
         return output
 
-    def follow(self, page: str, heading: str = "") -> str:
+    def follow_log(self, page: str, heading: str = "") -> str:
         """Run a section's commands, check the documented responses, and return all output.
 
         THE-ID is the manuals' placeholder for the ID of the message that was consumed last.

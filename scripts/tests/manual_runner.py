@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from scripts.tests.manual_pages import shell_commands
-from scripts.tests.releases import MAIN
+from scripts.tests.releases import MAIN_FILES
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import NodeProcess, Reservation, until, unverified_tls_context
 
@@ -35,24 +35,24 @@ class ManualRunner(ExitStack):
         super().__init__()
         self.nodes: dict[str, NodeProcess] = {}
         self.replacements: dict[str, str] = {}
-        self._main = [sys.executable, str(ROOT / MAIN[service])]
+        self._main_command = [sys.executable, str(ROOT / MAIN_FILES[service])]
         self._scheme = "https" if service == "secure" else "http"
         self._directory = directory
-        self._ports: dict[str, Reservation] = {}
-        self._starting: dict[str, str] = {}
+        self._reservations: dict[str, Reservation] = {}
+        self._unready_addresses: dict[str, str] = {}
 
-    def _reserved_address(self, documented: re.Match[str]) -> str:
-        if documented[0] not in self._ports:
-            self._ports[documented[0]] = Reservation()
-            self.callback(self._ports[documented[0]].release)
-        return self._ports[documented[0]].address
+    def _reserved_address(self, match: re.Match[str]) -> str:
+        if match[0] not in self._reservations:
+            self._reservations[match[0]] = Reservation()
+            self.callback(self._reservations[match[0]].release)
+        return self._reservations[match[0]].address
 
     def _substitute(self, text: str) -> str:
         for documented, actual in self.replacements.items():
             text = text.replace(documented, actual)
         return _DOCUMENTED_ADDRESS.sub(self._reserved_address, text)
 
-    async def follow(self, page: str, heading: str = "") -> None:
+    async def follow_log(self, page: str, heading: str = "") -> None:
         """Run all commands of a page or of one section."""
         for command, expected in shell_commands(page, heading):
             await self.run(command, expected)
@@ -68,7 +68,7 @@ class ManualRunner(ExitStack):
             self._start_node(command)
             return ""
         await self.wait_until_ready()
-        output = self._bash(command.replace("python main.py", shlex.join(self._main)))
+        output = self._bash(command.replace("python main.py", shlex.join(self._main_command)))
         assert ('{"error"' in output) == ('{"error"' in expected), (command, output)
         if expected and "…" not in expected.replace('"…"', ""):
             documented = json.loads(self._substitute(expected))
@@ -81,8 +81,8 @@ class ManualRunner(ExitStack):
 
     async def wait_until_ready(self) -> None:
         """Wait until every node that has been started is ready."""
-        while self._starting:
-            name, address = self._starting.popitem()
+        while self._unready_addresses:
+            name, address = self._unready_addresses.popitem()
             tls = unverified_tls_context() if self._scheme == "https" else None
             await self.nodes[name].wait_url(f"{self._scheme}://{address}/readyz", tls=tls)
 
@@ -91,9 +91,11 @@ class ManualRunner(ExitStack):
         options = dict(flag.split("=", 1) for flag in flags)
         name = options["--id"]
         log = self._directory / f"{name}.log"
-        node = NodeProcess(name, [*self._main, *flags], log=log, cwd=self._directory, fork=True)
+        node = NodeProcess(
+            name, [*self._main_command, *flags], log=log, cwd=self._directory, fork=True
+        )
         self.nodes[name] = self.enter_context(node)
-        self._starting[name] = options.get("--addr") or options["--http_addr"]
+        self._unready_addresses[name] = options.get("--addr") or options["--http_addr"]
 
     def _bash(self, command: str) -> str:
         env = {**os.environ, "no_proxy": "*", "SECURE_STORE_TOKEN": "token-admin-123"}

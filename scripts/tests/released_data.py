@@ -11,7 +11,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from scripts.tests.releases import MAIN, extract_release, send, service_cluster
+from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
 
 VALUES = ["Balikpapan", "订单", {"nested": [1, 2.5, None]}, 12345678901234567890]
@@ -19,7 +19,9 @@ VALUES = ["Balikpapan", "订单", {"nested": [1, 2.5, None]}, 123456789012345678
 
 def fixture_path(service, commit):
     """Return the path of the archive with the data directories that `commit` wrote."""
-    return ROOT / MAIN[service].partition("/")[0] / "tests/fixtures" / f"cluster_{commit}.tar.xz"
+    return (
+        ROOT / MAIN_FILES[service].partition("/")[0] / "tests/fixtures" / f"cluster_{commit}.tar.xz"
+    )
 
 
 async def write_locks(cluster):
@@ -33,9 +35,11 @@ async def write_locks(cluster):
 
 async def check_locks(cluster):
     locks = (await send(cluster, 0, "/locks"))["locks"]
-    holders = {lock["lock_name"]: [each["client_id"] for each in lock["holders"]] for lock in locks}
+    holders = {
+        lock["lock_name"]: [holder["client_id"] for holder in lock["holders"]] for lock in locks
+    }
     assert holders == {"exclusive": ["a"], "shared": ["a", "b"]}
-    highest_token = max(each["fencing_token"] for lock in locks for each in lock["holders"])
+    highest_token = max(holder["fencing_token"] for lock in locks for holder in lock["holders"])
     grant = await send(cluster, 0, "/acquire", {"lock_name": "released", "client_id": "c"})
     assert grant["fencing_token"] > highest_token + 1
 
@@ -52,7 +56,7 @@ async def write_messages(cluster):
 
 async def check_messages(cluster):
     messages = (await send(cluster, 0, "/consume?queue=jobs&max=100&wait_ms=9000"))["messages"]
-    assert [(each["body"], each["headers"]) for each in messages] == [
+    assert [(message["body"], message["headers"]) for message in messages] == [
         (value, {"a": "b"}) for value in VALUES
     ]
 
@@ -102,12 +106,12 @@ CHECKS = {
 
 async def record(service, commit, root):
     """Run a release, write the data, kill all nodes, and archive their data directories."""
-    main = extract_release(commit, MAIN[service], root)
-    async with service_cluster(service, main, root) as nodes:
-        await WRITERS[service](nodes)
-        nodes.power_cut()
+    main_file = extract_release(commit, MAIN_FILES[service], root)
+    async with service_cluster(service, main_file, root) as cluster:
+        await WRITERS[service](cluster)
+        cluster.power_cut()
         with tarfile.open(fixture_path(service, commit), "w:xz") as archive:
-            for view in nodes.views:
+            for view in cluster.views:
                 archive.add(view.data_dir, view.data_dir.name, filter=omit_disk_reserve)
 
 
@@ -117,6 +121,6 @@ def omit_disk_reserve(member):
 
 
 if __name__ == "__main__":
-    for name in MAIN:
+    for name in MAIN_FILES:
         with tempfile.TemporaryDirectory() as directory:
             asyncio.run(record(name, sys.argv[1], Path(directory)))

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from scripts.tests.releases import MAIN, extract_release
+from scripts.tests.releases import MAIN_FILES, extract_release
 from testkit.cluster import Cluster, NodeView, Reply
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
@@ -27,7 +27,14 @@ FIRST_RELEASE = "fe99f0f"
 REQUESTS_FILE = Path(__file__).with_name("fixtures") / "requests.txt"
 RESPONSES_FILE = REQUESTS_FILE.with_name("first-release-responses.json")
 # The response headers that clients depend on.
-HEADERS = ("content-type", "allow", "etag", "retry-after", "www-authenticate", "x-read-from")
+RECORDED_HEADERS = (
+    "content-type",
+    "allow",
+    "etag",
+    "retry-after",
+    "www-authenticate",
+    "x-read-from",
+)
 
 
 def load_requests(service: str) -> list[tuple[str, str, bytes | None, dict[str, str]]]:
@@ -57,7 +64,9 @@ async def send_requests(service: str, cluster: Cluster) -> list[Any]:
             reply = await client.request(method, path, body=body)
         assert isinstance(reply, Reply), (method, path, reply)
         content = re.sub(rb"127\.0\.0\.1:\d+", b"ADDRESS", reply.body)
-        reply_headers = {name: reply.headers[name] for name in HEADERS if name in reply.headers}
+        reply_headers = {
+            name: reply.headers[name] for name in RECORDED_HEADERS if name in reply.headers
+        }
         responses.append([reply.status, reply_headers, json.loads(content) if content else None])
     return responses
 
@@ -91,12 +100,12 @@ def make_cluster(service: str, main: Path, root: Path) -> Cluster:
 
 async def _record() -> None:
     sections = []
-    for service in MAIN:
+    for service in MAIN_FILES:
         runs = []
         for _ in range(2):
             with tempfile.TemporaryDirectory() as root:
-                main = extract_release(FIRST_RELEASE, MAIN[service], Path(root))
-                async with make_cluster(service, main, Path(root)) as cluster:
+                main_file = extract_release(FIRST_RELEASE, MAIN_FILES[service], Path(root))
+                async with make_cluster(service, main_file, Path(root)) as cluster:
                     runs.append(await send_requests(service, cluster))
         # Write one response per line, so that diffs are readable.
         lines = ",\n".join(json.dumps(response) for response in mask_differences(*runs))

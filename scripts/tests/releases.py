@@ -14,7 +14,7 @@ from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
-MAIN = {
+MAIN_FILES = {
     "lock": "distributed-lock-py/src/main.py",
     "queue": "queue-py/main.py",
     "cache": "cache-py/main.py",
@@ -22,11 +22,11 @@ MAIN = {
 }
 
 
-def extract_release(commit: str, main: str, root: Path) -> Path:
+def extract_release(commit: str, main_file: str, root: Path) -> Path:
     """Extract a service as of `commit` below `root`, and return the path of its main.py."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
-    directory = main.partition("/")[0]
+    directory = main_file.partition("/")[0]
     command = [
         "git",
         "-C",
@@ -42,15 +42,15 @@ def extract_release(commit: str, main: str, root: Path) -> Path:
     if result.returncode != 0:
         pytest.skip(f"the git history is not available: {result.stderr.strip()}")
     shutil.unpack_archive(root / "old.zip", root / "released")
-    return root / "released" / main
+    return root / "released" / main_file
 
 
-def service_cluster(service: str, main: Path, root: Path) -> Cluster:
+def service_cluster(service: str, main_file: Path, root: Path) -> Cluster:
     """Return an unstarted cluster whose nodes run `main_file` and keep their data in `root`."""
     layout = LAYOUTS[service]
 
     def argv(view: NodeView) -> list[str]:
-        return [sys.executable, str(main), *layout.flags(layout.nodes[view.index], view)]
+        return [sys.executable, str(main_file), *layout.flags(layout.nodes[view.index], view)]
 
     return Cluster(
         argv,
@@ -63,7 +63,7 @@ def service_cluster(service: str, main: Path, root: Path) -> Cluster:
     )
 
 
-async def send(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
+async def send(cluster: Cluster, node_index: int, path: str, body: object = None) -> Any:
     """Send a request and return the JSON response, following redirects and retrying on 503."""
 
     async def attempt() -> tuple[Any] | None:
@@ -71,7 +71,7 @@ async def send(cluster: Cluster, node: int, path: str, body: object = None) -> A
 
         Return None to retry.
         """
-        index = node
+        index = node_index
         for _ in range(3):
             async with cluster.client(index) as client:
                 reply = await (client.get(path) if body is None else client.post(path, body))

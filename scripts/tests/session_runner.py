@@ -35,8 +35,10 @@ def _join_here_documents(commands: list[tuple[str, str]]) -> list[tuple[str, str
     """Merge the lines of each here-document into the command that opens it."""
     joined: list[tuple[str, str]] = []
     for line, expected in commands:
-        is_open = joined and "<<'EOF'" in joined[-1][0] and not joined[-1][0].endswith("\nEOF")
-        joined.append((f"{joined.pop()[0]}\n{line}" if is_open else line, expected))
+        is_inside_document = (
+            joined and "<<'EOF'" in joined[-1][0] and not joined[-1][0].endswith("\nEOF")
+        )
+        joined.append((f"{joined.pop()[0]}\n{line}" if is_inside_document else line, expected))
     return joined
 
 
@@ -49,7 +51,7 @@ class SessionRunner(ManualRunner):
         (directory / ".profile").write_text(_PROFILE)
         self._addresses: dict[str, str] = {}
 
-    async def follow(self, page: str, heading: str = "") -> str:
+    async def follow_log(self, page: str, heading: str = "") -> str:
         """Run all commands of a page or of one section, and return their output."""
         commands = _join_here_documents(shell_commands(page, heading))
         return "\n".join([await self.run(command, expected) for command, expected in commands])
@@ -69,7 +71,7 @@ class SessionRunner(ManualRunner):
         Bash expands the arguments, but the process is forked to avoid the import time.
         """
         await self.wait_until_ready()
-        argv = [*self._main, *self._expand(self._substitute(command))[2:]]
+        argv = [*self._main_command, *self._expand(self._substitute(command))[2:]]
         env = {"SECURE_STORE_TOKEN": self._bash("printenv SECURE_STORE_TOKEN").strip()}
         log = self._directory / "commands.log"
         with NodeProcess(
@@ -98,7 +100,7 @@ class SessionRunner(ManualRunner):
         """Start a stopped node again, optionally with additional flags."""
         self.nodes[name].argv += extra_flags
         self.nodes[name].start()
-        self._starting[name] = self._addresses[name]
+        self._unready_addresses[name] = self._addresses[name]
 
     @asynccontextmanager
     async def background_program(self, source: str, **namespace: Any) -> AsyncIterator[None]:
@@ -120,7 +122,7 @@ class SessionRunner(ManualRunner):
         expanded = shlex.join(self._expand(command))
         # The base class expects `--flag=value`, while some manuals write `--flag value`.
         super()._start_node(re.sub(r"(--\w+) +(?!--)", r"\1=", expanded))
-        self._addresses |= self._starting
+        self._addresses |= self._unready_addresses
 
     def _bash(self, command: str) -> str:
         save_variables = [f"declare -p {name} >>.profile" for name in _ASSIGNMENT.findall(command)]

@@ -14,43 +14,56 @@ import message_queue.config
 import secure_store.config
 
 
-def links(*ports: int, scheme: str = "http") -> str:
+def markdown_links(*ports: int, scheme: str = "http") -> str:
     urls = [f"{scheme}://127.0.0.1:{port}" for port in ports]
     return ",".join(f"[{url}]({url})" for url in urls)
 
 
 LOCK_FLAGS = {
-    "raft_addr": links(7000),
-    "http_addr": links(8000),
-    "peers": links(7000, 7001),
-    "peer_http_addrs": links(8000, 8001),
-    "advertise_raft_addr": links(7000),
-    "advertise_http_addr": links(8000),
+    "raft_addr": markdown_links(7000),
+    "http_addr": markdown_links(8000),
+    "peers": markdown_links(7000, 7001),
+    "peer_http_addrs": markdown_links(8000, 8001),
+    "advertise_raft_addr": markdown_links(7000),
+    "advertise_http_addr": markdown_links(8000),
 }
-CACHE_FLAGS = {"addr": links(8000), "store": links(9000)}
+CACHE_FLAGS = {"addr": markdown_links(8000), "store": markdown_links(9000)}
 
 
 @pytest.mark.parametrize(
     ("parse", "flags"),
     [
         (lock_manager.config.parse, LOCK_FLAGS),
-        (message_queue.config.parse, {"addr": links(8000), "peers": links(8000, 8001)}),
-        (message_queue.config.parse, {"addr": links(8000), "join": links(8001, 8002)}),
+        (
+            message_queue.config.parse,
+            {"addr": markdown_links(8000), "peers": markdown_links(8000, 8001)},
+        ),
+        (
+            message_queue.config.parse,
+            {"addr": markdown_links(8000), "join": markdown_links(8001, 8002)},
+        ),
         (
             mesi_cache.config.parse,
-            CACHE_FLAGS | {"peers": links(8001, 8002), "dial": f"{links(8001)}={links(9001)}"},
+            CACHE_FLAGS
+            | {
+                "peers": markdown_links(8001, 8002),
+                "dial": f"{markdown_links(8001)}={markdown_links(9001)}",
+            },
         ),
-        (mesi_cache.config.parse, CACHE_FLAGS | {"join": links(8001)}),
+        (mesi_cache.config.parse, CACHE_FLAGS | {"join": markdown_links(8001)}),
         (
             secure_store.config.parse,
-            {"addr": links(8000, scheme="https"), "replica": links(8001, scheme="https")},
+            {
+                "addr": markdown_links(8000, scheme="https"),
+                "replica": markdown_links(8001, scheme="https"),
+            },
         ),
         (
             secure_store.config.parse,
             {
-                "addr": links(8000),
-                "primary": links(8001, scheme="https"),
-                "advertise_url": links(8000, scheme="https"),
+                "addr": markdown_links(8000),
+                "primary": markdown_links(8001, scheme="https"),
+                "advertise_url": markdown_links(8000, scheme="https"),
             },
         ),
     ],

@@ -5,15 +5,15 @@ import tarfile
 import pytest
 
 from scripts.tests.released_data import CHECKS, fixture_path
-from scripts.tests.releases import MAIN, service_cluster
+from scripts.tests.releases import MAIN_FILES, service_cluster
 from scripts.tests.sandbox import ROOT
 
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.parametrize("service", MAIN)
-async def test_data_of_the_last_release_opens(service, tmp_path):
+@pytest.mark.parametrize("service", MAIN_FILES)
+async def test_data_from_last_release_is_readable(service, tmp_path):
     with tarfile.open(fixture_path(service, "0cb3cf2")) as archive:
         archive.extractall(tmp_path, filter="data")
-    async with service_cluster(service, ROOT / MAIN[service], tmp_path) as cluster:
+    async with service_cluster(service, ROOT / MAIN_FILES[service], tmp_path) as cluster:
         await CHECKS[service](cluster)

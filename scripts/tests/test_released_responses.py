@@ -19,7 +19,7 @@ from scripts.tests.released_requests import (
     make_cluster,
     send_requests,
 )
-from scripts.tests.releases import MAIN
+from scripts.tests.releases import MAIN_FILES
 from scripts.tests.sandbox import ROOT
 
 pytestmark = pytest.mark.cluster
@@ -46,31 +46,33 @@ TIMING_DEPENDENT_FIELDS = {
 }
 
 
-def describe_incompatibility(old: Any, new: Any, name: str = "") -> str:
+def describe_incompatibility(old: Any, new: Any, field: str = "") -> str:
     """Describe the values of `old` that are missing or different in `new`, or return ""."""
     match old, new:
         case dict(), dict():
             keys = [key for key in old if key != "detail"]
             problems = [describe_incompatibility(old[key], new.get(key), key) for key in keys]
         case list(), list() if len(old) == len(new):
-            problems = [describe_incompatibility(a, b, name) for a, b in zip(old, new, strict=True)]
+            problems = [
+                describe_incompatibility(a, b, field) for a, b in zip(old, new, strict=True)
+            ]
         case _:
-            depends_on_timing = name in TIMING_DEPENDENT_FIELDS or name.endswith("_ms")
+            depends_on_timing = field in TIMING_DEPENDENT_FIELDS or field.endswith("_ms")
             is_compatible = (
                 old == new
                 or (old == "0.1.0" and new == __version__)
                 or old == f"<{type(new).__name__}>"
                 or (depends_on_timing and type(old) is type(new))
-                or (name in ("content-type", "allow") and str(new).startswith(old))
+                or (field in ("content-type", "allow") and str(new).startswith(old))
             )
-            problems = [] if is_compatible else [f"{name} changed from {old!r} to {new!r}"]
+            problems = [] if is_compatible else [f"{field} changed from {old!r} to {new!r}"]
     return "; ".join(filter(None, problems))
 
 
-@pytest.mark.parametrize("service", MAIN)
+@pytest.mark.parametrize("service", MAIN_FILES)
 async def test_responses_are_compatible_with_first_release(service: str, tmp_path: Path) -> None:
     recorded = json.loads(RESPONSES_FILE.read_text(encoding="utf-8"))[service]
-    async with make_cluster(service, ROOT / MAIN[service], tmp_path) as cluster:
+    async with make_cluster(service, ROOT / MAIN_FILES[service], tmp_path) as cluster:
         current = await send_requests(service, cluster)
     problems = {}
     for request, old, new in zip(load_requests(service), recorded, current, strict=True):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tests.releases import MAIN, extract_release, send, service_cluster
+from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster
 
@@ -23,48 +23,51 @@ RELEASES = [
     ("queue", "3fbfeb0"),
     ("cache", "8ff807f"),
     ("secure", "5eb4ce0"),
-    *((service, "0cb3cf2") for service in MAIN),
+    *((service, "0cb3cf2") for service in MAIN_FILES),
 ]
 
 
 async def use_lock(cluster: Cluster, step: int) -> None:
     request = {"lock_name": "upgrade", "client_id": f"c{step}"}
-    for node in range(cluster.size):
-        token = (await send(cluster, node, "/acquire", request))["fencing_token"]
+    for node_index in range(cluster.size):
+        token = (await send(cluster, node_index, "/acquire", request))["fencing_token"]
         assert token > step
-        await send(cluster, node, "/release", request)
+        await send(cluster, node_index, "/release", request)
 
 
 async def use_queue(cluster: Cluster, step: int) -> None:
-    for node in range(cluster.size):
+    for node_index in range(cluster.size):
         for name in ("a", "b", "c", "d"):  # Several queues, so that nodes of both releases own one.
-            await send(cluster, node, "/produce", {"queue": name, "body": [step, node]})
+            await send(cluster, node_index, "/produce", {"queue": name, "body": [step, node_index]})
             response = await send(
-                cluster, (node + 1) % cluster.size, f"/consume?queue={name}&wait_ms=9000"
+                cluster, (node_index + 1) % cluster.size, f"/consume?queue={name}&wait_ms=9000"
             )
-            assert response["body"] == [step, node]
+            assert response["body"] == [step, node_index]
             await send(
                 cluster,
-                node,
+                node_index,
                 "/ack",
                 {"message_id": response["id"], "receipt": response["receipt"]},
             )
 
 
 async def use_cache(cluster: Cluster, step: int) -> None:
-    for node in range(cluster.size):
+    for node_index in range(cluster.size):
         for key in ("a", "b", "c", "d"):
-            await send(cluster, node, "/write", {"key": key, "value": [step, node]})
-            for reader in range(cluster.size):
-                response = await send(cluster, reader, f"/read?key={key}")
-                assert response["value"] == [step, node]
+            await send(cluster, node_index, "/write", {"key": key, "value": [step, node_index]})
+            for reader_index in range(cluster.size):
+                response = await send(cluster, reader_index, f"/read?key={key}")
+                assert response["value"] == [step, node_index]
 
 
 async def use_store(cluster: Cluster, step: int) -> None:
-    for node in range(cluster.size):
-        await send(cluster, node, "/set", {"key": "upgrade", "value": [step, node]})
-        for reader in range(cluster.size):
-            assert (await send(cluster, reader, "/get?key=upgrade"))["value"] == [step, node]
+    for node_index in range(cluster.size):
+        await send(cluster, node_index, "/set", {"key": "upgrade", "value": [step, node_index]})
+        for reader_index in range(cluster.size):
+            assert (await send(cluster, reader_index, "/get?key=upgrade"))["value"] == [
+                step,
+                node_index,
+            ]
 
 
 WORKLOADS: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
@@ -77,11 +80,11 @@ WORKLOADS: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
 
 @pytest.mark.parametrize(("service", "commit"), RELEASES)
 async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> None:
-    released = extract_release(commit, MAIN[service], tmp_path)
-    async with service_cluster(service, released, tmp_path) as cluster:
+    old_main_file = extract_release(commit, MAIN_FILES[service], tmp_path)
+    async with service_cluster(service, old_main_file, tmp_path) as cluster:
         for index, node in enumerate(cluster.nodes):
             assert await node.terminate() == 0
-            node.argv[1] = str(ROOT / MAIN[service])
+            node.argv[1] = str(ROOT / MAIN_FILES[service])
             node.start()
             await cluster.ready(index)
             await WORKLOADS[service](cluster, index)

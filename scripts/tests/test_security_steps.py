@@ -29,14 +29,14 @@ def run_audit(
     """Run vulnerabilities.py with a fake pip-audit, and return its exit code and output."""
     vulnerabilities = load_ci_script("vulnerabilities")
 
-    def run(command: list[str], **_: Any) -> subprocess.CompletedProcess[str]:
+    def fake_run(command: list[str], **_: Any) -> subprocess.CompletedProcess[str]:
         return subprocess.CompletedProcess(command, 0, audit_output, "no route\n")
 
-    monkeypatch.setattr(vulnerabilities.subprocess, "run", run)
+    monkeypatch.setattr(vulnerabilities.subprocess, "run", fake_run)
     return vulnerabilities.main(), capsys.readouterr().out
 
 
-def report(*dependencies: dict[str, Any]) -> str:
+def audit_report(*dependencies: dict[str, Any]) -> str:
     return json.dumps({"dependencies": dependencies})
 
 
@@ -48,9 +48,9 @@ VULNERABLE = {"name": "x", "version": "1", "vulns": [{"id": "CVE-1", "fix_versio
 @pytest.mark.parametrize(
     ("audit_output", "expected_code", "expected_text"),
     [
-        (report(CLEAN), 0, "0 vulnerabilities"),
-        (report(CLEAN, SKIPPED), 0, "NOT AUDITED"),
-        (report(SKIPPED, VULNERABLE), 1, "VULNERABLE: x 1: CVE-1"),
+        (audit_report(CLEAN), 0, "0 vulnerabilities"),
+        (audit_report(CLEAN, SKIPPED), 0, "NOT AUDITED"),
+        (audit_report(SKIPPED, VULNERABLE), 1, "VULNERABLE: x 1: CVE-1"),
         ("Traceback", 0, "no route"),
         ("", 0, "NOT AUDITED"),
     ],
@@ -66,8 +66,8 @@ def test_audit_reports_vulnerable_and_unaudited_packages(
 
 def test_unaudited_package_fails_if_audit_is_required(monkeypatch, capsys) -> None:
     monkeypatch.setenv("CI_AUDIT", "required")
-    assert run_audit(monkeypatch, capsys, report(SKIPPED))[0] == 3
-    assert run_audit(monkeypatch, capsys, report(CLEAN))[0] == 0
+    assert run_audit(monkeypatch, capsys, audit_report(SKIPPED))[0] == 3
+    assert run_audit(monkeypatch, capsys, audit_report(CLEAN))[0] == 0
 
 
 def test_pins_come_from_all_requirements_files() -> None:

@@ -35,13 +35,13 @@ CURL_AS_ADMIN = 'curl -sk -H "Authorization: Bearer $SECURE_STORE_TOKEN"'
 
 async def test_lock_readme(tmp_path):
     with ManualRunner("lock", tmp_path) as runner:
-        await runner.follow("distributed-lock-py/README.md")
+        await runner.follow_log("distributed-lock-py/README.md")
 
 
 async def test_queue_readme_clients_and_tokens(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
-        await runner.follow("queue-py/README.md")
-        await runner.follow("queue-py/docs/coming-from-sqs.md", "Coming from SQS")
+        await runner.follow_log("queue-py/README.md")
+        await runner.follow_log("queue-py/docs/coming-from-sqs.md", "Coming from SQS")
         await run_consumer_examples(runner)
 
         create_token, hash_token, write_file, use_token = shell_commands(
@@ -57,8 +57,10 @@ async def test_queue_readme_clients_and_tokens(tmp_path):
 
 async def run_consumer_examples(runner):
     """Run both Python examples of the queue manual until each has processed all messages."""
-    sequential, concurrent = (block.text for block in code_blocks("queue-py/docs/python.md"))
-    setup_code = sequential.partition("    async for")[0]
+    sequential_example, concurrent_example = (
+        block.text for block in code_blocks("queue-py/docs/python.md")
+    )
+    setup_code = sequential_example.partition("    async for")[0]
     pictures = {"cat.png", *(f"{n}.png" for n in range(100))}
     processed = []
 
@@ -66,7 +68,7 @@ async def run_consumer_examples(runner):
         async with message:
             processed.append(message.body)
 
-    for example in (sequential, setup_code + textwrap.indent(concurrent, "    ")):
+    for example in (sequential_example, setup_code + textwrap.indent(concurrent_example, "    ")):
         processed.clear()
         async with runner.background_program(
             example, resize=processed.append, work=work, asyncio=asyncio
@@ -79,29 +81,29 @@ async def run_consumer_examples(runner):
 
 async def test_queue_membership_changes(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
-        await runner.follow("queue-py/README.md", "Run it")
+        await runner.follow_log("queue-py/README.md", "Run it")
         await runner.run("""curl -d '{"queue":"durable","body":"a"}' 127.0.0.1:8000/produce""")
         await runner.poll("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
-        await runner.follow("queue-py/docs/operating.md", "Check health")
-        assert "--virtual_nodes" in await runner.follow("queue-py/docs/operating.md", "Flags")
-        assert "nodeD" in await runner.follow("queue-py/docs/operating.md", "Add a node")
+        await runner.follow_log("queue-py/docs/operating.md", "Check health")
+        assert "--virtual_nodes" in await runner.follow_log("queue-py/docs/operating.md", "Flags")
+        assert "nodeD" in await runner.follow_log("queue-py/docs/operating.md", "Add a node")
         await runner.wait_for_membership("/ring", 3)
-        members = await runner.follow("queue-py/docs/operating.md", "Remove a node")
+        members = await runner.follow_log("queue-py/docs/operating.md", "Remove a node")
         assert members.count("127.0.0.1:") == 3
         await runner.wait_for_membership("/ring", 5)
         await runner.stop("nodeD", "nodeB")
-        await runner.follow("queue-py/docs/operating.md", "Move a node")
+        await runner.follow_log("queue-py/docs/operating.md", "Move a node")
         await runner.stop(*INITIAL_NODES)
-        await runner.follow("queue-py/docs/operating.md", "Change all addresses")
+        await runner.follow_log("queue-py/docs/operating.md", "Change all addresses")
         await runner.poll("curl 127.0.0.1:9101/queues/durable/peek", '"body":"a"')
 
 
 async def test_cache_readme_and_membership_changes(tmp_path):
     with SessionRunner("cache", tmp_path) as runner:
-        await runner.follow("cache-py/README.md")
+        await runner.follow_log("cache-py/README.md")
         await runner.nodes["nodeB"].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
-        await runner.follow("cache-py/docs/http.md", "Repeating a change safely")
-        await runner.follow("cache-py/docs/operating.md", "Add a node")
+        await runner.follow_log("cache-py/docs/http.md", "Repeating a change safely")
+        await runner.follow_log("cache-py/docs/operating.md", "Add a node")
         await runner.wait_for_membership("/members", 3)
         await runner.poll("curl 127.0.0.1:8002/members", '"version":3')
         await runner.poll("curl 127.0.0.1:8003/members", '"version":3')
@@ -112,7 +114,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
         await runner.run(*list_members)
 
         await runner.stop("nodeD", "nodeB")
-        await runner.follow("cache-py/docs/operating.md", "Move a node")
+        await runner.follow_log("cache-py/docs/operating.md", "Move a node")
         await runner.poll("curl 127.0.0.1:9001/read?key=nama-kota", "Samarinda")
 
         runner.nodes["nodeC"].kill()
@@ -122,18 +124,18 @@ async def test_cache_readme_and_membership_changes(tmp_path):
             return all(len(json.loads(body)["peers_connected"]) == 1 for body in bodies)
 
         await until(is_failure_detected, poll_s=0.1)
-        await runner.follow("cache-py/docs/operating.md", "Replace a node that is gone")
+        await runner.follow_log("cache-py/docs/operating.md", "Replace a node that is gone")
         await runner.poll("curl 127.0.0.1:9001/members", '"version":7', '"change":null')
 
 
 async def test_store_readme_with_openssl_certificate(tmp_path):
     with SessionRunner("secure", tmp_path) as runner:
-        *nodes, certificate = shell_commands("secure-app-py/README.md", "Run")
-        for step in (certificate, *nodes):
+        *start_commands, create_certificate = shell_commands("secure-app-py/README.md", "Run")
+        for step in (create_certificate, *start_commands):
             await runner.run(*step)
         await wait_for_replica(runner, "https://127.0.0.1:8000")
-        await runner.follow("secure-app-py/README.md", "First values")
-        await runner.follow("secure-app-py/docs/http.md")
+        await runner.follow_log("secure-app-py/README.md", "First values")
+        await runner.follow_log("secure-app-py/docs/http.md")
 
 
 async def wait_for_replica(runner, primary):
@@ -145,23 +147,23 @@ async def wait_for_replica(runner, primary):
 
 
 @pytest.fixture
-async def pair(tmp_path):
+async def store_pair(tmp_path):
     """Start the README's two secure store nodes, and yield the runner that controls them."""
     with SessionRunner("secure", tmp_path) as runner:
-        for node in shell_commands("secure-app-py/README.md", "Run")[:2]:
-            await runner.run(*node)
+        for start_command in shell_commands("secure-app-py/README.md", "Run")[:2]:
+            await runner.run(*start_command)
         await wait_for_replica(runner, "https://127.0.0.1:8000")
         yield runner
 
 
-async def test_store_hvac_and_python_examples(pair, tmp_path, monkeypatch):
-    await pair.follow("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
-    pin = (await pair.follow("secure-app-py/docs/python.md")).partition("=")[2].strip()
-    url = await pair.run("printf $STORE")
+async def test_store_hvac_and_python_examples(store_pair, tmp_path, monkeypatch):
+    await store_pair.follow_log("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
+    pin = (await store_pair.follow_log("secure-app-py/docs/python.md")).partition("=")[2].strip()
+    url = await store_pair.run("printf $STORE")
     monkeypatch.chdir(tmp_path)
     printed = []
     async with (
-        pair.background_program(
+        store_pair.background_program(
             python_program("secure-app-py/docs/python.md"), print=lambda *args: printed.append(args)
         ),
         SecureClient([url], "token-admin-123", trust=Trust(pin=[pin])) as store,
@@ -178,46 +180,62 @@ async def test_store_hvac_and_python_examples(pair, tmp_path, monkeypatch):
 
 @pytest.mark.skipif(os.environ.get("LONG_COMMANDS") != "1", reason="requires LONG_COMMANDS=1")
 @pytest.mark.skipif(not shutil.which("terraform"), reason="requires terraform")
-async def test_store_as_terraform_backend(pair, tmp_path):
+async def test_store_as_terraform_backend(store_pair, tmp_path):
     blocks = code_blocks("secure-app-py/docs/coming-from-vault.md")
     (tmp_path / "main.tf").write_text(
         next(block.text for block in blocks if block.language == "hcl")
     )
-    await pair.follow("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
-    output = await pair.follow("secure-app-py/docs/coming-from-vault.md", "Terraform's state")
+    await store_pair.follow_log("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
+    output = await store_pair.follow_log(
+        "secure-app-py/docs/coming-from-vault.md", "Terraform's state"
+    )
     assert json.loads(output.splitlines()[-1])["value"]["lineage"]
 
 
 async def test_store_operations_manual(tmp_path):
-    with SessionRunner("secure", tmp_path / "a") as a, SessionRunner("secure", tmp_path / "b") as b:
-        help_text = await a.follow("secure-app-py/docs/operating.md", "Commands and flags")
+    with (
+        SessionRunner("secure", tmp_path / "a") as machine_a,
+        SessionRunner("secure", tmp_path / "b") as machine_b,
+    ):
+        help_text = await machine_a.follow_log(
+            "secure-app-py/docs/operating.md", "Commands and flags"
+        )
         assert "--audit_keys" in help_text
         assert "Examples:" in help_text
-        await set_up_pair(a, b)
-        assert await a.follow("secure-app-py/docs/operating.md", "Checking health") == "ok\n"
-        await renew_certificates(a, b)
-        await a.follow("secure-app-py/docs/operating.md", "Changing keys")
-        await a.run("mv master.key.old ..")
-        await archive_audit_segment(a)
-        await a.follow("secure-app-py/docs/operating.md", "Backup and restore")
+        await set_up_pair(machine_a, machine_b)
+        assert (
+            await machine_a.follow_log("secure-app-py/docs/operating.md", "Checking health")
+            == "ok\n"
+        )
+        await renew_certificates(machine_a, machine_b)
+        await machine_a.follow_log("secure-app-py/docs/operating.md", "Changing keys")
+        await machine_a.run("mv master.key.old ..")
+        await archive_audit_segment(machine_a)
+        await machine_a.follow_log("secure-app-py/docs/operating.md", "Backup and restore")
 
-        await wait_for_replica(a, "$A")
-        ((doctor, _),) = shell_commands("secure-app-py/docs/operating.md", "Production checklist")
-        report = await a.run_admin_command(doctor, exit_code=1)
-        failed = set(re.findall(r"^FAIL +(\S+)", report, re.MULTILINE))
-        assert failed - {"disk"} == {"tls", "audit"}, report  # The disk check depends on the host.
+        await wait_for_replica(machine_a, "$A")
+        ((doctor_command, _),) = shell_commands(
+            "secure-app-py/docs/operating.md", "Production checklist"
+        )
+        report = await machine_a.run_admin_command(doctor_command, exit_code=1)
+        failed_checks = set(re.findall(r"^FAIL +(\S+)", report, re.MULTILINE))
+        assert failed_checks - {"disk"} == {"tls", "audit"}, (
+            report
+        )  # The disk check depends on the host.
 
-        await a.follow("secure-app-py/docs/operating.md", "Promoting the replica")
-        await a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
+        await machine_a.follow_log("secure-app-py/docs/operating.md", "Promoting the replica")
+        await machine_a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
 
 
-async def set_up_pair(a, b):
+async def set_up_pair(machine_a, machine_b):
     """Set up a primary and a replica. A directory and a loopback port represent each machine."""
     steps = shell_commands("secure-app-py/docs/operating.md", "Setting the pair up")
-    key, certificate, token, export, start = (command for command, _ in steps)
-    address_a, address_b = (await a.run("echo 127.0.0.1:8000 127.0.0.1:8001")).split()
-    a.replacements = {"0.0.0.0:8000": address_a}
-    b.replacements = {
+    create_key, create_certificate, create_token, export_token, start_node = (
+        command for command, _ in steps
+    )
+    address_a, address_b = (await machine_a.run("echo 127.0.0.1:8000 127.0.0.1:8001")).split()
+    machine_a.replacements = {"0.0.0.0:8000": address_a}
+    machine_b.replacements = {
         "0.0.0.0:8000": address_b,
         "store-a": "store-b",
         "id a": "id b",
@@ -225,48 +243,50 @@ async def set_up_pair(a, b):
     }
     for command in (
         f"A=https://{address_a} B=https://{address_b}",
-        key,
-        certificate,
-        token,
-        export,
+        create_key,
+        create_certificate,
+        create_token,
+        export_token,
     ):
-        await a.run(command)
-    for command in (key, certificate):
-        await b.run(command)
-    await a.run("cp tokens.json ../b; cp node.crt ../b/peer.crt; cp ../b/node.crt peer.crt")
-    await b.run(start)
-    await a.run(start)
-    await wait_for_replica(a, "$A")
+        await machine_a.run(command)
+    for command in (create_key, create_certificate):
+        await machine_b.run(command)
+    await machine_a.run("cp tokens.json ../b; cp node.crt ../b/peer.crt; cp ../b/node.crt peer.crt")
+    await machine_b.run(start_node)
+    await machine_a.run(start_node)
+    await wait_for_replica(machine_a, "$A")
 
 
-async def renew_certificates(a, b):
+async def renew_certificates(machine_a, machine_b):
     """Renew the certificate twice: with a self-signed one, then with one from a private CA."""
     steps = shell_commands("secure-app-py/docs/operating.md", "Renewing a certificate")
-    self_signed, pin, install, *ca_signed = (command for command, _ in steps)
-    for create_commands in ([self_signed], ca_signed):
+    create_self_signed, pin_certificate, install_certificate, *create_ca_signed = (
+        command for command, _ in steps
+    )
+    for create_commands in ([create_self_signed], create_ca_signed):
         for command in create_commands:
-            await a.run(command)
-        await a.run("cp new.crt ../b")
-        await b.run(pin)
-        await a.run(install)
+            await machine_a.run(command)
+        await machine_a.run("cp new.crt ../b")
+        await machine_b.run(pin_certificate)
+        await machine_a.run(install_certificate)
         show_certificate = "openssl s_client -connect 127.0.0.1:8000 </dev/null"
-        await a.poll(show_certificate, await a.run("cat node.crt"))
-    await a.nodes["a"].wait_log("reloaded the changed certificate files")
+        await machine_a.poll(show_certificate, await machine_a.run("cat node.crt"))
+    await machine_a.nodes["a"].wait_log("reloaded the changed certificate files")
 
 
-async def archive_audit_segment(a):
+async def archive_audit_segment(machine_a):
     """Archive a closed segment of the audit log, and run the manual's checks on the result."""
-    archive, *checks = shell_commands("secure-app-py/docs/operating.md", "Audit logs")
+    archive_command, *checks = shell_commands("secure-app-py/docs/operating.md", "Audit logs")
     # Rotate the audit log manually, because the node itself does so only after 64 MiB.
-    await a.stop("a")
-    await a.run("cd data/a/audit; mv audit.log audit.log.000001; touch audit.log")
-    a.restart("a")
-    await wait_for_replica(a, "$A")
+    await machine_a.stop("a")
+    await machine_a.run("cd data/a/audit; mv audit.log audit.log.000001; touch audit.log")
+    machine_a.restart("a")
+    await wait_for_replica(machine_a, "$A")
 
     async def is_archived():
-        await a.run(f"""{CURL_AS_ADMIN} -d '{{"key":"k","value":1}}' $A/set""")
-        return "1 segments moved" in await a.run(*archive)
+        await machine_a.run(f"""{CURL_AS_ADMIN} -d '{{"key":"k","value":1}}' $A/set""")
+        return "1 segments moved" in await machine_a.run(*archive_command)
 
     await until(is_archived, "a later write allows the segment to be archived")
     for check in checks:
-        assert (await a.run(*check)).startswith("ok: ")
+        assert (await machine_a.run(*check)).startswith("ok: ")

@@ -23,12 +23,12 @@ pytestmark = [
 ]
 
 
-def alive(pids: dict[str, int]) -> set[str]:
+def running_names(pids: dict[str, int]) -> set[str]:
     """Return the names of the nodes whose processes are running."""
     return {name for name, pid in pids.items() if process_control.start_time(pid) is not None}
 
 
-def occupy(port: int) -> socket.socket:
+def occupy_port(port: int) -> socket.socket:
     """Return a socket that listens on `port`, as an unrelated program would."""
     return socket.create_server(("127.0.0.1", port))
 
@@ -45,12 +45,12 @@ def test_start_and_stop_all_services(sandbox: Sandbox, tmp_path: Path) -> None:
     ):
         assert text in start.stdout
     pids = {service: sandbox.pids(service) for service in ("lock", "queue", "cache", "secure")}
-    assert [len(alive(nodes)) for nodes in pids.values()] == [3, 3, 3, 2]
+    assert [len(running_names(nodes)) for nodes in pids.values()] == [3, 3, 3, 2]
 
     stop = sandbox.run("stop.sh", cwd=tmp_path)
     assert stop.returncode == 0, stop.stderr
     assert "stopped node1, node2, node3" in stop.stdout
-    assert not any(alive(nodes) for nodes in pids.values())
+    assert not any(running_names(nodes) for nodes in pids.values())
     assert all(sandbox.pids(service) == {} for service in pids)
 
 
@@ -87,7 +87,7 @@ def test_start_is_idempotent(sandbox: Sandbox) -> None:
     assert result.returncode == 0
     assert "already running, nothing changed" in result.stdout
     assert sandbox.pids("lock") == before
-    assert alive(before) == {"node1", "node2", "node3"}
+    assert running_names(before) == {"node1", "node2", "node3"}
     assert time.monotonic() - start_time < 15
 
 
@@ -115,7 +115,7 @@ def test_start_finds_cluster_running_on_other_ports(sandbox: Sandbox) -> None:
 
 
 def test_port_conflict_names_the_process_and_starts_nothing(sandbox: Sandbox) -> None:
-    with occupy(sandbox.port_base + 1):
+    with occupy_port(sandbox.port_base + 1):
         result = sandbox.run("start.sh", "lock")
     assert result.returncode == 1
     assert f"port {sandbox.port_base + 1} (for lock node2) is in use by" in result.stderr
@@ -128,7 +128,7 @@ def test_port_conflict_names_the_process_and_starts_nothing(sandbox: Sandbox) ->
 def test_raft_ports_move_if_in_use_and_are_remembered(sandbox: Sandbox) -> None:
     """On macOS, AirPlay listens on port 7000, the default Raft port."""
     record = sandbox.root / ".run" / "lock" / "node2.json"
-    with occupy(sandbox.port_base - 1000):
+    with occupy_port(sandbox.port_base - 1000):
         result = sandbox.run("start.sh", "lock")
         assert result.returncode == 0, result.stderr
         first_ports = json.loads(record.read_text())["ports"]
@@ -161,7 +161,7 @@ def test_start_continues_when_stdout_is_closed(sandbox: Sandbox) -> None:
         check=False,
     )
     assert (result.returncode, result.stderr) == (0, "")
-    assert len(alive(sandbox.pids("queue"))) == 3
+    assert len(running_names(sandbox.pids("queue"))) == 3
 
 
 def test_port_conflict_with_another_service_names_its_node(sandbox: Sandbox) -> None:
@@ -169,7 +169,7 @@ def test_port_conflict_with_another_service_names_its_node(sandbox: Sandbox) -> 
     result = sandbox.run("start.sh", "cache")
     assert result.returncode == 1
     assert "is in use by the queue node nodeA of this checkout" in result.stderr
-    assert len(alive(sandbox.pids("queue"))) == 3
+    assert len(running_names(sandbox.pids("queue"))) == 3
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def test_failed_start_keeps_existing_nodes(sandbox: Sandbox) -> None:
     os.kill(before["nodeC"], signal.SIGKILL)
     result = sandbox.run("start.sh", "queue", STUB_NODEC="exit")
     assert result.returncode == 1
-    assert alive(before) == {"nodeA", "nodeB"}
+    assert running_names(before) == {"nodeA", "nodeB"}
 
 
 def test_stop_kills_node_that_ignores_sigterm(sandbox: Sandbox) -> None:
@@ -201,7 +201,7 @@ def test_stop_kills_node_that_ignores_sigterm(sandbox: Sandbox) -> None:
     result = sandbox.run("stop.sh", "queue")
     assert result.returncode == 0
     assert f"nodeA (pid {pids['nodeA']}) did not stop in 6 s: killing it" in result.stdout
-    assert alive(pids) == set()
+    assert running_names(pids) == set()
 
 
 def test_stop_does_not_kill_process_with_reused_pid(sandbox: Sandbox) -> None:

@@ -7,7 +7,7 @@ import pytest
 from scripts.tests.checkout import CHECKOUT_MARKS, temporary_checkout
 from scripts.tests.manual_pages import python_program, shell_lines
 from scripts.tests.manual_runner import ManualRunner
-from scripts.tests.releases import MAIN
+from scripts.tests.releases import MAIN_FILES
 from scripts.tests.sandbox import ROOT
 
 pytestmark = [*CHECKOUT_MARKS, pytest.mark.full]
@@ -25,7 +25,9 @@ def test_readme_walkthrough_and_lock_example(checkout):
     start, demo, test, stop = shell_lines("README.md")
     assert shell_lines("README.id.md") == [start, demo, test, stop]
     checkout.shell(start, **LONG_TIMEOUTS)
-    assert "INVALIDATE key=nama-kota S->I" in checkout.follow("docs/running.md", "The walkthrough")
+    assert "INVALIDATE key=nama-kota S->I" in checkout.follow_log(
+        "docs/running.md", "The walkthrough"
+    )
     code = shlex.quote(python_program("distributed-lock-py/docs/python.md"))
     output = checkout.shell(f"python -c {code}", PYTHONPATH="distributed-lock-py/src")
     assert output == "write with fencing token 2\nboth are held\n"
@@ -42,16 +44,16 @@ def test_port_base_example(checkout):
     checkout.shell("./scripts/stop.sh lock")
 
 
-@pytest.mark.parametrize("service", MAIN)
+@pytest.mark.parametrize("service", MAIN_FILES)
 async def test_starting_nodes_manually(service, tmp_path):
-    directory = (ROOT / MAIN[service]).parent
+    directory = (ROOT / MAIN_FILES[service]).parent
     section = "\n".join(shell_lines("docs/running.md", "Starting nodes manually"))
     block = section.split(f"cd {directory.relative_to(ROOT)}\n")[1].partition("\ncd ")[0]
-    install, *nodes = block.splitlines()
-    assert (directory / install.removeprefix("pip install -r ")).is_file()
+    install_command, *start_commands = block.splitlines()
+    assert (directory / install_command.removeprefix("pip install -r ")).is_file()
     with ManualRunner(service, tmp_path) as runner:
-        for node in nodes:
-            await runner.run(node)
+        for command in start_commands:
+            await runner.run(command)
         await runner.wait_until_ready()
         assert len(runner.nodes) == (2 if service == "secure" else 3)
 
@@ -65,5 +67,5 @@ def test_make_help_and_make_check(checkout):
 
 def test_make_nodekit_updates_all_copies(checkout):
     (checkout.root / "nodekit/edited.py").touch()
-    checkout.follow("nodekit/README.md", "Changing nodekit")
+    checkout.follow_log("nodekit/README.md", "Changing nodekit")
     assert len(list(checkout.root.glob("*-py/**/vendor/nodekit/edited.py"))) == 4

@@ -42,9 +42,9 @@ async def test_guided_tour(checkout):
 
 
 def test_classroom_faults_and_stories(checkout):
-    assert "in slow motion" in checkout.follow("docs/classroom.md", "Slow motion")
-    assert "delayed by 250 ms" in checkout.follow("docs/classroom.md", "Break it on purpose")
-    assert "split-vote" in checkout.follow("docs/classroom.md", "Step by step")
+    assert "in slow motion" in checkout.follow_log("docs/classroom.md", "Slow motion")
+    assert "delayed by 250 ms" in checkout.follow_log("docs/classroom.md", "Break it on purpose")
+    assert "split-vote" in checkout.follow_log("docs/classroom.md", "Step by step")
     assert {page.stem for page in checkout.root.glob(".run/*.html")} == {"stories", "races"}
 
 
@@ -52,12 +52,15 @@ def test_exercise_fails_until_fixed(checkout):
     create, check, solution, reset, sheet = shell_lines("docs/classroom.md", "Exercises")
     assert ".run/exercise-7" in checkout.shell(create)
     assert "failed" in checkout.shell(check, exit_code=2)
-    file = checkout.shell(solution).splitlines()[0]
-    original, copy = (checkout.root / file).read_bytes(), checkout.root / ".run/exercise-7" / file
-    copy.write_bytes(original)
+    buggy_file = checkout.shell(solution).splitlines()[0]
+    correct_source, exercise_file = (
+        (checkout.root / buggy_file).read_bytes(),
+        checkout.root / ".run/exercise-7" / buggy_file,
+    )
+    exercise_file.write_bytes(correct_source)
     assert "Fixed" in checkout.shell(check)
     checkout.shell(reset)
-    assert copy.read_bytes() != original
+    assert exercise_file.read_bytes() != correct_source
     assert "\n| 30 |" in checkout.shell(sheet)
 
 
@@ -68,14 +71,14 @@ def test_seed_replay_and_mutation_examples(checkout):
 
 
 def test_http_server_benchmark(checkout):
-    assert "aiohttp" in checkout.follow("nodekit/README.md", "Performance")
+    assert "aiohttp" in checkout.follow_log("nodekit/README.md", "Performance")
 
 
 def test_lock_benchmarks(checkout):
-    change_directory, *benches = shell_lines("distributed-lock-py/docs/speed.md")
+    change_directory, *benchmarks = shell_lines("distributed-lock-py/docs/speed.md")
     short_run = "--seconds 0.3 --runs 1 --kills 1 --peer_kills 1 --held 1000 --nodes 3"
-    for bench in benches:
-        assert "pairs/s" in checkout.shell(f"{change_directory} && {bench} {short_run}")
+    for benchmark in benchmarks:
+        assert "pairs/s" in checkout.shell(f"{change_directory} && {benchmark} {short_run}")
 
 
 def test_lock_test_command(checkout):

@@ -40,7 +40,7 @@ def secure_cluster(tmp_path):
     yield from running_cluster("secure", tmp_path)
 
 
-def run(package, *arguments, **variables):
+def run_cli(package, *arguments, **variables):
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), **variables}
     return subprocess.run(
         [sys.executable, "-m", package, *arguments],
@@ -53,7 +53,7 @@ def run(package, *arguments, **variables):
 
 
 @pytest.mark.parametrize(
-    "own_arguments",
+    "run_arguments",
     [
         ["job"],
         ["job", "--"],
@@ -63,9 +63,9 @@ def run(package, *arguments, **variables):
     ],
     ids=" ".join,
 )
-def test_lock_run_passes_arguments_unchanged(lock_cluster, own_arguments):
+def test_lock_run_passes_arguments_unchanged(lock_cluster, run_arguments):
     urls = ",".join(lock_cluster.urls)
-    result = run("lock_manager", "run", "--url", urls, *own_arguments, *COMMAND)
+    result = run_cli("lock_manager", "run", "--url", urls, *run_arguments, *COMMAND)
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout) == ARGUMENTS
 
@@ -74,7 +74,7 @@ def test_queue_work_passes_arguments_unchanged(queue_cluster):
     with queue_cluster.client() as queue:
         queue.produce("jobs", "body")
     urls = ",".join(queue_cluster.urls)
-    result = run("message_queue", "work", "jobs", "--url", urls, "--idle", "2", *COMMAND)
+    result = run_cli("message_queue", "work", "jobs", "--url", urls, "--idle", "2", *COMMAND)
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout) == ARGUMENTS
 
@@ -84,7 +84,7 @@ def test_store_run_passes_arguments_unchanged(secure_cluster, tmp_path):
         store.set("password", "secret")
     connection = ["--url", secure_cluster.urls[0], "--cert", str(tmp_path / "server.crt")]
     arguments = ["run", *connection, "--env", "PASSWORD=password", *COMMAND]
-    result = run("secure_store", *arguments, SECURE_STORE_TOKEN="token-admin-123")
+    result = run_cli("secure_store", *arguments, SECURE_STORE_TOKEN="token-admin-123")
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout) == ARGUMENTS
 
@@ -101,6 +101,6 @@ def test_store_run_passes_arguments_unchanged(secure_cluster, tmp_path):
     ids=" ".join,
 )
 def test_unknown_option_before_the_command_is_a_usage_error(arguments):
-    result = run(*arguments, *COMMAND)
+    result = run_cli(*arguments, *COMMAND)
     assert (result.returncode, result.stdout) == (2, "")
     assert "No such option" in result.stderr
