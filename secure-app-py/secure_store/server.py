@@ -84,7 +84,7 @@ def run(config: Config) -> int:
         if config.master_key_file is not None:
             read_master_key(config.master_key_file)
         if config.cert.exists() and config.key.exists():
-            Tls(config)
+            Tls(config)  # Raises ConfigError if the files are unusable.
         data_dir = open_data_dir(config.data_dir, Identity("secure_store", config.node_id))
         try:
             generated_cert = ensure_certificate(config)
@@ -169,12 +169,8 @@ def load_state(
             genesis=encode_changes((Genesis(secrets.token_bytes(32)),)),
             now_ms=monotonic_ms(),
         )
-    # SQLite's error messages may quote corrupt, undecodable names.
-    except (
-        CorruptDataError,
-        sqlite3.Error,
-        UnicodeDecodeError,
-    ) as e:
+    # UnicodeDecodeError occurs if an error message from SQLite quotes a corrupt name.
+    except (CorruptDataError, sqlite3.Error, UnicodeDecodeError) as e:
         raise ConfigError(f"{config.data_dir}: {e}") from None
     return state, effects, recovered, clock
 
@@ -235,6 +231,7 @@ async def serve(
         action="peer/stream",
         streams=True,
     )
+    # Reserve a fifth of the file descriptors for unfinished TLS handshakes.
     max_descriptors = process.raise_descriptor_limit()
     http_server = HttpServer("secure-store", max_descriptors * 4 // 5)
     http_server.serve(SecureApi(node, config, [peer_route, *vault.ROUTES]))
@@ -324,9 +321,9 @@ def report_startup(
     details = "demo tokens on" if config.demo_tokens else "demo tokens off"
     if (backup := restored_from(config.data_dir)) is not None:
         details += f"; restored from cluster {backup.cluster_id}, record {backup.seq}"
-    node.report_event(
-        "started", details + (f"; torn audit tail {audit.torn_bytes}" if audit.torn_bytes else "")
-    )
+    if audit.torn_bytes:  # Released audit text, with the size of an incomplete last line.
+        details += f"; torn audit tail {audit.torn_bytes}"
+    node.report_event("started", details)
 
 
 async def reload_certificates(tls: Tls) -> None:

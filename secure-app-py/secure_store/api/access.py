@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import time
 from collections.abc import Mapping
@@ -29,6 +30,7 @@ def authenticate(context: RequestContext) -> None:
     if _SIMPLE_TARGET.fullmatch(context.target) is None:
         parameters = parse_qsl(context.target.partition("?")[2], keep_blank_values=True)
         if not _TOKEN_PARAMETERS.isdisjoint(name.lower() for name, _ in parameters):
+            # Released `error` value: tokens are accepted only in a header.
             raise _invalid_request_error("A token must not stand in the URL")
     token = (
         bearer_token(context.headers)
@@ -73,7 +75,7 @@ def _count_invalid_token(context: RequestContext) -> ApiError:
     if not wait_ms:
         return invalid_token_error()
     service.metrics.throttled += 1
-    seconds = str(-(-wait_ms // 1000))
+    seconds = str(math.ceil(wait_ms / 1000))
     return ApiError(429, "Too many invalid tokens", headers={"Retry-After": seconds})
 
 

@@ -77,9 +77,8 @@ async def list_tokens(context: RequestContext) -> Response:
     if query.limit is not None:
         return await _list_token_page(tokens, query.limit, query.after)
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
-        encoded_batches.append(
-            _encode([_describe_token(t) for t in tokens[start : start + TOKEN_BATCH_SIZE]])[1:-1]
-        )
+        rows = [_describe_token(token) for token in tokens[start : start + TOKEN_BATCH_SIZE]]
+        encoded_batches.append(_encode(rows)[1:-1])  # Strip the brackets of the JSON array.
         await asyncio.sleep(0)
     return Response(b'{"tokens":[%s]}' % b",".join(encoded_batches))
 
@@ -242,8 +241,10 @@ async def read_audit(context: RequestContext) -> Response:
             raise ApiError(404, "No such node")
         peer_response = await service.proxy_to_peer(context.target, context.headers)
         if peer_response is None:
+            # Released `error` value: the peer is unreachable.
             raise ApiError(503, "The other node does not answer", headers={"Retry-After": "1"})
-        return Response(peer_response[1], peer_response[0])
+        status, body = peer_response
+        return Response(body, status)
     if not query.search:
         entries = await service.audit_entries(query.after, query.limit)
         return Response(b'{"entries":[%s]}' % b",".join(entries))
@@ -256,6 +257,7 @@ async def read_anchors(context: RequestContext) -> Response:
     access.require(context, "audit", "audit")
     path = context.service.anchors_path()
     if path is None:
+        # Released `error` value. A "head" is a signed checkpoint of an audit log.
         raise ApiError(404, "No head of another node is kept here")
     return Response(await asyncio.to_thread(path.read_bytes), content_type="application/jsonl")
 

@@ -212,13 +212,13 @@ class Replication(_StrictResponse, frozen=True, kw_only=True):
     degraded: bool
     last_seq: Count
     durable_seq: Count
-    shown_seq: Count
-    link: str
+    shown_seq: Count  # The last record that is visible to reads.
+    link: str  # A value of `core.pair.Phase`, or "down".
     last_contact_ms_ago: Count | None
     peer: Peer
-    refused: str | None
+    refused: str | None  # Why the nodes are incompatible, or null if they are not.
     apart: str | None  # Why the nodes are disconnected, or null while they are connected.
-    sealed: bool
+    sealed: bool  # Whether the primary has stopped writing for a handover.
     replica_lag: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
@@ -238,7 +238,7 @@ class Status(Replication, frozen=True, kw_only=True):
     audit: AuditState
     data_key: Count
     data_keys: Annotated[tuple[Count, ...], Meta(min_length=1)]
-    resealing: bool
+    resealing: bool  # Whether rows are being re-encrypted after a key rotation.
     demo_tokens: bool
 
 

@@ -25,6 +25,7 @@ MAX_TTL_MS = 10 * 365 * 86_400_000
 
 T = TypeVar("T")
 MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
+# Mapping every digit to 0 lets a substring search find overlong integers without parsing.
 _OVERLONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
 _ops_decoder = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])

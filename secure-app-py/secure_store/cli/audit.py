@@ -150,6 +150,7 @@ def archive_log(
         watermark = database.load_watermark()
     for log in logs:
         result = verify(raw_lines(log), mac_key, (), read_start_marker(log))
+        # The reason is stored in the authenticated start marker, in its released wording.
         reason = "the older ones are archived"
         if result.code not in (VerifyCode.OK, VerifyCode.TORN):
             problem = f"{result.code.name.lower()} at entry {result.seq}: {result.reason}"

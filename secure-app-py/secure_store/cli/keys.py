@@ -133,6 +133,7 @@ def _rotate_online(connection: ConnectionOptions, rotate_master: bool, wait_s: f
         deadline = time.monotonic() + wait_s
         while True:
             status = await client.ask(url, "GET", "/status")
+            # `resealing` is true while the node re-encrypts its rows.
             if not status["resealing"] or time.monotonic() >= deadline:
                 return {**response, **status}
             await asyncio.sleep(POLL_INTERVAL_S)

@@ -33,9 +33,8 @@ class NodeResponse:
         self.body: dict[str, Any] = decoded if isinstance(decoded, dict) else {}
         # A proxy or load balancer may respond with a redirect or an HTML page of its own.
         is_redirect = self.status in range(300, 400)
-        self.is_from_node = not is_redirect and (
-            bool(self.body) or self.status in RETRYABLE_STATUSES
-        )
+        has_json_body = bool(self.body)
+        self.is_from_node = not is_redirect and (has_json_body or self.status in RETRYABLE_STATUSES)
 
     @property
     def error(self) -> str:

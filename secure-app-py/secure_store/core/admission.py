@@ -13,7 +13,6 @@ from secure_store.core.effects import Effects, Rejected
 from secure_store.core.messages import Mode
 from secure_store.core.pair import (
     MAX_WAITING_WRITES,
-    REPLICA_WAIT_MS,
     PairState,
     Phase,
     reject_held,
@@ -44,16 +43,16 @@ def drain_held(state: PairState, effects: Effects, now_ms: int) -> None:
         while state.held:
             admit(state, effects)
         return
-    if state.held[0][1] + REPLICA_WAIT_MS > now_ms:
+    if not state.has_overdue_held_write(now_ms):
         return
     if reason := rejection_reason(state, now_ms):
-        while state.held and state.held[0][1] + REPLICA_WAIT_MS <= now_ms:
+        while state.has_overdue_held_write(now_ms):
             effects.reject.append(Rejected(state.held.popleft()[0], reason))
     elif state.in_step:
         # Stop waiting for the replica. A catch-up in progress continues.
         save_state(state, effects, in_step=False)
     elif not (state.durable.in_step or state.desired.in_step):
-        while state.held and state.held[0][1] + REPLICA_WAIT_MS <= now_ms:
+        while state.has_overdue_held_write(now_ms):
             admit(state, effects)
 
 

@@ -20,6 +20,7 @@ import hashlib
 import hmac
 from collections.abc import Iterable
 from enum import IntEnum
+from typing import NamedTuple
 
 import msgspec
 
@@ -139,12 +140,18 @@ def normalize_line(raw: bytes) -> bytes:
     return raw[:-2].removeprefix(BOM) + b"\n" if raw.endswith(b"\r\n") else raw.removeprefix(BOM)
 
 
-def parse_line(raw: bytes) -> tuple[AuditLine, bytes] | None:
+class ParsedLine(NamedTuple):
+    """A decoded line, and the JSON text that its MAC covers."""
+
+    line: AuditLine
+    body: bytes
+
+
+def parse_line(raw: bytes) -> ParsedLine | None:
     """Parse a line, including its newline.
 
     Returns:
-        The parsed line and the JSON that its MAC covers, or None if the line is not in canonical
-        form after `normalize_line`.
+        The parsed line, or None if it is not in canonical form after `normalize_line`.
     """
     raw = normalize_line(raw)
     try:
@@ -156,7 +163,7 @@ def parse_line(raw: bytes) -> tuple[AuditLine, bytes] | None:
     body = _encode(AuditEntry(**fields))
     if raw != b'%s,"mac":"%s"}\n' % (body[:-1], mac.encode()):
         return None
-    return line, body
+    return ParsedLine(line, body)
 
 
 class VerifyCode(IntEnum):
@@ -269,7 +276,7 @@ def _classify_gap(actual: int, expected: int, rest: Iterable[bytes], count: int)
         return _failure(VerifyCode.REORDER, expected, f"Entry {actual} stands in its place", count)
     for raw in rest:
         parsed = parse_line(raw)
-        if parsed is not None and parsed[0].seq == expected:
+        if parsed is not None and parsed.line.seq == expected:
             return _failure(VerifyCode.REORDER, expected, f"Entry {actual} stands before it", count)
     return _failure(VerifyCode.DELETE, expected, f"Missing; entry {actual} follows", count)
 

@@ -75,6 +75,7 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
             session.phase = Phase.TAIL
             send(state, effects, TailRequest(state.last), now_ms)
         else:
+            # The replica has records of this epoch that the primary lacks.
             mark_incompatible(state, effects, "Primary holds less than its replica")
     elif last.seq == 0:
         start_catchup(state, effects, last, now_ms)
@@ -128,6 +129,7 @@ def on_tail(state: PairState, effects: Effects, records: tuple[Record, ...], now
         mark_incompatible(state, effects, "Histories of primary and replica differ")
         return
     append_records(state, effects, records)
+    # `took_over` is the released audit action for recovering records from the replica.
     effects.notes.append(("took_over", f"{len(records)} records that only the replica had"))
     if state.last.seq < session.peer_last.seq:
         send(state, effects, TailRequest(state.last), now_ms)

@@ -146,6 +146,7 @@ def on_ack(state: PairState, effects: Effects, message: Ack, now_ms: int) -> Non
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
     if message.durable_seq >= session.next_seq or message.visible_seq > message.durable_seq:
+        # Released audit text: the replica has acknowledged records that it cannot have.
         end_session(state, effects, "Ack of what was never sent")
         return
     if message.durable_seq > session.acked_seq or message.visible_seq > session.acked_visible_seq:

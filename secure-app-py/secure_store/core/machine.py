@@ -181,6 +181,7 @@ def _on_persisted(state: PairState, effects: Effects, number: int, now_ms: int) 
     was_in_step = state.durable.in_step
     completed = complete_ops(state, number)
     if was_in_step and not state.durable.in_step and state.is_primary:
+        # Released audit text: the primary now acknowledges writes without its replica.
         effects.notes.append(("went_alone", f"after record {state.last.seq}: the replica is away"))
     for op in completed:
         if isinstance(op, InstallSnapshot):
@@ -242,13 +243,15 @@ def _on_tick(state: PairState, effects: Effects, now_ms: int) -> None:
             and session.phase is not Phase.GREETING
         ):
             send(state, effects, Ping(), now_ms)
-    if state.promoting is not None and (now_ms >= state.promoting[2] or state.session is None):
+    if state.promoting is not None and (
+        now_ms >= state.promoting.deadline_ms or state.session is None
+    ):
         replica.promote_without_primary(state, effects, now_ms)
         # The promotion was rejected. Closing the link lets the primary resume.
         if state.persisting_promotion is None:
             end_session(state, effects, "the promotion was given up")
     if state.desired.role is Role.UNJOINED:
-        if state.held and now_ms >= state.held[0][1] + REPLICA_WAIT_MS:
+        if state.has_overdue_held_write(now_ms):
             primary.bootstrap(state, effects)
     elif state.desired.role is Role.PRIMARY:
         primary.tick(state, effects, now_ms)

@@ -28,6 +28,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import NamedTuple
 
 import msgspec
 
@@ -90,7 +91,7 @@ class Session:
     # (last sequence number, size in bytes) of each unacknowledged batch.
     unacked: deque[tuple[int, int]] = field(default_factory=deque)
     unacked_bytes: int = 0
-    progress_ms: int = 0
+    progress_ms: int = 0  # When the replica last acknowledged something new.
     fetching: bool = False
     handover_sent: bool = False
     primary_durable_seq: int = 0  # On the replica: the last record that is durable on the primary.
@@ -107,6 +108,14 @@ class PendingWrite:
     arrived_ms: int
 
 
+class PendingPromotion(NamedTuple):
+    """A promotion request that waits for the primary to hand over."""
+
+    request: int
+    force: bool
+    deadline_ms: int
+
+
 @dataclass(slots=True)
 class PairState:
     """The complete state of one node's replication state machine.
@@ -120,8 +129,8 @@ class PairState:
     wants_replica: bool  # True with --replica, or if a peer is known from an earlier run.
     may_bootstrap: bool  # Whether a new node may start a cluster alone. False with --primary.
     requested_mode: Mode | None  # From --replication. None keeps the current mode.
-    fresh_cluster_id: str
-    genesis: bytes
+    fresh_cluster_id: str  # Used only if this node bootstraps a cluster.
+    genesis: bytes  # The payload of such a cluster's first record.
     durable: DurableState
     desired: DurableState  # The latest state submitted to the disk, which may not be durable yet.
     last: Position  # The last appended record.
@@ -152,8 +161,7 @@ class PairState:
     # Arrival times of writes that are admitted but not yet appended.
     admitted: dict[int, int] = field(default_factory=dict)
     pending: deque[PendingWrite] = field(default_factory=deque)
-    # A promotion that waits for the handover, as (request, force, deadline_ms).
-    promoting: tuple[int, bool, int] | None = None
+    promoting: PendingPromotion | None = None
     # A promotion that waits for the disk, as (request, forced).
     persisting_promotion: tuple[int, bool] | None = None
 
@@ -172,6 +180,13 @@ class PairState:
         """Whether this is a primary whose replica should be in step but is not."""
         live = self.session is not None and self.session.phase is Phase.LIVE
         return self.is_primary and self.wants_replica and not live
+
+    def has_overdue_held_write(self, now_ms: int) -> bool:
+        """Return whether the oldest held write has waited for `REPLICA_WAIT_MS`."""
+        if not self.held:
+            return False
+        _, arrived_ms = self.held[0]
+        return arrived_ms + REPLICA_WAIT_MS <= now_ms
 
     def has_unconfirmed_tail(self) -> bool:
         """Return whether the primary restarted with the in-step flag set and has undecided records.

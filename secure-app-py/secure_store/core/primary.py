@@ -38,6 +38,7 @@ def bootstrap(state: PairState, effects: Effects) -> None:
     )
     record = next_record(state.fresh_cluster_id, state.last, 1, state.genesis)
     append_records(state, effects, (record,))
+    # `founded` is the released audit action for a bootstrap.
     effects.notes.append(("founded", f"cluster {state.fresh_cluster_id}"))
 
 

@@ -31,6 +31,7 @@ from secure_store.core.pair import (
     HANDOVER_TIMEOUT_MS,
     REPLICA_WAIT_MS,
     PairState,
+    PendingPromotion,
     Phase,
     Session,
     append_records,
@@ -72,6 +73,7 @@ def reject_hello(state: PairState, effects: Effects, link: int, reason: str) -> 
     # The peer retries five times per second, so log only changes.
     if state.last_hello_rejection != reason:
         state.last_hello_rejection = reason
+        # `turned_away` is the released audit action for a rejected primary.
         effects.notes.append(("turned_away", reason))
 
 
@@ -131,7 +133,7 @@ def on_records(state: PairState, effects: Effects, message: Records, now_ms: int
         end_session(state, effects, "Records out of turn")
         return
     records = message.records
-    is_valid_epoch = message.epoch == state.desired.epoch and records[-1:] != ()
+    is_valid_epoch = message.epoch == state.desired.epoch and bool(records)
     is_valid_epoch = is_valid_epoch and records[-1].epoch <= message.epoch
     if not is_valid_epoch or not follows(state.desired.cluster_id, state.last, records):
         end_session(state, effects, "Records do not follow this node's log")
@@ -216,6 +218,7 @@ def on_snapshot_end(state: PairState, effects: Effects, row_count: int) -> None:
     """Install a snapshot, provided that all of its rows have arrived."""
     session = state.session
     if session is None or session.staging is None or session.rows_staged != row_count:
+        # Released text: some rows are missing.
         end_session(state, effects, "Snapshot is not whole")
         return
     begin = session.staging
@@ -269,7 +272,7 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
             build_promotion_result(state, request, False, reason, now_ms, forced=force)
         )
         return
-    state.promoting = (request, force, now_ms + HANDOVER_TIMEOUT_MS)
+    state.promoting = PendingPromotion(request, force, now_ms + HANDOVER_TIMEOUT_MS)
     if state.session is not None and state.session.phase is Phase.FOLLOWING:
         send(state, effects, HandoverRequest(), now_ms)
     else:
@@ -364,6 +367,7 @@ def on_handover_ready(
     if state.session is None or state.session.phase is not Phase.FOLLOWING:
         return
     if message.last != state.last:
+        # "Sealed" is the released term for a primary that has stopped for a handover.
         end_session(state, effects, "Sealed at a position that is not this node's")
     elif state.promoting is not None:
         begin_promotion(state, effects, forced=False)

@@ -42,8 +42,8 @@ export class Keys {
   }
 
   /** Handle a `keys` event, which reports written and deleted keys. */
-  onKeys({ there, more }) {
-    for (const [key, exists] of Object.entries(there)) {
+  onKeys({ there: existsByKey, more }) {
+    for (const [key, exists] of Object.entries(existsByKey)) {
       if (key === this.#opened?.key) this.#loadHistory(this.#opened);
       const isShown = key.startsWith(this.#prefix) && (!this.#hasMore || key <= this.#names.at(-1));
       if (exists && isShown) this.#changed.set(key, Date.now());

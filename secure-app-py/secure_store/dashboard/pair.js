@@ -16,21 +16,22 @@ export class Pair {
   }
 
   draw(localId) {
-    const here = this.#states.get(localId);
-    if (!here) return null;
-    const other = this.#states.get(here.peer.id);
+    const local = this.#states.get(localId);
+    if (!local) return null;
+    const other = this.#states.get(local.peer.id);
     const isPeerReporting = other && Date.now() - other.at < STALE_AFTER_MS;
-    const unreachablePeer = here.peer.id || here.peer.url ? { id: here.peer.id || "peer", url: here.peer.url } : null;
-    const both = [here, isPeerReporting ? other : unreachablePeer].filter(Boolean);
-    if (both[1]?.role === "primary" || here.role === "replica") both.reverse();
-    const [primary, replica] = both;
+    const unreachablePeer = local.peer.id || local.peer.url ? { id: local.peer.id || "peer", url: local.peer.url } : null;
+    const nodes = [local, isPeerReporting ? other : unreachablePeer].filter(Boolean);
+    if (nodes[1]?.role === "primary" || local.role === "replica") nodes.reverse();
+    const [primary, replica] = nodes;
+    // The write rate at each sample, averaged over the preceding window.
     const rates = this.#seqSamples.map((seq, at) => Math.max(0, seq - this.#seqSamples[Math.max(0, at - RATE_WINDOW_S)]) / Math.min(at, RATE_WINDOW_S)).slice(1).slice(-HISTORY_S);
     return html`
       <section aria-labelledby="pair">
-        <div class="head"><h2 id="pair">Replication</h2><span class="soft">${MODES[here.mode]}</span></div>
+        <div class="head"><h2 id="pair">Replication</h2><span class="soft">${MODES[local.mode]}</span></div>
         <div class="pair">
           ${node(primary, localId)}
-          ${replica && html`${link(here, primary, replica, isPeerReporting)}${node(replica, localId)}`}
+          ${replica && html`${link(local, primary, replica, isPeerReporting)}${node(replica, localId)}`}
           <div class="rate"><span class="label">Writes/s</span><${Spark} values=${rates} label="Writes per second" /></div>
         </div>
       </section>`;
@@ -52,14 +53,14 @@ function node({ id, url, role, last_seq: seq, audit }, localId) {
 }
 
 /** Render the connection between the nodes as a label and a solid or dashed arrow. */
-function link(here, primary, replica, isPeerReporting) {
-  const [tone, label] = describeLink(here, primary, replica, isPeerReporting);
+function link(local, primary, replica, isPeerReporting) {
+  const [tone, label] = describeLink(local, primary, replica, isPeerReporting);
   return html`<div class="link ${tone}"><span>${label}</span><i aria-hidden="true"></i></div>`;
 }
 
-function describeLink(here, primary, replica, isPeerReporting) {
-  const lastContact = here.last_contact_ms_ago === null ? "" : `, last contact ${formatDuration(here.last_contact_ms_ago)} ago`;
-  if (here.link === "down") return ["bad", `${here.refused ?? here.apart ?? "no connection"}${lastContact}`];
+function describeLink(local, primary, replica, isPeerReporting) {
+  const lastContact = local.last_contact_ms_ago === null ? "" : `, last contact ${formatDuration(local.last_contact_ms_ago)} ago`;
+  if (local.link === "down") return ["bad", `${local.refused ?? local.apart ?? "no connection"}${lastContact}`];
   if (!isPeerReporting) return ["warn", "connected"];
   const behind = primary.replica_lag ?? primary.last_seq - replica.last_seq;
   if (primary.in_step && !primary.degraded) return ["good", behind > 0 ? `in step, ${formatNumber(behind)} in flight` : "in step"];

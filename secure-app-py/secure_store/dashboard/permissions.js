@@ -37,11 +37,11 @@ export class Permissions {
   draw({ name, roles, expires_ms: expires }) {
     const ownRoles = new Set(roles);
     return html`
-      <section aria-labelledby="rights">
-        <div class="head"><h2 id="rights">Permissions</h2>
+      <section aria-labelledby="permissions">
+        <div class="head"><h2 id="permissions">Permissions</h2>
           <span class="soft">Signed in as ${name}${roles.length > 0 && ` (${roles.join(", ")})`}${expires && `, expires ${formatTimestamp(expires)}`}</span></div>
         ${this.#roles
-          ? html`<div class="scroll"><table class="rights" aria-labelledby="rights">
+          ? html`<div class="scroll"><table class="permissions" aria-labelledby="permissions">
               <thead><tr><th scope="col">Role</th><th scope="col">Keys</th>${VERBS.map((verb) => html`<th scope="col">${verb}</th>`)}</tr></thead>
               <tbody>${Object.entries(this.#roles).sort(([a], [b]) => (a < b ? -1 : 1)).map(([role, rules]) => this.#role(role, rules, ownRoles.has(role)))}</tbody>
             </table></div>

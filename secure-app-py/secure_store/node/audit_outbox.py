@@ -50,6 +50,7 @@ class AuditOutbox:
         for record in records:
             if record.seq <= visible_seq:
                 changes = decode_changes(record.payload)
+                # The released `detail` marks an entry that was recovered at startup.
                 self.on_decided(changes, record.seq, record.epoch, detail="written at start")
         self._visible_seq = max(self._visible_seq, visible_seq)
         return self._audit.last_seq - seq_before

@@ -1,8 +1,13 @@
 """The server-sent events that feed the dashboard.
 
-The event kinds are `state`, `keys`, `rights` and `lines`. The peer's dashboard receives the same
-events through `transport/peer_proxy.py`, with its user's own token. No work is done while no
-dashboard is open.
+* `state`: the body of `GET /status`, once per second.
+* `keys`: the changed keys that the subscriber may list. `there` maps each name to whether the key
+  now exists. Values are never sent.
+* `rights`: a notice that a policy has changed, so the dashboard must reload its permissions.
+* `lines`: the most recent audit entries and then new ones, if the subscriber may read them.
+
+No work is done while no dashboard is open. The peer's dashboard receives the same events through
+`transport/peer_proxy.py`, with its user's own token.
 """
 
 from __future__ import annotations

@@ -152,6 +152,7 @@ class Engine:
         self._head_seq = applied
         self._track_undecided(tuple(recovered))
         writer.start()
+        # Until the primary connects, report it as unreachable, in the released wording.
         if self.state.desired.role is Role.REPLICA:
             self.link_monitor.set_reason(
                 f"nothing is heard of the primary {self.state.desired.peer_url}"

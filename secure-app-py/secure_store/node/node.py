@@ -63,6 +63,9 @@ MAX_SCANNED_KEYS = 2_000
 MAX_DATA_KEYS = 16
 MAX_CACHED_TOKENS = 4_096
 MAX_SEARCHED_ENTRIES = 10_000  # Limit on the audit entries that one search examines.
+# Released event names. `apart`: the nodes are disconnected. `refused`: they are incompatible.
+# `turned_away`: this node rejected a primary. `went_alone`: the primary continues without its
+# replica.
 WARNING_EVENTS = frozenset(
     {"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"}
 )
@@ -360,6 +363,7 @@ class StoreNode:
         # An empty write triggers the bootstrap.
         await self.engine.write(plan.Write((), lambda _: b""))
         if self._view.token_key is None:
+            # Released `error` value: the cluster has not been bootstrapped.
             raise plan.WriteRejectedError("The store is not founded yet", not_primary=False)
 
     def new_token_hash(self, token: str) -> bytes:
@@ -429,6 +433,7 @@ class StoreNode:
     def _on_reencrypted(self, job: ReencryptionJob, reason_to_keep: str) -> None:
         if job.target == self._keyring.active_key:
             self._is_reencrypting = False
+        # Released audit text. "Resealed" means re-encrypted.
         details = f"{job.reencrypted_rows} rows came under data key {job.target}"
         self.report_event(
             "resealed",

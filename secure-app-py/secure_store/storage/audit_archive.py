@@ -91,7 +91,7 @@ def _read_first_line(segment: Path) -> tuple[int, bytes] | None:
     with segment.open("rb") as f:
         raw = normalize_line(f.readline())
     parsed = parse_line(raw)
-    return None if parsed is None else (parsed[0].seq, raw)
+    return None if parsed is None else (parsed.line.seq, raw)
 
 
 def _copy_file(source: Path, target: Path) -> None:

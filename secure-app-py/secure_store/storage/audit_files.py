@@ -135,6 +135,7 @@ class Sink:
             path_stat = self.path.stat()
         except FileNotFoundError:
             path_stat = None
+        # These texts are released, because they reach the audit log. "Cut" means truncated.
         if path_stat is None:
             problem = "is gone"
         elif (path_stat.st_dev, path_stat.st_ino) != (open_stat.st_dev, open_stat.st_ino):
@@ -236,14 +237,12 @@ def read_tail(path: Path, key: bytes) -> LogTail:
         if last is None:  # The line was tampered with. Continue from the last valid one.
             is_chain_valid = False
             continue
-        previous_line = parse_line(complete_lines[-1]) if complete_lines else None
-        previous_mac = (
-            bytes.fromhex(previous_line[0].mac) if previous_line is not None else FIRST_MAC
-        )
+        previous = parse_line(complete_lines[-1]) if complete_lines else None
+        previous_mac = bytes.fromhex(previous.line.mac) if previous is not None else FIRST_MAC
         is_chain_valid = (
-            is_chain_valid and compute_mac(key, previous_mac, last[1]).hex() == last[0].mac
+            is_chain_valid and compute_mac(key, previous_mac, last.body).hex() == last.line.mac
         )
-        return LogTail(last[0], torn_line, is_chain_valid=is_chain_valid)
+        return LogTail(last.line, torn_line, is_chain_valid=is_chain_valid)
     return LogTail(None, torn_line, is_chain_valid=is_chain_valid)
 
 
@@ -271,15 +270,15 @@ def entries_after(path: Path, after_seq: int) -> Iterator[tuple[AuditLine, bytes
     for index, segment in enumerate(files):
         with segment.open("rb") as f:
             parsed = parse_line(f.readline())
-        if parsed is not None and parsed[0].seq <= after_seq + 1:
+        if parsed is not None and parsed.line.seq <= after_seq + 1:
             start = index
     for segment in files[start:]:
         with segment.open("rb") as f:
             f.seek(_offset_before(f, after_seq))
             for raw in f:
                 parsed = parse_line(raw)
-                if parsed is not None and parsed[0].seq > after_seq:
-                    yield parsed[0], raw
+                if parsed is not None and parsed.line.seq > after_seq:
+                    yield parsed.line, raw
 
 
 def newest_record(path: Path, key: bytes, after_seq: int) -> tuple[int, int, int]:
@@ -296,7 +295,7 @@ def newest_record(path: Path, key: bytes, after_seq: int) -> tuple[int, int, int
     for line, raw in entries_after(path, max(0, after_seq - 1)):
         if line.seq > after_seq and (line.epoch, line.record) > newest[:2]:
             parsed = parse_line(raw)
-            if parsed is not None and compute_mac(key, previous_mac, parsed[1]).hex() == line.mac:
+            if parsed is not None and compute_mac(key, previous_mac, parsed.body).hex() == line.mac:
                 newest = (line.epoch, line.record, line.seq)
         previous_mac = bytes.fromhex(line.mac)
     return newest
@@ -311,7 +310,7 @@ def _offset_before(f: BinaryIO, after_seq: int) -> int:
         f.readline()  # Skip the rest of the current line.
         line_start = f.tell()
         parsed = parse_line(f.readline())
-        if parsed is not None and parsed[0].seq <= after_seq and line_start < high:
+        if parsed is not None and parsed.line.seq <= after_seq and line_start < high:
             low = line_start
         else:
             high = middle

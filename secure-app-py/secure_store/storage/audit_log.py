@@ -131,6 +131,7 @@ class AuditLog:
                         (raw for _, raw in entries_after(sinks[longest].path, tail.seq)), sink
                     )
             if tails[longest].seq < known_seq:
+                # Released audit text, in which "it" is the log.
                 self.loss_description = (
                     f"it ended with entry {tails[longest].seq}, and {known_seq} was written"
                 )

@@ -31,6 +31,8 @@ from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
 
 SCHEMA_VERSION = 3
 WAL_BYTES = 4 << 20  # The data written between two checkpoints (see writer.py), plus a margin.
+# `vals` contains the values, `remembered` the responses cached for idempotency keys, `due` the
+# expiry index, and `staged` the rows of an incoming snapshot.
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, sealed BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS log (seq INTEGER PRIMARY KEY, sealed BLOB NOT NULL);
@@ -49,7 +51,7 @@ CREATE TABLE IF NOT EXISTS staged (id INTEGER PRIMARY KEY, sealed BLOB NOT NULL)
 HEADER_BYTES = ID_BYTES + NONCE_BYTES  # The prefix of a ciphertext that the row hash covers.
 HEADER_SQL = f"substr(sealed, 1, {HEADER_BYTES})"
 ROW_HASH_BYTES = 16
-_SUMMARY_ROW = "tally"
+SUMMARY_ROW = "tally"  # The name of the integrity summary in the `meta` table.
 
 encode = msgspec.msgpack.Encoder().encode
 
@@ -186,8 +188,8 @@ class Connection:
         if self._changed:
             set_hash = self._set_hash.to_bytes(ROW_HASH_BYTES, "big")
             summary = IntegritySummary(set_hash, self._rows, self._log_end, self._log_rows)
-            ciphertext = self.keyring.encrypt(meta_aad(_SUMMARY_ROW), encode(summary))
-            self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_SUMMARY_ROW, ciphertext))
+            ciphertext = self.keyring.encrypt(meta_aad(SUMMARY_ROW), encode(summary))
+            self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (SUMMARY_ROW, ciphertext))
             self._changed = False
         self.db.execute("COMMIT")
 
@@ -265,7 +267,7 @@ class Connection:
         self._set_hash = self._rows = 0
         self._changed = True
         for name, header in self.db.execute(f"SELECT name, {HEADER_SQL} FROM meta"):  # noqa: S608 - constant
-            if name != _SUMMARY_ROW:
+            if name != SUMMARY_ROW:
                 self.track_insert(meta_aad(name), header)
 
     def read_summary(self) -> IntegritySummary | None:
@@ -274,9 +276,9 @@ class Connection:
         Raises:
             CorruptDataError: The summary is missing or cannot be decrypted.
         """
-        row = self.db.execute("SELECT sealed FROM meta WHERE name = ?", (_SUMMARY_ROW,)).fetchone()
+        row = self.db.execute("SELECT sealed FROM meta WHERE name = ?", (SUMMARY_ROW,)).fetchone()
         if row is not None:
-            return _decode_summary(self.keyring.decrypt(meta_aad(_SUMMARY_ROW), row[0]))
+            return _decode_summary(self.keyring.decrypt(meta_aad(SUMMARY_ROW), row[0]))
         for table in ("meta", "log", "keys", "vals", "tokens", "policies", "remembered", "due"):
             if self.db.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone():  # noqa: S608 - constant
                 raise CorruptDataError("the integrity summary is missing")

@@ -18,6 +18,7 @@ from secure_store.core.records import ORIGIN, Position, Record, follows
 from secure_store.storage.connection import (
     HEADER_SQL,
     ROW_HASH_BYTES,
+    SUMMARY_ROW,
     due_row_id,
     encode,
     key_aad,
@@ -31,6 +32,7 @@ from secure_store.storage.state_tables import STATE_TABLES, SnapshotRow, StateTa
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.system.files import replace, sync, sync_directory, write_private
 
+_WATERMARK_ROW = "told"  # The name of the audit watermark in the `meta` table.
 _decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_watermark = msgspec.msgpack.Decoder(AuditWatermark).decode
 _decode_durable = msgspec.msgpack.Decoder(DurableState).decode
@@ -51,11 +53,11 @@ class Database(StateTables):
 
     def save_watermark(self, watermark: AuditWatermark) -> None:
         """Store the audit watermark."""
-        self.put_meta("told", encode(watermark))
+        self.put_meta(_WATERMARK_ROW, encode(watermark))
 
     def load_watermark(self) -> AuditWatermark:
         """Return the audit watermark, or the initial one for a new database."""
-        raw = self.get_meta("told")
+        raw = self.get_meta(_WATERMARK_ROW)
         return AuditWatermark() if raw is None else _decode_watermark(raw)
 
     # The replication log
@@ -154,7 +156,7 @@ class Database(StateTables):
     def _iter_row_headers(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the identity and ciphertext header of every row that the set hash covers."""
         for name, header in self.db.execute(f"SELECT name, {HEADER_SQL} FROM meta"):  # noqa: S608 - constant
-            if name != "tally":
+            if name != SUMMARY_ROW:
                 yield meta_aad(name), header
         for key, header in self.db.execute(f"SELECT key, {HEADER_SQL} FROM keys"):  # noqa: S608 - constant
             yield key_aad(key), header

@@ -42,10 +42,8 @@ class DiskReserve:
         except OSError as e:  # Do not reject writes for this. A failed disk also fails the commit.
             log.debug("cannot determine the free space in %s: %s", self._directory, e)
             return
-        was_full, self._is_full = (
-            self._is_full,
-            free < reserve_fraction * min(RESERVE_BYTES, total // 4),
-        )
+        was_full = self._is_full
+        self._is_full = free < reserve_fraction * min(RESERVE_BYTES, total // 4)
         if self._is_full != was_full:
             action = "rejected" if self._is_full else "accepted again"
             log.warning(

@@ -55,7 +55,8 @@ KEY_BYTES = 32
 NONCE_BYTES = 12
 ID_BYTES = 4
 NONCE_POOL_SIZE = 256  # How many nonces to fetch from the OS at once.
-OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + 16
+TAG_BYTES = 16
+OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + TAG_BYTES
 
 
 class _KeyringFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -16,6 +16,7 @@ from secure_store.config import command_line
 from secure_store.core.kv import CorruptDataError
 from secure_store.storage.connection import (
     HEADER_SQL,
+    SUMMARY_ROW,
     key_aad,
     log_aad,
     meta_aad,
@@ -130,6 +131,7 @@ class ReencryptionJob:
     def retire(self, keyring: Keyring, data_dir: Path) -> str:
         """Retire the old data keys. Return the reason if they must be kept, or else ""."""
         if self.corrupt_rows:
+            # Released audit text: the rows cannot be decrypted.
             return f"{self.corrupt_rows} rows do not open: run {command_line('doctor')}"
         if any(data_dir.glob("quarantine-*.db")):
             return "there are quarantined copies"
@@ -152,7 +154,7 @@ class ReencryptionJob:
             self.corrupt_rows += 1
             return 0
         database.db.execute(table.write_sql, (new_ciphertext, identity[0]))
-        if table.row_id is not None and identity[0] != "tally":
+        if table.row_id is not None and identity[0] != SUMMARY_ROW:
             database.track_delete(table.row_id(*identity), header)
             database.track_insert(table.row_id(*identity), new_ciphertext)
         self.reencrypted_rows += 1

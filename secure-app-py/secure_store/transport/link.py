@@ -39,9 +39,9 @@ from secure_store.vendor.nodekit.peers import connections
 log = logging.getLogger(__name__)
 
 PEER_PATH = "/peer/stream"
-NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"
+NOT_PINNED = "it is not one of the pinned ones (--peer_cert)"  # "It" is the peer's certificate.
 SELF_CONNECTION = "This is the node itself"
-CONNECTION_BROKEN = "the connection breaks"
+CONNECTION_BROKEN = "the connection breaks"  # The peer closed it without giving a reason.
 MAX_REJECTED_HOSTS = 64  # How many hosts' certificate errors are remembered.
 CLOSE_TIMEOUT_S = 0.5  # Time to flush a closing link.
 PROBE_INTERVAL_S = 0.5
@@ -151,6 +151,7 @@ class ReplicationLinks:
         """Queue a message until `flush` or the end of the loop iteration. Ignore a closed link."""
         link = self._usable.get(number)
         if link is not None and not link.send(message):
+            # Released audit text: the send queue is full.
             self.close(number, "the link does not keep up")
 
     async def drained(self, number: int) -> bool:
@@ -347,7 +348,10 @@ def _unmap_ipv4(host: str) -> str:
 
 
 def _describe_error(e: Exception) -> str:
-    """Describe a connection error, or return "" if only the peer knows the cause."""
+    """Describe a connection error, or return "" if only the peer knows the cause.
+
+    The result follows "cannot reach <URL>:" in the audit log, so it keeps its released wording.
+    """
     match e:
         case connections.UpgradeError(status="403"):
             return ""

@@ -46,6 +46,7 @@ class Listener:
         self._on_handshake_failed = on_handshake_failed
         self._accept_task: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
+        # Connections that have not sent their first byte, each with its timeout.
         self._silent_connections: dict[socket.socket, asyncio.TimerHandle] = {}
         self._handshakes: dict[asyncio.Task[None], None] = {}  # An ordered set, oldest first.
         self._resume_timer: asyncio.TimerHandle | None = None

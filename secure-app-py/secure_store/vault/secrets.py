@@ -56,9 +56,8 @@ CAS_MISMATCH = "check-and-set parameter did not match the current version"
 CAS_REQUIRED = "check-and-set parameter required for this call"
 PAGE_SIZE, MAX_PAGES = 1000, 100
 MAX_PATCH_ATTEMPTS = 16
-END_OF_FOLDER = (
-    "/\U0010ffff"  # Sorts after every key in a folder, because no key contains this character.
-)
+# Sorts after every key in a folder, because no key contains this character.
+END_OF_FOLDER = "/\U0010ffff"
 # Vault's limits for custom_metadata.
 MAX_METADATA_ENTRIES, MAX_METADATA_NAME_BYTES, MAX_METADATA_VALUE_BYTES = 64, 128, 512
 _encode = msgspec.json.Encoder().encode
@@ -500,7 +499,7 @@ def _validate_custom_metadata(entries: dict[str, Any]) -> dict[str, str]:
 async def read_config(request: RequestContext) -> Response:
     """Return the mount's settings, which are the same for all mounts and cannot be changed."""
     reject_unsupported_headers(request)
-    key_prefix(request.path_params["mount"])
+    key_prefix(request.path_params["mount"])  # Raises a 404 for a reserved mount.
     data = {
         "max_versions": DEFAULT_MAX_VERSIONS,
         "cas_required": False,
@@ -511,7 +510,7 @@ async def read_config(request: RequestContext) -> Response:
 
 async def write_config(request: RequestContext) -> Response:
     """Accept a mount configuration only if it matches the fixed settings."""
-    key_prefix(request.path_params["mount"])
+    key_prefix(request.path_params["mount"])  # Raises a 404 for a reserved mount.
     access.require(request, "admin", "admin")
     body = read_json(request, _metadata_decoder)
     ttl_ms = parse_duration(body.delete_version_after or 0)

@@ -395,6 +395,7 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
 
 
 async def _evaluate(predicate) -> bool:
+    """Adapt a plain predicate for `eventually`, which expects an awaitable."""
     return predicate()
 
 

@@ -291,6 +291,7 @@ async def test_audit_verify_classifies_tampering(tmp_path: Path) -> None:
     anchors_path = tmp_path / "data" / "nodeB" / "audit" / "anchors-nodeA.jsonl"
     anchors = str(anchors_path)
     index = next(i for i, line in enumerate(lines) if i > 3 and b'"status":200' in line)
+    # The keys are the exit codes that `audit verify` must return.
     tampered = {
         10: [*lines[:index], lines[index].replace(b"200", b"403"), *lines[index + 1 :]],
         11: lines[:index] + lines[index + 1 :],

@@ -283,11 +283,11 @@ class SimNode:
 
     def install(self, begin: SnapshotBegin, saved: DurableState) -> None:
         if begin.set_aside:
-            payloads = (*self.disk.get("fold", ()), *(r.payload for r in self.disk.log()))
+            payloads = (*self.disk.get("tables", ()), *(r.payload for r in self.disk.log()))
             self.disk.put("quarantine", self.disk.get("quarantine", ()) + payloads)
             self.host.cover("quarantined")
         self.disk.remove_log("log")
-        self.disk.put("fold", self.disk.get("staged", ()))
+        self.disk.put("tables", self.disk.get("staged", ()))
         self.disk.put("applied", begin.position)
         self.disk.put("durable", saved)
         self.host.cover("installed_snapshot")
@@ -296,8 +296,8 @@ class SimNode:
         """Apply decided records, and trim the log aggressively so that snapshots are needed."""
         if not self.to_apply:
             return
-        tables: tuple[bytes, ...] = self.disk.get("fold", ())
-        self.disk.put("fold", tables + tuple(r.payload for r in self.to_apply))
+        tables: tuple[bytes, ...] = self.disk.get("tables", ())
+        self.disk.put("tables", tables + tuple(r.payload for r in self.to_apply))
         self.disk.put("applied", self.to_apply[-1].position)
         applied = self.to_apply[-1].seq
         self.to_apply.clear()
@@ -332,7 +332,7 @@ class SimNode:
         if stream is None:
             return
         position: Position = self.disk.get("applied", ORIGIN)
-        rows: tuple[bytes, ...] = self.disk.get("fold", ())
+        rows: tuple[bytes, ...] = self.disk.get("tables", ())
         messages: list[Message] = [
             SnapshotBegin(position, request.set_aside),
             *(SnapshotRows(rows[i : i + 10]) for i in range(0, len(rows), 10)),
@@ -359,5 +359,5 @@ class SimNode:
 
     def contents(self) -> list[bytes]:
         """Return the payloads of all visible records, in order."""
-        tables: tuple[bytes, ...] = self.disk.get("fold", ())
+        tables: tuple[bytes, ...] = self.disk.get("tables", ())
         return [*tables, *(r.payload for r in self.to_apply)]

@@ -29,13 +29,8 @@ from secure_store.storage.keyring import Keyring
 from store_support.database import make_database, read_contents
 
 KEY = b"k" * 32
-# SQLite's messages may quote corrupt names.
-CORRUPTION_ERRORS = (
-    CorruptDataError,
-    ConfigError,
-    sqlite3.Error,
-    UnicodeDecodeError,
-)
+# UnicodeDecodeError occurs if an error message from SQLite quotes a corrupt name.
+CORRUPTION_ERRORS = (CorruptDataError, ConfigError, sqlite3.Error, UnicodeDecodeError)
 STRIDE = 1 if os.environ.get("SOAK") else 11
 
 

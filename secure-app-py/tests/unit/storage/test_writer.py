@@ -371,9 +371,9 @@ def test_unsynced_apply_is_atomic_after_power_failure(tmp_path: Path) -> None:
     database_file = (tmp_path / "store.db").read_bytes()
     database.db.close()
     lost = survived = 0
-    frame_bytes = 4096 + 24
+    frame_bytes = 4096 + 24  # A WAL frame is a page and its header.
     assert len(wal) == len(synced), "the WAL is preallocated"
-    starts = range(32, len(wal), frame_bytes)
+    starts = range(32, len(wal), frame_bytes)  # Skip the header of the WAL.
     unsynced = [
         offset
         for offset in starts
