@@ -224,7 +224,12 @@ async def run(cluster: LocalCluster, count: int, body_bytes: int) -> None:
 def main() -> None:
     """Run the benchmark. Unknown flags are passed to the nodes."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--messages", type=int, default=100_000)
+    parser.add_argument(
+        "--messages",
+        type=int,
+        default=100_000,
+        help="Messages to store. Use at least 6000, or none are left for the last measurement.",
+    )
     parser.add_argument("--body_bytes", type=int, default=1024)
     args, flags = parser.parse_known_args()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root:
