@@ -52,7 +52,7 @@ groups:
         expr: mesi_cache_peers_connected < on (job) group_left () max by (job) (max_over_time(mesi_cache_peers_connected[1h]))
         for: 2m
         annotations:
-          summary: "{{ $labels.instance }} cannot reach all its peers, so it returns 503 for the keys whose home they are."
+          summary: "{{ $labels.instance }} cannot reach all its peers, so it returns 503 for keys whose home node is unreachable."
   - name: secure-store
     rules:
       - alert: SecureStoreDegraded

@@ -9,8 +9,9 @@ The files of each node are in .run/<service>/:
     <node>.log            The node's output.
     <node>.pid            The PID, for the user's convenience.
     <node>.json           The PID and start time by which `stop` identifies the process.
-    data/<port>/<node>/   The data, which is kept when the node stops. Each first port has its own
-                          directory, because a cluster stores its members' addresses.
+    data/<port>/<node>/   The data, which is kept when the node stops. <port> is the cluster's first
+                          HTTP port. A cluster stores its members' addresses, so its data cannot
+                          be reused on other ports.
 
 The exit code is 0 on success, 1 on failure and 2 for invalid arguments. A failed start stops the
 nodes that it has started.
@@ -272,16 +273,16 @@ def launch(plan: dict[Service, Conditions], shell: Shell, only_node: str = "") -
         if conditions.proxied and proxies.read_status(service) is None and running_nodes(service):
             echo(f"The proxies of the {service.name} cluster have exited. Restarting the nodes.")
             shut_down([service])
-            conditions.paused, only_node = [], ""
+            conditions.paused = []
+            only_node = ""  # The whole cluster is down now.
     all_running = [node for service in SERVICES for node in running_nodes(service)]
     to_start: list[tuple[Service, NodeSpec]] = []
     already_running: list[RunningNode] = []
     for service, conditions in plan.items():
         nodes = [node for node in all_running if node.service == service.name]
         already_running += nodes
-        missing_names = set([only_node] if only_node else service.node_names) - {
-            node.name for node in nodes
-        }
+        wanted_names = [only_node] if only_node else service.node_names
+        missing_names = set(wanted_names) - {node.name for node in nodes}
         data_dir = service.data_dir(conditions.base)
         if service.name == "lock" and not nodes:
             choose_raft_ports(conditions.base, data_dir)

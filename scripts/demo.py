@@ -7,6 +7,9 @@ generates load after the walkthrough until Ctrl-C, so that the dashboards have s
 
 The exit code is 0 on success, 1 at the first unexpected response, 2 for invalid arguments and 130
 after an interrupt.
+
+The example names and values are Indonesian, such as kunci (lock or key), klien (client),
+nama-antrean (queue name) and nama-kota (city name).
 """
 
 from __future__ import annotations
@@ -139,7 +142,8 @@ def demo_deadlock(client: ShellClient, leader: str) -> None:
     )
     expect(client.send(lock_request("acquire", "demo-left", "klien-A")), 200, status="acquired")
     expect(client.send(lock_request("acquire", "demo-right", "klien-B")), 200, status="acquired")
-    with type(client)() as background_client:
+    client_class = type(client)
+    with client_class() as background_client:
         background_client.start(lock_request("acquire", "demo-right", "klien-A"))
         echo("  (this request waits in the background)")
         poll(is_client_a_waiting, "klien-A is still not waiting for demo-right")
@@ -293,8 +297,9 @@ def start_clusters(services: list[Service], shell: Shell) -> int:
 
 def run_demo(services: list[Service], shell: Shell, stay: bool) -> int:
     """Start the clusters, run their walkthroughs and return the exit code."""
+    client_class = PowerShellClient if isinstance(shell, PowerShell) else BashClient
     try:
-        with PowerShellClient() if isinstance(shell, PowerShell) else BashClient() as client:
+        with client_class() as client:
             if exit_code := start_clusters(services, shell):
                 return exit_code
             for service in services:
@@ -310,6 +315,15 @@ def run_demo(services: list[Service], shell: Shell, stay: bool) -> int:
     return 0
 
 
+def _raise_keyboard_interrupt_on_signals() -> None:
+    """Treat SIGTERM and a closed terminal like Ctrl-C, so that the demo's clusters are stopped."""
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signal_number, signal.default_int_handler)
+    # Under nohup, SIGHUP is ignored and must stay ignored.
+    if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
+
+
 def main(argv: list[str]) -> int:
     """Run the command line and return the exit code."""
     shell = pop_calling_shell(argv)
@@ -318,8 +332,7 @@ def main(argv: list[str]) -> int:
     if services is None or len(names) > 1:
         sys.stderr.write(f"usage: demo.py [{SERVICE_CHOICES}] [--stay]\n")
         return 2
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signal_number, signal.default_int_handler)
+    _raise_keyboard_interrupt_on_signals()
     temporary_services = [service for service in services if not running_nodes(service)]
     if temporary_services:
         echo(f"Starting for this demo: {' '.join(service.name for service in temporary_services)}")

@@ -60,7 +60,7 @@ class User:
     ) -> tuple[int, Any]:
         """Send a request, follow redirects to the leader or primary, and return status and JSON."""
         url = self.urls[self._node_index]
-        for _ in range(len(self.urls)):
+        for _ in range(len(self.urls)):  # The limit ends redirect loops during an election.
             status, payload = self._send(url, method, path, body, token)
             if status == 307 and payload.get("leader"):
                 url = payload["leader"]

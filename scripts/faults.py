@@ -33,7 +33,7 @@ FAULT_DESCRIPTIONS = {
 # Shorter than every timeout, so that the node is slow but is not considered dead.
 DEFAULT_DELAY_MS = 100
 MAX_DELAY_MS = 60_000
-HINTS_FILE = Path(__file__).with_name("watch.toml")
+HINTS_FILE = Path(__file__).with_name("fault_hints.toml")
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,8 @@ def parse_arguments(arguments: list[str]) -> FaultRequest:
     """Parse the command line, ignoring case. Raise ValueError if it is invalid."""
     if len(arguments) < 2:
         raise ValueError("a service and a fault are required")
-    name, fault, node, delay = (argument.lower() for argument in [*arguments, "", ""][:4])
+    padded = [*arguments, "", ""][:4]  # NODE and MS are optional.
+    name, fault, node, delay = (argument.lower() for argument in padded)
     service = next((service for service in SERVICES if service.name == name), None)
     if service is None:
         raise ValueError(f"unknown service {arguments[0]!r}")
@@ -61,7 +62,8 @@ def parse_arguments(arguments: list[str]) -> FaultRequest:
     choices = {node_name.lower(): node_name for node_name in service.node_names}
     if name == "lock" and fault != "heal":
         choices["leader"] = "leader"
-    if node not in choices and (node or fault != "heal"):
+    heals_all_nodes = fault == "heal" and not node
+    if node not in choices and not heals_all_nodes:
         raise ValueError(f"{name} {fault} takes one of these nodes: {', '.join(choices.values())}")
     if delay and not (delay.isdecimal() and 1 <= int(delay) <= MAX_DELAY_MS):
         raise ValueError(f"MS must be from 1 to {MAX_DELAY_MS}, not {arguments[3]!r}")
@@ -129,7 +131,7 @@ def _inject(request: FaultRequest, node: RunningNode, conditions: Conditions) ->
                 except OSError as error:
                     raise ScriptError(f"cannot pause {node.name}: {error}") from error
                 conditions.paused.append(node.name)
-        case _:
+        case "kill":
             process_control.kill(node.pid)
             if process_control.wait_for_exit({node.pid: node.started}, clusters.STOP_TIMEOUT_S):
                 raise ScriptError(f"cannot kill {node.name} (pid {node.pid})")
@@ -184,14 +186,14 @@ def execute(request: FaultRequest, shell: Shell) -> None:
 
 def _print_hints(request: FaultRequest, role: str, conditions: Conditions, shell: Shell) -> None:
     service, name = request.service, request.node or "the cluster"
-    echo(
-        f"{service.name}: {FAULT_DESCRIPTIONS[request.fault].format(node=name, ms=request.delay_ms)}."
-    )
+    description = FAULT_DESCRIPTIONS[request.fault].format(node=name, ms=request.delay_ms)
+    echo(f"{service.name}: {description}.")
     service_hints = tomllib.loads(HINTS_FILE.read_text(encoding="utf-8"))[service.name]
+    # Only the lock manager has separate hints for each role.
     hints = service_hints.get(role, service_hints)[request.fault]
     responsive = [node for node in running_nodes(service) if node.name not in conditions.paused]
     connected = [node for node in responsive if node.name not in conditions.partitioned]
-    if len(connected) < len(service.node_names) - 1:
+    if len(service.node_names) - len(connected) > 1:
         hints = service_hints["multiple"]
     echo("\nWatch for")
     for hint in hints:

@@ -23,8 +23,8 @@ die() {
 
 # parse_arguments SCRIPT OPTION ARGUMENT...: parse a command line of the form [SERVICE] [OPTION].
 # OPTION is the one option that the script accepts, or "" if it has none. This function sets SERVICE
-# (default: all), and sets SWITCH to OPTION if that was given. For invalid arguments, it prints the
-# usage and exits with 2.
+# (default: all). It sets SWITCH to OPTION if the option was given, and to "" otherwise. For invalid
+# arguments, it prints the usage and exits with 2.
 parse_arguments() {
   local script=$1 option=$2 usage argument count=0
   shift 2

@@ -64,8 +64,9 @@ def _find_listener_in_proc(port: int) -> int | None:
             continue
         for row in rows:
             fields = row.split()
-            if fields[3] == _TCP_LISTEN and int(fields[1].rpartition(":")[2], 16) == port:
-                inodes.add(f"socket:[{fields[9]}]")
+            local_address, state, inode = fields[1], fields[3], fields[9]
+            if state == _TCP_LISTEN and int(local_address.rpartition(":")[2], 16) == port:
+                inodes.add(f"socket:[{inode}]")
     if not inodes:
         return None
     for process in _PROC.iterdir():

@@ -26,7 +26,7 @@ if ($args -contains '--full') {
 Initialize-Environment -Files $requirements
 Push-Location -LiteralPath $Root
 try {
-    # The tests start hundreds of nodes, which should not each compile their service again.
+    # The tests start hundreds of nodes. Without cached bytecode, each would compile its service again.
     Remove-Item -Path Env:PYTHONDONTWRITEBYTECODE -ErrorAction SilentlyContinue
     $workers = if ($env:TEST_WORKERS) { $env:TEST_WORKERS } else { '4' }
     $arguments = @('-m', 'pytest', '-q', '--durations=15', '--durations-min=1')
@@ -34,9 +34,9 @@ try {
     $arguments += @('-p', 'testkit.ordering', '-p', 'testkit.selection', "--suite=$suite")
     $arguments += @($args | Where-Object { $_ -ne '--full' })
     & $VenvPython @arguments
-    $code = $LASTEXITCODE
+    $exitCode = $LASTEXITCODE
 }
 finally {
     Pop-Location
 }
-exit $code
+exit $exitCode

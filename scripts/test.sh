@@ -14,6 +14,7 @@ set -euo pipefail
 
 suite=quick
 requirements=("${SERVICE_REQUIREMENTS[@]}" "$ROOT/testkit/requirements.txt")
+# Remove --full from the arguments, and keep the others in order.
 for argument in "$@"; do
   shift
   if [ "$argument" = --full ]; then suite=full; else set -- "$@" "$argument"; fi
@@ -22,7 +23,7 @@ done
 
 prepare "$VENV" "${requirements[@]}"
 cd "$ROOT"
-# The tests start hundreds of nodes, which should not each compile their service again.
+# The tests start hundreds of nodes. Without cached bytecode, each would compile its service again.
 unset PYTHONDONTWRITEBYTECODE
 exec "$VENV/bin/python" -m pytest -q --durations=15 --durations-min=1 \
   -n "${TEST_WORKERS:-4}" --dist loadfile --no-loadscope-reorder \

@@ -138,7 +138,7 @@ class Installation:
         )
 
     def _resolve(self, command: tuple[str | Path, ...]) -> list[str]:
-        """Return `command` with its program replaced with an absolute path."""
+        """Return `command` as strings, with the absolute path of its program."""
         program = shutil.which(command[0], path=self.environment["PATH"])
         assert program is not None, f"{command[0]} is not installed"
         return [program, *map(str, command[1:])]

@@ -71,7 +71,7 @@ def cluster_env(installation: Installation) -> Iterator[Mapping[str, str]]:
 def test_lock_is_held_while_command_runs(
     installation: Installation, cluster_env: Mapping[str, str]
 ) -> None:
-    """A nested `run` exits with 75 because the lock is held. The outer `run` returns the 3."""
+    """The nested `run` exits with 75 (lock held). The outer one returns the script's exit code."""
     script = "lock-manager run $LOCK_NAME --wait 0 -- echo no; echo $? $LOCK_FENCING_TOKEN; exit 3"
     command = ("lock-manager", "run", "backup", "--", "sh", "-c", script)
     assert installation.run(*command, exit_code=3, env=cluster_env).split() == ["75", "1"]
@@ -160,7 +160,8 @@ async def test_compose_file_forms_cluster(
         installation.run("sh", "-ec", script, cwd=tmp_path)
     services = yaml.safe_load(text)["services"]
     (published_ports,) = services.pop("network")["ports"]
-    assert published_ports == "127.0.0.1:8000-{0}:8000-{0}".format(7999 + len(services))
+    port_range = f"8000-{8000 + len(services) - 1}"
+    assert published_ports == f"127.0.0.1:{port_range}:{port_range}"
     with ExitStack() as stack:
         reservations = {port: Reservation() for port in set(re.findall(r":(\d{4})\b", text))}
         for reservation in reservations.values():
@@ -210,7 +211,8 @@ async def test_commands_trust_ca_from_tls_manual(
     ca = tmp_path / "ca.crt"
     strict_context = ssl.create_default_context(cafile=ca)
     strict_context.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
-    # For each service: its address flags, followed by the client commands to run.
+    # For each service: its address flags, followed by the client commands to run. In the flags, {0}
+    # is the HTTP address and {1} is the Raft address.
     scenarios = {
         "lock-manager": (
             "--raft_addr={1} --peers={1} --http_addr={0} --peer_http_addrs={0}",
@@ -261,9 +263,10 @@ def test_systemd_units_are_valid(installation: Installation, tmp_path: Path) -> 
 
 
 def test_alerts_and_dashboard_use_exported_metrics(cluster_env: Mapping[str, str]) -> None:
+    # Per-queue metrics are exported only if a queue exists.
     produce_url = f"{cluster_env['MESSAGE_QUEUE_URL']}/produce"
     urllib.request.urlopen(produce_url, b'{"queue": "watched", "body": 1}').close()  # noqa: S310
-    exported = {"up"}
+    exported = {"up"}  # Prometheus adds this metric itself.
     for name in NODE_COUNTS:
         url = cluster_env[f"{name.replace('-', '_').upper()}_URL"].partition(",")[0]
         request = urllib.request.Request(  # noqa: S310 - a local node

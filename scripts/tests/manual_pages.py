@@ -15,7 +15,8 @@ SHELL_LANGUAGES = ("sh", "bash")
 # Commands that are skipped because the tests provide their own directory and environment.
 _SETUP_COMMANDS = ("cd ", "pip ", "python -m venv ")
 _HEADING_OR_BLOCK = re.compile(
-    r"^##? ([^\n]*)$|^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL
+    r"^##? (?P<heading>[^\n]*)$|^ *```(?P<language>\w*)\n(?P<code>.*?)^ *```$",
+    re.MULTILINE | re.DOTALL,
 )
 
 
@@ -44,13 +45,13 @@ def code_blocks(page: str) -> list[CodeBlock]:
     text = (ROOT / page).read_text(encoding="utf-8")
     heading, blocks = "", []
     for match in _HEADING_OR_BLOCK.finditer(text):
-        if match[1]:
-            heading = match[1]
+        if match["heading"]:
+            heading = match["heading"]
         else:
             line = text.count("\n", 0, match.start()) + 1
             indent = match[0].index("`")
-            code = re.sub(rf"^ {{0,{indent}}}", "", match[3], flags=re.MULTILINE)
-            blocks.append(CodeBlock(page, line, heading, match[2], code))
+            code = re.sub(rf"^ {{0,{indent}}}", "", match["code"], flags=re.MULTILINE)
+            blocks.append(CodeBlock(page, line, heading, match["language"], code))
     return blocks
 
 
@@ -79,7 +80,9 @@ def shell_commands(page: str, heading: str = "") -> list[tuple[str, str]]:
     """
     commands = []
     for block in _shell_blocks(page, heading):
-        for line in map(str.strip, block.replace("\\\n", "").replace("[\n", "[").splitlines()):
+        # A line continues after a backslash or after the opening bracket of a JSON array.
+        joined = block.replace("\\\n", "").replace("[\n", "[")
+        for line in map(str.strip, joined.splitlines()):
             if response := re.match(r"#\s+(?:\d{3} )?(\{.*\})", line):
                 commands[-1] = commands[-1][0], response[1]
             elif line and not line.startswith(("#", *_SETUP_COMMANDS)):
@@ -90,4 +93,5 @@ def shell_commands(page: str, heading: str = "") -> list[tuple[str, str]]:
 
 def matches_example(output: str, example: str) -> bool:
     """Return whether `output` equals `example`, in which "…" matches any text."""
-    return bool(re.fullmatch(".*".join(map(re.escape, example.split("…"))), output.strip()))
+    pattern = ".*".join(re.escape(part) for part in example.split("…"))
+    return re.fullmatch(pattern, output.strip()) is not None

@@ -21,6 +21,11 @@ _DOCUMENTED_ADDRESS = re.compile(r"127\.0\.0\.1:\d{4}\b")
 _FIELDS_THAT_VARY = ("id", "receipt", "enqueued_at")
 
 
+def is_abbreviated(response: str) -> bool:
+    """Return whether a documented response omits text with "…", other than a whole JSON string."""
+    return "…" in response.replace('"…"', "")
+
+
 class ManualRunner(ExitStack):
     """A context manager that runs documented commands in an empty directory.
 
@@ -70,10 +75,10 @@ class ManualRunner(ExitStack):
         await self.wait_until_ready()
         output = self._bash(command.replace("python main.py", shlex.join(self._main_command)))
         assert ('{"error"' in output) == ('{"error"' in expected), (command, output)
-        if expected and "…" not in expected.replace('"…"', ""):
+        if expected and not is_abbreviated(expected):
             documented = json.loads(self._substitute(expected))
             actual = json.loads(output.splitlines()[-1])
-            if "id" in documented:
+            if "id" in documented:  # Later commands refer to the message by its documented ID.
                 self.replacements[documented["id"]] = actual["id"]
             documented |= {name: actual[name] for name in _FIELDS_THAT_VARY if name in documented}
             assert actual == documented, command
@@ -112,7 +117,7 @@ class ManualRunner(ExitStack):
         return result.stdout
 
     async def wait_for_membership(self, path: str, version: int) -> None:
-        """Wait until the nodes at ports 8000 and 8001 have completed membership change `version`."""
+        """Wait until the first two nodes have completed the membership change `version`."""
 
         async def is_complete() -> bool:
             views = [json.loads(await self.run(f"curl 127.0.0.1:800{n}{path}")) for n in (0, 1)]

@@ -41,6 +41,7 @@ async def check_locks(cluster):
     assert holders == {"exclusive": ["a"], "shared": ["a", "b"]}
     highest_token = max(holder["fencing_token"] for lock in locks for holder in lock["holders"])
     grant = await send(cluster, 0, "/acquire", {"lock_name": "released", "client_id": "c"})
+    # The released lock used one more token after the highest one that is still held.
     assert grant["fencing_token"] > highest_token + 1
 
 

@@ -13,15 +13,12 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import sys
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from scripts.tests.releases import MAIN_FILES, extract_release
-from testkit.cluster import Cluster, NodeView, Reply
-from testkit.fixtures.services import LAYOUTS, TOKEN
+from scripts.tests.releases import MAIN_FILES, extract_release, service_cluster
+from testkit.cluster import Cluster, Reply
 
 FIRST_RELEASE = "fe99f0f"
 REQUESTS_FILE = Path(__file__).with_name("fixtures") / "requests.txt"
@@ -80,24 +77,6 @@ def mask_differences(first: Any, second: Any) -> Any:
     return first if first == second else f"<{type(first).__name__}>"
 
 
-def make_cluster(service: str, main: Path, root: Path) -> Cluster:
-    """Create a cluster of the usual size whose nodes run the given main.py."""
-    layout = LAYOUTS[service]
-
-    def argv(view: NodeView) -> Sequence[str]:
-        return [sys.executable, str(main), *layout.flags(layout.nodes[view.index], view)]
-
-    return Cluster(
-        argv,
-        len(layout.nodes),
-        root=root,
-        channels=layout.channels,
-        cwd=root,
-        scheme=layout.scheme,
-        headers={"Authorization": f"Bearer {TOKEN}"} if layout.scheme == "https" else None,
-    )
-
-
 async def _record() -> None:
     sections = []
     for service in MAIN_FILES:
@@ -105,7 +84,7 @@ async def _record() -> None:
         for _ in range(2):
             with tempfile.TemporaryDirectory() as root:
                 main_file = extract_release(FIRST_RELEASE, MAIN_FILES[service], Path(root))
-                async with make_cluster(service, main_file, Path(root)) as cluster:
+                async with service_cluster(service, main_file, Path(root)) as cluster:
                     runs.append(await send_requests(service, cluster))
         # Write one response per line, so that diffs are readable.
         lines = ",\n".join(json.dumps(response) for response in mask_differences(*runs))

@@ -14,6 +14,7 @@ from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
+LAST_RELEASE = "0cb3cf2"
 MAIN_FILES = {
     "lock": "distributed-lock-py/src/main.py",
     "queue": "queue-py/main.py",

@@ -30,6 +30,8 @@ SCRIPTS = Path(__file__).resolve().parent.parent
 ROOT = SCRIPTS.parent
 SERVICE_DIRECTORIES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
 
+# Sandboxes use the ports from here up to EVEN_PORTS, which testkit's clusters use.
+FIRST_TEST_PORT = 9_000
 # The environment variable STUB_<NODE ID> selects a failure mode: exit, unready or ignore-sigterm.
 STUB_MAIN = """
 import http.server, os, signal, ssl, sys, threading
@@ -78,10 +80,13 @@ def free_port_base() -> int:
     rng = random.Random()
     workers = min(int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), 8)
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
-    low, high = (9_000 + (EVEN_PORTS.start - 9_000) * n // workers for n in (worker, worker + 1))
+    ports_per_worker = (EVEN_PORTS.start - FIRST_TEST_PORT) // workers
+    low = FIRST_TEST_PORT + worker * ports_per_worker
+    high = low + ports_per_worker
+    # The default Raft ports, their first fallback, and the HTTP ports of the four services.
+    offsets = (-1000, -900, 0, 100, 200, 300)
     for _ in range(200):
-        base = rng.randrange(low + 1000, high - 302)
-        offsets = (-1000, -900, 0, 100, 200, 300)
+        base = rng.randrange(low - min(offsets), high - max(offsets) - 2)
         if all(ports.is_free(base + offset + index) for offset in offsets for index in range(3)):
             return base
     raise RuntimeError("no free port range found")
@@ -139,6 +144,7 @@ def create_linked_venv(root: Path) -> None:
         text=True,
     )
     Path(site_packages.strip(), "linked.pth").write_text("\n".join(site.getsitepackages()) + "\n")
+    # Mark the requirements as installed, so that the scripts do not run pip.
     (venv / "installed").mkdir()
     for directory in (*SERVICE_DIRECTORIES, "testkit"):
         requirements = root / directory / "requirements.txt"

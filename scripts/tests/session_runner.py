@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from scripts.tests.manual_pages import matches_example, shell_commands
-from scripts.tests.manual_runner import ManualRunner
+from scripts.tests.manual_runner import ManualRunner, is_abbreviated
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import NodeProcess, until
 
@@ -27,6 +27,7 @@ unset "${{!AWS_@}}" "${{!VAULT_@}}"
 export AWS_CONFIG_FILE=/dev/null AWS_SHARED_CREDENTIALS_FILE=/dev/null
 export AWS_EC2_METADATA_DISABLED=true CHECKPOINT_DISABLE=1
 """
+# A subcommand of main.py, as opposed to flags that start a node, without redirection or pipes.
 _ADMIN_COMMAND = re.compile(r"python main\.py (\w|--help)[^>|]*")
 _ASSIGNMENT = re.compile(r"(?:^| )([A-Z_]+)=")
 
@@ -35,10 +36,11 @@ def _join_here_documents(commands: list[tuple[str, str]]) -> list[tuple[str, str
     """Merge the lines of each here-document into the command that opens it."""
     joined: list[tuple[str, str]] = []
     for line, expected in commands:
-        is_inside_document = (
-            joined and "<<'EOF'" in joined[-1][0] and not joined[-1][0].endswith("\nEOF")
-        )
-        joined.append((f"{joined.pop()[0]}\n{line}" if is_inside_document else line, expected))
+        previous = joined[-1][0] if joined else ""
+        if "<<'EOF'" in previous and not previous.endswith("\nEOF"):
+            joined[-1] = f"{previous}\n{line}", expected
+        else:
+            joined.append((line, expected))
     return joined
 
 
@@ -61,7 +63,7 @@ class SessionRunner(ManualRunner):
         if _ADMIN_COMMAND.fullmatch(command):
             return await self.run_admin_command(command)
         output = await super().run(command, expected)
-        if "…" in expected.replace('"…"', ""):
+        if is_abbreviated(expected):
             assert matches_example(output, self._substitute(expected)), (command, output)
         return output
 

@@ -73,4 +73,4 @@ def test_markdown_link_is_parsed_as_its_target(
 ) -> None:
     config = parse(["--id=node1", *(f"--{name}={text}" for name, text in flags.items())], {})
     assert "](" not in repr(config)
-    assert "8001" in repr(config)
+    assert "8001" in repr(config)  # Every case has a peer on this port.

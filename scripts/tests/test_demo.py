@@ -50,6 +50,22 @@ def test_demo_starts_and_stops_missing_clusters(sandbox: Sandbox, tmp_path: Path
         assert f"{service}: stopped" in result.stdout
 
 
+def test_demo_stops_its_clusters_when_terminal_closes(sandbox: Sandbox) -> None:
+    argv = [sandbox.root / "scripts" / "demo.sh", "cache", "--stay"]
+    with subprocess.Popen(
+        argv,
+        env=sandbox.environment(),
+        stdout=subprocess.PIPE,
+        text=True,
+        preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL),  # noqa: PLW1509 - undo nohup
+    ) as demo:
+        assert demo.stdout is not None
+        assert any(line == "Press Ctrl-C to stop.\n" for line in demo.stdout)
+        demo.send_signal(signal.SIGHUP)
+        demo.communicate(timeout=60)
+    assert sandbox.pids("cache") == {}
+
+
 def test_demo_leaves_running_clusters_running(sandbox: Sandbox) -> None:
     start = sandbox.run("start.sh")
     assert start.returncode == 0, describe(start)
@@ -70,7 +86,7 @@ def test_stay_generates_load_until_interrupted(sandbox: Sandbox) -> None:
     )
     try:
         assert demo.stdout is not None
-        assert "Press Ctrl-C to stop.\n" in iter(demo.stdout.readline, "")
+        assert any(line == "Press Ctrl-C to stop.\n" for line in demo.stdout)
         lines_url = f"http://127.0.0.1:{sandbox.port_base + 200}/lines"
         deadline = time.monotonic() + 30
         while "weather/" not in str(curl(lines_url)):

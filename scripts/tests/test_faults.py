@@ -111,10 +111,9 @@ def test_invalid_arguments_are_explained(
 def test_hints_cover_all_faults_and_quote_real_messages(service: Service) -> None:
     hints = tomllib.loads(faults.HINTS_FILE.read_text(encoding="utf-8"))[service.name]
     for role in ("leader", "follower"):
-        assert all(
-            (hints | hints.get(role, {}))[fault]
-            for fault in [*faults.FAULT_DESCRIPTIONS, "multiple"]
-        )
+        role_hints = hints | hints.get(role, {})
+        assert all(role_hints[fault] for fault in [*faults.FAULT_DESCRIPTIONS, "multiple"])
     (server,) = service.main_file.parent.glob("*/server.py")
     source = "".join(file.read_text(encoding="utf-8") for file in server.parent.rglob("*.py"))
-    assert [quote for quote in re.findall(r"`(.+?)`", str(hints)) if quote not in source] == []
+    quotes = re.findall(r"`(.+?)`", str(hints))
+    assert [quote for quote in quotes if quote not in source] == []

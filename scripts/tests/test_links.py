@@ -39,7 +39,7 @@ def test_link_targets_exist(page: str) -> None:
 
 @pytest.mark.parametrize("page", ["LEARN.md", "LEARN.id.md"])
 def test_tour_links_to_existing_definitions(page: str) -> None:
-    """Each link of the form [`name`](file.py) in the guided tour points to a definition of `name`."""
+    """In the guided tour, each link like [`name`](file.py) points to the definition of `name`."""
     links = re.findall(r"\[`(\w+)`\]\(([\w./-]+\.py)\)", read_prose(ROOT / page))
     assert len(links) >= 20
     for name, path in links:

@@ -16,10 +16,9 @@ from mesi_cache import __version__
 from scripts.tests.released_requests import (
     RESPONSES_FILE,
     load_requests,
-    make_cluster,
     send_requests,
 )
-from scripts.tests.releases import MAIN_FILES
+from scripts.tests.releases import MAIN_FILES, service_cluster
 from scripts.tests.sandbox import ROOT
 
 pytestmark = pytest.mark.cluster
@@ -61,7 +60,7 @@ def describe_incompatibility(old: Any, new: Any, field: str = "") -> str:
             is_compatible = (
                 old == new
                 or (old == "0.1.0" and new == __version__)
-                or old == f"<{type(new).__name__}>"
+                or old == f"<{type(new).__name__}>"  # Only the type was recorded.
                 or (depends_on_timing and type(old) is type(new))
                 or (field in ("content-type", "allow") and str(new).startswith(old))
             )
@@ -72,7 +71,7 @@ def describe_incompatibility(old: Any, new: Any, field: str = "") -> str:
 @pytest.mark.parametrize("service", MAIN_FILES)
 async def test_responses_are_compatible_with_first_release(service: str, tmp_path: Path) -> None:
     recorded = json.loads(RESPONSES_FILE.read_text(encoding="utf-8"))[service]
-    async with make_cluster(service, ROOT / MAIN_FILES[service], tmp_path) as cluster:
+    async with service_cluster(service, ROOT / MAIN_FILES[service], tmp_path) as cluster:
         current = await send_requests(service, cluster)
     problems = {}
     for request, old, new in zip(load_requests(service), recorded, current, strict=True):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tests.releases import MAIN_FILES, extract_release, send, service_cluster
+from scripts.tests.releases import LAST_RELEASE, MAIN_FILES, extract_release, send, service_cluster
 from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster
 
@@ -23,7 +23,7 @@ RELEASES = [
     ("queue", "3fbfeb0"),
     ("cache", "8ff807f"),
     ("secure", "5eb4ce0"),
-    *((service, "0cb3cf2") for service in MAIN_FILES),
+    *((service, LAST_RELEASE) for service in MAIN_FILES),
 ]
 
 
@@ -84,7 +84,7 @@ async def test_rolling_upgrade(service: str, commit: str, tmp_path: Path) -> Non
     async with service_cluster(service, old_main_file, tmp_path) as cluster:
         for index, node in enumerate(cluster.nodes):
             assert await node.terminate() == 0
-            node.argv[1] = str(ROOT / MAIN_FILES[service])
+            node.argv[1] = str(ROOT / MAIN_FILES[service])  # Replace the path of main.py.
             node.start()
             await cluster.ready(index)
             await WORKLOADS[service](cluster, index)

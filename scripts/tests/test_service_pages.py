@@ -87,6 +87,7 @@ async def test_queue_membership_changes(tmp_path):
         await runner.follow_log("queue-py/docs/operating.md", "Check health")
         assert "--virtual_nodes" in await runner.follow_log("queue-py/docs/operating.md", "Flags")
         assert "nodeD" in await runner.follow_log("queue-py/docs/operating.md", "Add a node")
+        # Each membership change has two phases, and each phase increments the version.
         await runner.wait_for_membership("/ring", 3)
         members = await runner.follow_log("queue-py/docs/operating.md", "Remove a node")
         assert members.count("127.0.0.1:") == 3

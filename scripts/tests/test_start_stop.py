@@ -100,7 +100,7 @@ def test_start_restarts_only_the_killed_node(sandbox: Sandbox) -> None:
     assert sandbox.run("start.sh", "queue").returncode == 0
     after = sandbox.pids("queue")
     assert after["nodeB"] != before["nodeB"]
-    assert {**after, "nodeB": 0} == {**before, "nodeB": 0}
+    assert after == {**before, "nodeB": after["nodeB"]}
     starts = sandbox.root / ".run/queue/data" / str(sandbox.port_base) / "nodeB/starts"
     assert starts.read_text().splitlines() == ["started", "started"]
 
@@ -132,7 +132,8 @@ def test_raft_ports_move_if_in_use_and_are_remembered(sandbox: Sandbox) -> None:
         result = sandbox.run("start.sh", "lock")
         assert result.returncode == 0, result.stderr
         first_ports = json.loads(record.read_text())["ports"]
-    assert first_ports == [sandbox.port_base + 1, sandbox.port_base - 1000 + 101]
+    moved_raft_base = sandbox.port_base - 1000 + 100
+    assert first_ports == [sandbox.port_base + 1, moved_raft_base + 1]
     assert sandbox.run("stop.sh", "lock").returncode == 0
     assert sandbox.run("start.sh", "lock").returncode == 0
     assert json.loads(record.read_text())["ports"] == first_ports
@@ -229,21 +230,15 @@ def test_stop_succeeds_when_nothing_is_running(sandbox: Sandbox) -> None:
 
 
 @pytest.mark.parametrize("script", ["start.sh", "stop.sh", "demo.sh"])
-@pytest.mark.parametrize("arguments", [["kunci"], ["lock", "queue"], ["lock "]])
-def test_invalid_arguments_print_usage(script: str, arguments: list[str]) -> None:
-    result = subprocess.run(
-        ["bash", str(SCRIPTS / script), *arguments],
-        capture_output=True,
-        text=True,
-        timeout=20,
-        check=False,
-    )
-    assert result.returncode == 2
-    assert f"usage: {script} [all|lock|queue|cache|secure]" in result.stderr
+def test_invalid_arguments_print_usage(sandbox: Sandbox, script: str) -> None:
+    for arguments in (["kunci"], ["lock", "queue"], ["lock "]):
+        result = sandbox.run(script, *arguments)
+        assert result.returncode == 2, arguments
+        assert f"usage: {script} [all|lock|queue|cache|secure]" in result.stderr
 
 
-@pytest.mark.parametrize("set_variable", [True, False], ids=["from PYTHON", "from PATH"])
-def test_old_python_is_reported_with_its_version(tmp_path: Path, set_variable: bool) -> None:
+@pytest.mark.parametrize("set_python_variable", [True, False], ids=["from PYTHON", "from PATH"])
+def test_old_python_is_reported_with_its_version(tmp_path: Path, set_python_variable: bool) -> None:
     root = tmp_path / "old python"
     (root / "scripts").mkdir(parents=True)
     for name in ("lib.sh", "start.sh"):
@@ -257,7 +252,7 @@ def test_old_python_is_reported_with_its_version(tmp_path: Path, set_variable: b
         (bin_dir / tool).symlink_to(str(shutil.which(tool)))
     result = subprocess.run(
         ["bash", str(root / "scripts" / "start.sh")],
-        env={"PATH": str(bin_dir)} | ({"PYTHON": str(fake_python)} if set_variable else {}),
+        env={"PATH": str(bin_dir)} | ({"PYTHON": str(fake_python)} if set_python_variable else {}),
         capture_output=True,
         text=True,
         timeout=20,

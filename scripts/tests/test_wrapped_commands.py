@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from testkit.cluster import Reservation
 from testkit.fixtures.clusters import LiveCluster
 from testkit.fixtures.services import LAYOUTS
 
@@ -101,6 +102,12 @@ def test_store_run_passes_arguments_unchanged(secure_cluster, tmp_path):
     ids=" ".join,
 )
 def test_unknown_option_before_the_command_is_a_usage_error(arguments):
-    result = run_cli(*arguments, *COMMAND)
+    # If the option were accepted, the command must not fall back to a node on the default port.
+    reservation = Reservation()
+    url_variable = f"{arguments[0].upper()}_URL"
+    try:
+        result = run_cli(*arguments, *COMMAND, **{url_variable: f"https://{reservation.address}"})
+    finally:
+        reservation.release()
     assert (result.returncode, result.stdout) == (2, "")
     assert "No such option" in result.stderr
