@@ -23,7 +23,7 @@ def test_translation_has_the_same_commands() -> None:
 
 
 def documented_commands() -> list[str]:
-    """Return the distinct commands, except the exercises, which test_top_pages_long.py runs."""
+    """Return the distinct commands, except the exercises, which test_project_manuals_long.py runs."""
     commands = [line for page in ("LEARN.md", "docs/classroom.md") for line in shell_lines(page)]
     return [command for command in dict.fromkeys(commands) if "exercise" not in command]
 
