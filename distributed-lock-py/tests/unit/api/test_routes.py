@@ -269,6 +269,7 @@ async def test_undelivered_grant_to_waiter_is_abandoned(monkeypatch: pytest.Monk
         await until(lambda: node.waiting)
         node.waiting[0][1]()
         await connection.read_response()
+        assert len(callbacks) == 1
         callbacks[0]()
         assert node.abandoned == [node.waiting[0][0]]
 
