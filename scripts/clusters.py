@@ -281,8 +281,8 @@ def launch(plan: dict[Service, Conditions], shell: Shell, only_node: str = "") -
     for service, conditions in plan.items():
         nodes = [node for node in all_running if node.service == service.name]
         already_running += nodes
-        wanted_names = [only_node] if only_node else service.node_names
-        missing_names = set(wanted_names) - {node.name for node in nodes}
+        required_names = [only_node] if only_node else service.node_names
+        missing_names = set(required_names) - {node.name for node in nodes}
         data_dir = service.data_dir(conditions.base)
         if service.name == "lock" and not nodes:
             choose_raft_ports(conditions.base, data_dir)

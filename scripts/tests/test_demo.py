@@ -57,7 +57,7 @@ def test_demo_stops_its_clusters_when_terminal_closes(sandbox: Sandbox) -> None:
         env=sandbox.environment(),
         stdout=subprocess.PIPE,
         text=True,
-        preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL),  # noqa: PLW1509 - undo nohup
+        preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL),  # Undo any nohup.
     ) as demo:
         assert demo.stdout is not None
         assert any(line == "Press Ctrl-C to stop.\n" for line in demo.stdout)

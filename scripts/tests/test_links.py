@@ -39,7 +39,7 @@ def test_link_targets_exist(page: str) -> None:
 
 @pytest.mark.parametrize("page", ["LEARN.md", "LEARN.id.md"])
 def test_tour_links_to_existing_definitions(page: str) -> None:
-    """In the guided tour, each link like [`name`](file.py) points to the definition of `name`."""
+    """A link in the guided tour whose text is a name points to the file that defines it."""
     links = re.findall(r"\[`(\w+)`\]\(([\w./-]+\.py)\)", read_prose(ROOT / page))
     assert len(links) >= 20
     for name, path in links:

@@ -106,7 +106,7 @@ def test_start_restarts_only_the_killed_node(sandbox: Sandbox) -> None:
 
 
 def test_start_finds_cluster_running_on_other_ports(sandbox: Sandbox) -> None:
-    """After `start all` has put the cache at base + 200, `start cache` must not start a second."""
+    """`start all` puts the cache at base + 200. `start cache` must not start a second cluster."""
     assert sandbox.run("start.sh", "cache", PORT_BASE=str(sandbox.port_base + 200)).returncode == 0
     before = sandbox.pids("cache")
     result = sandbox.run("start.sh", "cache")

@@ -23,14 +23,14 @@ def test_translation_has_the_same_commands() -> None:
 
 
 def documented_commands() -> list[str]:
-    """Return the distinct commands, except the exercises, which test_project_manuals_long.py runs."""
+    """Return the distinct commands. The exercises are slow, so another module runs them."""
     commands = [line for page in ("LEARN.md", "docs/classroom.md") for line in shell_lines(page)]
     return [command for command in dict.fromkeys(commands) if "exercise" not in command]
 
 
 @pytest.mark.parametrize("command", documented_commands())
 def test_command_works(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """For calls of the scripts, only validate the arguments. Other tests run the scripts."""
+    """Calls of the shell scripts are only validated here, because other tests run the scripts."""
     monkeypatch.setattr(sys, "stdin", io.StringIO())
     argv = [str(tmp_path / "page") if arg.endswith(".html") else arg for arg in command.split()]
     match argv:
