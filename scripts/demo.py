@@ -152,9 +152,8 @@ def demo_deadlock(client: ShellClient, leader: str) -> None:
         expect(response, 409, error="Deadlock detected", status="deadlock", cycle=cycle)
 
         print_step("B releases its lock, and A's waiting request is granted immediately")
-        expect(
-            client.send(lock_request("release", "demo-right", "klien-B")), 200, status="released"
-        )
+        response = client.send(lock_request("release", "demo-right", "klien-B"))
+        expect(response, 200, status="released")
         response = background_client.finish()
     echo(f"  response to the waiting request: {response}")
     expect(response, 200, status="acquired", lock_name="demo-right", client_id="klien-A")
@@ -336,15 +335,13 @@ def main(argv: list[str]) -> int:
     temporary_services = [service for service in services if not running_nodes(service)]
     if temporary_services:
         echo(f"Starting for this demo: {' '.join(service.name for service in temporary_services)}")
-    stop_failed = False
+    stop_code = 0
     try:
         exit_code = run_demo(services, shell, stay="--stay" in argv)
     finally:
         if temporary_services:
-            stop_failed = (
-                clusters.run_exclusively("stop", lambda: clusters.stop(temporary_services)) != 0
-            )
-    return 1 if stop_failed else exit_code
+            stop_code = clusters.run_exclusively("stop", lambda: clusters.stop(temporary_services))
+    return 1 if stop_code != 0 else exit_code
 
 
 if __name__ == "__main__":

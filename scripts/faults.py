@@ -131,7 +131,7 @@ def _inject(request: FaultRequest, node: RunningNode, conditions: Conditions) ->
                 except OSError as error:
                     raise ScriptError(f"cannot pause {node.name}: {error}") from error
                 conditions.paused.append(node.name)
-        case "kill":
+        case _:  # kill
             process_control.kill(node.pid)
             if process_control.wait_for_exit({node.pid: node.started}, clusters.STOP_TIMEOUT_S):
                 raise ScriptError(f"cannot kill {node.name} (pid {node.pid})")

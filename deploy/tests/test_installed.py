@@ -190,9 +190,8 @@ async def test_compose_file_forms_cluster(
                 env={"CLUSTER_SECRET": "x" * 32},
                 fork=True,
             )
-            nodes_by_url[use_local_paths_and_ports(url).removeprefix("--url=")] = (
-                stack.enter_context(node)
-            )
+            local_url = use_local_paths_and_ports(url).removeprefix("--url=")
+            nodes_by_url[local_url] = stack.enter_context(node)
         for url, node in nodes_by_url.items():
             await node.wait_url(
                 f"{url}/readyz", tls=unverified_tls_context() if "https" in url else None

@@ -78,7 +78,7 @@ class Checkout(Sandbox):
         assert process.returncode == exit_code, f"{command}\n{output[-4000:]}"
         return output
 
-    def follow_log(self, page: str, heading: str = "") -> str:
+    def run_examples(self, page: str, heading: str = "") -> str:
         """Run a section's commands, check the documented responses, and return all output.
 
         THE-ID is the manuals' placeholder for the ID of the message that was consumed last.

@@ -57,7 +57,7 @@ class ManualRunner(ExitStack):
             text = text.replace(documented, actual)
         return _DOCUMENTED_ADDRESS.sub(self._reserved_address, text)
 
-    async def follow_log(self, page: str, heading: str = "") -> None:
+    async def run_examples(self, page: str, heading: str = "") -> None:
         """Run all commands of a page or of one section."""
         for command, expected in shell_commands(page, heading):
             await self.run(command, expected)

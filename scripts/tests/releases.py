@@ -68,10 +68,7 @@ async def send(cluster: Cluster, node_index: int, path: str, body: object = None
     """Send a request and return the JSON response, following redirects and retrying on 503."""
 
     async def attempt() -> tuple[Any] | None:
-        """Return the response in a tuple, so that an empty response is true.
-
-        Return None to retry.
-        """
+        """Return the body in a tuple, because `until` retries whenever the result is false."""
         index = node_index
         for _ in range(3):
             async with cluster.client(index) as client:

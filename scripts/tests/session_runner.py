@@ -53,7 +53,7 @@ class SessionRunner(ManualRunner):
         (directory / ".profile").write_text(_PROFILE)
         self._addresses: dict[str, str] = {}
 
-    async def follow_log(self, page: str, heading: str = "") -> str:
+    async def run_examples(self, page: str, heading: str = "") -> str:
         """Run all commands of a page or of one section, and return their output."""
         commands = _join_here_documents(shell_commands(page, heading))
         return "\n".join([await self.run(command, expected) for command, expected in commands])

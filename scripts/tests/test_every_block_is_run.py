@@ -1,7 +1,7 @@
 """Every block of shell commands or Python code in the manuals is used by a test.
 
 This module scans the test files for calls whose arguments are a literal page name and heading, such
-as `follow("README.md", "Run")`. To cover a new block, add a test with such a call. PowerShell
+as `run_examples("README.md", "Run")`. To cover a new block, add a test with such a call. PowerShell
 blocks need none, because test_powershell.py runs all of them.
 """
 
@@ -16,7 +16,7 @@ from scripts.tests.sandbox import ROOT
 
 # The functions that tests call to read a page, and the block languages that each one covers.
 LANGUAGES_BY_FUNCTION = {
-    **dict.fromkeys(("follow", "shell_commands", "shell_lines"), SHELL_LANGUAGES),
+    **dict.fromkeys(("run_examples", "shell_commands", "shell_lines"), SHELL_LANGUAGES),
     **dict.fromkeys(("python_program", "code_blocks"), ("python",)),
 }
 DATA_LANGUAGES = ("", "text", "json", "toml", "yaml", "hcl", "mermaid")

@@ -25,7 +25,7 @@ def test_readme_walkthrough_and_lock_example(checkout):
     start, demo, test, stop = shell_lines("README.md")
     assert shell_lines("README.id.md") == [start, demo, test, stop]
     checkout.shell(start, **LONG_TIMEOUTS)
-    assert "INVALIDATE key=nama-kota S->I" in checkout.follow_log(
+    assert "INVALIDATE key=nama-kota S->I" in checkout.run_examples(
         "docs/running.md", "The walkthrough"
     )
     code = shlex.quote(python_program("distributed-lock-py/docs/python.md"))
@@ -67,5 +67,5 @@ def test_make_help_and_make_check(checkout):
 
 def test_make_nodekit_updates_all_copies(checkout):
     (checkout.root / "nodekit/edited.py").touch()
-    checkout.follow_log("nodekit/README.md", "Changing nodekit")
+    checkout.run_examples("nodekit/README.md", "Changing nodekit")
     assert len(list(checkout.root.glob("*-py/**/vendor/nodekit/edited.py"))) == 4

@@ -42,9 +42,9 @@ async def test_guided_tour(checkout):
 
 
 def test_classroom_faults_and_stories(checkout):
-    assert "in slow motion" in checkout.follow_log("docs/classroom.md", "Slow motion")
-    assert "delayed by 250 ms" in checkout.follow_log("docs/classroom.md", "Break it on purpose")
-    assert "split-vote" in checkout.follow_log("docs/classroom.md", "Step by step")
+    assert "in slow motion" in checkout.run_examples("docs/classroom.md", "Slow motion")
+    assert "delayed by 250 ms" in checkout.run_examples("docs/classroom.md", "Break it on purpose")
+    assert "split-vote" in checkout.run_examples("docs/classroom.md", "Step by step")
     assert {page.stem for page in checkout.root.glob(".run/*.html")} == {"stories", "races"}
 
 
@@ -71,7 +71,7 @@ def test_seed_replay_and_mutation_examples(checkout):
 
 
 def test_http_server_benchmark(checkout):
-    assert "aiohttp" in checkout.follow_log("nodekit/README.md", "Performance")
+    assert "aiohttp" in checkout.run_examples("nodekit/README.md", "Performance")
 
 
 def test_lock_benchmarks(checkout):

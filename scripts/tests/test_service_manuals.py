@@ -35,13 +35,13 @@ CURL_AS_ADMIN = 'curl -sk -H "Authorization: Bearer $SECURE_STORE_TOKEN"'
 
 async def test_lock_readme(tmp_path):
     with ManualRunner("lock", tmp_path) as runner:
-        await runner.follow_log("distributed-lock-py/README.md")
+        await runner.run_examples("distributed-lock-py/README.md")
 
 
 async def test_queue_readme_clients_and_tokens(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
-        await runner.follow_log("queue-py/README.md")
-        await runner.follow_log("queue-py/docs/coming-from-sqs.md", "Coming from SQS")
+        await runner.run_examples("queue-py/README.md")
+        await runner.run_examples("queue-py/docs/coming-from-sqs.md", "Coming from SQS")
         await run_consumer_examples(runner)
 
         create_token, hash_token, write_file, use_token = shell_commands(
@@ -81,30 +81,30 @@ async def run_consumer_examples(runner):
 
 async def test_queue_membership_changes(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
-        await runner.follow_log("queue-py/README.md", "Run it")
+        await runner.run_examples("queue-py/README.md", "Run it")
         await runner.run("""curl -d '{"queue":"durable","body":"a"}' 127.0.0.1:8000/produce""")
         await runner.poll("curl 127.0.0.1:8000/metrics", '"peers_connected":2')
-        await runner.follow_log("queue-py/docs/operating.md", "Check health")
-        assert "--virtual_nodes" in await runner.follow_log("queue-py/docs/operating.md", "Flags")
-        assert "nodeD" in await runner.follow_log("queue-py/docs/operating.md", "Add a node")
+        await runner.run_examples("queue-py/docs/operating.md", "Check health")
+        assert "--virtual_nodes" in await runner.run_examples("queue-py/docs/operating.md", "Flags")
+        assert "nodeD" in await runner.run_examples("queue-py/docs/operating.md", "Add a node")
         # Each membership change has two phases, and each phase increments the version.
         await runner.wait_for_membership("/ring", 3)
-        members = await runner.follow_log("queue-py/docs/operating.md", "Remove a node")
+        members = await runner.run_examples("queue-py/docs/operating.md", "Remove a node")
         assert members.count("127.0.0.1:") == 3
         await runner.wait_for_membership("/ring", 5)
         await runner.stop("nodeD", "nodeB")
-        await runner.follow_log("queue-py/docs/operating.md", "Move a node")
+        await runner.run_examples("queue-py/docs/operating.md", "Move a node")
         await runner.stop(*INITIAL_NODES)
-        await runner.follow_log("queue-py/docs/operating.md", "Change all addresses")
+        await runner.run_examples("queue-py/docs/operating.md", "Change all addresses")
         await runner.poll("curl 127.0.0.1:9101/queues/durable/peek", '"body":"a"')
 
 
 async def test_cache_readme_and_membership_changes(tmp_path):
     with SessionRunner("cache", tmp_path) as runner:
-        await runner.follow_log("cache-py/README.md")
+        await runner.run_examples("cache-py/README.md")
         await runner.nodes["nodeB"].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
-        await runner.follow_log("cache-py/docs/http.md", "Repeating a change safely")
-        await runner.follow_log("cache-py/docs/operating.md", "Add a node")
+        await runner.run_examples("cache-py/docs/http.md", "Repeating a change safely")
+        await runner.run_examples("cache-py/docs/operating.md", "Add a node")
         await runner.wait_for_membership("/members", 3)
         await runner.poll("curl 127.0.0.1:8002/members", '"version":3')
         await runner.poll("curl 127.0.0.1:8003/members", '"version":3')
@@ -115,7 +115,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
         await runner.run(*list_members)
 
         await runner.stop("nodeD", "nodeB")
-        await runner.follow_log("cache-py/docs/operating.md", "Move a node")
+        await runner.run_examples("cache-py/docs/operating.md", "Move a node")
         await runner.poll("curl 127.0.0.1:9001/read?key=nama-kota", "Samarinda")
 
         runner.nodes["nodeC"].kill()
@@ -125,7 +125,7 @@ async def test_cache_readme_and_membership_changes(tmp_path):
             return all(len(json.loads(body)["peers_connected"]) == 1 for body in bodies)
 
         await until(is_failure_detected, poll_s=0.1)
-        await runner.follow_log("cache-py/docs/operating.md", "Replace a node that is gone")
+        await runner.run_examples("cache-py/docs/operating.md", "Replace a node that is gone")
         await runner.poll("curl 127.0.0.1:9001/members", '"version":7', '"change":null')
 
 
@@ -135,8 +135,8 @@ async def test_store_readme_with_openssl_certificate(tmp_path):
         for step in (create_certificate, *start_commands):
             await runner.run(*step)
         await wait_for_replica(runner, "https://127.0.0.1:8000")
-        await runner.follow_log("secure-app-py/README.md", "First values")
-        await runner.follow_log("secure-app-py/docs/http.md")
+        await runner.run_examples("secure-app-py/README.md", "First values")
+        await runner.run_examples("secure-app-py/docs/http.md")
 
 
 async def wait_for_replica(runner, primary):
@@ -158,8 +158,8 @@ async def store_pair(tmp_path):
 
 
 async def test_store_hvac_and_python_examples(store_pair, tmp_path, monkeypatch):
-    await store_pair.follow_log("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
-    pin = (await store_pair.follow_log("secure-app-py/docs/python.md")).partition("=")[2].strip()
+    await store_pair.run_examples("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
+    pin = (await store_pair.run_examples("secure-app-py/docs/python.md")).partition("=")[2].strip()
     url = await store_pair.run("printf $STORE")
     monkeypatch.chdir(tmp_path)
     printed = []
@@ -186,8 +186,8 @@ async def test_store_as_terraform_backend(store_pair, tmp_path):
     (tmp_path / "main.tf").write_text(
         next(block.text for block in blocks if block.language == "hcl")
     )
-    await store_pair.follow_log("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
-    output = await store_pair.follow_log(
+    await store_pair.run_examples("secure-app-py/docs/coming-from-vault.md", "Coming from Vault")
+    output = await store_pair.run_examples(
         "secure-app-py/docs/coming-from-vault.md", "Terraform's state"
     )
     assert json.loads(output.splitlines()[-1])["value"]["lineage"]
@@ -198,21 +198,21 @@ async def test_store_operations_manual(tmp_path):
         SessionRunner("secure", tmp_path / "a") as machine_a,
         SessionRunner("secure", tmp_path / "b") as machine_b,
     ):
-        help_text = await machine_a.follow_log(
+        help_text = await machine_a.run_examples(
             "secure-app-py/docs/operating.md", "Commands and flags"
         )
         assert "--audit_keys" in help_text
         assert "Examples:" in help_text
         await set_up_pair(machine_a, machine_b)
         assert (
-            await machine_a.follow_log("secure-app-py/docs/operating.md", "Checking health")
+            await machine_a.run_examples("secure-app-py/docs/operating.md", "Checking health")
             == "ok\n"
         )
         await renew_certificates(machine_a, machine_b)
-        await machine_a.follow_log("secure-app-py/docs/operating.md", "Changing keys")
+        await machine_a.run_examples("secure-app-py/docs/operating.md", "Changing keys")
         await machine_a.run("mv master.key.old ..")
         await archive_audit_segment(machine_a)
-        await machine_a.follow_log("secure-app-py/docs/operating.md", "Backup and restore")
+        await machine_a.run_examples("secure-app-py/docs/operating.md", "Backup and restore")
 
         await wait_for_replica(machine_a, "$A")
         ((doctor_command, _),) = shell_commands(
@@ -224,7 +224,7 @@ async def test_store_operations_manual(tmp_path):
             report
         )  # The disk check depends on the host.
 
-        await machine_a.follow_log("secure-app-py/docs/operating.md", "Promoting the replica")
+        await machine_a.run_examples("secure-app-py/docs/operating.md", "Promoting the replica")
         await machine_a.poll(f"{CURL_AS_ADMIN} $A/status", '"role":"replica"')
 
 
