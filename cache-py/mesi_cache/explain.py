@@ -20,7 +20,7 @@ from mesi_cache.core.step import Transition
 
 NameLookup = Callable[[str], str]
 
-# The stable state that each transient state looks like to a client.
+# The stable state that clients see for each transient state.
 _STABLE_STATE = {"IS_D": "I", "IS_D_I": "I", "IM_D": "I", "SM_D": "S", "MI_A": "I", "EI_A": "I",
            "SI_A": "I", "II_A": "I"}  # fmt: skip
 
@@ -48,7 +48,7 @@ def mesi_letter(state: str) -> str:
 def describe_transition(transition: Transition) -> str | None:
     """Explain a transition, or return None if the MESI letter did not change.
 
-    An example is `nama-kota: S -> I, nodeA writes`.
+    An example is `city: S -> I, nodeA writes`.
     """
     before, after = mesi_letter(transition.before), mesi_letter(transition.after)
     if before == after:

@@ -1,7 +1,7 @@
 """An HTTP client with the same methods and exceptions as `CacheNode`.
 
-The client does not add idempotency keys by itself. A home retains 100,000 of them for an hour, so a
-key on every write would fill that table at only 28 writes per second.
+The client does not add idempotency keys automatically. A home retains up to 100,000 of them for an
+hour, so sending one with every write would fill its table at only 28 writes per second.
 """
 
 from __future__ import annotations

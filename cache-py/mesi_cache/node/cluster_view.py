@@ -1,8 +1,8 @@
 """The cluster-wide data that the dashboard shows.
 
-This module is idle while no dashboard is open. While one is, its node sends `Watch` to the other
-members once per second. Each of them then reports its line changes four times per second in an
-`Activity` message. A report contains only the net change of each line, and has a limited size.
+This module is idle while no dashboard is open. A node with an open dashboard sends `Watch` to the
+other members once per second. Each of them then reports its line changes four times per second in
+an `Activity` message. A report contains only the net change of each line, and has a limited size.
 """
 
 from __future__ import annotations
@@ -50,7 +50,10 @@ class ChangeBuffer:
         self._omitted = 0
 
     def add(self, node: str, key: str, before: str, after: str, by: str = "") -> None:
-        """Record a change. Keep the line's first and last state, and any invalidating node."""
+        """Record a change, and merge it with any earlier change of the same line.
+
+        `by` is the node whose write invalidated the line, if any.
+        """
         earlier = self._changes.get((node, key))
         if earlier is not None:
             before = earlier.before
@@ -77,7 +80,7 @@ class ChangeBuffer:
 class ClusterView:
     """The source of this node's dashboard events, and of its reports to other dashboards.
 
-    `members` is a function that returns the body of `GET /members`.
+    `members` is a callback that returns the body of `GET /members`.
     """
 
     def __init__(
@@ -293,7 +296,7 @@ class ClusterView:
 
 
 class _LatencySampler:
-    """A reader of the latencies that were recorded since its previous call."""
+    """A source of latency percentiles for the interval since it was last queried."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._kinds: dict[str, Latency] = {

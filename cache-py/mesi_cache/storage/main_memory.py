@@ -501,7 +501,7 @@ class MainMemory:
     async def page(
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
-        """Export a page of rows for a handover. See `Store.page`."""
+        """Export a page of rows for a handover. See `Store.export_page`."""
         if self._unsaved_count:
             await self._save()
         return await self._store.page(after, should_include)

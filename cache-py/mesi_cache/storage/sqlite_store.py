@@ -9,7 +9,10 @@ for an external origin (see `origin_store.py`). Its tables are:
     owed          Writes that the origin may not have yet. Their values are in main_memory.
     applied       Outcomes by operation ID.
     retries       Outcomes by idempotency key.
-    about         Metadata of the file.
+    about         Metadata of the file, including the last marker sent to the origin.
+
+A *marker* is an increasing number that is written to the origin after each write-back. It lets the
+home detect that the origin has lost writes.
 
 `SqliteFile` is called only from worker threads. It uses one connection for writing and another for
 reading, which WAL mode allows to run concurrently.
@@ -78,8 +81,8 @@ CREATE INDEX IF NOT EXISTS owed_untaken ON owed (key) WHERE taken = 0;
 """
 _TABLES = ("main_memory", "known", "owed")  # The tables that are indexed by cache key.
 _KEY_EXISTS = "SELECT 1 FROM main_memory WHERE key = ?1 UNION SELECT 1 FROM known WHERE key = ?1"
-# Queries that return a row if an imported row should be skipped. An `owed` row is imported only if
-# its value has already arrived in `main_memory`.
+# For each table, a query that returns a result if the import of a key must be skipped. An `owed`
+# row is imported only if its value has already arrived in `main_memory`.
 _SKIP_IMPORT = {
     "main_memory": _KEY_EXISTS,
     "known": _KEY_EXISTS,
@@ -121,7 +124,7 @@ class PendingWriteBack:
         record: The record to write.
         accepted: The origin has accepted the write. The record is still kept because an earlier
             write that timed out may overwrite it, or because the origin may lose it.
-        tries: The number of attempts so far, for exponential backoff.
+        attempts: The number of attempts so far, for exponential backoff.
         retry_at_ms: Wall-clock time of the next attempt or check. A value of `NEVER_MS` plus the
             write's marker means that the key is checked only when it is read.
         sent: Earlier writes that may still reach the origin.
@@ -135,8 +138,8 @@ class PendingWriteBack:
 
 
 NEVER_MS = 1 << 62
-# The rows of an origin's file that may be garbage collected: reserved keys, and accepted writes
-# that have no further check scheduled.
+# With an external origin, only these rows may be garbage collected: reserved keys, and accepted
+# writes that have no further check scheduled.
 _COLLECTIBLE = (
     f"(key < '{chr(ord(RESERVED_PREFIX) + 1)}' OR "  # noqa: S608 - constants
     f"(SELECT again_ms FROM owed WHERE owed.key = main_memory.key) >= {NEVER_MS})"
@@ -172,11 +175,12 @@ class SqliteFile:
                 self._writer.executemany("INSERT INTO about VALUES (?, ?)", metadata.items())
             self._tombstone_count = self._count(_COUNT_TOMBSTONES)
             self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
-            self.pending_count = self._count(_COUNT_PENDING)  # Not accepted yet.
+            self.pending_count = self._count(_COUNT_PENDING)  # Not yet accepted by the origin.
             self.next_retry_ms = self._query_next_retry_ms()
             self._version_floor = int(metadata.get("versions_from", "0"))
             self.is_registered = metadata.get("met") != "no"  # Registered with the origin.
-            self.is_first_release = "met" not in metadata  # That release set no TTLs in Redis.
+            # The first release wrote no "met" row, and did not set TTLs in Redis.
+            self.is_first_release = "met" not in metadata
             self.marker = int(metadata.get("mark", "0"))  # The last marker sent to the origin.
             self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         except sqlite3.Error as e:
@@ -274,8 +278,9 @@ class SqliteFile:
     def save(self, batch: SaveBatch, *, collect_all: bool) -> None:
         """Store `batch` in one durable transaction, and collect garbage.
 
-        If `collect_all` is false, the file belongs to an origin. Tombstones and expired values are
-        then collected only for reserved keys and for writes that the origin has accepted.
+        `collect_all` is false if the backing store is an external origin. Tombstones and expired
+        values are then collected only for reserved keys and for writes that the origin has
+        accepted.
         """
         with self._transaction():
             self._save_rows(batch)
@@ -312,7 +317,7 @@ class SqliteFile:
                 chunk = removed[start : start + _MAX_PARAMETERS]
                 self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
-                # The estimate also counts overwritten rows.
+                # The running count is too high after overwrites, so recount before removing rows.
                 self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # Remove the least recently written rows.
@@ -367,8 +372,8 @@ class SqliteFile:
     def mark_registered(self, versions_from: int) -> None:
         """Record that this home has registered with the origin.
 
-        If the origin already knew the home, an earlier file has been lost, and `versions_from` is
-        the new version floor.
+        If the home was registered before, its previous database has been lost. `versions_from` then
+        becomes the version floor, so that old versions are not reused.
         """
         with self._transaction():
             self._writer.execute("REPLACE INTO about VALUES ('met', 'yes')")
@@ -438,7 +443,7 @@ class SqliteFile:
         self._recount()
 
     def set_version_floor(self, version: int) -> None:
-        """Make keys without a record start above `version`."""
+        """Raise the version floor, so that keys without a record get versions above `version`."""
         with self._transaction():
             self._set_version_floor(version)
 
@@ -519,7 +524,8 @@ class SqliteFile:
         self._remove_rows(
             "main_memory", f"key IN ({expired} LIMIT ?)", (before_ms, SWEEP_BATCH_SIZE)
         )
-        if self._tombstone_count > MAX_TOMBSTONES:  # The estimate also counts overwritten rows.
+        if self._tombstone_count > MAX_TOMBSTONES:
+            # The running count is too high after overwrites, so recount before removing rows.
             self._tombstone_count = self._count(_COUNT_TOMBSTONES)
         if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
             lowest = (
@@ -560,7 +566,7 @@ class SqliteFile:
             code = getattr(e, "sqlite_errorcode", None)
             if code == sqlite3.SQLITE_FULL:
                 raise StoreUnavailableError("the disk is full", may_take_effect=False) from e
-            if code == sqlite3.SQLITE_IOERR_WRITE:  # Unlike a failed sync, this is definite.
+            if code == sqlite3.SQLITE_IOERR_WRITE:  # Unlike a failed sync, this commits nothing.
                 raise StoreUnavailableError(
                     "cannot write to the disk, possibly because of a quota", may_take_effect=False
                 ) from e
@@ -633,7 +639,7 @@ class FileStore:
         await self._write(self._file.keep_only, should_keep)
 
     async def set_version_floor(self, version: int) -> None:
-        """Make keys without a record start above `version`."""
+        """Raise the version floor, so that keys without a record get versions above `version`."""
         await self._write(self._file.set_version_floor, version)
 
     async def stop(self) -> None:

@@ -2,8 +2,8 @@
 
 A version must never refer to two values, so a deleted key keeps its version in a tombstone. When
 there are more than `MAX_TOMBSTONES`, some are removed and summarized in *floors*. Keys are hashed
-into 2^20 buckets, and a bucket's floor is the highest version that was removed from it. A key
-without a record starts above the floor of its bucket.
+into 2^20 buckets, and a bucket's floor is the highest version that was removed from it. When a key
+without a record is written, it gets a version above the floor of its bucket.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ LoadResult = Record | None | StoreUnavailableError
 
 
 class Store(Protocol):
-    """A backing store. Its methods run on the event loop, and only one `save` at a time."""
+    """A backing store. Its methods run on the event loop. Calls to `save` never overlap."""
 
     @property
     def outage_reason(self) -> str:
@@ -140,7 +140,7 @@ class Store(Protocol):
         """Delete every key for which `should_keep` returns False."""
 
     async def set_version_floor(self, version: int) -> None:
-        """Make keys without a record start above `version`."""
+        """Raise the version floor, so that keys without a record get versions above `version`."""
 
     async def stop(self) -> None:
         """Close network connections."""
@@ -226,7 +226,7 @@ class MemoryStore:
             self._tombstones.pop(key, None)
 
     async def set_version_floor(self, version: int) -> None:
-        """Make keys without a record start above `version`."""
+        """Set the version floor, so that keys without a record get versions above `version`."""
         self._version_floor = version
 
     def _remove(self, key: str) -> None:

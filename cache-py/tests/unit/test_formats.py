@@ -4,7 +4,7 @@
 nodeA to nodeC on ports 21300 to 21302, received values, TTLs, deletes and idempotent writes, and
 were stopped so that everything reached the store. They were restarted with `--flush_ms=600000`,
 received more writes that stayed in the logs, and were killed. nodeO on port 21303 did the same
-alone, with an HTTP origin as its store. `told.json` records what the clients saw, as [version,
+alone, with an HTTP origin as its store. `told.json` records the clients' results, as [version,
 value, has TTL] for each key.
 
 `second_format.tar.xz` (commit 3590e58) adds member lists and a write that the origin rejected.

@@ -82,7 +82,7 @@ class PendingWrite:
         self.call = call
         self.outcome = outcome
         self.record = record
-        self.ttl_deadline_ms = ttl_deadline_ms  # Copied to the line on commit.
+        self.ttl_deadline_ms = ttl_deadline_ms  # Copied to the line when the write commits.
         # Calls that had no effect because of `record`, such as a failed compare-and-set. Their
         # responses reveal this write, so they are delayed until it has been logged.
         self.dependents: list[tuple[ClientCall, Outcome]] = []
@@ -140,7 +140,7 @@ class Line:
         self.record = ABSENT  # Logged by the home, and therefore safe to serve.
         self.sequence = 0  # From the grant, or from the fetch that downgraded the line.
         self.until_ms = 0.0  # End of the grant's lease. The session may extend it.
-        self.ttl_deadline_ms = NEVER  # Slightly before the value expires.
+        self.ttl_deadline_ms = NEVER  # Stop serving here, just before the value expires.
         self.put_until_ms = 0.0  # An evicted line resends its Put until this time.
         self.last_used = 0  # Value of `slots.next_use()` at the last access.
         self.frequency = 0  # Access count for S3-FIFO.

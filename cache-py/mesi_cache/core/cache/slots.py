@@ -5,7 +5,8 @@ time. For S3-FIFO this is amortized, because skipping a line during eviction con
 recorded accesses. Only `touch` raises a line's priority, and only client calls use it.
 
 Callers of `touch` also set `Line.last_used`, which lets `ranked` sort the lines incrementally.
-Copying the order from an OrderedDict takes one uninterruptible pass of 70 ms for 100,000 lines.
+Copying the order from the OrderedDict instead would block the event loop for 70 ms with 100,000
+lines.
 """
 
 from __future__ import annotations

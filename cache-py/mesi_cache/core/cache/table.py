@@ -4,7 +4,7 @@ The state names follow gem5's directory protocols:
 
     I S E M          Stable states: invalid, shared, exclusive (clean) and modified.
     IS_D             Sent GetS and is waiting for data.
-    IS_D_I           Like IS_D, but an invalidation arrived first. An older grant is dead.
+    IS_D_I           Like IS_D, but an invalidation arrived first. An older grant is not cached.
     IM_D             Sent GetM and is waiting for data.
     SM_D             Like IM_D, but still holds a shared copy that can serve reads.
     MI_A EI_A SI_A   Evicted (holds no slot) and is waiting for the home's PutAck.
@@ -44,8 +44,8 @@ class Event(StrEnum):
     COMMIT = "commit"  # The home has logged the owner's write.
     REFUSED = "refused"  # The home rejected a Backup.
     INV = "inv"
-    FETCH_KEEP = "fetch_keep"  # The owner may keep a shared copy.
-    FETCH_DROP = "fetch_drop"
+    FETCH_KEEP = "fetch_keep"  # A Fetch that lets the owner keep a shared copy.
+    FETCH_DROP = "fetch_drop"  # A Fetch that makes the owner drop its copy.
     DATA_S = "data_s"
     DATA_E = "data_e"
     DATA_M = "data_m"
@@ -53,7 +53,7 @@ class Event(StrEnum):
     DATA_NONE = "data_none"  # No copy was granted: absent key, or a write without effect.
     PUT_ACK = "put_ack"
     ASK_HOME = "ask_home"  # A write has an idempotency key, which only the home can check.
-    TTL_REACHED = "ttl_reached"  # The value is about to expire, so only the home serves it.
+    TTL_REACHED = "ttl_reached"  # The value is about to expire, so reads must go to the home.
     LOST = "lost"  # The home restarted.
     GIVE_UP = "give_up"  # No call is waiting any longer, or an evicted line's lease has expired.
 
