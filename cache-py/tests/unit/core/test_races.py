@@ -200,7 +200,7 @@ def test_resubmitted_write_is_not_applied_twice() -> None:
     assert net.memory["a"][key].value == b"111"
 
 
-def test_duplicate_of_request_without_effect_has_no_effect() -> None:
+def test_duplicate_of_noop_delete_does_not_delete_later_write() -> None:
     net = ManualNetwork("a", "b", "c")
     key = net.key_with_home("a")
     delete = net.submit("b", key, Delete())
@@ -349,7 +349,7 @@ def test_restarted_home_grants_early_after_recall() -> None:
     assert net.state("b", key) == "I"
 
 
-def test_restarts_keep_outcomes_and_void_copies() -> None:
+def test_restarts_keep_outcomes_and_invalidate_copies() -> None:
     net = ManualNetwork("a", "b", "c")
     key = net.key_with_home("a")
     write = net.submit("b", key, Incr(5))
