@@ -2,8 +2,8 @@
 
 The ID `3f-1c2-7-9ad1` consists of partition 0x3f, epoch 0x1c2, sequence number 7 and a checksum.
 Because the ID contains the partition, any node can route a request for it. The checksum
-distinguishes an issued ID from an invented or mistyped one. The replicated state cannot do that
-alone, because its context also covers records that are not messages.
+distinguishes an issued ID from an invented or mistyped one. The replicated state alone cannot,
+because the set of LSNs ever stored (its `context`) also includes records that are not messages.
 """
 
 from __future__ import annotations
@@ -55,9 +55,10 @@ _HEX_PAIRS: Final = [b"%02x" % low for low in range(256)]
 _CHECKSUM_DELTAS: Final = int.from_bytes(
     b"".join([((crc32(pair) ^ crc32(b"00")) & 0xFFFF).to_bytes(2) for pair in _HEX_PAIRS])
 )
-"""The XOR difference between the checksums of 256 consecutive IDs and the first one's.
+"""For each of a block's 256 IDs, its checksum XOR the checksum of the block's first ID.
 
-It is the same for every block of 256, because a CRC is linear.
+The 256 values, of two bytes each, are packed into one integer. They are the same for every block,
+because a CRC is linear.
 """
 _SUFFIXES: Final = [b"", *[pair + b"-.... " for pair in _HEX_PAIRS]]
 """The endings of a block's 256 IDs, with dots in place of the checksum digits."""

@@ -59,12 +59,14 @@ _BLOCKS_PER_STEP: Final = 32
 MIN_SNAPSHOT_REPLAY_COST = 20_000
 """The minimum replay cost (see `records.replay_cost`) that justifies a snapshot.
 
-Above this minimum, a snapshot is due when the cost exceeds a quarter of the stored puts.
+Above this minimum, a snapshot is due when the cost exceeds a quarter of the number of stored puts.
 """
 SNAPSHOT_SIZE_FACTOR = 4
 """A snapshot is also due once the log has grown by this many times the snapshot's size.
 
-That covers large batches of small messages, which are cheap to replay but not to snapshot.
+This rule matters for large batches of small messages, which have a low replay cost per message and
+would rarely trigger the rule above.
+
 Together, the two rules bound both the write overhead of snapshots and the startup time.
 """
 _ROW_BYTES = 48
@@ -117,6 +119,7 @@ class Compactor:
         self._snapshot_segments = snapshot_segments
         """The segments that the snapshot on disk depends on."""
         self._cost_at_snapshot = -initial_replay_cost
+        """The `appended_cost` at the last snapshot. It is negative if that predates startup."""
         self._replay_from = (0, 0)
         """The (segment, offset) at which replay starts after loading that snapshot."""
         self._path = snapshot_path(segment_log.directory)
@@ -303,7 +306,7 @@ class Compactor:
         for count, (key, block) in enumerate(list(self._index.blocks(partition).items())):
             if count % _BLOCKS_PER_STEP == 0:
                 await asyncio.sleep(0)
-            frames = block.frames
+            frames = block.frames  # Each value is `segment << 32 | offset`.
             if not frames or not min(frames) >> 32 <= segment <= max(frames) >> 32:
                 continue
             for row, frame, length, size in zip(

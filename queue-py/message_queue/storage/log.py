@@ -6,12 +6,13 @@ append ──▶ waiting ──▶ [ one write + one fdatasync ] ──▶ on_du
               └── fills meanwhile ───┘
 ```
 
-There is no timer. A batch consists of the records that arrived while the disk was busy. A record is
-reported only when it and all earlier records are durable.
+Batching does not use a timer: a batch consists of the records that arrived while the disk was busy.
+A record is reported to the `on_durable` callback only when it and all earlier records are durable.
 
-The usual batch needs no task: an event loop callback writes it directly or hands it to the writer
-thread. The writer task handles everything that takes several steps, such as starting a segment,
-recovering from a failure and closing. Only one of the two is active at a time.
+Most batches are handled by an event loop callback, which writes them directly or hands them to the
+writer thread. An asyncio task, the writer task, handles everything that takes several steps, such
+as starting a segment, recovering from a failure and closing. The callback and the task are never
+active at the same time.
 
 If a write fails, for example on a full disk, nothing is lost, because the batch has not been
 reported. The segment is truncated to its last good byte and closed, and the batch is written to a
@@ -166,7 +167,7 @@ class SegmentLog(Generic[T]):
         self._threaded_batches_left = 0
         """The number of batches still to be written by the thread because the disk was slow."""
         self._slow_sync_fraction = 0.0
-        """The moving average of how many inline syncs were slow."""
+        """The fraction of inline syncs that were slow, as a moving average."""
         self._rotate = False
         """Whether the next batch must start a new segment, even if the current one has space."""
         self._closing = False
@@ -242,7 +243,7 @@ class SegmentLog(Generic[T]):
         await wrap(unlink)(path, missing_ok=True, executor=self._read_thread)
 
     async def has_space(self, size: int) -> bool:
-        """Return whether the disk can comfortably hold `size` more bytes."""
+        """Return whether the disk has space for twice `size` bytes plus the reserve."""
         return await self._reserve.has_space(size)
 
     @property
@@ -312,6 +313,7 @@ class SegmentLog(Generic[T]):
         self._slow_sync_fraction += (
             (duration_s > SLOW_SYNC_S) - self._slow_sync_fraction
         ) * _SMOOTHING
+        # A stalled sync adds 1, which always exceeds the threshold.
         self._slow_sync_fraction += duration_s > STALLED_SYNC_S
         if self._slow_sync_fraction > MAX_SLOW_SYNC_FRACTION:
             self._threaded_batches_left, self._slow_sync_fraction = (
@@ -596,7 +598,7 @@ class DiskReserve:
         await self._make_reserve()
 
     async def has_space(self, size: int) -> bool:
-        """Return whether the disk can comfortably hold `size` more bytes."""
+        """Return whether the disk has space for twice `size` bytes plus the reserve."""
         free = await wrap(segments.free_bytes)(self._directory, executor=self._read_thread)
         return free > 2 * size + self._reserve_bytes
 

@@ -1,6 +1,8 @@
 """Pending changes that the delivery machine batches and proposes for replication.
 
-Each proposal produces its drafts and remembers which responses to send when they commit.
+Each proposal builds its drafts, which are log entries that have no sequence number yet, and stores
+the responses to send when those entries commit.
+
 Consecutive produce requests for one queue are combined, and so are consecutive removals.
 """
 
@@ -34,7 +36,7 @@ from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, 
 from message_queue.core.sequence_sets import SequenceSet, Spans
 
 META_SHARING_MS: Final = 5
-"""The maximum age of a meta, and thus of its timestamp, that a new message may share."""
+"""How long a meta, including its timestamp, may be reused for new messages."""
 LsnSpans = Iterable[tuple[int, int]]
 """Ranges of consecutive packed LSNs, each as (first, last)."""
 
@@ -163,7 +165,7 @@ class ProduceBatch(Struct, eq=False):
         return drafts
 
     def proposed(self, first: int) -> int:
-        """Record that the drafts received the LSNs from `first`, and return how many they use."""
+        """Assign consecutive LSNs, starting at `first`, and return the number of LSNs used."""
         for lsn, (offset, _, mark) in enumerate(self.marks, first + self.messages):
             mark.message_lsn, mark.mark_lsn = first + offset, lsn
         return self.messages + len(self.marks)
@@ -172,8 +174,8 @@ class ProduceBatch(Struct, eq=False):
 class PurgeProgress(Struct, eq=False):
     """A purge in progress.
 
-    Each slice is one record, and the next slice starts when the previous one has committed. This
-    keeps every step short on both the leader and the followers.
+    A purge removes messages in slices, with one record per slice. The next slice starts when the
+    previous one has committed. This keeps every step short on both the leader and the followers.
     """
 
     token: int
@@ -212,7 +214,10 @@ class RemovalBatch(Struct, eq=False):
 
 
 class SettingChange(Struct, frozen=True):
-    """A change to a queue's settings or to a note. `token` is 0 if no client awaits a response."""
+    """A change to a queue's settings, or to a note that records an unfinished move of messages.
+
+    `token` is 0 if no client awaits a response.
+    """
 
     token: int
     response: Response

@@ -26,7 +26,7 @@ def stopped_ms(record: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: b
     """Estimate how long a node was stopped since it stored `record`.
 
     If the machine kept running, use the smaller of the wall clock's and the monotonic clock's
-    elapsed time. After a reboot, only the wall clock can tell, and a majority must later confirm
+    elapsed time. After a reboot, only the wall clock is usable, and a majority must later confirm
     the result. A node without peers (`alone`) has no such check, so it counts at most the machine's
     uptime.
     """

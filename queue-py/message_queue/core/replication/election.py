@@ -201,8 +201,9 @@ class Election:
     def _count_pre_votes(self) -> None:
         """Request votes if the pre-votes show that the election can succeed.
 
-        A majority of voters suffices. If there are too few voters, all replicas must agree. A
-        majority of empty replicas suffices only to bootstrap a partition that no reply knows.
+        Normally, a majority of the replicas must agree and have the status VOTER. Without such a
+        majority, all replicas must agree. A majority of empty replicas is enough only to bootstrap
+        a new partition, and only if every reply comes from an empty replica.
         """
         own_status = self._state.status
         granted = {self._step.me: own_status}
@@ -240,7 +241,7 @@ class Election:
         step.emit("takeover_started", state.partition, self.epoch)
         ring = step.placement.version(state)
         step.persist(EpochRecord(state.partition, self.epoch, ring), state)
-        step.defer(OwnWrite(state.partition, self.epoch, -1))
+        step.defer(OwnWrite(state.partition, self.epoch, -1))  # -1 stands for a vote.
         self._request_votes()
 
     def _request_votes(self) -> None:
@@ -355,8 +356,8 @@ class Election:
     def _finish_fetch(self) -> None:
         """Win the election once all bodies are stored locally.
 
-        A put that no replica can read is abandoned, but only after every replica has voted. Until
-        then the partition stays unavailable, so that no recoverable message is lost.
+        A put whose body no replica can read is dropped, but only after every replica has voted.
+        Until then the partition stays unavailable, so that no recoverable message is lost.
         """
         fetch = self._fetch
         if fetch is None or self.phase is not Phase.FETCH:

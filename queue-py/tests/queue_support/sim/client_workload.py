@@ -187,7 +187,7 @@ class ClientWorkload:
         return self._bodies
 
     async def inject_faults(self) -> None:
-        """Break connections at random, and also nodes unless the run is calm."""
+        """Inject random network faults and, unless the run is calm, node failures."""
         world, rng, net = self.world, self.rng, self.world.net
         while not self.stopped:
             await world.sleep(rng.uniform(0.1, 1.5))

@@ -111,7 +111,10 @@ class LaggingIndex:
 
 
 def test_bodies_stay_cached_until_local_disk_has_them() -> None:
-    """Creating an entry for each such message would take more memory and five times the work."""
+    """Messages that are not yet on the local disk stay in batches.
+
+    A separate entry for each message would take more memory and five times the work.
+    """
     index_view = LaggingIndex()
     queues = PartitionQueues(3, index_view)
     for first in (1, 1 + RUN_LENGTH):
