@@ -138,7 +138,7 @@ class CacheNode(Blocking[embedded.CacheNode]):
             A `Memoized` function, or a decorator that returns one.
         """
         return (
-            partial(Memoized, self, how=options)
+            partial(Memoized, self, options=options)
             if function is None
             else Memoized(self, function, options)
         )
@@ -151,14 +151,14 @@ class Memoized(Generic[P, T]):
     connection. If another thread is already computing the same result, the caller waits for it.
     """
 
-    def __init__(self, cache: CacheNode, function: Callable[P, T], how: dict[str, Any]) -> None:
+    def __init__(self, cache: CacheNode, function: Callable[P, T], options: dict[str, Any]) -> None:
         decorated: Any = function
         self._function_type = type(decorated)
         if self._function_type in (classmethod, staticmethod):
             function = decorated.__func__
         functools.update_wrapper(self, function)
         self._cache = cache
-        self._options = how
+        self._options = options
         self._bound_node: embedded.CacheNode | None = None  # Changes after a fork.
         self._inner: AsyncMemoized[P, T]
 

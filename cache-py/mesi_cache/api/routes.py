@@ -85,39 +85,39 @@ class Handlers:
 
     def write(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /write`."""
-        return self._change(request, schemas.decode_write)
+        return self._handle_write(request, schemas.decode_write)
 
     def cas(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /cas`."""
-        return self._change(request, schemas.decode_cas)
+        return self._handle_write(request, schemas.decode_cas)
 
     def delete(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /delete`."""
-        return self._change(request, schemas.decode_delete)
+        return self._handle_write(request, schemas.decode_delete)
 
     def incr(self, request: Request) -> MaybeCoroutine:
         """Handle `POST /incr`."""
-        return self._change(request, schemas.decode_incr)
+        return self._handle_write(request, schemas.decode_incr)
 
-    def _change(
+    def _handle_write(
         self, request: Request, decode: Callable[[bytes], schemas.KeyOperation]
     ) -> MaybeCoroutine:
         if self._offload_parsing and is_expensive_to_parse(request.body):
-            return self._change_large(request, decode)
+            return self._handle_large_write(request, decode)
         key, operation = decode(request.body)
         idempotency_key = schemas.idempotency_key(request.headers) if request.headers else None
         if idempotency_key is not None:
-            return self._change_async(request, key, operation, idempotency_key)
+            return self._apply_write(request, key, operation, idempotency_key)
         self._service.begin(key, operation, _ResponseWriter(request, key, operation, self._metrics))
         return None
 
-    async def _change_large(
+    async def _handle_large_write(
         self, request: Request, decode: Callable[[bytes], schemas.KeyOperation]
     ) -> None:
         key, operation = await run_offloaded(decode, request.body)
-        await self._change_async(request, key, operation, schemas.idempotency_key(request.headers))
+        await self._apply_write(request, key, operation, schemas.idempotency_key(request.headers))
 
-    async def _change_async(
+    async def _apply_write(
         self, request: Request, key: str, operation: Operation, idempotency_key: str | None
     ) -> None:
         response = await self._service.change(key, operation, idempotency_key)
@@ -127,8 +127,8 @@ class Handlers:
 
     async def mread(self, request: Request) -> None:
         """Handle `POST /mread`. Read in chunks until the response reaches its size limit."""
-        requested = decode_json(request.body, _read_many_decoder).keys
-        keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(requested)]
+        raw_keys = decode_json(request.body, _read_many_decoder).keys
+        keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(raw_keys)]
         results: list[object] = []
         size, chunk_size = 0, FIRST_READ_CHUNK
         while len(results) < len(keys) and size < MAX_READ_BYTES:

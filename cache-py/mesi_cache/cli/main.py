@@ -19,7 +19,7 @@ from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal
 T = TypeVar("T")
 
 
-def _plan(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
+def _plan_dev_cluster(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
     """Describe a local development cluster of `count` nodes on consecutive ports."""
     urls = [f"http://{dev_cluster.HOST}:{port + index}" for index in range(count)]
     names = [f"node{'ABCDEFG'[index]}" for index in range(count)]
@@ -41,7 +41,7 @@ def _plan(port: int, count: int, directory: Path) -> list[dev_cluster.NodeSpec]:
 main = commands.create_program(
     dev_cluster.ClusterSpec(
         package="mesi_cache",
-        plan=_plan,
+        plan=_plan_dev_cluster,
         example_command="mesi-cache set city Balikpapan && mesi-cache get city",
     ),
     "A distributed cache that never returns stale values.",

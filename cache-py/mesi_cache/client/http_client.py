@@ -231,7 +231,7 @@ class CacheClient:
         Raises:
             KeyReused: `once` was already used for a different write.
         """
-        return (await self._change("/write", key, once, **_value_fields(value, ttl))).version
+        return (await self._send_write("/write", key, once, **_value_fields(value, ttl))).version
 
     async def cas(
         self,
@@ -262,7 +262,9 @@ class CacheClient:
         fields = _value_fields(value, None if isinstance(ttl, EllipsisType) else ttl)
         if ttl is None:
             fields["ttl_ms"] = 0
-        result = await self._change("/cas", key, once, expected_version=expected_version, **fields)
+        result = await self._send_write(
+            "/cas", key, once, expected_version=expected_version, **fields
+        )
         if result.error:
             raise VersionMismatch(key, result.version)
         return result.version
@@ -277,7 +279,7 @@ class CacheClient:
         Returns:
             Whether the key existed.
         """
-        return (await self._change("/delete", key, once)).deleted
+        return (await self._send_write("/delete", key, once)).deleted
 
     async def incr(
         self, key: str, by: int = 1, *, ttl: float | None = None, once: str | None = None
@@ -296,7 +298,7 @@ class CacheClient:
         Raises:
             NotAnInteger: The value is not an integer, or the sum is out of range.
         """
-        result = await self._change("/incr", key, once, by=by, ttl_ms=ttl_to_ms(ttl) or None)
+        result = await self._send_write("/incr", key, once, by=by, ttl_ms=ttl_to_ms(ttl) or None)
         if result.error:
             raise NotAnInteger(f"the value of {key!r} is not an integer in range")
         return int(bytes(result.value))
@@ -339,7 +341,7 @@ class CacheClient:
                 _raise_if_unavailable(row)
         return versions
 
-    async def _change(self, path: str, key: str, once: str | None, **fields: object) -> Row:
+    async def _send_write(self, path: str, key: str, once: str | None, **fields: object) -> Row:
         body = {"key": check_key(key), **fields}
         definite, failures = True, []
         for url in self._urls:

@@ -167,7 +167,7 @@ def _parse_integer(value: bytes | None) -> int | None:
     return int(value) if digits.isdigit() and len(digits) <= 19 else None
 
 
-def expired(record: Record, wall_ms: float) -> bool:
+def is_expired(record: Record, wall_ms: float) -> bool:
     """Return whether the value's TTL has expired.
 
     Only the home may act on the result, and it must log a delete first.

@@ -20,11 +20,13 @@ from mesi_cache.vendor.nodekit.system import files
 
 def startup_configs(slots: Sequence[Config]) -> list[Config]:
     """Return the configuration for each slot: existing members first, then joining ones."""
-    known = {url for slot in slots for url in _stored_addresses(slot)}
-    if not known or len(slots) == 1:
+    member_urls = {url for slot in slots for url in _stored_addresses(slot)}
+    if not member_urls or len(slots) == 1:
         return list(slots)  # Either the first start, or a single member that may have moved.
     configs = [
-        slot if slot.url in known else replace(slot, peers=(), join=tuple(sorted(known)))
+        slot
+        if slot.url in member_urls
+        else replace(slot, peers=(), join=tuple(sorted(member_urls)))
         for slot in slots
     ]
     return sorted(configs, key=lambda slot: bool(slot.join))

@@ -260,7 +260,7 @@ class _Computations(Generic[T]):
         least as new as the last invalidation.
         """
         token = f"{self._token_prefix}-{next(self._token_numbers)}"
-        version = await self._replace(key, version, _marker(token), CLAIM_TTL_S)
+        version = await self._replace(key, version, _encode_claim(token), CLAIM_TTL_S)
         if not version:
             return None
         computation = asyncio.ensure_future(self._compute(key, token, version, compute))
@@ -275,16 +275,16 @@ class _Computations(Generic[T]):
         task = asyncio.ensure_future(compute())
         try:
             while not (await asyncio.wait((task,), timeout=CLAIM_TTL_S / 3))[0]:
-                version = await self._try_replace(key, version, _marker(token), CLAIM_TTL_S)
+                version = await self._try_replace(key, version, _encode_claim(token), CLAIM_TTL_S)
             encoded, result = self._results.encode(task.result())
             if len(encoded) > MAX_RESULT_BYTES:
                 log.warning("%s: a result of %d bytes is too large to cache", key, len(encoded))
                 encoded = b""
-                await self._try_replace(key, version, _marker(""), 0.001)
+                await self._try_replace(key, version, _encode_claim(""), 0.001)
         except BaseException:
             task.cancel()
             # Release the claim, so that the next caller can take it.
-            await self._try_replace(key, version, _marker(""), 0.001)
+            await self._try_replace(key, version, _encode_claim(""), 0.001)
             raise
         if encoded:
             await self._try_replace(key, version, encoded, self._ttl_ms / 1000)
@@ -303,7 +303,7 @@ class _Computations(Generic[T]):
         return outcome.version if outcome.status == "done" else 0
 
 
-def _marker(token: str) -> bytes:
+def _encode_claim(token: str) -> bytes:
     return _encode(StoredResult(pending=token))
 
 

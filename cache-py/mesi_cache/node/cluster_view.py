@@ -226,7 +226,7 @@ class ClusterView:
                 request_id, waiting[member] = stack.enter_context(self._replies.expect())
                 peers.send(member, LinesRequest(search, after, request_id))
             responses = {
-                self._machine.settings.me: await self._lines(LinesRequest(search, after, 0))
+                self._machine.settings.me: await self._find_lines(LinesRequest(search, after, 0))
             }
             if waiting:
                 await asyncio.wait(waiting.values(), timeout=REPLY_TIMEOUT_S)
@@ -260,13 +260,13 @@ class ClusterView:
             task.add_done_callback(self._reply_tasks.discard)
 
     async def _reply(self, member: str, request: LinesRequest) -> None:
-        self._require_peers().send(member, await self._lines(request))
+        self._require_peers().send(member, await self._find_lines(request))
 
     def on_response(self, response: LinesResponse) -> None:
         """Deliver a peer's reply to the waiting `copies` call."""
         self._replies.resolve(response.request_id, response)
 
-    async def _lines(self, request: LinesRequest) -> LinesResponse:
+    async def _find_lines(self, request: LinesRequest) -> LinesResponse:
         search = request.search.lower()
 
         def matches(key: str) -> bool:
@@ -304,12 +304,15 @@ class _LatencySampler:
             "miss": metrics.miss_ms,
             "write": metrics.write_ms,
         }
-        self._seen = dict.fromkeys(self._kinds, 0)
+        self._previous_counts = dict.fromkeys(self._kinds, 0)
 
     def latest(self, kind: str) -> Percentiles | None:
         """Return percentiles of the samples since the previous call, or None if there are none."""
         latency = self._kinds[kind]
-        new_count, self._seen[kind] = latency.count - self._seen[kind], latency.count
+        new_count, self._previous_counts[kind] = (
+            latency.count - self._previous_counts[kind],
+            latency.count,
+        )
         if not new_count:
             return None
         percentiles = latency.recent_percentiles(new_count)

@@ -284,7 +284,7 @@ class MembershipChanges:
             self._require_peers().send(target, RecordResponse(request.version, request.key, record))
             return
         home = self._machine.placement.home
-        rows, after = await self._memory.page(request.after, lambda key: home(key) == target)
+        rows, after = await self._memory.export_page(request.after, lambda key: home(key) == target)
         self._require_peers().send(
             target, PageResponse(request.version, request.after, rows, after)
         )

@@ -109,7 +109,7 @@ class MainMemory:
         ]
         self._lease_ms = config.lease_ms
         self._epoch_record, self._epoch_path = epoch_record, config.data_dir / "started.json"
-        stored = store.restored()
+        stored = store.read_saved_state()
         self.restored = RestoredState(
             [
                 *stored.applied,
@@ -161,7 +161,7 @@ class MainMemory:
                 write_log, logged = WriteLog.recover(directory, strict=config.fsync == "always")
             me = own_name(config)
             store = _open_store(config, me, reader, writer, logged)
-            sources = {row[0] for row in store.restored().applied}
+            sources = {row[0] for row in store.read_saved_state().applied}
             sources |= {entry.source for entry in logged}
             members_file = MembersFile.open(config, me, sources - {""})
             # This must be durable before the first grant. It keeps the longest earlier lease until
@@ -498,13 +498,13 @@ class MainMemory:
         """Return whether there is a record or a tombstone for `key`."""
         return key in self._pending or await self._store.has(key)
 
-    async def page(
+    async def export_page(
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
         """Export a page of rows for a handover. See `Store.export_page`."""
         if self._unsaved_count:
             await self._save()
-        return await self._store.page(after, should_include)
+        return await self._store.export_page(after, should_include)
 
     async def import_page(self, rows: bytes) -> None:
         """Import a page from another home. Local records are newer and take precedence."""

@@ -187,14 +187,14 @@ class OriginStore(FileStore):
     def _read_local(
         self, keys: Sequence[str]
     ) -> tuple[dict[str, Record], dict[str, PendingWriteBack]]:
-        local = self._file.rows(keys)
+        local = self._file.read_records(keys)
         return local, self._file.pending_writes(list(local)) if local else {}
 
     def _read_versions(
         self, keys: Sequence[str]
     ) -> tuple[dict[str, OriginVersion], dict[str, int]]:
         # Read the floors last. A version that was removed in between is already in its floor.
-        return self._file.origin_versions(keys), self._file.floors(keys)
+        return self._file.origin_versions(keys), self._file.read_floors(keys)
 
     async def _read_origin(
         self, keys: Sequence[str], pending: Mapping[str, PendingWriteBack]
@@ -215,7 +215,9 @@ class OriginStore(FileStore):
             values = [e] * len(keys)
         if self.outage_reason and time.monotonic() - started_s > SLOW_FAILURE_S:
             self._fail_fast_until_s = time.monotonic() + SLOW_FAILURE_S
-        if self._file.is_first_release:  # A missing TTL at the origin does not rule out an expiry.
+        if (
+            self._file.is_from_first_release
+        ):  # A missing TTL at the origin does not rule out an expiry.
             values = [
                 OriginValue(value.value, value.ttl_ms or None)
                 if isinstance(value, OriginValue)
@@ -397,11 +399,13 @@ class OriginStore(FileStore):
             )
             result.origin_versions.append((key, origin_version))
             return
-        tries = write.tries + 1 if write.accepted else 0
-        retry_at_ms = now_ms + _backoff_ms(tries) if sent else NEVER_MS + (result.marker or now_ms)
+        attempts = write.attempts + 1 if write.accepted else 0
+        retry_at_ms = (
+            now_ms + _backoff_ms(attempts) if sent else NEVER_MS + (result.marker or now_ms)
+        )
         if retain_ms < INFINITE:
             retry_at_ms = max(retry_at_ms if sent else 0, now_ms + int(retain_ms))
-        result.pending.append((key, PendingWriteBack(record, True, tries, retry_at_ms, sent)))
+        result.pending.append((key, PendingWriteBack(record, True, attempts, retry_at_ms, sent)))
 
     def _to_origin_write(
         self, key: str, write: PendingWriteBack, origin_version: OriginVersion | None, now_ms: int
@@ -422,7 +426,7 @@ class OriginStore(FileStore):
         own_digests, ttl_ms = {value_digest for value_digest, _ in sent}, 0
         if origin_version is not None and origin_version.digest is not None:
             own_digests.add(origin_version.digest)
-            if origin_version.expires_ms and not sent and not self._file.is_first_release:
+            if origin_version.expires_ms and not sent and not self._file.is_from_first_release:
                 ttl_ms = max(0, origin_version.expires_ms - now_ms) + int(MAX_LAG_S * 1000)
         return OriginWrite(key, None, ttl_ms, frozenset(own_digests - {ABSENT_DIGEST}))
 
@@ -541,8 +545,10 @@ def _is_expiry(record: Record) -> bool:
 
 
 def _with_backoff(write: PendingWriteBack, now_ms: int) -> PendingWriteBack:
-    return replace(write, tries=write.tries + 1, retry_at_ms=now_ms + _backoff_ms(write.tries))
+    return replace(
+        write, attempts=write.attempts + 1, retry_at_ms=now_ms + _backoff_ms(write.attempts)
+    )
 
 
-def _backoff_ms(tries: int) -> int:
-    return min(BACKOFF_RANGE_MS[0] << min(tries, 6), BACKOFF_RANGE_MS[1])
+def _backoff_ms(attempts: int) -> int:
+    return min(BACKOFF_RANGE_MS[0] << min(attempts, 6), BACKOFF_RANGE_MS[1])

@@ -132,7 +132,7 @@ class PendingWriteBack:
 
     record: Record
     accepted: bool
-    tries: int
+    attempts: int
     retry_at_ms: int
     sent: tuple[SentWrite, ...]
 
@@ -180,7 +180,7 @@ class SqliteFile:
             self._version_floor = int(metadata.get("versions_from", "0"))
             self.is_registered = metadata.get("met") != "no"  # Registered with the origin.
             # The first release wrote no "met" row, and did not set TTLs in Redis.
-            self.is_first_release = "met" not in metadata
+            self.is_from_first_release = "met" not in metadata
             self.marker = int(metadata.get("mark", "0"))  # The last marker sent to the origin.
             self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         except sqlite3.Error as e:
@@ -196,7 +196,7 @@ class SqliteFile:
 
     # --- Reading ---
 
-    def rows(self, keys: Sequence[str]) -> dict[str, Record]:
+    def read_records(self, keys: Sequence[str]) -> dict[str, Record]:
         """Return the stored records of `keys`, including tombstones."""
         return {
             key: Record(value, version, expires_ms)
@@ -207,24 +207,24 @@ class SqliteFile:
 
     def load(self, keys: Sequence[str]) -> list[Record | None]:
         """Return the records of `keys`, with None for keys that never existed."""
-        found = self.rows(keys)
+        records = self.read_records(keys)
         # Read the floors after the rows. A row that was removed in between has raised its floor in
         # the same transaction.
-        floors = self.floors([key for key in keys if key not in found])
+        floors = self.read_floors([key for key in keys if key not in records])
         for key, floor in floors.items():
-            found[key] = Record(None, floor)
-        return [found.get(key) for key in keys]
+            records[key] = Record(None, floor)
+        return [records.get(key) for key in keys]
 
-    def floors(self, keys: Sequence[str]) -> dict[str, int]:
+    def read_floors(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the version floor of each key whose floor is not 0."""
         buckets = {key: bucket(key) for key in keys}
         rows = self._select("SELECT * FROM floors WHERE bucket IN", list(buckets.values()))
         floors: dict[int, int] = dict(rows)
-        found = {
+        key_floors = {
             key: max(self._version_floor, floors.get(key_bucket, 0))
             for key, key_bucket in buckets.items()
         }
-        return {key: floor for key, floor in found.items() if floor}
+        return {key: floor for key, floor in key_floors.items() if floor}
 
     def origin_versions(self, keys: Sequence[str]) -> dict[str, OriginVersion]:
         """Return the recorded origin version of each key that has one."""
@@ -253,7 +253,7 @@ class SqliteFile:
             key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
         }
 
-    def restored(self) -> RestoredState:
+    def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
         rows = self._writer.execute("SELECT source, floor, operation_id, outcome FROM applied")
         applied_decoder = msgspec.msgpack.Decoder(Outcome | None)
@@ -386,7 +386,9 @@ class SqliteFile:
         """Return whether there is a record or a tombstone for `key`."""
         return self._reader.execute(_KEY_EXISTS, (key,)).fetchone() is not None
 
-    def page(self, after: str, should_include: Callable[[str], bool]) -> tuple[bytes, str | None]:
+    def export_page(
+        self, after: str, should_include: Callable[[str], bool]
+    ) -> tuple[bytes, str | None]:
         """Export a page of rows. The floors come first, followed by each table in `_TABLES`."""
         table, _, last = after.partition(":")
         if not table:
@@ -395,12 +397,12 @@ class SqliteFile:
             return msgspec.msgpack.encode(("floors", floors)), f"{_TABLES[0]}:"
         query = f"SELECT * FROM {table} WHERE key > ? ORDER BY key"  # noqa: S608 - checked
         with closing(self._reader.execute(query, (last,))) as cursor:
-            scanned, more = take_page(cursor, lambda row: row[1])
+            scanned, has_more = take_page(cursor, lambda row: row[1])
         rows = msgspec.msgpack.encode((table, [row for row in scanned if should_include(row[0])]))
-        if more:
+        if has_more:
             return rows, f"{table}:{scanned[-1][0]}"
-        following = _TABLES[_TABLES.index(table) + 1 :]
-        return rows, f"{following[0]}:" if following else None
+        remaining_tables = _TABLES[_TABLES.index(table) + 1 :]
+        return rows, f"{remaining_tables[0]}:" if remaining_tables else None
 
     def import_page(self, content: bytes) -> None:
         """Import an exported page, skipping keys that exist in any local table."""
@@ -512,7 +514,7 @@ class SqliteFile:
         self._writer.executemany(
             "REPLACE INTO owed VALUES (?, ?, ?, ?, ?)",
             [
-                (key, write.accepted, write.tries, write.retry_at_ms, encode(write.sent))
+                (key, write.accepted, write.attempts, write.retry_at_ms, encode(write.sent))
                 for key, write in pending
             ],
         )
@@ -591,10 +593,10 @@ class SqliteFile:
 
 
 def _decode_pending_row(row: tuple[Any, ...]) -> tuple[str, PendingWriteBack]:
-    key, accepted, tries, retry_at_ms, sent, value, version, expires_ms = row
+    key, accepted, attempts, retry_at_ms, sent, value, version, expires_ms = row
     record = Record(value, version, expires_ms)
     return key, PendingWriteBack(
-        record, bool(accepted), tries, retry_at_ms, _sent_decoder.decode(sent)
+        record, bool(accepted), attempts, retry_at_ms, _sent_decoder.decode(sent)
     )
 
 
@@ -624,11 +626,11 @@ class FileStore:
         """Return whether there is a record or a tombstone for `key`."""
         return await self._read(self._file.has, key)
 
-    async def page(
+    async def export_page(
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
-        return await self._read(self._file.page, after, should_include)
+        return await self._read(self._file.export_page, after, should_include)
 
     async def import_page(self, rows: bytes) -> None:
         """Store an exported page, skipping keys that already have a record."""
@@ -645,9 +647,9 @@ class FileStore:
     async def stop(self) -> None:
         """Do nothing, because there are no network connections."""
 
-    def restored(self) -> RestoredState:
+    def read_saved_state(self) -> RestoredState:
         """Return the saved deduplication state."""
-        return self._file.restored()
+        return self._file.read_saved_state()
 
     def close(self) -> None:
         """Close the database."""

@@ -119,7 +119,7 @@ class Store(Protocol):
     async def has(self, key: str) -> bool:
         """Return whether the store has a record or a tombstone for `key`."""
 
-    async def page(
+    async def export_page(
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
         """Export a page of rows for a handover.
@@ -145,7 +145,7 @@ class Store(Protocol):
     async def stop(self) -> None:
         """Close network connections."""
 
-    def restored(self) -> RestoredState:
+    def read_saved_state(self) -> RestoredState:
         """Return the deduplication state that was saved before the restart."""
 
     def close(self) -> None:
@@ -201,14 +201,14 @@ class MemoryStore:
         """Return whether there is a record or a tombstone for `key`."""
         return key in self._records
 
-    async def page(
+    async def export_page(
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
         keys = sorted(key for key in self._records if key > after and should_include(key))
-        rows, more = take_page(((k, self._records[k]) for k in keys), lambda row: row[1].value)
+        rows, has_more = take_page(((k, self._records[k]) for k in keys), lambda row: row[1].value)
         content = msgspec.msgpack.encode((self._version_floor, self._floors, rows))
-        return content, rows[-1][0] if more else None
+        return content, rows[-1][0] if has_more else None
 
     async def import_page(self, rows: bytes) -> None:
         """Store an exported page, skipping keys that already have a record."""
@@ -237,7 +237,7 @@ class MemoryStore:
     async def stop(self) -> None:
         """Do nothing, because there are no connections."""
 
-    def restored(self) -> RestoredState:
+    def read_saved_state(self) -> RestoredState:
         """Return an empty state, because nothing survives a restart."""
         return RestoredState()
 

@@ -95,11 +95,11 @@ async def _load_records(
     """Start main memory with `settings`, and load `keys`."""
     directory = open_directory(settings.data_dir, identity(settings))
     memory = MainMemory.open(settings)
-    found: dict[str, LoadResult] = {}
+    records_by_key: dict[str, LoadResult] = {}
     arrived = asyncio.Event()
 
     def loaded(records: Sequence[tuple[str, LoadResult]]) -> None:
-        found.update(records)
+        records_by_key.update(records)
         arrived.set()
 
     memory.start(
@@ -108,15 +108,15 @@ async def _load_records(
         applied_rows=list,
         on_failure=lambda error: pytest.fail(str(error)),
     )
-    found.update(memory.load(keys))
+    records_by_key.update(memory.load(keys))
     async with asyncio.timeout(20):
-        while len(found) < len(keys):
+        while len(records_by_key) < len(keys):
             arrived.clear()
             await arrived.wait()
     await memory.stop()
     memory.close()
     directory.close()
-    return memory, found
+    return memory, records_by_key
 
 
 def _assert_record(record: LoadResult, version: int, value: object, *, has_ttl: bool) -> None:
@@ -140,7 +140,7 @@ async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
     for settings in _cluster_configs(fixture_dir):
         me, placement = _members(settings)
         own_keys = [key for key in (*expected["keys"], *claim_keys) if placement.home(key) == me]
-        memory, found = await _load_records(settings, own_keys)
+        memory, records_by_key = await _load_records(settings, own_keys)
         assert first_sequence(memory.epoch) > 3 << 40  # Above all old sequence numbers.
         assert memory.lease_wait_ms == 2000
         outcomes |= {
@@ -150,12 +150,12 @@ async def test_cluster_data_is_recovered(fixture_dir: Path) -> None:
         for key in own_keys:
             checked += 1
             if key in claim_keys:  # A claim on an idempotency key.
-                record = found[key]
+                record = records_by_key[key]
                 assert isinstance(record, Record)
                 assert record.version == 1
                 continue
             version, value, has_ttl = expected["keys"][key]
-            _assert_record(found[key], version, value, has_ttl=has_ttl)
+            _assert_record(records_by_key[key], version, value, has_ttl=has_ttl)
     assert checked == len(expected["keys"]) + len(claim_keys)
     for name, path, body, status, response in expected["names"]:
         fingerprint, outcome = outcomes[name]
@@ -172,9 +172,9 @@ async def test_origin_metadata_is_recovered(
     monkeypatch.setattr(main_memory, "HttpOrigin", lambda *_: origin)
     store = "--store=http://127.0.0.1:21390/base"
     settings = _config(fixture_dir, "nodeO", "http://127.0.0.1:21303", store)
-    _, found = await _load_records(settings, list(expected["far"]))
+    _, records_by_key = await _load_records(settings, list(expected["far"]))
     for key, (version, value, has_ttl) in expected["far"].items():
-        _assert_record(found[key], version, value, has_ttl=has_ttl)
+        _assert_record(records_by_key[key], version, value, has_ttl=has_ttl)
     assert origin.values["stored"] == b'"in the log"'
 
 
@@ -187,6 +187,6 @@ async def test_stored_markers_detect_origin_rollback(tmp_path: Path) -> None:
     file = SqliteFile(tmp_path / "memory.db", "me", "fake")
     with ThreadPoolExecutor(1) as reader, ThreadPoolExecutor(1) as writer:
         store = OriginStore(origin, file, reader, writer, keep_until_durable=True)
-        found = await store.load(["k", "gone", "same"])
+        records_by_key = await store.load(["k", "gone", "same"])
     store.close()
-    assert found == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]
+    assert records_by_key == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]

@@ -152,13 +152,15 @@ class Line:
 
     def pending_calls(self) -> list[ClientCall]:
         """Return all calls that are attached to this line, oldest first."""
-        requested = [self.request.call] if self.request is not None and self.request.call else []
-        writing = [
+        request_calls = (
+            [self.request.call] if self.request is not None and self.request.call else []
+        )
+        write_calls = [
             call
             for write in self.pending_writes
             for call in (write.call, *(dependent for dependent, _ in write.dependents))
         ]
-        return [*requested, *writing, *self.waiting]
+        return [*request_calls, *write_calls, *self.waiting]
 
     def is_valid(self, now_ms: float) -> bool:
         """Return whether the lease and the TTL still hold. The line must be in a readable state."""

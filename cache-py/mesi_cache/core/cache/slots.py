@@ -53,15 +53,15 @@ class Lru(OrderedDict[str, Line]):
         each chunk has been sorted, so that the caller can return to the event loop.
         """
         lines = list(dict.values(self))
-        by_use: dict[int, Line] = {}
+        lines_by_last_use: dict[int, Line] = {}
         runs: list[list[int]] = []
         while lines:
             chunk = {line.last_used: line for line in lines[-SORT_CHUNK_SIZE:]}
             del lines[-SORT_CHUNK_SIZE:]
-            by_use |= chunk
+            lines_by_last_use |= chunk
             runs.append(sorted(chunk))
             yield None
-        yield from map(by_use.pop, merge(*runs))
+        yield from map(lines_by_last_use.pop, merge(*runs))
 
 
 class S3Fifo(dict[str, Line]):

@@ -37,7 +37,7 @@ from mesi_cache.core.messages import (
     Renew,
     RenewAck,
 )
-from mesi_cache.core.records import ABSENT, Claim, Outcome, Record, evaluate, expired
+from mesi_cache.core.records import ABSENT, Claim, Outcome, Record, evaluate, is_expired
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import LogEntry, Step
@@ -208,7 +208,7 @@ class Directory:
             return Event.REQUEST
         if entry.state is State.EM and request.source in entry.copies:
             return Event.RETURN
-        if expired(entry.record, step.wall_ms):
+        if is_expired(entry.record, step.wall_ms):
             request.result = None  # Any earlier evaluation was based on the expired value.
             return Event.EXPIRED
         if entry.state is State.EM:

@@ -17,7 +17,7 @@ from mesi_cache.core.records import (
     Record,
     Write,
     evaluate,
-    expired,
+    is_expired,
 )
 
 WALL_MS = 1_000.0
@@ -60,11 +60,11 @@ def test_evaluate(
     assert evaluate(operation, before, WALL_MS) == (outcome, after)
 
 
-def test_expired() -> None:
-    assert expired(Record(b"1", 1, 1_000), 1_000.0)
-    assert not expired(Record(b"1", 1, 1_001), 1_000.0)
-    assert not expired(Record(b"1", 1), 1e15)
-    assert not expired(Record(None, 2, 5), 1_000.0)
+def test_is_expired() -> None:
+    assert is_expired(Record(b"1", 1, 1_000), 1_000.0)
+    assert not is_expired(Record(b"1", 1, 1_001), 1_000.0)
+    assert not is_expired(Record(b"1", 1), 1e15)
+    assert not is_expired(Record(None, 2, 5), 1_000.0)
 
 
 def test_outcomes_are_kept_until_floor_passes_them() -> None:

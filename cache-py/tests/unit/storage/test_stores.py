@@ -117,9 +117,9 @@ async def test_idempotency_rows_are_kept_until_they_expire(
         (f"n{number}", "fingerprint", int(NOW_MS) + number, Outcome("done", 1)) for number in (5, 9)
     ]
     await SqliteStore(file, *threads).save(SaveBatch([], [], rows, NOW_MS))
-    assert file.restored().idempotency_rows == rows
+    assert file.read_saved_state().idempotency_rows == rows
     await SqliteStore(file, *threads).save(SaveBatch([], [], [], NOW_MS + 6))
-    assert file.restored().idempotency_rows == rows[1:]
+    assert file.read_saved_state().idempotency_rows == rows[1:]
     file.close()
 
 
@@ -137,7 +137,7 @@ async def _hand_over(source: Store, target: Store, *keys: str) -> int:
     after: str | None = ""
     pages = 0
     while after is not None:
-        rows, after = await source.page(after, lambda key: key in keys)
+        rows, after = await source.export_page(after, lambda key: key in keys)
         await target.import_page(rows)
         pages += 1
     return pages
