@@ -67,7 +67,7 @@ async def test_collected_tombstones_raise_version_floor(
     for number, key in enumerate(keys):
         await save(backend, (key, Record(None, number + 1)), ("alive", Record(b"1", number + 1)))
     if isinstance(backend, SqliteStore):
-        rows = len(backend._file.rows(keys))
+        rows = len(backend._file.read_records(keys))
     else:
         assert isinstance(backend, MemoryStore)
         rows = len(backend._records) - 1
