@@ -38,8 +38,9 @@ NO_SIZE_LIMIT = 1 << 62  # Only the node knows its --max_body_bytes.
 class Row(msgspec.Struct, frozen=True):
     """A node's result for one key or for a whole request.
 
-    `value` is JSON text, and is empty if the key is absent. `definite` is None unless the key is
-    unavailable. In that case it indicates whether the request certainly had no effect.
+    `value` is JSON text, and is empty if the key is absent. `definite` is None if the node served
+    the request. If the key was unavailable, `definite` is True when the request certainly had no
+    effect, and False when it may have been applied.
     """
 
     key: str = ""

@@ -175,7 +175,7 @@ class StandIns:
         return await asyncio.to_thread(_is_free, slot)
 
     def _removed_slots(self, members: set[str]) -> list[Config]:
-        """Return the members that are no longer in the list but have data on this machine."""
+        """Return the slots that were removed from the list but still have data on this machine."""
         listed = {slot.url for slot in self._slots}.union(self._slots[0].peers)
         unlisted = sorted({*members, *self._by_url} - listed)
         slots = [self._config_for(url.partition("://")[2]) for url in unlisted]

@@ -173,7 +173,7 @@ class Member:
             log.warning("stopped before all writes reached the store: they remain in the log")
             await self.node.abandon()
         self._hub.close()
-        await self._peers.links.stop()  # First, because the server waits for its handlers.
+        await self._peers.links.stop()  # The server would otherwise wait for the link handlers.
         await self._server.stop(CLOSE_TIMEOUT_S)
 
 

@@ -512,7 +512,7 @@ class MainMemory:
         await self._store.import_page(rows)
 
     async def set_version_floor(self, version: int) -> None:
-        """Make keys without a record start above `version`, after data has been lost."""
+        """Raise the version floor after data has been lost, so that no version is reused."""
         await self._store.set_version_floor(version)
         self._read_cache = ReadCache(self._read_cache.max_bytes)
 

@@ -54,8 +54,8 @@ log = logging.getLogger(__name__)
 PUT_CHUNK_SIZE = 500
 LATE_WRITE_WINDOW_MS = 300_000
 BACKOFF_RANGE_MS = (1_000, 60_000)
-MAX_LAG_S = 5.0  # By then, a write-through request has already timed out.
-SLOW_FAILURE_S = 1.0
+MAX_LAG_S = 5.0  # A write-through request times out before this much time has passed.
+SLOW_FAILURE_S = 1.0  # After a failure this slow, reads fail immediately for the same duration.
 INFINITE = float("inf")
 ABSENT_DIGEST = b""  # Stands for an absent value in sets of digests.
 
@@ -94,9 +94,9 @@ class OriginStore(FileStore):
         self._keep_until_durable = keep_until_durable
         self._registered = False
         self._register_lock = asyncio.Lock()
-        self._fail_fast_until_s = 0.0  # Set after a slow failure.
+        self._fail_fast_until_s = 0.0  # See `SLOW_FAILURE_S`.
         self._has_probed = False
-        self._rollback_count = 0  # Times that the origin has reverted to older data.
+        self._rollback_count = 0  # How often the origin has reverted to older data.
         self._rejection_warning = ""
         self._last_write_error = ""
         self._recently_pending: dict[str, float] = {}  # Key -> when it became pending.
@@ -215,9 +215,8 @@ class OriginStore(FileStore):
             values = [e] * len(keys)
         if self.outage_reason and time.monotonic() - started_s > SLOW_FAILURE_S:
             self._fail_fast_until_s = time.monotonic() + SLOW_FAILURE_S
-        if (
-            self._file.is_from_first_release
-        ):  # A missing TTL at the origin does not rule out an expiry.
+        if self._file.is_from_first_release:
+            # The first release set no TTLs at the origin, so a value without one may still expire.
             values = [
                 OriginValue(value.value, value.ttl_ms or None)
                 if isinstance(value, OriginValue)
@@ -365,7 +364,7 @@ class OriginStore(FileStore):
             results += await self._origin.put(changes[start : start + PUT_CHUNK_SIZE])
         if self._retain_ms and None in results:
             result.marker = max(now_ms, self._file.marker + 1)
-            # Without the marker, these writes will be sent again.
+            # Ignoring a failure is safe: a missing marker only causes these writes to be resent.
             with suppress(StoreUnavailableError):
                 await self._origin.set_marker(self._owner, result.marker)
         for (key, write), error in zip(writes.items(), results, strict=True):
@@ -391,7 +390,7 @@ class OriginStore(FileStore):
         sent = tuple(attempt for attempt in write.sent if attempt[1] > now_ms)
         retain_ms = 0.0 if _is_expiry(record) else self._retain_ms
         if write.accepted and retain_ms < INFINITE:
-            retain_ms = 0.0  # The value was just verified after the loss window.
+            retain_ms = 0.0  # The loss window has passed, and the origin still has the value.
         if not sent and not retain_ms:
             value_digest = digest(record.value)
             origin_version = OriginVersion(
@@ -467,7 +466,7 @@ class OriginStore(FileStore):
             if not self._file.is_registered:
                 if was_known:
                     log.warning(
-                        "the store knows this node, but its data directory is new: starting at "
+                        "this node is registered in the store, but its data directory is new: using "
                         "higher versions so that none is reused"
                     )
                 versions_from = int(time.time() * 1000) if was_known else 0

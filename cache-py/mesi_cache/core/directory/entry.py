@@ -15,7 +15,7 @@ class Copy:
     ) -> None:
         self.sequence = sequence
         self.until_ms = until_ms  # End of the grant's lease. A renewal may extend it.
-        self.incarnation = incarnation  # The holder's incarnation. A restart voids the copy.
+        self.incarnation = incarnation  # The holder's incarnation. It loses the copy on restart.
         self.request_id = request_id  # The request that was granted.
         self.state = state  # The granted state: S, E or M.
 
