@@ -43,7 +43,7 @@ async def claim_slot(slots: Sequence[Config], timeout_s: float) -> MemberResourc
         ConfigError: A slot cannot be opened for a reason that waiting does not fix.
     """
     loop = asyncio.get_running_loop()
-    started = next_request_at = loop.time()
+    started_at = next_request_at = loop.time()
     while True:
         for slot in await asyncio.to_thread(startup_configs, slots):
             try:
@@ -51,7 +51,7 @@ async def claim_slot(slots: Sequence[Config], timeout_s: float) -> MemberResourc
             except SlotInUseError as e:
                 error = e
         now = loop.time()
-        if now >= started + timeout_s:
+        if now >= started_at + timeout_s:
             raise error
         if now >= next_request_at:
             next_request_at = now + RELEASE_RETRY_S
@@ -80,8 +80,8 @@ async def _request_release(slot: Config) -> None:
     context = TlsContexts(slot.tls).client if slot.tls else True
     try:
         async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)) as http,
-            http.post(
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(RELEASE_RETRY_S)) as session,
+            session.post(
                 slot.url + RELEASE_PATH, headers={CLUSTER_SECRET_HEADER: secret}, ssl=context
             ) as response,
         ):
@@ -143,29 +143,29 @@ class StandIns:
 
     async def watch(self) -> None:
         """Start and stop stand-ins as slots become vacant or are requested, until canceled."""
-        vacant: set[str] = set()
+        vacant_urls: set[str] = set()
         while True:
             await asyncio.sleep(VACANCY_CHECK_S)
-            members, changing = _member_urls(self._member)
-            removed = self._removed_slots(members)
-            for slot in (*self._slots, *removed):
+            member_urls, is_change_in_progress = _member_urls(self._member)
+            removed_slots = self._removed_slots(member_urls)
+            for slot in (*self._slots, *removed_slots):
                 url = slot.url
                 stand_in = self._by_url.get(url)
                 if stand_in is not None:
                     if stand_in.release_requested.is_set():
                         await self._release(stand_in)
-                    elif slot in removed and not changing:
-                        if url in members:
+                    elif slot in removed_slots and not is_change_in_progress:
+                        if url in member_urls:
                             await self._member.node.change_members("leave", url, lost=False)
                         else:  # It has handed over its keys.
                             await self._release(stand_in)
                             await asyncio.to_thread(archive_data_dir, slot)
                 elif not await self._is_vacant(slot):
-                    vacant.discard(url)
-                elif url not in vacant:
-                    vacant.add(url)
+                    vacant_urls.discard(url)
+                elif url not in vacant_urls:
+                    vacant_urls.add(url)
                 else:
-                    vacant.discard(url)
+                    vacant_urls.discard(url)
                     await self._start_stand_in(slot)
 
     async def _is_vacant(self, slot: Config) -> bool:
@@ -174,10 +174,10 @@ class StandIns:
             return False
         return await asyncio.to_thread(_is_free, slot)
 
-    def _removed_slots(self, members: set[str]) -> list[Config]:
+    def _removed_slots(self, member_urls: set[str]) -> list[Config]:
         """Return the slots that were removed from the list but still have data on this machine."""
         listed = {slot.url for slot in self._slots}.union(self._slots[0].peers)
-        unlisted = sorted({*members, *self._by_url} - listed)
+        unlisted = sorted({*member_urls, *self._by_url} - listed)
         slots = [self._config_for(url.partition("://")[2]) for url in unlisted]
         return [slot for slot in slots if slot.url in self._by_url or has_local_data(slot)]
 

@@ -117,12 +117,12 @@ class OriginStore(FileStore):
     @property
     def warnings(self) -> Sequence[str]:
         """The origin's durability warnings, and any failures of individual writes."""
-        waiting = (
+        pending_warning = (
             f"writes are waiting for the store: {self._last_write_error}"
             if self.pending_count and self._last_write_error
             else ""
         )
-        return [*self._origin.warnings, *filter(None, (self._rejection_warning, waiting))]
+        return [*self._origin.warnings, *filter(None, (self._rejection_warning, pending_warning))]
 
     @property
     def pending_count(self) -> int:
@@ -164,25 +164,25 @@ class OriginStore(FileStore):
             return await self.load(keys)
         # Read the floors after the origin, because registering with it can raise them.
         origin_versions, floors = await self._read(self._read_versions, keys)
-        found: dict[str, LoadResult] = {key: Record(None, floor) for key, floor in floors.items()}
-        found |= {key: record for key, record in local.items() if key in authoritative}
+        results: dict[str, LoadResult] = {key: Record(None, floor) for key, floor in floors.items()}
+        results |= {key: record for key, record in local.items() if key in authoritative}
         new_versions: list[tuple[str, OriginVersion]] = []
         for key, origin_value in values.items():
             previous = origin_versions.get(key) or OriginVersion(floors.get(key, 0), None, 0)
             write = pending.get(key)
             if isinstance(origin_value, StoreUnavailableError):
-                found[key] = origin_value
+                results[key] = origin_value
             elif write is not None and self._is_own_value(write, origin_value):
-                found[key] = write.record
+                results[key] = write.record
             else:
                 if write is not None:
                     previous = OriginVersion(write.record.version, digest(write.record.value), 0)
-                found[key], new_version = _reconcile(previous, origin_value)
+                results[key], new_version = _reconcile(previous, origin_value)
                 if new_version is not None:
                     new_versions.append((key, new_version))
         if new_versions:
             await self._write(self._file.record_origin_versions, new_versions)
-        return [found.get(key) for key in keys]
+        return [results.get(key) for key in keys]
 
     def _read_local(
         self, keys: Sequence[str]
@@ -460,30 +460,30 @@ class OriginStore(FileStore):
         async with self._register_lock:
             if self._registered:
                 return
-            was_known = await self._origin.register(self._owner)
+            was_registered = await self._origin.register(self._owner)
             for warning in self._origin.warnings:
                 log.warning("%s", warning)
             if not self._file.is_registered:
-                if was_known:
+                if was_registered:
                     log.warning(
                         "this node is registered in the store, but its data directory is new: using "
                         "higher versions so that none is reused"
                     )
-                versions_from = int(time.time() * 1000) if was_known else 0
+                versions_from = int(time.time() * 1000) if was_registered else 0
                 await self._write(self._file.mark_registered, versions_from)
             self._registered = True
 
     async def _update_outage(self, results: Sequence[object]) -> None:
         """If every request failed, probe the origin to check whether it is down as a whole."""
-        failed = [error for error in results if isinstance(error, StoreUnavailableError)]
-        if len(failed) < len(results):
+        errors = [error for error in results if isinstance(error, StoreUnavailableError)]
+        if len(errors) < len(results):
             self.outage_reason = ""
-        elif failed:
+        elif errors:
             try:
                 await self._origin.check()
                 self.outage_reason = ""
             except StoreUnavailableError:
-                self.outage_reason = self.outage_reason or str(failed[0])
+                self.outage_reason = self.outage_reason or str(errors[0])
 
     def _log_rejection(self, key: str, error: WriteRejectedError) -> None:
         if not self._rejection_warning:
