@@ -309,10 +309,8 @@ class _LatencySampler:
     def latest(self, kind: str) -> Percentiles | None:
         """Return percentiles of the samples since the previous call, or None if there are none."""
         latency = self._kinds[kind]
-        new_count, self._previous_counts[kind] = (
-            latency.count - self._previous_counts[kind],
-            latency.count,
-        )
+        new_count = latency.count - self._previous_counts[kind]
+        self._previous_counts[kind] = latency.count
         if not new_count:
             return None
         percentiles = latency.recent_percentiles(new_count)

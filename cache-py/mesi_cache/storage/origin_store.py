@@ -466,8 +466,8 @@ class OriginStore(FileStore):
             if not self._file.is_registered:
                 if was_registered:
                     log.warning(
-                        "this node is registered in the store, but its data directory is new: using "
-                        "higher versions so that none is reused"
+                        "this node is registered in the store, but its data directory is new: "
+                        "using higher versions so that none is reused"
                     )
                 versions_from = int(time.time() * 1000) if was_registered else 0
                 await self._write(self._file.mark_registered, versions_from)

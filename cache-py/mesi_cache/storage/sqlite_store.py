@@ -11,8 +11,8 @@ for an external origin (see `origin_store.py`). Its tables are:
     retries       Outcomes by idempotency key.
     about         Metadata of the file, including the last marker sent to the origin.
 
-A *marker* is an increasing number that is written to the origin after each write-back. It lets the
-home detect that the origin has lost writes.
+A *marker* is an increasing number that a write-back can store at the origin after its values. It
+lets the home detect that the origin has lost writes.
 
 `SqliteFile` is called only from worker threads. It uses one connection for writing and another for
 reading, which WAL mode allows to run concurrently.
