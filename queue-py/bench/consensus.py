@@ -67,7 +67,7 @@ class QueueReplication:
         if effects.batch:
             for record in effects.persist:
                 encode(record)
-            self.apply_effects(n, self.nodes[n].durable(effects.batch, self.now_ms))
+            self.apply_effects(n, self.nodes[n].on_durable(effects.batch, self.now_ms))
 
     def deliver_all(self) -> None:
         """Deliver messages until none are left."""

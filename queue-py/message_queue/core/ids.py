@@ -156,8 +156,8 @@ def parse_id(text: str) -> ParsedId | None:
     match = _ID.fullmatch(text)
     if match is None:
         return None
-    partition, digits, seq, checksum = match.groups()
-    epoch = int(digits, 16)
+    partition, epoch_digits, seq, checksum = match.groups()
+    epoch = int(epoch_digits, 16)
     if epoch > MAX_EPOCH or int(checksum, 16) != crc32(text[:-5].encode()) & 0xFFFF:
         return None
     return ParsedId(int(partition, 16), epoch << SEQ_BITS | int(seq, 16))

@@ -69,7 +69,7 @@ class CommitHistory:
         self._proposed_acks: dict[int, Intervals] = {}
         self._committed: dict[int, Intervals] = {}
 
-    def proposed(self, partition: int, epoch: int, entries: Iterable[LogEntry]) -> None:
+    def record_proposal(self, partition: int, epoch: int, entries: Iterable[LogEntry]) -> None:
         """Record entries that a leader appended, and assert that no LSN is assigned twice."""
         for entry in expand_runs(entries):
             key = (partition, epoch, entry.seq)
@@ -80,7 +80,7 @@ class CommitHistory:
                 for span in entry.targets:
                     proposed_acks.add(*span)
 
-    def committed(
+    def record_commit(
         self,
         partition: int,
         epoch: int,

@@ -52,7 +52,7 @@ from message_queue.core.replication import (
     ReadRequest,
     ReplicationConfig,
     Replicator,
-    stopped_ms,
+    estimate_downtime_ms,
 )
 from message_queue.core.sequence_sets import Spans, join_spans, runs_in
 from message_queue.metrics import Metrics
@@ -200,7 +200,7 @@ class QueueNode:
             fresh=not node.store.states,
             seed=node.incarnation,
             wall_ms=wall_ms(),
-            stopped_ms=stopped_ms(
+            stopped_ms=estimate_downtime_ms(
                 recovered.clock, now_ms, wall_ms(), alone=len(assignment.ring.members) == 1
             ),
         )
@@ -344,7 +344,7 @@ class QueueNode:
             self.membership.report_progress(event)
 
     def _on_durable(self, batch: int) -> None:
-        self.scheduler.step(self.apply, self.replicator.durable(batch, monotonic_ms()))
+        self.scheduler.step(self.apply, self.replicator.on_durable(batch, monotonic_ms()))
 
     def _on_leadership_lost(self, lost: LeadershipLost) -> None:
         leader = self.leaders.get(lost.partition)
@@ -417,7 +417,7 @@ class QueueNode:
         except OSError as e:
             log.error("cannot read the log: %s", e)
             return  # The peer will repeat its request.
-        self.apply(self.replicator.bodies_read(read, copies, unreadable, monotonic_ms()))
+        self.apply(self.replicator.on_bodies_read(read, copies, unreadable, monotonic_ms()))
 
     # --- Services for partition leaders (see `partition_leader.LeadingNode`) ----------------------
 
@@ -464,17 +464,17 @@ class QueueNode:
         now_ms = self.cluster_ms()
         drafts, batched = machine.take_batch(MAX_BATCH_BYTES)
         if not drafts:
-            machine.proposed(batched, 0, now_ms)
+            machine.on_proposed(batched, 0, now_ms)
             leader.process_output()
             return
         accepted = self.replicator.propose(leader.partition, drafts, monotonic_ms())
         if not isinstance(accepted, Accepted):
-            machine.rejected(batched, now_ms)
+            machine.on_rejected(batched, now_ms)
             leader.process_output()
             return
         if accepted.epoch != machine.epoch:
             raise AssertionError("a leader outlived its epoch")
-        machine.proposed(batched, accepted.first, now_ms)
+        machine.on_proposed(batched, accepted.first, now_ms)
         leader.batches.append(machine.last_seq)
         self.apply(accepted.effects)
 
@@ -487,7 +487,7 @@ class QueueNode:
         """Report unreadable records to the core, which fetches them again from other replicas."""
         self.metrics.damaged_records += len(lost)
         self.events.publish("storage_damaged", partition=partition, records=len(lost))
-        self.apply(self.replicator.damaged(partition, lost, monotonic_ms()))
+        self.apply(self.replicator.on_damage(partition, lost, monotonic_ms()))
 
     async def execute(self, operation: Operation) -> Response:
         """Run an operation on the leader of its partition, and return the response."""
@@ -531,7 +531,7 @@ class QueueNode:
         self.membership.record_announcement(hello.position, hello.addr, hello.node_id)
         self.events.publish("peer_up", position=hello.position, id=hello.node_id)
         log.info("link to %s is up", hello.node_id)
-        self.apply(self.replicator.peer_connected(hello.position, monotonic_ms()))
+        self.apply(self.replicator.on_peer_connected(hello.position, monotonic_ms()))
 
     def on_down(self, position: int) -> None:
         """Handle a lost connection to a peer.
@@ -547,7 +547,7 @@ class QueueNode:
         self._forward_handler.peer_lost(position)
         # In classroom mode, only a timeout reveals that a leader has failed.
         if not self.config.classroom:
-            self.apply(self.replicator.peer_disconnected(position, monotonic_ms()))
+            self.apply(self.replicator.on_peer_disconnected(position, monotonic_ms()))
         self.notify_change()
 
     # --- Timers -----------------------------------------------------------------------------------
@@ -628,7 +628,7 @@ class QueueNode:
         """
         leader = self.leaders.get(partition)
         leases = leader.machine.leases() if leader is not None else None
-        self.apply(self.replicator.paused(partition, leases, monotonic_ms()))
+        self.apply(self.replicator.on_paused(partition, leases, monotonic_ms()))
 
     def _share_leases(self, now_ms: int) -> None:
         """Send the consumer leases to the other replicas, so that a successor can honor them."""

@@ -428,7 +428,7 @@ class PartitionLeader:
             self.node.schedule_ticks(self)
         while self.batches and self.batches[0] <= upto:
             self.batches.popleft()
-        machine.committed(upto, now_ms)
+        machine.on_committed(upto, now_ms)
         # Restart the timeout of each purge that is making progress.
         for token in machine.partial_purges:
             if token in self._awaiting_commit:

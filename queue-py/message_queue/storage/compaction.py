@@ -53,8 +53,8 @@ MIN_LIVE_FRACTION = 0.5
 MAX_EXTRA_SEGMENTS = 32
 """The number of small segments that may accumulate before they trigger compaction."""
 _NO_GAIN_PAUSE_S = 30.0
-_MOVE_BYTES = 512 * 1024
-_WRITE_BYTES = 1 << 20
+_MOVE_BATCH_BYTES = 512 * 1024
+_SNAPSHOT_BUFFER_BYTES = 1 << 20
 _BLOCKS_PER_STEP: Final = 32
 MIN_SNAPSHOT_REPLAY_COST = 20_000
 """The minimum replay cost (see `records.replay_cost`) that justifies a snapshot.
@@ -193,7 +193,7 @@ class Compactor:
                 buffer.append(encode(part))
                 size += len(buffer[-1])
                 frames += 1
-                if size > _WRITE_BYTES:
+                if size > _SNAPSHOT_BUFFER_BYTES:
                     await file.write(b"".join(buffer))
                     buffer, size = [], 0
                 else:
@@ -291,7 +291,7 @@ class Compactor:
             for lsn, locator, body_bytes in await self._live_puts(segment, partition):
                 page.setdefault(locator, []).append(lsn)
                 size += body_bytes + FRAME_BYTES
-                if size > _MOVE_BYTES:
+                if size > _MOVE_BATCH_BYTES:
                     await self._move(partition, page)
                     page, size = {}, 0
             if page:

@@ -75,7 +75,7 @@ STALLED_SYNC_S = 0.02
 """A single sync that takes this long also causes the switch."""
 THREADED_BATCHES = 100
 """The number of batches that the thread writes before the event loop tries again."""
-_SMOOTHING = 1 / 8
+_MOVING_AVERAGE_WEIGHT = 1 / 8
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 _INITIAL_RETRY_S = 0.02
 _MAX_RETRY_S = 1.0
@@ -312,7 +312,7 @@ class SegmentLog(Generic[T]):
         duration_s = perf_counter() - started_s
         self._slow_sync_fraction += (
             (duration_s > SLOW_SYNC_S) - self._slow_sync_fraction
-        ) * _SMOOTHING
+        ) * _MOVING_AVERAGE_WEIGHT
         # A stalled sync adds 1, which always exceeds the threshold.
         self._slow_sync_fraction += duration_s > STALLED_SYNC_S
         if self._slow_sync_fraction > MAX_SLOW_SYNC_FRACTION:
@@ -413,7 +413,7 @@ class SegmentLog(Generic[T]):
                 await self._abandon_segment()
             except OSError as error:
                 await self._abandon_segment()
-                await self._reserve.write_failed(error)
+                await self._reserve.on_write_failed(error)
                 if self._closing:
                     self._halt(f"stopped with unwritten records: {error}")
                     return False
@@ -595,7 +595,7 @@ class DiskReserve:
         """Create the reserve file, limited to a sixteenth of the free space."""
         free = await wrap(segments.free_bytes)(self._directory)
         self._reserve_bytes = max(64 * 1024, min(self._reserve_bytes, free // 16))
-        await self._make_reserve()
+        await self._create_file()
 
     async def has_space(self, size: int) -> bool:
         """Return whether the disk has space for twice `size` bytes plus the reserve."""
@@ -609,10 +609,10 @@ class DiskReserve:
         if self.block_reason is None:
             if free < self._reserve_bytes:
                 self._set_block_reason(WriteBlockReason.FULL)
-        elif not writes_pending and free >= 2 * self._reserve_bytes and await self._make_reserve():
+        elif not writes_pending and free >= 2 * self._reserve_bytes and await self._create_file():
             self._set_block_reason(None)
 
-    async def write_failed(self, error: OSError) -> None:
+    async def on_write_failed(self, error: OSError) -> None:
         """Block new messages after a failed write, and release the reserve if the disk is full."""
         full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         # EFBIG is a limit on a single file (RLIMIT_FSIZE, FAT), which a new segment avoids.
@@ -621,7 +621,7 @@ class DiskReserve:
         if full:
             await wrap(unlink)(self._path, missing_ok=True, executor=self._write_thread)
 
-    async def _make_reserve(self) -> bool:
+    async def _create_file(self) -> bool:
         """Create the reserve file. Return False if there is no space for it."""
         reserve = wrap(segments.reserve)
         try:

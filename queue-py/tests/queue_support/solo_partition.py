@@ -182,7 +182,7 @@ class SoloNode:
             self.uncommitted[self.last_batch] = leader, last_seq(entries[-1])
             self.store.persist(self.last_batch, [record])
             self.store.forget(leader.partition, removed)
-        leader.machine.proposed(batched, first if entries else 0, self.now_ms)
+        leader.machine.on_proposed(batched, first if entries else 0, self.now_ms)
         leader.process_output()
 
     def on_durable(self, batch: int) -> None:

@@ -496,18 +496,18 @@ class PartitionMachine:
         self.batched_bytes -= size
         return tuple(drafts), batched
 
-    def proposed(self, batched: list[Proposal], first: int, now_ms: int) -> None:
+    def on_proposed(self, batched: list[Proposal], first: int, now_ms: int) -> None:
         """Record a batch's first sequence number, which is 0 if it had no drafts."""
         seq = first or self.last_seq + 1
         for item in batched:
-            seq += item.proposed(pack_lsn(self.epoch, seq)) if type(item) is ProduceBatch else 1
+            seq += item.assign_lsns(pack_lsn(self.epoch, seq)) if type(item) is ProduceBatch else 1
             self._proposed.append((seq - 1, item))
         self.last_seq = seq - 1
         # A batch of duplicates stores nothing, so no commit may follow to complete it.
         if self._proposed and self._proposed[0][0] <= self._committed_seq:
-            self.committed(self._committed_seq, now_ms)
+            self.on_committed(self._committed_seq, now_ms)
 
-    def rejected(self, batched: list[Proposal], now_ms: int) -> None:
+    def on_rejected(self, batched: list[Proposal], now_ms: int) -> None:
         """Undo a batch that could not be proposed because this node is not the leader.
 
         Its clients can retry on another node.
@@ -525,7 +525,7 @@ class PartitionMachine:
                     self.queues.end_purge(item.purging.op.queue, now_ms)
             self._finish(item, None)
 
-    def committed(self, upto: int, now_ms: int) -> None:
+    def on_committed(self, upto: int, now_ms: int) -> None:
         """Apply the proposals that are committed up to `upto`, and queue their responses."""
         self._committed_seq = upto
         proposed = self._proposed

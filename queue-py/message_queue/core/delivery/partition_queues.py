@@ -107,7 +107,7 @@ class PartitionQueues(LeasingQueues):
             self._serve(queue, now_ms)
 
     def put_run(
-        self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep: bool, now_ms: int
+        self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep_bodies: bool, now_ms: int
     ) -> None:
         """Add committed messages that have consecutive LSNs and share a meta.
 
@@ -116,14 +116,16 @@ class PartitionQueues(LeasingQueues):
         delivered next.
         """
         queue = self._get_or_create_queue(meta.queue)
-        deliver_next = len(bodies) == 1 and keep and (queue.waiters or not queue.backlog.count)
+        deliver_next = (
+            len(bodies) == 1 and keep_bodies and (queue.waiters or not queue.backlog.count)
+        )
         if (
             deliver_next
             or not is_plain(meta)
-            or not self.waiting_batches.register(first, meta, bodies, keep)
+            or not self.waiting_batches.register(first, meta, bodies, keep_bodies)
         ):
             for lsn, body in enumerate(bodies, first):
-                self.put(build_entry(lsn, meta, body if keep else None, len(body)), now_ms)
+                self.put(build_entry(lsn, meta, body if keep_bodies else None, len(body)), now_ms)
             return
         queue.used = True
         queue.arrived += len(bodies)

@@ -164,7 +164,7 @@ class ProduceBatch(Struct, eq=False):
             drafts.append(PutDraft(encode_meta(meta), b""))
         return drafts
 
-    def proposed(self, first: int) -> int:
+    def assign_lsns(self, first: int) -> int:
         """Assign consecutive LSNs, starting at `first`, and return the number of LSNs used."""
         for lsn, (offset, _, mark) in enumerate(self.marks, first + self.messages):
             mark.message_lsn, mark.mark_lsn = first + offset, lsn

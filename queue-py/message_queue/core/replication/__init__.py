@@ -78,7 +78,7 @@ send(effects.send)          # then handle the other effects in the order given i
 """
 
 from message_queue.core.messages import is_valid_ring
-from message_queue.core.replication.clock import stopped_ms
+from message_queue.core.replication.clock import estimate_downtime_ms
 from message_queue.core.replication.membership import ChangeAccepted, Join, Leave
 from message_queue.core.replication.replicator import Replicator
 from message_queue.core.replication.state import PartitionState
@@ -121,6 +121,6 @@ __all__ = [
     "Replicator",
     "RunDraft",
     "SetDraft",
+    "estimate_downtime_ms",
     "is_valid_ring",
-    "stopped_ms",
 ]

@@ -22,7 +22,9 @@ MIN_VALID_WALL_MS = 1_600_000_000_000
 """A wall clock that shows an earlier time (before September 2020) is assumed to be unset."""
 
 
-def stopped_ms(record: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: bool) -> int:
+def estimate_downtime_ms(
+    record: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: bool
+) -> int:
     """Estimate how long a node was stopped since it stored `record`.
 
     If the machine kept running, use the smaller of the wall clock's and the monotonic clock's

@@ -126,7 +126,7 @@ class Election:
         self._state = state
         self._target = target
         self._eager = eager
-        self._sealed = 0
+        self._latest_seal_epoch = 0
         """The epoch of the latest seal that any node has reported."""
         self._pre_vote_sent: set[int] = set()
         self._pre_votes: dict[int, PreVoteReply] = {}
@@ -164,10 +164,12 @@ class Election:
         # A node with the same seal may already have stored the `LeaveJoint` entry.
         left_joint = current.old_replicas and not self._target and not reported.old_replicas
         if not (
-            sealed > self._sealed or self._sealed == 0 or (sealed == self._sealed and left_joint)
+            sealed > self._latest_seal_epoch
+            or self._latest_seal_epoch == 0
+            or (sealed == self._latest_seal_epoch and left_joint)
         ):
             return False
-        self._sealed = max(sealed, self._sealed)
+        self._latest_seal_epoch = max(sealed, self._latest_seal_epoch)
         # Do not start a move if an earlier one is unfinished, or if this one has already happened.
         if reported.old_replicas or set(reported.replicas) == set(self._target):
             self._target = ()
@@ -213,7 +215,7 @@ class Election:
                 self._start_voting(unanimous=False, bootstrapping=False)
             return
         bootstrap_rule = current_bootstrap_rule(self._step)
-        if self._target or (self._sealed == 0 and bootstrap_rule is BootstrapRule.NEVER):
+        if self._target or (self._latest_seal_epoch == 0 and bootstrap_rule is BootstrapRule.NEVER):
             return
         if self.quorum.is_unanimous(granted):
             self._start_voting(unanimous=True, bootstrapping=False)
@@ -373,7 +375,7 @@ class Election:
 
     # Timeouts and reconnections
 
-    def connected(self, peer: int) -> None:
+    def on_peer_connected(self, peer: int) -> None:
         """Resend the current request to a peer whose connection was just established."""
         if peer not in self.quorum.others(self._step.me):
             return

@@ -288,7 +288,7 @@ class Leadership:
             ):
                 self._resend(peer)
 
-    def connected(self, peer: int) -> None:
+    def on_peer_connected(self, peer: int) -> None:
         """Resend whatever may have been lost with the previous connection to a peer."""
         if peer in self.followers and not self.is_up_to_date(peer):
             self._resend(peer)

@@ -478,9 +478,9 @@ class Replica:
     def on_peer_connected(self, peer: int) -> None:
         """Resend whatever may have been lost while the connection to a peer was down."""
         if self.leadership is not None:
-            self.leadership.connected(peer)
+            self.leadership.on_peer_connected(peer)
         elif self.election is not None:
-            self.election.connected(peer)
+            self.election.on_peer_connected(peer)
 
     # Leading and stepping down
 

@@ -220,7 +220,7 @@ class Replicator:
                 self._step.emit("implausible", 0, 0, f"{type(message).__name__} from {sender}")
         return self._end(effects)
 
-    def peer_connected(self, peer: int, now_ms: int) -> Effects:
+    def on_peer_connected(self, peer: int, now_ms: int) -> Effects:
         """Resend whatever may have been lost while the connection to a peer was down."""
         effects = self._begin(now_ms)
         if peer in self.peers:
@@ -229,7 +229,7 @@ class Replicator:
             replica.on_peer_connected(peer)
         return self._end(effects)
 
-    def peer_disconnected(self, peer: int, now_ms: int) -> Effects:
+    def on_peer_disconnected(self, peer: int, now_ms: int) -> Effects:
         """Schedule elections for the partitions of a peer whose connection broke."""
         effects = self._begin(now_ms)
         self._on_peer_lost(peer)
@@ -252,14 +252,14 @@ class Replicator:
         first = leadership.propose(drafts)
         return Accepted(leadership.epoch, first, self._end(effects))
 
-    def durable(self, batch: int, now_ms: int) -> Effects:
+    def on_durable(self, batch: int, now_ms: int) -> Effects:
         """Record that batches up to `batch` are synced, and run the deferred actions."""
         effects = self._begin(now_ms)
         if batch > self._step.durable:
             self._step.durable = batch
         return self._end(effects)
 
-    def bodies_read(
+    def on_bodies_read(
         self, read: ReadRequest, found: tuple[Copy, ...], unreadable: Spans, now_ms: int
     ) -> Effects:
         """Send the result of a `ReadRequest` to the peer that needs it.
@@ -275,7 +275,7 @@ class Replicator:
             self.replicas[read.partition].withdraw(unreadable)
         return self._end(effects)
 
-    def damaged(self, partition: int, lost: Spans, now_ms: int) -> Effects:
+    def on_damage(self, partition: int, lost: Spans, now_ms: int) -> Effects:
         """Withdraw records that failed their checksum, so that they are fetched again."""
         effects = self._begin(now_ms)
         if partition in self.replicas:
@@ -296,7 +296,7 @@ class Replicator:
                 self._step.send(peer, ConsumerLeases(partition, leadership.epoch, leases))
         return effects
 
-    def paused(self, partition: int, leases: bytes | None, now_ms: int) -> Effects:
+    def on_paused(self, partition: int, leases: bytes | None, now_ms: int) -> Effects:
         """Respond to `Effects.pausing` with the final consumer leases.
 
         Pass None if they have not changed since the last `share_leases`.

@@ -102,7 +102,7 @@ class Cluster:
                 and record.partition == PARTITION
                 and leader_of(record.epoch) == i
             ):
-                self.commits.proposed(PARTITION, record.epoch, record.entries)
+                self.commits.record_proposal(PARTITION, record.epoch, record.entries)
         if effects.batch:
             node.batches.append((effects.batch, len(node.log)))
         frames: dict[int, list[PeerMessage]] = {}
@@ -138,7 +138,7 @@ class Cluster:
                 for seq in range(first, last + 1)
                 if (put_epoch, seq) in node.bodies
             ]
-            self.run(i, node.core.bodies_read(read, tuple(found), (), self.now_ms))
+            self.run(i, node.core.on_bodies_read(read, tuple(found), (), self.now_ms))
         if node.batches and not node.sync_held:
             self.sync(i)
 
@@ -176,7 +176,7 @@ class Cluster:
             if self.uses_ring and leader is not None
             else (range(self.node_count),)
         )
-        self.commits.committed(PARTITION, epoch, first, upto, durable, groups)
+        self.commits.record_commit(PARTITION, epoch, first, upto, durable, groups)
         for operation, (leader_node, pending_epoch, seq) in list(self.pending.items()):
             if leader_node == i and pending_epoch == epoch and seq <= upto:
                 self.outcomes[operation] = "ok"
@@ -202,7 +202,7 @@ class Cluster:
         if node.core is not None and node.batches:
             batch, node.synced = node.batches[-1]
             node.batches.clear()
-            self.run(i, node.core.durable(batch, self.now_ms))
+            self.run(i, node.core.on_durable(batch, self.now_ms))
 
     def restart(self, i: int) -> None:
         """Start node `i` from its log and connect it to the running nodes."""
@@ -247,9 +247,9 @@ class Cluster:
             if j != i and other.core is not None:
                 knows_other, is_known_to_other = j in node.core.peers, i in other.core.peers
                 if is_known_to_other:
-                    self.run(j, other.core.peer_connected(i, self.now_ms))
+                    self.run(j, other.core.on_peer_connected(i, self.now_ms))
                 if knows_other:
-                    self.run(i, node.core.peer_connected(j, self.now_ms))
+                    self.run(i, node.core.on_peer_connected(j, self.now_ms))
 
     def _initial_ring(self) -> Membership:
         return initial_ring(tuple(str(i) for i in range(self.initial_nodes)), 1, self.copies)

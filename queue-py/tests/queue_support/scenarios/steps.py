@@ -141,7 +141,7 @@ class Steps(Cluster):
                 del self.pending[operation]
         for j, other in enumerate(self.nodes):
             if other.core is not None and (i, j) not in self.cuts:
-                self.run(j, other.core.peer_disconnected(i, self.now_ms))
+                self.run(j, other.core.on_peer_disconnected(i, self.now_ms))
 
     def join(self, via: int, i: int) -> None:
         """Request that node `via` add node `i` to the ring."""
@@ -223,7 +223,7 @@ class Steps(Cluster):
         core = self.nodes[i].core
         epoch, seq = self.lsns[name]
         if core is not None:
-            self.run(i, core.damaged(PARTITION, ((epoch, seq, seq),), self.now_ms))
+            self.run(i, core.on_damage(PARTITION, ((epoch, seq, seq),), self.now_ms))
 
     # Expectations
 

@@ -115,7 +115,7 @@ class SimNode:
         self.core = Replicator(harness.config(self), states, clock_ms, self.host.now_ms())
         self.host.set_timer("tick", TICK_MS)
         for peer in list(self.core.peers):
-            self.run(self.core.peer_connected(peer, self.host.now_ms()))
+            self.run(self.core.on_peer_connected(peer, self.host.now_ms()))
 
     def withdraw(self, states: dict[int, PartitionState], damaged: int) -> None:
         """Withdraw all partitions, because the damage could belong to any of them."""
@@ -145,7 +145,9 @@ class SimNode:
                 disk.append(record, "log")
                 self.store_bodies(record)
                 if isinstance(record, AppendRecord) and leader_of(record.epoch) == self.position:
-                    self.harness.commits.proposed(record.partition, record.epoch, record.entries)
+                    self.harness.commits.record_proposal(
+                        record.partition, record.epoch, record.entries
+                    )
             disk.flush()
             self.batches.append((effects.batch, list(effects.persist)))
             self.sync()
@@ -162,7 +164,7 @@ class SimNode:
         for commit in effects.committed:
             first = self.committed_seqs[commit.partition, commit.epoch] + 1
             self.committed_seqs[commit.partition, commit.epoch] = commit.upto
-            self.harness.commits.committed(
+            self.harness.commits.record_commit(
                 commit.partition,
                 commit.epoch,
                 first,
@@ -188,7 +190,7 @@ class SimNode:
         for partition, spans in effects.forget:
             self.forget(partition, spans)
         for partition in effects.pausing:
-            self.run(self.core.paused(partition, None, self.host.now_ms()))
+            self.run(self.core.on_paused(partition, None, self.host.now_ms()))
         if effects.ring is not None:
             self.harness.on_ring_adopted(self, effects.ring)
         for read in effects.reads:
@@ -200,7 +202,7 @@ class SimNode:
                         found.append(Copy(epoch, seq, *put))
                         size += len(put[1])
             self.host.cover("copies_read", len(found))
-            self.run(self.core.bodies_read(read, tuple(found), (), self.host.now_ms()))
+            self.run(self.core.on_bodies_read(read, tuple(found), (), self.host.now_ms()))
 
     def on_time_jump(self, by_ms: int) -> None:
         """Handle a jump in cluster time."""
@@ -271,7 +273,7 @@ class SimNode:
                     assert synced_states[record.partition].current_epoch >= previous_epoch, (
                         "the stored epoch decreased"
                     )
-        self.run(self.core.durable(token, self.host.now_ms()))
+        self.run(self.core.on_durable(token, self.host.now_ms()))
         self.sync()
 
     def on_message(self, source: str, frame: Frame) -> None:
@@ -280,7 +282,7 @@ class SimNode:
             if frame.incarnation > self.peer_incarnations.get(frame.sender, 0):
                 # A frame from a new incarnation shows that the peer is up, so reconnect to it.
                 self.peer_incarnations[frame.sender] = frame.incarnation
-                self.run(self.core.peer_connected(frame.sender, self.host.now_ms()))
+                self.run(self.core.on_peer_connected(frame.sender, self.host.now_ms()))
             self.run(
                 self.core.receive_all(
                     frame.sender, frame.incarnation, frame.messages, self.host.now_ms()
@@ -295,7 +297,7 @@ class SimNode:
     def on_peer_disconnected(self, peer: str) -> None:
         if self.core is not None:
             position = self.harness.position_of(peer)
-            self.run(self.core.peer_disconnected(position, self.host.now_ms()))
+            self.run(self.core.on_peer_disconnected(position, self.host.now_ms()))
 
     def on_stop(self) -> None:
         """Start a handover, as on SIGTERM. The process may end before it completes."""

@@ -86,7 +86,7 @@ class DeliveryNode(SimNode):
     def on_committed(self, commit: Committed, first: int) -> None:
         machine = self.machines.get(commit.partition)
         if machine is not None and machine.epoch == commit.epoch:
-            machine.committed(commit.upto, self.cluster_ms())
+            machine.on_committed(commit.upto, self.cluster_ms())
             self.process_results(commit.partition)
 
     def on_lost(self, lost: LeadershipLost) -> None:
@@ -145,17 +145,17 @@ class DeliveryNode(SimNode):
         drafts, batched = machine.take_batch(1 << 20)
         now_ms = self.cluster_ms()
         if not drafts:
-            machine.proposed(batched, 0, now_ms)
+            machine.on_proposed(batched, 0, now_ms)
             self.process_results(partition)
             return
         outcome = self.core.propose(partition, drafts, self.host.now_ms())
         if not isinstance(outcome, Accepted):
-            machine.rejected(batched, now_ms)
+            machine.on_rejected(batched, now_ms)
             self.send_responses(machine)
             return
         record = outcome.effects.persist[0]
         assert isinstance(record, AppendRecord)
-        machine.proposed(batched, outcome.first, now_ms)
+        machine.on_proposed(batched, outcome.first, now_ms)
         self.run(outcome.effects)
 
     def render(self, partition: int, leased: list[Leased]) -> list[dict[str, Any]]:

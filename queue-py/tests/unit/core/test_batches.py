@@ -33,11 +33,11 @@ def store(
     first: int,
     count: int = RUN_LENGTH,
     ready_at_ms: int = 0,
-    keep: bool = True,
+    keep_bodies: bool = True,
 ) -> None:
     """Store a run of messages with consecutive LSNs from `first`."""
     meta = MessageMeta("q", 0, 7, ready_at_ms=ready_at_ms)
-    queues.put_run(first, meta, [body(lsn) for lsn in range(first, first + count)], keep, 0)
+    queues.put_run(first, meta, [body(lsn) for lsn in range(first, first + count)], keep_bodies, 0)
     check(queues)
 
 
@@ -118,11 +118,11 @@ def test_bodies_stay_cached_until_local_disk_has_them() -> None:
     index_view = LaggingIndex()
     queues = PartitionQueues(3, index_view)
     for first in (1, 1 + RUN_LENGTH):
-        store(queues, first, keep=False)
+        store(queues, first, keep_bodies=False)
     assert len(queues.entries) == 0
     assert sorted(queues.waiting_batches.lsns()) == list(range(1, 1 + 2 * RUN_LENGTH))
     index_view.upto = 1 + RUN_LENGTH
-    store(queues, 1 + 2 * RUN_LENGTH, keep=False)
+    store(queues, 1 + 2 * RUN_LENGTH, keep_bodies=False)
     assert sorted(queues.waiting_batches.lsns()) == list(range(1 + RUN_LENGTH, 1 + 3 * RUN_LENGTH))
     first, *others = queues.take("q", 2 * RUN_LENGTH, 100, 0)
     assert isinstance(first, InFlightBatch)
@@ -131,7 +131,7 @@ def test_bodies_stay_cached_until_local_disk_has_them() -> None:
     )
     assert [entry.body for entry in flatten_entries(others)] == [body(lsn) for lsn in range(21, 41)]
     index_view.upto = 10 * RUN_LENGTH
-    store(queues, 1 + 3 * RUN_LENGTH, keep=False)
+    store(queues, 1 + 3 * RUN_LENGTH, keep_bodies=False)
     assert list(queues.waiting_batches.lsns()) == []
     assert queues.waiting_batches.bytes == 0
 
@@ -187,10 +187,10 @@ def test_combined_produces_each_get_their_own_ids() -> None:
         assert machine.produce(token, Produce("q", messages, batch=True), 0, 0) is None
     drafts, batched = machine.take_batch(1 << 20)
     assert len(drafts) == 1 + 5, "expected one run and five dedupe marks"
-    machine.proposed(batched, 1, 0)
-    machine.committed(9, 0)
+    machine.on_proposed(batched, 1, 0)
+    machine.on_committed(9, 0)
     assert not machine.finished, "the last dedupe mark has not committed yet"
-    machine.committed(10, 0)
+    machine.on_committed(10, 0)
     a, b, c, d, e = (message_id(1, pack_lsn(1, seq)) for seq in range(1, 6))
     bodies = {
         token: msgspec.json.decode(response.body)
@@ -212,15 +212,15 @@ def test_acks_share_one_record_and_wait_for_commit() -> None:
     machine = PartitionMachine(1, 1, lambda _: False)
     for _ in range(5):
         produce(machine, 0, b"1")
-    machine.proposed(machine.take_batch(1 << 20)[1], 1, 0)
-    machine.committed(5, 0)
+    machine.on_proposed(machine.take_batch(1 << 20)[1], 1, 0)
+    machine.on_committed(5, 0)
     for seq in (2, 5, 1):
         assert machine.settle(seq, Settle(1, (pack_lsn(1, seq),), (None,))) is None
     drafts, batched = machine.take_batch(1 << 20)
     assert drafts == (AckDraft(((1, 1, 2), (1, 5, 5))),)
-    machine.proposed(batched, 6, 0)
+    machine.on_proposed(batched, 6, 0)
     assert not machine.finished
-    machine.committed(6, 0)
+    machine.on_committed(6, 0)
     assert machine.finished == [(2, ONE_ACKED), (5, ONE_ACKED), (1, ONE_ACKED)]
     assert machine.queues.length("q") == 2
 
@@ -229,6 +229,6 @@ def test_messages_for_different_queues_do_not_share_a_meta() -> None:
     machine = PartitionMachine(1, 1, lambda _: False)
     for queue in "qrq":
         assert machine.produce(0, Produce(queue, (NewMessage(b"1"),)), 100, 5_100) is None
-    machine.proposed(machine.take_batch(1 << 20)[1], 1, 100)
-    machine.committed(3, 100)
+    machine.on_proposed(machine.take_batch(1 << 20)[1], 1, 100)
+    machine.on_committed(3, 100)
     assert (machine.queues.length("q"), machine.queues.length("r")) == (2, 1)

@@ -9,7 +9,7 @@ from message_queue.core.replication.clock import (
     MIN_JUMP_MS,
     MIN_VALID_WALL_MS,
     ClusterClock,
-    stopped_ms,
+    estimate_downtime_ms,
 )
 
 START_MS = 1_000_000
@@ -121,7 +121,7 @@ def test_stopped_time_is_bounded_by_both_clocks() -> None:
 
     def stopped_hours(monotonic_h: float, wall_h: float, *, alone: bool = False) -> float:
         now_ms = int(monotonic_h * HOUR_MS), int(MIN_VALID_WALL_MS + wall_h * HOUR_MS)
-        return stopped_ms(record, *now_ms, alone=alone) / HOUR_MS
+        return estimate_downtime_ms(record, *now_ms, alone=alone) / HOUR_MS
 
     assert stopped_hours(12, 3) == 2
     assert stopped_hours(12, 1000) == 2, "the wall clock jumped ahead"
@@ -130,6 +130,8 @@ def test_stopped_time_is_bounded_by_both_clocks() -> None:
     # After a reboot, only the wall clock is available, and a majority must confirm it later.
     assert stopped_hours(0.5, 9) == 8
     assert stopped_hours(0.5, 9, alone=True) == 0.5
-    assert stopped_ms(ClockRecord(5), HOUR_MS, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0
+    assert (
+        estimate_downtime_ms(ClockRecord(5), HOUR_MS, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0
+    )
     unset_wall_clock = ClockRecord(5, monotonic_ms=HOUR_MS, wall_ms=HOUR_MS)
-    assert stopped_ms(unset_wall_clock, 1, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0
+    assert estimate_downtime_ms(unset_wall_clock, 1, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0

@@ -34,12 +34,12 @@ class Harness:
             self.last_seq += len(draft.bodies) if isinstance(draft, RunDraft) else 1
             if isinstance(draft, AckDraft):
                 self.acked_puts += sum(last - low + 1 for _, low, last in draft.targets)
-        self.machine.proposed(batched, first, NOW_MS)
+        self.machine.on_proposed(batched, first, NOW_MS)
 
     def store(self) -> dict[int, Response | None]:
         """Propose and commit one batch, and return the responses by token."""
         self.propose()
-        self.machine.committed(self.last_seq, NOW_MS)
+        self.machine.on_committed(self.last_seq, NOW_MS)
         finished, self.machine.finished = self.machine.finished, []
         return dict(finished)
 

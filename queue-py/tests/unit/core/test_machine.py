@@ -76,11 +76,11 @@ class Harness:
                             self.held.pop(pack_lsn(epoch, seq), None)
                 case SetDraft(key, value):
                     self.settings[key] = value
-        self.machine.proposed(batched, first, self.now)
+        self.machine.on_proposed(batched, first, self.now)
         self.drain()
 
     def commit(self) -> None:
-        self.machine.committed(self.last_seq, self.now)
+        self.machine.on_committed(self.last_seq, self.now)
         self.drain()
 
     def store(self) -> None:
@@ -182,7 +182,7 @@ def test_batch_size_is_limited() -> None:
     ]
     drafts, batched = harness.machine.take_batch(5 * MAX_PRODUCE_BATCH_BYTES // 2)
     assert (len(drafts), len(batched)) == (2, 2)
-    harness.machine.proposed(batched, 1, harness.now)
+    harness.machine.on_proposed(batched, 1, harness.now)
     harness.last_seq = 2
     harness.store()
     assert [harness.lsn(t) & 0xFF for t in tokens] == [1, 2, 3, 4, 5]
@@ -193,7 +193,7 @@ def test_oversized_message_gets_its_own_batch() -> None:
     token = harness.produce("q", NewMessage(b'"' + b"x" * 5_000 + b'"'))
     drafts, batched = harness.machine.take_batch(100)
     assert len(drafts) == 1
-    harness.machine.proposed(batched, 1, harness.now)
+    harness.machine.on_proposed(batched, 1, harness.now)
     harness.last_seq = 1
     harness.commit()
     assert harness.body(token)["http"] == 201
@@ -329,7 +329,7 @@ def test_rejected_batch_can_be_retried_and_frees_dedupe_ids() -> None:
     harness = Harness()
     token = harness.produce("q", message("a", dedupe_id="d"))
     _, batched = harness.machine.take_batch(1 << 20)
-    harness.machine.rejected(batched, harness.now)
+    harness.machine.on_rejected(batched, harness.now)
     harness.drain()
     assert harness.responses == {token: None}
     retry = harness.produce("q", message("a", dedupe_id="d"))
@@ -455,7 +455,7 @@ def test_purge_rejected_midway_has_unknown_outcome(kind: str, committed_slices: 
     for _ in range(committed_slices):
         harness.propose()
         harness.commit()
-    harness.machine.rejected(harness.machine.take_batch(1 << 20)[1], harness.now)
+    harness.machine.on_rejected(harness.machine.take_batch(1 << 20)[1], harness.now)
     harness.drain()
     assert (
         harness.body(77)["definite"] is False if committed_slices else harness.responses[77] is None

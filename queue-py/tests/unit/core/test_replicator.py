@@ -111,7 +111,7 @@ class Harness:
 
     def sync(self) -> Effects:
         """Report every persisted batch as durable."""
-        return self.record(self.core.durable(self.core._step.batch, self.now_ms))
+        return self.record(self.core.on_durable(self.core._step.batch, self.now_ms))
 
     def advance(self, ms: int) -> Effects:
         self.now_ms += ms
@@ -186,7 +186,7 @@ def test_heartbeat_without_the_partition_ends_the_lease() -> None:
 
 def test_new_peer_gets_an_immediate_heartbeat() -> None:
     harness = Harness(voter_state())
-    harness.record(harness.core.peer_connected(0, harness.now_ms))
+    harness.record(harness.core.on_peer_connected(0, harness.now_ms))
     assert [b.peer_incarnation for b in harness.sent(Heartbeat, 0)] == [0], (
         "the peer's incarnation is not known yet"
     )
@@ -202,16 +202,16 @@ def test_new_peer_gets_an_immediate_heartbeat() -> None:
 def test_election_requests_are_resent_on_reconnect() -> None:
     harness = Harness(voter_state())
     harness.wait_for_pre_vote()
-    harness.record(harness.core.peer_connected(0, harness.now_ms))
+    harness.record(harness.core.on_peer_connected(0, harness.now_ms))
     assert [type(m) for m in harness.sent(PreVote, 0)] == [PreVote]
     assert not harness.sent(PreVote, 2)
     for peer in (0, 2):
         harness.receive(peer, PreVoteReply(PARTITION, EPOCH_A, True, EPOCH_A, ReplicaStatus.VOTER))
     harness.sync()
-    harness.record(harness.core.peer_connected(2, harness.now_ms))
+    harness.record(harness.core.on_peer_connected(2, harness.now_ms))
     (request,) = harness.sent(RequestVote)
     harness.receive(2, Vote(PARTITION, request.epoch, ReplicaStatus.VOTER, summary()))
-    harness.record(harness.core.peer_connected(2, harness.now_ms))
+    harness.record(harness.core.on_peer_connected(2, harness.now_ms))
     assert not harness.sent(RequestVote), "the peer has already voted"
 
 
@@ -506,7 +506,7 @@ def test_seal_with_different_origin_is_rejected() -> None:
 def test_damage_withdraws_replica_and_ends_leadership() -> None:
     harness = Harness(voter_state())
     harness.become_leader()
-    effects = harness.record(harness.core.damaged(PARTITION, ((EPOCH_A, 1, 1),), harness.now_ms))
+    effects = harness.record(harness.core.on_damage(PARTITION, ((EPOCH_A, 1, 1),), harness.now_ms))
     assert effects.persist == [WithdrawRecord(PARTITION, ((EPOCH_A, 1, 1),))]
     assert [lost.clean for lost in effects.lost] == [False]
     assert harness.core.state(PARTITION).status is ReplicaStatus.RECOVERING
@@ -554,7 +554,7 @@ def test_silent_leader_is_replaced_within_two_seconds() -> None:
     assert 900 <= harness.wait_for_pre_vote() < 1_500
     harness = Harness(voter_state())
     harness.receive(0, Heartbeat(1, 10, 0, ((PARTITION, EPOCH_A),), ()))
-    harness.core.peer_disconnected(0, harness.now_ms)
+    harness.core.on_peer_disconnected(0, harness.now_ms)
     assert 600 <= harness.wait_for_pre_vote() < 750
 
 

@@ -146,7 +146,7 @@ async def test_purge_timeout_restarts_with_each_slice(
         patch.setattr(node, "flush_soon", lambda _: None)
         patch.setattr(loop, "time", lambda: 0.0)
         leader.begin(Purge("q"), responses.append)
-        leader.machine.proposed(leader.machine.take_batch(1 << 20)[1], 11, node.now_ms)
+        leader.machine.on_proposed(leader.machine.take_batch(1 << 20)[1], 11, node.now_ms)
         patch.setattr(loop, "time", lambda: 1.0)
         leader.committed(11, node.now_ms)
         leader.tick(2.0, node.now_ms)
