@@ -58,7 +58,8 @@ class RecordedSteps(Steps):
     def __init__(self, config: dict[str, Any], recording: Recording) -> None:
         self.recording = recording
         self.reported: dict[str, str] = {}
-        self.batch_of: dict[str, str] = {}  # A batch's outcome is stored under its first message.
+        self.batch_of: dict[str, str] = {}
+        """For each message, the first message of its batch, which is the key in `outcomes`."""
         super().__init__(config)
         self.frame("the nodes start")
 

@@ -12,9 +12,9 @@ Only one change runs at a time. It can be reversed midway by dismissing the join
 admitting the leaving node.
 
 Each arrow creates a new version, which a majority of the previous version's members commits in
-`RING_PARTITION`. The ring only determines where partitions should be. The nodes that decide for a
+`RING_PARTITION`. The ring only determines where partitions should be. The nodes that vote for a
 partition are named in its own seal (see `Quorum`), so nodes with different ring versions cannot
-split a partition.
+elect two leaders for it.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ class Replica:
         self.lease_beat = 0
         """The leader's heartbeat round in which that lease was granted."""
         self.epoch_batch = 0
-        """The batch that persisted the current epoch.
+        """The number of the write batch that persisted the current epoch.
 
         A lease is granted only once that batch is durable, so that a restarted node knows which
         leader may hold its lease.
@@ -109,14 +109,15 @@ class Replica:
         self.seen_epoch = 0
         """The highest epoch that any node is known to have. A candidate must exceed it."""
         self.leases = b""
+        """The encoded consumer leases that were last received from a leader."""
         self.leases_epoch = 0
-        """`leases` holds the last consumer leases received from the leader of this epoch."""
+        """The epoch of the leader that sent `consumer_leases`."""
         self._is_successor = False
         """Whether the previous leader chose this node as its successor."""
         self._target: tuple[int, ...] = ()
         """The replicas that the previous leader requested. Empty keeps the current ones."""
         self.election_due_ms = step.now_ms + 2 * self._election_delay_ms()
-        """When to start an election, unless a leader is heard from first."""
+        """When to start an election, unless a message from a leader arrives first."""
         if state.current_epoch:
             # Assume that this node granted a lease just before it stopped.
             self.grant_lease(state.current_epoch, 0)
@@ -136,7 +137,10 @@ class Replica:
         return self.step.now_ms < self.lease_until_ms and leader_of(self.lease_epoch) != node
 
     def may_vote_for(self, node: int) -> bool:
-        """Return whether no valid lease, granted or held, forbids a vote for `node`."""
+        """Return whether this replica may vote for `node`.
+
+        It may not while another node holds its lease, or while it holds a leader lease itself.
+        """
         leadership = self.leadership
         return not self.leased_to_other(node) and (
             leadership is None or self.step.now_ms >= leadership.lease_until_ms

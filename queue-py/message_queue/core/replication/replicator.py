@@ -161,7 +161,7 @@ class Replicator:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """The number of partitions that the current ring change has moved, and the total."""
+        """The progress of the current ring change, as (partitions moved, total)."""
         return self._step.placement.progress()
 
     def cluster_ms(self, now_ms: int) -> int:

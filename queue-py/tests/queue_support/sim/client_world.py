@@ -114,13 +114,13 @@ class World(SimCluster):
         return self.programs[-1]
 
     def client(self, *extra_addresses: str, **options: Any) -> QueueClient:
-        """Create a client for all nodes, preceded by `extra_addresses`."""
+        """Create a client that lists `extra_addresses` first, and then all nodes."""
         return QueueClient(
             [*extra_addresses, *(machine.addr for machine in self.machines)], **options
         )
 
     def start_lease_thread(self, keeper: LeaseKeeper) -> None:
-        """Replace `LeaseKeeper.start`, running the lease thread as a simulated process."""
+        """Run the lease thread as a simulated process. This replaces `LeaseKeeper.start`."""
         [program] = [program for program in self.programs if program.main is current_process()]
         program.threads.append(self._loop.process(f"{program.main.name}'s leases"))
         program.threads[-1].spawn(keeper.run())
