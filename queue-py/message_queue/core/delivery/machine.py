@@ -641,7 +641,7 @@ def produce_response(
     `queue` is the JSON-encoded queue name. `batch_ids` holds the IDs of all messages in the
     request's `ProduceBatch`.
     """
-    new_count, extra_fields = request.new, b""
+    new_count, extra_fields = request.new_count, b""
     if new_count == 1 and not (request.batch or request.duplicates):
         return Response(201, _CREATED % (batch_ids[request.offset], queue, extra_fields), 0, 1)
     ids = batch_ids[request.offset : request.offset + new_count]

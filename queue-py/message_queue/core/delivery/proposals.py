@@ -94,7 +94,7 @@ class ProduceRequest(Struct, frozen=True, gc=False):
     """Whether the response contains a list of IDs."""
     offset: int
     """The index of the request's first new message within the batch."""
-    new: int
+    new_count: int
     """The number of the request's messages that are not duplicates."""
     duplicates: dict[int, Mark]
     """The marks of the request's duplicate messages, by their index in the request."""

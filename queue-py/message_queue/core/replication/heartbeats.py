@@ -227,7 +227,7 @@ class Heartbeats:
             step.persist(EpochRecord(state.partition, epoch, ring, True), state)
             replica.epoch_batch = step.batch
             return False
-        if replica.epoch_batch > step.durable:
+        if replica.epoch_batch > step.durable_batch:
             return False
         if state.status is not ReplicaStatus.VOTER and replica.unanimous_vote_epoch != epoch:
             return False

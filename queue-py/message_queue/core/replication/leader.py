@@ -114,7 +114,7 @@ class Leadership:
         self._window: deque[tuple[int, Append, int]] = deque()
         """The resend window: (last seq, message, bytes) for each batch that a follower may lack."""
         self._window_bytes = 0
-        self.leases = b""
+        self.consumer_leases = b""
         """The encoded consumer leases: first the previous leader's, later this leader's own."""
         self.higher_epoch = 0
         """The epoch of a follower that has voted in a later election and now rejects this leader.
@@ -350,7 +350,7 @@ class Leadership:
         effects, partition = self._step.effects, self._state.partition
         if not self.serving:
             self.serving = True
-            effects.acquired.append(LeadershipAcquired(partition, self.epoch, self.leases))
+            effects.acquired.append(LeadershipAcquired(partition, self.epoch, self.consumer_leases))
             self._step.emit("owner_elected", partition, self.epoch)
             if self.quorum.old_replicas:
                 self._leave_joint()

@@ -82,7 +82,7 @@ class Rebalancer:
         transfers_due = step.now_ms >= self._leaders_due_ms
         if transfers_due:
             self._leaders_due_ms = step.now_ms + step.config.election_timeout_ms // 2
-        if step.leaving:
+        if step.shutting_down:
             return
         if transfers_due:
             self._transfer_to_preferred()
@@ -336,5 +336,5 @@ class RingCoordinator:
         else:
             step.emit("ring_change_finished", RING_PARTITION, ring.version)
         if has_departed(ring, step.me):
-            step.leaving = True
+            step.shutting_down = True
             step.emit("departed", RING_PARTITION, ring.version)

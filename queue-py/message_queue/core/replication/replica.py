@@ -108,9 +108,9 @@ class Replica:
         """The last epoch of a unanimous election in which this incarnation voted."""
         self.seen_epoch = 0
         """The highest epoch that any node is known to have. A candidate must exceed it."""
-        self.leases = b""
+        self.consumer_leases = b""
         """The encoded consumer leases that were last received from a leader."""
-        self.leases_epoch = 0
+        self.consumer_leases_epoch = 0
         """The epoch of the leader that sent `consumer_leases`."""
         self._is_successor = False
         """Whether the previous leader chose this node as its successor."""
@@ -132,7 +132,7 @@ class Replica:
         self.lease_beat = beat
         self.lease_until_ms = self.step.now_ms + self.step.config.lease_ms
 
-    def leased_to_other(self, node: int) -> bool:
+    def is_leased_to_other(self, node: int) -> bool:
         """Return whether a node other than `node` holds a valid lease from this replica."""
         return self.step.now_ms < self.lease_until_ms and leader_of(self.lease_epoch) != node
 
@@ -142,7 +142,7 @@ class Replica:
         It may not while another node holds its lease, or while it holds a leader lease itself.
         """
         leadership = self.leadership
-        return not self.leased_to_other(node) and (
+        return not self.is_leased_to_other(node) and (
             leadership is None or self.step.now_ms >= leadership.lease_until_ms
         )
 
@@ -255,7 +255,7 @@ class Replica:
             self.epoch_batch = step.batch
         self.seen_epoch = max(self.seen_epoch, message.epoch)
         if self.catch_up is not None and self.catch_up.epoch == message.epoch:
-            self.catch_up.renew(message)
+            self.catch_up.replace_seal(message)
             self.install_seal()
         elif _is_duplicate_seal(state, message):
             self.send_append_reply(sender)
@@ -284,9 +284,9 @@ class Replica:
 
     def on_consumer_leases(self, epoch: int, leases: bytes) -> None:
         """Keep the latest consumer leases in case this node becomes the leader."""
-        if self.leases_epoch <= epoch <= self.state.current_epoch:
-            self.leases_epoch = epoch
-            self.leases = leases
+        if self.consumer_leases_epoch <= epoch <= self.state.current_epoch:
+            self.consumer_leases_epoch = epoch
+            self.consumer_leases = leases
 
     def on_transfer(self, message: TransferLeadership) -> None:
         """End the leader's lease and give its chosen successor a head start in the election."""
@@ -364,7 +364,7 @@ class Replica:
         step, catch_up = self.step, self.catch_up
         successor, target = self._is_successor, self._target
         self._is_successor, self._target = False, ()
-        if step.leaving or self.leased_to_other(step.me):
+        if step.shutting_down or self.is_leased_to_other(step.me):
             return
         if step.me not in (target or step.placement.quorum(self.state).replicas):
             self.election_due_ms = step.now_ms + step.config.election_timeout_ms
@@ -404,7 +404,7 @@ class Replica:
         ring = step.placement.version(state)
         step.persist(SealRecord(state.partition, epoch, ring, summary), state)
         self.leadership = Leadership(step, state, epoch, election.lease_starts)
-        self.leadership.leases = self.leases
+        self.leadership.consumer_leases = self.consumer_leases
         self.lease_until_ms = 0
         if not step.clock.ms and step.config.wall_ms:
             # The first leader of a new cluster starts cluster time from its wall clock.
@@ -448,7 +448,7 @@ class Replica:
     def install_seal(self) -> None:
         """Install the pending seal and acknowledge it, if all of its requirements are met."""
         catch_up = self.catch_up
-        if catch_up is not None and catch_up.finish():
+        if catch_up is not None and catch_up.try_finish():
             self.catch_up = None
             self.step.emit("sealed", self.partition, catch_up.epoch)
             self.send_append_reply(leader_of(catch_up.epoch))
@@ -506,7 +506,7 @@ class Replica:
         if leadership.transfer_to is not None:
             if step.now_ms < leadership.transfer_until_ms:
                 self._finish_transfer()
-            elif step.leaving:
+            elif step.shutting_down:
                 self._step_down(clean=leadership.idle)
             else:
                 leadership.transfer_to = None
@@ -584,7 +584,7 @@ class Replica:
         """
         if self.leadership is not None:
             if leases is not None:
-                self.leadership.leases = leases
+                self.leadership.consumer_leases = leases
             if self.leadership.transfer_to is not None:
                 self.leadership.paused = True
                 self._finish_transfer()
@@ -604,10 +604,12 @@ class Replica:
         if not ready and step.now_ms < leadership.transfer_until_ms:
             return
         step.emit("yielded", self.partition, epoch, f"to {to}")
-        notice = TransferLeadership(self.partition, epoch, to, leadership.leases, leadership.target)
+        notice = TransferLeadership(
+            self.partition, epoch, to, leadership.consumer_leases, leadership.target
+        )
         for peer in leadership.followers:
             step.send(peer, notice)
-        self.leases, self.leases_epoch = leadership.leases, epoch
+        self.consumer_leases, self.consumer_leases_epoch = leadership.consumer_leases, epoch
         self.seen_epoch = max(self.seen_epoch, leadership.higher_epoch)
         self._step_down(clean=True)
         if to == step.me:
@@ -658,7 +660,7 @@ class CatchUp:
         """The epoch of the seal that is being installed."""
         return self._seal.epoch
 
-    def renew(self, seal: Seal) -> None:
+    def replace_seal(self, seal: Seal) -> None:
         """Switch to a later seal of the same epoch, keeping the bodies fetched so far."""
         self._seal = seal
         self._fetch = self._start_fetch()
@@ -729,7 +731,7 @@ class CatchUp:
             self._last_request_ms = step.now_ms
             self._request_witnesses()
 
-    def finish(self) -> bool:
+    def try_finish(self) -> bool:
         """Install the seal if all bodies and witnesses are present. Return True on success."""
         step, state, seal = self._step, self._state, self._seal
         if not self._fetch.done or not self._is_confirmed:
@@ -738,13 +740,13 @@ class CatchUp:
             return False  # A later epoch started during the fetch.
         if state.status is not ReplicaStatus.VOTER:
             step.emit("copied", state.partition, seal.epoch)
-        void = self._void_puts()
+        void = self._find_void_puts()
         if void:
             step.emit("void_dropped", state.partition, seal.epoch, f"{void}")
         step.persist(SealRecord(state.partition, seal.epoch, seal.ring, seal.summary), state)
         return True
 
-    def _void_puts(self) -> Spans:
+    def _find_void_puts(self) -> Spans:
         """Return the local puts of closed epochs that the seal does not cover.
 
         Their producers received an error or an unknown outcome, and may have retried since.

@@ -255,8 +255,8 @@ class Replicator:
     def on_durable(self, batch: int, now_ms: int) -> Effects:
         """Record that batches up to `batch` are synced, and run the deferred actions."""
         effects = self._begin(now_ms)
-        if batch > self._step.durable:
-            self._step.durable = batch
+        if batch > self._step.durable_batch:
+            self._step.durable_batch = batch
         return self._end(effects)
 
     def on_bodies_read(
@@ -312,7 +312,7 @@ class Replicator:
         that.
         """
         effects = self._begin(now_ms)
-        self._step.leaving = True
+        self._step.shutting_down = True
         for replica in self.replicas.values():
             replica.transfer_away()
         return self._end(effects)
@@ -355,7 +355,7 @@ class Replicator:
     def _end(self, effects: Effects) -> Effects:
         """Finish a step: run the deferred actions that are due and complete the effects."""
         step = self._step
-        if step.deferred and step.deferred[0][0] <= step.durable:
+        if step.deferred and step.deferred[0][0] <= step.durable_batch:
             self._run_deferred()
         if (
             effects.acquired
@@ -377,7 +377,7 @@ class Replicator:
         step = self._step
         deferred, send = step.deferred, step.effects.send
         reply_indexes: dict[tuple[int, int], int] = {}
-        while deferred and deferred[0][0] <= step.durable:
+        while deferred and deferred[0][0] <= step.durable_batch:
             item = deferred.popleft()[1]
             if type(item) is OwnWrite:
                 self.replicas[item.partition].on_own_write(item.epoch, item.upto)

@@ -475,11 +475,11 @@ class Step:
         self.effects = Effects()
         self.batch = 0
         """The number of the newest batch."""
-        self.durable = 0
+        self.durable_batch = 0
         """The number of the newest batch that is known to be durable."""
         self.beat = 0
         """The number of heartbeat rounds sent."""
-        self.leaving = False
+        self.shutting_down = False
         """Whether the node is handing over its partitions and must not run in elections."""
         self.deferred: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
         """Deferred actions, each with the batch number that it waits for."""
