@@ -149,10 +149,9 @@ class Config(settings.NodeConfig):
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
     """Build the configuration from command-line arguments and environment variables.
 
-    `--help` raises the exception that `settings.load` uses to request the help text.
-
     Raises:
         ConfigError: A flag, a file or a combination of flags is invalid.
+        HelpRequested: The arguments contain `--help`.
     """
     description = "Run one node of a fault-tolerant lock service."
     return settings.load(Config, argv, environ, "LOCK_MANAGER", description)

@@ -160,6 +160,8 @@ async def test_exclusion_and_linearizability_hold_under_chaos(tmp_path: Path) ->
         operation for operation in history if operation.key in (*UNLEASED_LOCKS, SEMAPHORE)
     ]
     linearizable.check(operations, linearizable.Lock()).require()
+    # Every kind of operation must have occurred. "exclusive and exclusive" counts multi-lock
+    # acquires, and "blocks" counts the `async with` blocks of `LockClient`.
     required = ("exclusive", "shared", "semaphore", "exclusive and exclusive", "retries", "reads")
     assert all(counts[label] for label in (*required, "renewals", "blocks")), counts
 
@@ -169,7 +171,7 @@ async def wait_until_nodes_agree(cluster: LockCluster) -> None:
 
     async def nodes_agree() -> bool:
         statuses = [await cluster.status(index) for index in sorted(ALL_NODES)]
-        if len({state.get("applied_index") for state in statuses}) != 1 or not statuses[0]:
+        if len({status.get("applied_index") for status in statuses}) != 1 or not statuses[0]:
             return False
         holds_by_node = []
         for index in sorted(ALL_NODES):

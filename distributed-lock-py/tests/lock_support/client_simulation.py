@@ -293,7 +293,7 @@ class ClientSimulation:
         # A client that is closed while no node responds abandons its locks. Those without a lease
         # may stay held.
         abandoned = {
-            (name, claim.actor.client_id)
+            (name, claim.identity.client_id)
             for client_session in self.sessions
             for claim in client_session.unsettled
             if claim.abandoned and claim.ttl_ms is None

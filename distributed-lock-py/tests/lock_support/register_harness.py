@@ -1,4 +1,4 @@
-"""A simulation of Raft alone, replicating a register that clients write, swap and read.
+"""A simulation of Raft alone, replicating registers with read, write and compare-and-swap.
 
 A register is the simplest state machine that exposes lost, duplicated or reordered entries and
 stale reads. The lock state machine is simulated in `lock_harness`.
@@ -80,7 +80,7 @@ class RegisterHarness(Harness[RaftNode]):
 
     def __init__(self, world: World[RaftNode]) -> None:
         super().__init__(world)
-        # Members that their peers reject, and that are not checked.
+        # The final checks skip these members, because their peers reject them.
         self.rejected_members: set[int] = set()
         self.checker = RaftChecker()
         self.members = Configuration(tuple(Member(node_id=node) for node in self.voters))

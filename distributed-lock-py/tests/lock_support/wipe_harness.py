@@ -130,9 +130,9 @@ class WipeHarness(RegisterHarness):
     def __init__(self, world: World[Any]) -> None:
         super().__init__(world)
         self.store_generations = dict.fromkeys(self.voters, 0)
-        self.to_replace: int | None = None
-        self.removed = False
-        self.wipes = 0
+        self.wiped_node_id: int | None = None  # The wiped node, until it is a voter again.
+        self.removed = False  # Whether the leader has accepted the removal of that node.
+        self.wipe_count = 0
 
     def build(self, host: Host) -> RaftNode:
         return IdentifiedNode(
@@ -149,11 +149,11 @@ class WipeHarness(RegisterHarness):
         for _ in range(400):
             await world.sleep_ms(world.rng.uniform(0.3, 1.7) * self.operator_every_ms)
             nodes = world.nodes
-            if self.to_replace is None:
+            if self.wiped_node_id is None:
                 all_known = len(nodes) == len(world.names) and all(
                     node.knows_all_stores for node in nodes.values()
                 )
-                if all_known and self.wipes < 2 and world.rng.random() < 0.3:
+                if all_known and self.wipe_count < 2 and world.rng.random() < 0.3:
                     await self.wipe_random_disk()
                 continue
             leader = self.probable_leader()
@@ -163,8 +163,8 @@ class WipeHarness(RegisterHarness):
     async def wipe_random_disk(self) -> None:
         world = self.world
         name = world.rng.choice(world.names)
-        self.wipes += 1
-        self.to_replace, self.removed = node_number(name), False
+        self.wipe_count += 1
+        self.wiped_node_id, self.removed = node_number(name), False
         world.wipe(name)
         await world.sleep_ms(world.rng.uniform(0, 500))
         world.start(name)
@@ -172,7 +172,7 @@ class WipeHarness(RegisterHarness):
 
     def replace_wiped_node(self, node: IdentifiedNode) -> None:
         """Remove the wiped node and, once that is committed, add it again with its new store."""
-        core, node_id = node.core, self.to_replace
+        core, node_id = node.core, self.wiped_node_id
         if node_id is None or core.role is not Role.LEADER:
             return
         member = core.configuration.get(node_id)
@@ -180,10 +180,12 @@ class WipeHarness(RegisterHarness):
         if member is None:
             result = core.add(Member(node_id=node_id))
         elif member.store_id != new_store_id and not (self.removed and not member.store_id):
+            # This is still the old member. A member that was added again has no store ID until the
+            # leader records the new one.
             result = core.remove(node_id)
             self.removed = self.removed or not isinstance(result, Rejected)
         elif member.voter and core.commit_index >= core.configuration_index:
-            self.to_replace = None
+            self.wiped_node_id = None
             self.world.coverage.hit("disks replaced")
             return
         else:
@@ -193,7 +195,7 @@ class WipeHarness(RegisterHarness):
 
     def finish(self) -> None:
         # A wiped node that has not been added again is rejected by its peers, so do not check it.
-        self.rejected_members = {self.to_replace} if self.to_replace is not None else set()
+        self.rejected_members = {self.wiped_node_id} if self.wiped_node_id is not None else set()
         super().finish()
 
 
@@ -207,7 +209,8 @@ class MajorityWipeHarness(WipeHarness):
     def __init__(self, world: World[Any]) -> None:
         super().__init__(world)
         self.survivor = ""
-        self.elections = 0  # The number of elections won before the second disk was lost.
+        # The number of elections won until shortly after the second disk was lost.
+        self.election_count = 0
 
     async def run_operator(self) -> None:
         world = self.world
@@ -222,7 +225,7 @@ class MajorityWipeHarness(WipeHarness):
             await world.sleep_ms(world.rng.uniform(0, 300))
             world.start(name)
         await world.sleep_ms(300)  # Votes may still be in flight.
-        self.elections = len(self.checker.leaders)
+        self.election_count = len(self.checker.leaders)
 
     def wipe(self, name: str) -> None:
         """Wipe a node's disk. It gets a new store ID even if it had not stored anything yet."""
@@ -243,7 +246,7 @@ class MajorityWipeHarness(WipeHarness):
         self.world.coverage.hit(f"lost disks known to the survivor: {lost_count}")
         if lost_count == 2:
             assert not has_leader, "the wiped nodes formed a new cluster"
-            assert len(self.checker.leaders) == self.elections
+            assert len(self.checker.leaders) == self.election_count
         elif lost_count == 0:  # The disks were lost before the cluster was bootstrapped.
             assert has_leader, "no node remembers a cluster, but no new one was bootstrapped"
 

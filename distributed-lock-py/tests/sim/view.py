@@ -11,14 +11,14 @@ LEGEND = (
     "As in the paper, a log shows the term of each entry. An entry is drawn as settled once its "
     "node knows that it is committed. Pairs are (term, index)."
 )
-ENTRIES_SHOWN = 12
+MAX_VISIBLE_ENTRIES = 12
 # The color of each role, as an index into the viewer's palette.
-TONES = {"leader": 3, "candidate": 2, "pre_candidate": 6}
+ROLE_COLORS = {"leader": 3, "candidate": 2, "pre_candidate": 6}
 
 
 def row(core: RaftCore, prefix: str) -> Row:
     """Describe the state of a core. Node names are `prefix` followed by the node's ID."""
-    last_hidden_index = max(core.snapshot_index, core.last_index - ENTRIES_SHOWN)
+    last_hidden_index = max(core.snapshot_index, core.last_index - MAX_VISIBLE_ENTRIES)
     label = "snapshot" if last_hidden_index == core.snapshot_index else "entries"
     log = (
         [Box(f"{label} 1-{last_hidden_index}", 0, last_hidden_index <= core.commit_index)]
@@ -30,7 +30,7 @@ def row(core: RaftCore, prefix: str) -> Row:
         log.append(Box(str(term), term, index <= core.commit_index))
     role = str(core.role)
     return {
-        "state": (Box(role.replace("_", "-"), TONES.get(role, 0)),),
+        "state": (Box(role.replace("_", "-"), ROLE_COLORS.get(role, 0)),),
         "term": str(core.term),
         "vote": "-" if core.voted_for is None else f"{prefix}{core.voted_for}",
         "log": tuple(log),
@@ -45,9 +45,8 @@ def node_row(node: Any) -> Row:
 
 def message(source: str, target: str, raft_message: Any) -> Message:
     """Describe a Raft message."""
-    raft_message = getattr(
-        raft_message, "message", raft_message
-    )  # Unwrap an Envelope from wipe_harness.
+    # Unwrap an Envelope from wipe_harness.
+    raft_message = getattr(raft_message, "message", raft_message)
     kind = type(raft_message).__name__
     match raft_message:
         case RequestVote():

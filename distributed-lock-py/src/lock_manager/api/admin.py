@@ -72,7 +72,9 @@ class AdminOperations:
         self._require_leader()
         candidates = [peer for peer in self._core.progress() if peer.voter]
         if target is not None:
-            candidates = [p for p in candidates if self._directory.name(p.node_id) == target]
+            candidates = [
+                peer for peer in candidates if self._directory.name(peer.node_id) == target
+            ]
         if not candidates:
             raise ApiError(409, "No such voter to hand leadership to", target=target)
         chosen = max(candidates, key=lambda peer: (peer.match_index, -peer.silent_ms)).node_id

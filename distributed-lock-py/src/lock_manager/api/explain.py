@@ -108,7 +108,8 @@ def _describe_commit(event: CommitAdvanced, name_of: NameLookup) -> str:
 
 
 def _describe_append(event: EntriesAppended, name_of: NameLookup) -> str:
-    first, leader = event.after[1] + 1, name_of(event.leader_id)
+    _, prev_index = event.after
+    first, leader = prev_index + 1, name_of(event.leader_id)
     entries = f"entry {first}" if first == event.last else f"entries {first} to {event.last}"
     text = f"log: appended {entries} from {leader} after matching entry {event.after}"
     if event.replaced is None:

@@ -100,20 +100,21 @@ def _iter_lock_edges(lock: Lock) -> Iterator[Edge]:
 
     On a plain lock, shared holders and waiters block only exclusive requests.
     """
+    # The (client ID, weight) of each holder and of each waiter that was already visited.
     ahead = [(hold.client_id, hold.weight) for hold in lock.iter_holds()]
-    exclusive = [item for item in ahead if item[1] == FULL_WEIGHT]
+    exclusive_ahead = [(client_id, weight) for client_id, weight in ahead if weight == FULL_WEIGHT]
     available = lock.capacity - lock.load
     for entry in list(lock.queue_entries()):
         added_weight, waiting_client = lock.added_weight(entry), entry.waiter.client_id
         if added_weight > max(available, 0):
-            blockers = ahead if lock.limit or entry.weight == FULL_WEIGHT else exclusive
+            blockers = ahead if lock.limit or entry.weight == FULL_WEIGHT else exclusive_ahead
             for client_id, _ in blockers:
                 if client_id != waiting_client:
                     yield Edge(waiting_client, client_id, lock.name)
         available -= added_weight
         ahead.append((waiting_client, entry.weight))
         if entry.weight == FULL_WEIGHT:
-            exclusive.append((waiting_client, entry.weight))
+            exclusive_ahead.append((waiting_client, entry.weight))
 
 
 def _encode_rows(rows: Iterable[msgspec.Struct]) -> Iterator[bytes]:

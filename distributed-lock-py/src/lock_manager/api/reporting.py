@@ -140,8 +140,9 @@ class Reporter:
             for command, reply in zip(batch.commands, outcomes.replies, strict=True):
                 if wants_frequent or isinstance(reply, Deadlock | ReleasedMany):
                     self._publish(command, reply)
-            for resolution in outcomes.resolutions if wants_frequent else ():
-                self._publish(None, resolution.reply)
+            if wants_frequent:
+                for resolution in outcomes.resolutions:
+                    self._publish(None, resolution.reply)
 
     def _explain(self, batch: Batch, outcomes: Outcomes) -> None:
         results = zip(batch.commands, outcomes.replies, strict=True)

@@ -87,7 +87,7 @@ class LockService(Protocol):
         """Cancel a request whose client has disconnected."""
 
     def confirm_read(self) -> asyncio.Future[None]:
-        """Return a future that completes once `view` reflects all acknowledged writes.
+        """Return a future that completes once the state reflects all acknowledged writes.
 
         The future may fail with `NotLeaderError` or `ApiError`.
 
@@ -95,13 +95,13 @@ class LockService(Protocol):
             NotLeaderError: This node is not the leader.
         """
 
-    def view(self) -> tuple[LockMachine, int]:
+    def state_and_time(self) -> tuple[LockMachine, int]:
         """Return the state machine, which must not be modified, and the cluster time."""
 
-    def lock(self, lock_name: str) -> LockView:
+    def lock_view(self, lock_name: str) -> LockView:
         """Return a view of one lock."""
 
-    def is_large(self, lock_name: str) -> bool:
+    def is_large_lock(self, lock_name: str) -> bool:
         """Return whether a lock has so many clients that it must be encoded in steps."""
 
     def validate(self, lock_name: str, fencing_token: int) -> bool:
@@ -297,7 +297,7 @@ class Handlers:
         except NotLeaderError as error:
             respond_with_error(request, error)
             return
-        request.respond(await join_chunks(encode_chunks(*self._service.view())))
+        request.respond(await join_chunks(encode_chunks(*self._service.state_and_time())))
 
     def validate(self, request: Request) -> None:
         """Handle `GET /validate`."""
@@ -318,11 +318,11 @@ class Handlers:
         """Handle `GET /locks/{lock_name}`. Return a coroutine if the lock is large."""
         query = _parse_query(request, ConsistencyQuery) if "?" in request.target else _LINEARIZABLE
         name = check_name(request.path_params["lock_name"], "lock_name")
-        if self._service.is_large(name):
+        if self._service.is_large_lock(name):
             return self._respond_with_list(
                 request, query.consistency, partial(listing.encode_lock, lock_name=name)
             )
-        self._respond_to_read(request, query.consistency, partial(self._service.lock, name))
+        self._respond_to_read(request, query.consistency, partial(self._service.lock_view, name))
         return None
 
     async def wait_graph(self, request: Request) -> None:

@@ -122,14 +122,14 @@ class Cluster:
         await asyncio.sleep(0)  # Let the transports finish closing.
 
     async def request(
-        self, path: str, body: dict[str, Any], *, persist_s: float, wait_s: float = 0.0
+        self, path: str, body: dict[str, Any], *, retry_timeout_s: float, wait_s: float = 0.0
     ) -> Reply:
         """Send a POST request and retry it until there is an authoritative reply.
 
         Args:
             path: The path of the endpoint.
             body: The JSON body.
-            persist_s: How long to keep retrying after `wait_s` has passed.
+            retry_timeout_s: How long to keep retrying after `wait_s` has passed.
             wait_s: How long the server may legitimately delay its response.
 
         Raises:
@@ -141,14 +141,14 @@ class Cluster:
         if exchange_in_flight is not None:  # Fast path: the last known leader responds promptly.
             with suppress(OSError):
                 response = await exchange_in_flight.wait_for_response(
-                    min(MIN_RESEND_INTERVAL_S, wait_s + persist_s)
+                    min(MIN_RESEND_INTERVAL_S, wait_s + retry_timeout_s)
                 )
                 if (
                     response is not None
                     and (reply := self._to_reply(exchange_in_flight, response)) is not None
                 ):
                     return reply
-        return await self._retry(request, started_s + wait_s + persist_s, exchange_in_flight)
+        return await self._retry(request, started_s + wait_s + retry_timeout_s, exchange_in_flight)
 
     async def _retry(
         self, request: _Request, deadline_s: float, exchange_in_flight: Exchange | None

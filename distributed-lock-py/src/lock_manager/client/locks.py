@@ -190,7 +190,7 @@ class LockClient:
                 BackgroundLoop(),
                 self._urls,
                 client_id=self.client_id,
-                persist_s=self._persist_s,
+                retry_timeout_s=self._persist_s,
                 ssl=self._ssl,
                 token=self._token,
             )
@@ -299,7 +299,7 @@ class LockClient:
         if session is None:
             raise RuntimeError("this LockClient is not open: open it with `async with`")
         enclosing = [block for block in _enclosing_blocks.get() if block.is_running]
-        actors = [block.claim.actor for block in enclosing if block.session is session]
+        identities = [block.claim.identity for block in enclosing if block.session is session]
         # Normalize the names as JSON encoding will, so that a UUID and its string are one lock.
         names = tuple(sorted([msgspec.to_builtins(request["lock_name"]) for request in requests]))
         claim = Claim(
@@ -307,7 +307,7 @@ class LockClient:
             fields,
             wait_ms,
             ttl_ms,
-            actor=actors[0] if actors else session.actor,
+            identity=identities[0] if identities else session.identity,
             is_shareable=any(
                 request.get("lock_type") in ("shared", "semaphore") for request in requests
             ),
@@ -345,7 +345,7 @@ class LockClient:
 
     @staticmethod
     async def _release(session: Session, claim: Claim) -> None:
-        """End a claim and wait for the release. After a timeout, it continues in the background."""
+        """End a claim and wait for the release, which continues in the background if it is slow."""
         session.end(claim)
         await claim.wait_settled(timeout_s=RELEASE_TIMEOUT_S)
 

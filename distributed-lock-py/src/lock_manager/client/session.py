@@ -5,8 +5,8 @@ claim from start to finish: it takes the local mutex, acquires the lock, waits f
 and releases the lock.
 
 A claim is settled once none of its requests can still take effect and its locks are released. The
-caller may be canceled at any time. The task still settles the claim, and only then passes the local
-mutex on. A delayed request therefore never affects the hold of a later claim.
+caller may be canceled at any time. The task still settles the claim, and only then releases the
+local mutex. A delayed request therefore never affects the hold of a later claim.
 
 A claim on a shared lock or a semaphore does not wait for the local mutex. If the mutex is taken,
 the claim uses a separate client ID, so that the cluster treats it as a separate holder.
@@ -52,7 +52,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Actor(NamedTuple):
+class ClientIdentity(NamedTuple):
     """A client ID, with the local mutexes that serialize the claims made under it."""
 
     client_id: str
@@ -126,16 +126,16 @@ class Claim:
         wait_ms: int,
         ttl_ms: int | None,
         *,
-        actor: Actor,
+        identity: ClientIdentity,
         is_shareable: bool,
         holds_other_locks: bool,
         caller: CallerLoop,
     ) -> None:
         self.names = names
-        self.fields = fields
+        self.fields = fields  # The part of the acquire request that describes the locks.
         self.wait_ms = wait_ms
         self.ttl_ms = ttl_ms
-        self.actor = actor
+        self.identity = identity
         # Whether other tasks may hold one of its locks at the same time.
         self.is_shareable = is_shareable
         # Whether the caller holds a lock while it waits for this one.
@@ -185,17 +185,17 @@ class Session:
         urls: Sequence[str],
         *,
         client_id: str,
-        persist_s: float,
+        retry_timeout_s: float,
         ssl: ssl.SSLContext | None,
         token: str | None,
     ) -> None:
-        self.actor = Actor(client_id, LocalMutexes())
+        self.identity = ClientIdentity(client_id, LocalMutexes())
         self.closed = False
         self.unsettled: set[Claim] = set()
         """The claims that may still have a request in flight, even after `close`."""
         self._background = background
         self._cluster = Cluster(urls, background.now, ssl, token)
-        self._persist_s = persist_s
+        self._retry_timeout_s = retry_timeout_s
         self._request_counter = count(1)
         self._id = secrets.token_hex(8)  # Makes request IDs unique across sessions.
         # An ordered set, so that simulations are deterministic.
@@ -225,7 +225,7 @@ class Session:
         self._background.call_soon(self._end, claim)
 
     async def close(self) -> None:
-        """Notify the running blocks of their loss, release all locks and stop the thread."""
+        """Mark the locks of running blocks as lost, release all locks and stop the thread."""
         caller = self.caller_loop()
         closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -264,8 +264,8 @@ class Session:
         if not claim.abandoned:
             self.unsettled.discard(claim)
         error = None if task.cancelled() else task.exception()
-        # This is a bug in the client. Do not leave the caller waiting forever.
         if isinstance(error, Exception):
+            # This is a bug in the client. Do not leave the caller waiting forever.
             log.error("unexpected error in the lock client", exc_info=error)
             claim.fail(error)
             claim.resolve(claim.lost, None)
@@ -284,7 +284,8 @@ class Session:
             guard = await self._acquire_mutexes(claim)
             try:
                 waited_ms = int((self._background.now() - started_s) * 1000)
-                # A request that may wait must keep a nonzero wait_ms, because 0 changes the error.
+                # Do not let the remaining wait drop to 0, which would turn LockTimeout into
+                # LockHeld.
                 remaining_wait_ms = max(1, claim.wait_ms - waited_ms) if claim.wait_ms else 0
                 lease = await self._acquire(claim, remaining_wait_ms)
                 self._track_lease(claim, lease)
@@ -300,10 +301,12 @@ class Session:
 
     async def _acquire_mutexes(self, claim: Claim) -> MutexGuard:
         """Take the local mutexes for a claim, or switch a shareable claim to a new client ID."""
-        if claim.is_shareable and not claim.actor.mutexes.are_free(claim.names):
-            claim.actor = Actor(derive_client_id(self.actor.client_id), LocalMutexes())
+        if claim.is_shareable and not claim.identity.mutexes.are_free(claim.names):
+            claim.identity = ClientIdentity(
+                derive_client_id(self.identity.client_id), LocalMutexes()
+            )
         try:
-            return await claim.actor.mutexes.acquire(claim.names, claim.wait_ms / 1000)
+            return await claim.identity.mutexes.acquire(claim.names, claim.wait_ms / 1000)
         except TimeoutError:
             if not claim.wait_ms:
                 raise LockHeld([]) from None
@@ -318,7 +321,7 @@ class Session:
         started_s = self._background.now()
         acquire_body = {
             **claim.fields,
-            "client_id": claim.actor.client_id,
+            "client_id": claim.identity.client_id,
             "request_id": self._new_request_id(),
             "wait_ms": wait_ms,
         }
@@ -326,7 +329,10 @@ class Session:
             acquire_body["ttl_ms"] = claim.ttl_ms
         try:
             reply = await self._cluster.request(
-                "/acquire", acquire_body, wait_s=wait_ms / 1000, persist_s=self._persist_s
+                "/acquire",
+                acquire_body,
+                wait_s=wait_ms / 1000,
+                retry_timeout_s=self._retry_timeout_s,
             )
             lease = await self._begin_lease(claim, reply) if reply.status == 200 else None
         except asyncio.CancelledError:
@@ -342,8 +348,10 @@ class Session:
             # The cluster treats all tasks that share a client ID as one client. This task holds no
             # locks, so the cycle involves locks of other tasks and is not a real deadlock. Retry
             # under a separate client ID.
-            claim.actor = Actor(derive_client_id(self.actor.client_id), claim.actor.mutexes)
-            claim.holds_other_locks = True
+            claim.identity = ClientIdentity(
+                derive_client_id(self.identity.client_id), claim.identity.mutexes
+            )
+            claim.holds_other_locks = True  # Do not retry a second time.
             waited_ms = (self._background.now() - started_s) * 1000
             return await self._acquire(claim, max(1, wait_ms - int(waited_ms)))
         claim.is_acquiring = False
@@ -358,19 +366,19 @@ class Session:
     async def _begin_lease(self, claim: Claim, reply: Reply) -> Lease:
         """Create the lease for a grant.
 
-        The lease started at some point between the request and the response. After a long wait,
-        that bound is too loose to be useful, so the lease is renewed first. If the renewal fails,
-        the lease is marked as lost.
+        The lease started at some point between the request and the response, so the client counts
+        it from the request. After a long wait, that would leave little or no time, so the lease is
+        renewed first. If the renewal fails, the lease is marked as lost.
         """
         clock = self._background.now
-        lease = Lease(claim.actor.client_id, reply.body, claim.ttl_ms, clock)
+        lease = Lease(claim.identity.client_id, reply.body, claim.ttl_ms, clock)
         remaining_ms = reply.body["expires_in_ms"]
         remaining_s = math.inf if remaining_ms is None else remaining_ms / 1000
         if clock() - reply.sent_s < remaining_s / 2:
             lease.extend(reply.sent_s, remaining_s)
             return lease
         try:
-            await self._renew([lease], persist_s=min(lease.duration_s, self._persist_s))
+            await self._renew([lease], retry_timeout_s=min(lease.duration_s, self._retry_timeout_s))
         except LockError as error:
             log.warning("keepalive failed: %s", error)
             lease.mark_lost()
@@ -410,7 +418,7 @@ class Session:
         while (reply := await self._release(owner, names[0], request_id)).status == 422:
             try:
                 acquire_reply = await self._cluster.request(
-                    "/acquire", acquire_body, persist_s=timeout_s
+                    "/acquire", acquire_body, retry_timeout_s=timeout_s
                 )
             except Unavailable:
                 timeout_s = min(timeout_s * 2, MAX_BACKOFF_S)
@@ -419,8 +427,9 @@ class Session:
                 await self._release_tokens(owner, _tokens_by_name(acquire_reply.body))
             await self._release_remaining(names, acquire_body, acquire_reply)
             return
-        # The acquire succeeded so long ago that its request ID has expired.
         if reply.status == 200:
+            # The acquire succeeded so long ago that its request ID has expired. Release the
+            # remaining locks as well.
             for name in names[1:]:
                 await self._release(owner, name)
 
@@ -431,7 +440,7 @@ class Session:
         while True:
             try:
                 reply = await self._cluster.request(
-                    "/release", release_body, persist_s=RELEASE_TIMEOUT_S
+                    "/release", release_body, retry_timeout_s=RELEASE_TIMEOUT_S
                 )
             except Unavailable as error:
                 log.warning("could not release %s, retrying: %s", name, error)
@@ -480,11 +489,11 @@ class Session:
                         await self._new_lease.wait()
                 continue
             interval_s = min(lease.duration_s for lease in leases) / KEEPALIVES_PER_LEASE
-            persist_s = min(max(interval_s, MIN_KEEPALIVE_TIMEOUT_S), MAX_KEEPALIVE_TIMEOUT_S)
+            retry_timeout_s = min(max(interval_s, MIN_KEEPALIVE_TIMEOUT_S), MAX_KEEPALIVE_TIMEOUT_S)
             try:
                 async with asyncio.TaskGroup() as keepalives:
                     for group in _keepalive_groups(leases):
-                        keepalives.create_task(self._renew(group, persist_s=persist_s))
+                        keepalives.create_task(self._renew(group, retry_timeout_s=retry_timeout_s))
             except* Unavailable as errors:  # Retry immediately, because the leases are running out.
                 log.warning("keepalive failed: %s", errors.exceptions[0])
             except* LockError as errors:
@@ -494,7 +503,7 @@ class Session:
                 if claim.lease is not None and claim.lease.lost:
                     self._check_lease(claim, claim.lease)
 
-    async def _renew(self, leases: Sequence[Lease], *, persist_s: float) -> None:
+    async def _renew(self, leases: Sequence[Lease], *, retry_timeout_s: float) -> None:
         """Renew leases that have the same owner, and mark those that were lost.
 
         The request lists the fencing tokens. The response therefore concerns exactly these holds,
@@ -503,10 +512,12 @@ class Session:
         tokens = {name: token for lease in leases for name, token in lease.tokens.items()}
         keepalive = {"client_id": leases[0].owner}
         reply = await self._cluster.request(
-            "/keepalive", {**keepalive, "fencing_tokens": tokens}, persist_s=persist_s
+            "/keepalive", {**keepalive, "fencing_tokens": tokens}, retry_timeout_s=retry_timeout_s
         )
         if reply.status == 400:  # Nodes of the first release reject fencing_tokens.
-            reply = await self._cluster.request("/keepalive", keepalive, persist_s=persist_s)
+            reply = await self._cluster.request(
+                "/keepalive", keepalive, retry_timeout_s=retry_timeout_s
+            )
         if reply.status not in (200, 409):
             raise_for_response(reply.status, reply.body)
         lost = set(reply.body.get("lost", ()))

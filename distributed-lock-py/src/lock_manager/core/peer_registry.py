@@ -85,7 +85,9 @@ class PeerRegistry:
                     )
                 )
         self._configuration = configuration
-        for member in configuration.members if previous.members else ():
+        if not previous.members:
+            return
+        for member in configuration.members:
             position = member.node_id
             previous_member = previous.get(position)
             if previous_member is None and position in self._bindings:

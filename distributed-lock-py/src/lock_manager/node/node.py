@@ -163,10 +163,11 @@ class LockNode:
             self._trace_timers(trace)
 
     def _trace_timers(self, trace: TimerTrace) -> None:
+        """Log the state of the Raft timers periodically, in classroom mode."""
         if not self._stopping:
             trace.poll(self._now_ms())
-            # Cluster time advances by at most MAX_STEP_MS per reading, and classroom heartbeats are
-            # too rare to keep it current.
+            # Cluster time advances by at most MAX_STEP_MS per flush. Classroom heartbeats are
+            # further apart than that, so extra flushes are needed to keep it from falling behind.
             self._wake()
             self._loop.call_later(TRACE_INTERVAL_S, self._trace_timers, trace)
 
@@ -204,9 +205,12 @@ class LockNode:
 
     def on_peers_unreachable(self) -> None:
         """Log which peers are unreachable and why, at most once per minute."""
-        missing = self.links.missing if self.links is not None else {}
-        if missing and self._rate_limiter.filter(str(list(missing)), self._loop.time()) is not None:
-            log.warning("%s", no_leader_reason(self._core, self._directory, missing))
+        unreachable = self.links.unreachable if self.links is not None else {}
+        if (
+            unreachable
+            and self._rate_limiter.filter(str(list(unreachable)), self._loop.time()) is not None
+        ):
+            log.warning("%s", no_leader_reason(self._core, self._directory, unreachable))
 
     def on_link_broken(self, position: int) -> None:
         """Handle a broken connection to or from the peer at `position`."""
@@ -353,10 +357,10 @@ class LockNode:
         )
 
     def _start_term(self) -> None:
-        """Resume cluster time and put `LeaderStarted` at the front of the inbox.
+        """Resume cluster time and put `LeaderStarted` ahead of the waiting requests.
 
-        It must precede all other commands of the term, including requests that arrived in the same
-        event loop iteration as the election.
+        That command must be the first of the term, even if requests arrived in the same event loop
+        iteration as the election.
         """
         self._started_term = self._core.term
         self._clock.start_leading(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
@@ -548,11 +552,11 @@ class LockNode:
         self._wake()
         return self._reads.add(self._loop)
 
-    def lock(self, lock_name: str) -> views.LockView:
+    def lock_view(self, lock_name: str) -> views.LockView:
         """Return a view of one lock."""
         return views.lock_view(self._machine, lock_name, self._cluster_ms())
 
-    def is_large(self, lock_name: str) -> bool:
+    def is_large_lock(self, lock_name: str) -> bool:
         """Return whether a lock has so many clients that it must be encoded in steps."""
         lock = self._machine.table.locks.get(lock_name)
         if lock is None:
@@ -560,7 +564,7 @@ class LockNode:
         holders = len(lock.holders) if isinstance(lock.holders, dict) else 1
         return holders + len(lock.queue or ()) + len(lock.conversions or ()) > LARGE_LOCK_CLIENTS
 
-    def view(self) -> tuple[LockMachine, int]:
+    def state_and_time(self) -> tuple[LockMachine, int]:
         """Return the state machine, which must not be modified, and the cluster time."""
         return self._machine, self._cluster_ms()
 
@@ -639,8 +643,8 @@ class LockNode:
         return max(self._core.stamp_ms, self._machine.now_ms)
 
     def _no_leader_reason(self) -> str:
-        missing = self.links.missing if self.links is not None else {}
-        reason = no_leader_reason(self._core, self._directory, missing)
+        unreachable = self.links.unreachable if self.links is not None else {}
+        reason = no_leader_reason(self._core, self._directory, unreachable)
         return reason or ("this node's disk is full" if self._disk_full else "")
 
     def _leader(self) -> tuple[str | None, str | None]:

@@ -122,7 +122,7 @@ class PeerTransport:
         return frozenset(self._links.outgoing)
 
     @property
-    def missing(self) -> dict[int, str]:
+    def unreachable(self) -> dict[int, str]:
         """The address and connection error of each peer whose outgoing link is down."""
         return {
             position: f"{self._links.current_urls[position].partition('://')[2]} ({reason})"
@@ -133,9 +133,9 @@ class PeerTransport:
     def _check_unreachable(self) -> None:
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
         now_s = self._loop.time()
-        missing = self.missing
+        unreachable = self.unreachable
         self._unreachable_since_s = {
-            position: self._unreachable_since_s.get(position, now_s) for position in missing
+            position: self._unreachable_since_s.get(position, now_s) for position in unreachable
         }
         if any(
             now_s - since_s >= UNREACHABLE_REPORT_DELAY_S

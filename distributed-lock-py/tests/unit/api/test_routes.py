@@ -81,13 +81,13 @@ class FakeNode:
         future.set_result(None)
         return future
 
-    def view(self) -> tuple[LockMachine, int]:
+    def state_and_time(self) -> tuple[LockMachine, int]:
         return self.machine, self.machine.now_ms
 
-    def lock(self, lock_name: str) -> views.LockView:
+    def lock_view(self, lock_name: str) -> views.LockView:
         return views.lock_view(self.machine, lock_name, self.machine.now_ms)
 
-    def is_large(self, lock_name: str) -> bool:
+    def is_large_lock(self, lock_name: str) -> bool:
         return lock_name.startswith("crowded")
 
     def validate(self, lock_name: str, fencing_token: int) -> bool:
@@ -310,7 +310,7 @@ async def test_large_lock_is_encoded_like_any_other() -> None:
     node.machine = make_large_machine()
     async with serving(node) as server:
         _, _, view = await (await server.connect()).request(get("/locks/crowded"))
-        assert view == msgspec.to_builtins(node.lock("crowded"))
+        assert view == msgspec.to_builtins(node.lock_view("crowded"))
         _, _, graph = await (await server.connect()).request(get("/wait-graph"))
     # Each shared request waits for the holder, and the last request waits for all others.
     shared_waiters = [f"s{i}" for i in range(900)]

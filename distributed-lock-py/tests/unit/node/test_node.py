@@ -50,7 +50,7 @@ class NoPeers:
     """A stand-in for the peer transport of a node that has no peers."""
 
     connected: frozenset[int] = frozenset()
-    missing: Mapping[int, str] = MappingProxyType({})
+    unreachable: Mapping[int, str] = MappingProxyType({})
 
     def send(self, messages: Any) -> None:
         assert not list(messages)
@@ -130,7 +130,7 @@ async def test_coordinator_does_not_bootstrap_until_it_reaches_every_node(tmp_pa
         peer_http_addrs="127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002",
         election_timeout_ms="3600000",
     )
-    links = Mock(missing={})
+    links = Mock(unreachable={})
     coordinator.node.start(links)
     for connected, member_count in (({2}, 0), ({2, 3}, 3)):  # At first, node 3 is unreachable.
         links.connected = connected
@@ -186,11 +186,11 @@ async def test_canceled_request_leaves_queue(single_node: SingleNode) -> None:
     await single_node.wait_until_ready()
     await execute(single_node.node, acquire("ann"))
     waiting = asyncio.create_task(execute(single_node.node, acquire("bob")))
-    await until(lambda: single_node.node.lock("a").waiters)
+    await until(lambda: single_node.node.lock_view("a").waiters)
     waiting.cancel()
-    await until(lambda: not single_node.node.lock("a").waiters)
+    await until(lambda: not single_node.node.lock_view("a").waiters)
     assert await execute(single_node.node, Release("ann", "a")) == Released("a", "ann")
-    assert single_node.node.lock("a").holders == []
+    assert single_node.node.lock_view("a").holders == []
 
 
 async def test_nothing_is_acknowledged_after_failed_write(single_node: SingleNode) -> None:
@@ -253,11 +253,11 @@ async def test_large_snapshot_is_restored_incrementally_and_atomically(
     iterations = 0
     while single_node.node.status()["applied_index"] == 0:
         assert single_node.node.not_ready_reason() is not None
-        assert not single_node.node.view()[0].table.locks
+        assert not single_node.node.state_and_time()[0].table.locks
         iterations += 1
         await asyncio.sleep(0)
     assert iterations >= 5
-    assert len(single_node.node.view()[0].table.locks) == len(names)
+    assert len(single_node.node.state_and_time()[0].table.locks) == len(names)
     await single_node.wait_until_ready()
     granted = await execute(single_node.node, Acquire("bob", (LockRequest("new"),)))
     assert isinstance(granted, Acquired)

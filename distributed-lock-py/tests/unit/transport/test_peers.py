@@ -19,7 +19,7 @@ from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
 
 
-def append(sender: int, to: int, index: int = 1) -> AppendEntries:
+def append_entries(sender: int, to: int, index: int = 1) -> AppendEntries:
     entry = LogEntry(index, 1, EntryKind.COMMAND, b"x")
     return AppendEntries(
         sender=sender, to=to, term=1, prev_index=index - 1, prev_term=0, entries=(entry,)
@@ -49,7 +49,7 @@ class Endpoint:
             admit=lambda hello: None,
             on_messages=lambda position, messages: self.received.extend(messages),
             on_link_broken=self.broken_links.append,
-            on_peers_unreachable=lambda: self.unreachable_reports.append(self.peers.missing),
+            on_peers_unreachable=lambda: self.unreachable_reports.append(self.peers.unreachable),
         )
         self.address = ""
 
@@ -74,10 +74,10 @@ async def test_messages_arrive_in_order_and_wrong_sender_closes_link() -> None:
         one.peers.connect({2: ("127.0.0.1:1", two.address)})
         await until(lambda: one.peers.connected)
         for index in range(1, 501):
-            one.peers.send([append(1, 2, index)])
+            one.peers.send([append_entries(1, 2, index)])
         await until(lambda: len(two.received) == 500)
         assert [message.prev_index for message in two.received] == list(range(500))
-        one.peers._links.send(2, append(3, 2))  # The message claims to be from node 3.
+        one.peers._links.send(2, append_entries(3, 2))  # The message claims to be from node 3.
         await until(lambda: two.broken_links == [1])
         assert len(two.received) == 500
 
@@ -91,10 +91,10 @@ async def test_link_to_removed_peer_closes_after_grace_period(
         one.peers.connect({2: (two.address,)})
         await until(lambda: one.peers.connected)
         one.peers.connect({})
-        one.peers.send([append(1, 2)])
+        one.peers.send([append_entries(1, 2)])
         await until(lambda: two.received)
         await until(lambda: not one.peers.connected)
-        assert one.peers.missing == {}
+        assert one.peers.unreachable == {}
 
 
 async def test_unreachable_peer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

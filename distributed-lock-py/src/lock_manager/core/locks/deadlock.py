@@ -140,12 +140,12 @@ class _ResourceGraph:
         return (hold.client_id for hold in queue.lock.iter_holds())
 
     def reduce(self) -> None:
-        """Remove clients that can make progress until none is left."""
+        """Repeatedly remove clients that can make progress, so that only blocked ones remain."""
         for queue in self._queues.values():
             for client, added_weight in zip(queue.clients, queue.added_weights, strict=True):
                 if not added_weight:
                     self._unsatisfied[client] -= 1
-        ready = deque(client for client, waits in self._unsatisfied.items() if not waits)
+        ready = deque(client for client, count in self._unsatisfied.items() if count == 0)
         for queue in self._queues.values():
             self._advance(queue, ready)
         while ready:
@@ -170,9 +170,9 @@ class _ResourceGraph:
     def cycle(self, requester: str) -> tuple[str, ...]:
         """Return the shortest path from the requester through remaining blockers back to itself."""
         came_from: dict[str, str] = {}
-        search = deque((requester,))
-        while search:
-            client = search.popleft()
+        frontier = deque((requester,))
+        while frontier:
+            client = frontier.popleft()
             for blocker in self._blockers(client):
                 if blocker == requester:
                     path = [client]
@@ -181,7 +181,7 @@ class _ResourceGraph:
                     return tuple(reversed(path))
                 if blocker not in came_from:
                     came_from[blocker] = client
-                    search.append(blocker)
+                    frontier.append(blocker)
         raise AssertionError("the requester is blocked but is not part of a cycle")
 
     def _blockers(self, client: str) -> Iterator[str]:

@@ -19,7 +19,7 @@ def check(machine: LockMachine, *, allow_overdue: bool = False) -> None:
         assert lock.name == name
         _check_exclusion(lock)
         _check_queue(machine, lock)
-    _check_index(machine, allow_overdue=allow_overdue)
+    _check_holds(machine, allow_overdue=allow_overdue)
     _check_tickets(machine)
     _check_no_grantable_waiters(machine)
     _check_no_deadlock(machine)
@@ -60,7 +60,7 @@ def _check_queue(machine: LockMachine, lock: Lock) -> None:
         assert machine.table.waiter_of(waiter.client_id, lock.name) is waiter
 
 
-def _check_index(machine: LockMachine, *, allow_overdue: bool) -> None:
+def _check_holds(machine: LockMachine, *, allow_overdue: bool) -> None:
     """Check that locks and clients index the same holds, with valid tokens (guarantee 2)."""
     table = machine.table
     by_lock = {
@@ -82,8 +82,8 @@ def _check_index(machine: LockMachine, *, allow_overdue: bool) -> None:
             assert any(request.lock_name == name for request in waiter.lock_requests)
     for hold in by_lock.values():
         assert 0 < hold.origin <= hold.token <= table.last_token
-        due = [deadline_ms for deadline_ms in (hold.expires_ms, hold.reap_ms) if deadline_ms]
-        assert hold.due_ms == (min(due) if due else 0)
+        deadlines = [deadline_ms for deadline_ms in (hold.expires_ms, hold.reap_ms) if deadline_ms]
+        assert hold.due_ms == (min(deadlines) if deadlines else 0)
         assert allow_overdue or not table.is_overdue(hold), (
             f"{hold.lock_name}: a hold outlived its lease"
         )

@@ -41,8 +41,9 @@ def tick(state: RaftState, bootstrap: BootstrapState) -> None:
     """Send this node's bootstrap progress, both after a change and periodically as a retry."""
     bootstrap.deadline = state.now_ms + 2 * state.config.heartbeat_ms
     if state.me == bootstrap.coordinator:
-        for peer in sorted(bootstrap.others) if _durable_payload(state) else ():
-            _send_offer(state, peer)
+        if _durable_payload(state):
+            for peer in sorted(bootstrap.others):
+                _send_offer(state, peer)
         _coordinate(state, bootstrap)
         return
     state.send(
