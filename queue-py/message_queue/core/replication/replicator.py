@@ -291,7 +291,7 @@ class Replicator:
         replica = self.replicas.get(partition)
         leadership = None if replica is None else replica.leadership
         if leadership is not None and leadership.serving:
-            leadership.leases = leases
+            leadership.consumer_leases = leases
             for peer in leadership.followers:
                 self._step.send(peer, ConsumerLeases(partition, leadership.epoch, leases))
         return effects
