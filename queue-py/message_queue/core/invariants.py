@@ -1,8 +1,8 @@
 """Invariants of the replication core, which simulations check after each step.
 
 The `check_*` functions inspect the current state of one node or of all nodes. `CommitHistory`
-remembers everything that was ever committed, which no node does, and checks each new leader against
-it.
+records everything that was ever committed, including records that the nodes have since discarded,
+and checks each new leader against that history.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ class PartitionQueues(LeasingQueues):
     ) -> None:
         """Add committed messages that have consecutive LSNs and share a meta.
 
-        `keep` is True if their bodies fit into memory. Plain messages go to the backlog, where
+        `keep_bodies` is True if the bodies fit in RAM. Plain messages go to the backlog, where
         many cost little more than one. A single message gets an entry instead if it is likely to be
         delivered next.
         """

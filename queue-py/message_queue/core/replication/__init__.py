@@ -72,7 +72,7 @@ effects = core.receive_all(sender, incarnation, messages, now_ms)  # for each fr
 effects = core.tick(now_ms)                                        # every 50 ms
 effects = core.propose(partition, drafts, now_ms).effects          # for client requests
 
-log.write(effects.persist)  # when it is synced, call core.durable(effects.batch, now_ms)
+log.write(effects.persist)  # when it is synced, call core.on_durable(effects.batch, now_ms)
 send(effects.send)          # then handle the other effects in the order given in step.py
 ```
 """

@@ -125,7 +125,7 @@ class Leadership:
         self.target: tuple[int, ...] = ()
         """The replicas that the successor should name. Empty keeps the current ones."""
         self.paused = False
-        """Whether delivery has stopped for a transfer and `leases` is final."""
+        """Whether delivery has stopped for a transfer and `consumer_leases` is final."""
 
     # The lease
 

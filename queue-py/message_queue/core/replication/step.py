@@ -4,16 +4,16 @@ Each call into the core is a step that returns `Effects`. The node must carry th
 order:
 
 1. Append `persist` to the log. The log is sequential, so earlier records become durable first. When
-   everything up to `batch` is durable, call `Replicator.durable(batch)`. One call may cover many
+   everything up to `batch` is durable, call `Replicator.on_durable(batch)`. One call may cover many
    batches (group commit).
 2. Send the messages in `send`. They need not wait for step 1, because none of them depends on a
    record that this step persists. The core holds back replies that do, such as votes, and returns
-   them from `durable`. Messages to a `spare` peer may be delayed by a few milliseconds.
-3. Fetch the bodies in `reads` from storage and pass them to `Replicator.bodies_read`.
+   them from `on_durable`. Messages to a `spare` peer may be delayed by a few milliseconds.
+3. Fetch the bodies in `reads` from storage and pass them to `Replicator.on_bodies_read`.
 4. Handle `committed`, then `lost`, then `acquired`: respond to clients, stop delivery, start
    delivery.
 5. For each partition in `pausing`, which is about to be handed over and no longer delivers, pass
-   all current consumer leases to `Replicator.paused`.
+   all current consumer leases to `Replicator.on_paused`.
 6. If `ring` is set, store the new ring and connect to its members.
 7. Remove the LSNs in `forget` from the index. Their disk space may be reclaimed only after a
    checkpoint is durable (see `PartitionState.checkpoint`).
@@ -73,7 +73,7 @@ class ReplicationConfig(Struct, frozen=True):
     fresh: bool = False  # The store was empty at startup: a new node or a lost disk.
     seed: int = 0  # Seeds the election jitter and the partition origins.
     wall_ms: int = 0  # Wall clock at startup, which is the initial time of a new cluster.
-    stopped_ms: int = 0  # How long this node was stopped, as far as it can tell.
+    stopped_ms: int = 0  # An estimate of how long this node was stopped.
     heartbeat_ms: int = 200
     lease_ms: int = 600  # After renewing a lease, a follower votes for no other node for this long.
     election_timeout_ms: int = 900  # A silent but connected leader is replaced after this.
@@ -84,7 +84,7 @@ class ReplicationConfig(Struct, frozen=True):
     # safe only if no disk is lost before the remaining nodes start.
     majority_bootstrap_ms: int = NEVER_MS
     window_bytes: int = 1 << 20  # Recent entries kept per partition for resending.
-    pauses: bool = False  # Whether the node responds to `Effects.pausing` with its leases.
+    pauses: bool = False  # Whether the node handles `Effects.pausing`.
     copy_bytes: int = 1 << 20  # The size limit of one `Copies` message.
 
     @property
@@ -175,9 +175,11 @@ class Committed(Struct, frozen=True):
 
 
 class LeadershipAcquired(Struct, frozen=True):
-    """A notice that this node now leads a partition. All that it holds is durable on a majority.
+    """A notice that this node now leads a partition.
 
     The node must rebuild the delivery machine from the held puts and settings in `PartitionState`.
+    All of them are durable on a majority.
+
     `leases` is the last `ConsumerLeases` payload received from the previous leader, or empty.
     """
 
@@ -211,7 +213,7 @@ class Effects(Struct):
     """The actions that one step requires. The module docstring specifies their order."""
 
     jumped_ms: int = 0  # Cluster time jumped by this much, so consumer leases must be postponed.
-    batch: int = 0  # The number to pass to `Replicator.durable`, or 0 if `persist` is empty.
+    batch: int = 0  # The number to pass to `Replicator.on_durable`, or 0 if `persist` is empty.
     persist: list[LogRecord] = []
     send: list[tuple[int, PeerMessage]] = []
     spare: Collection[int] = ()  # Peers that the last commit did not need.
@@ -229,11 +231,11 @@ class Effects(Struct):
 
 
 class Quorum(Struct, frozen=True):
-    """The replicas whose majority decides for a partition.
+    """The replicas that vote in a partition's elections and commits.
 
     A seal names the replicas. When a partition moves, the seal also names `old_replicas`.
     Elections, lease renewals and commits then need a majority of both sets, until the seal is known
-    to be on both majorities (`LeaveJoint`). After that, the new set decides alone.
+    to be on both majorities (`LeaveJoint`). After that, only the new set votes.
 
     This rules out two leaders. A candidate that knows only the old set needs a majority of it, so
     it reaches a node that has the new seal and learns that the new set must agree too. This is
@@ -288,7 +290,7 @@ class Quorum(Struct, frozen=True):
 
     @property
     def required_witnesses(self) -> int:
-        """The number of other replicas that always includes a voter of any past election."""
+        """The number of witnesses needed so that they overlap with every past election's voters."""
         return len(self.replicas) - len(self.replicas) // 2
 
 
@@ -304,7 +306,7 @@ class ReplicaPlacement:
         self.moved: frozenset[int]
         """The partitions that the current ring change assigns to different replicas."""
         self.in_place: dict[int, int] = {}
-        """Maps a partition to the ring version for which its leader reported it as in place."""
+        """For each partition, the ring version under which it has reached its assigned replicas."""
         ring = config.membership or Membership(
             1,
             config.nodes,
