@@ -78,7 +78,7 @@ def median(samples: list[Sample]) -> Sample:
     )
 
 
-def show(name: str, sample: Sample, baselines: dict[str, Sample] | None = None) -> None:
+def print_sample(name: str, sample: Sample, baselines: dict[str, Sample] | None = None) -> None:
     """Print a sample, with the ratio of its throughput to that of each baseline."""
     others = (baselines or {}).items()
     ratios = "  ".join(f"{sample.rate / baseline.rate:5.2f}x {label}" for label, baseline in others)
@@ -89,7 +89,7 @@ def show(name: str, sample: Sample, baselines: dict[str, Sample] | None = None) 
     )
 
 
-def show_latency(name: str, sample: Sample, note: str = "", *, unit: str = "ms") -> None:
+def print_latency(name: str, sample: Sample, note: str = "", *, unit: str = "ms") -> None:
     """Print only the latencies of a sample, in `unit` ("ms" or "µs")."""
     scale = 1000 if unit == "µs" else 1
     print(

@@ -27,7 +27,15 @@ from pathlib import Path
 from typing import Any
 
 import import_paths  # noqa: F401
-from measurement import Comparison, Sample, closed_loop, median, show, show_latency, summarize
+from measurement import (
+    Comparison,
+    Sample,
+    closed_loop,
+    median,
+    print_latency,
+    print_sample,
+    summarize,
+)
 from nodes import CacheCluster, Floor, connect, free_ports, read, write
 from peers import Memcached, RawMemcached, RawRedis, Redis
 
@@ -115,7 +123,9 @@ async def compare_operation(
         floor_sample, ours = samples["aiohttp floor"], samples[label]
         print(f"-- {client_count} client{'s' if client_count > 1 else ''}")
         for name, sample in samples.items():
-            show(name, sample, {"floor": floor_sample} if sample is ours else {"ours": ours})
+            print_sample(
+                name, sample, {"floor": floor_sample} if sample is ours else {"ours": ours}
+            )
     for client in peers.get("Redis, redis-py + hiredis", ()):
         await client.aclose()
 
@@ -183,11 +193,11 @@ class FloorComparison:
         client = self._client = self._client or (await connect(self._address, 1))[0]
         return await closed_loop(lambda _: self._operation(client, "k"), 1, self._seconds)
 
-    async def show(self, name: str, measurement: Awaitable[Sample]) -> None:
+    async def measure_and_print(self, name: str, measurement: Awaitable[Sample]) -> None:
         """Measure the floor, await the measurement, and print both latencies."""
         floor, ours = await self.measure_floor(), await measurement
         ratio = ours.p50_ms / floor.p50_ms
-        show_latency(name, ours, f"{ratio:4.1f}x floor ({floor.p50_ms:.3f} ms)")
+        print_latency(name, ours, f"{ratio:4.1f}x floor ({floor.p50_ms:.3f} ms)")
 
 
 async def measure_misses(settings: Settings, stack: ExitStack) -> None:
@@ -204,10 +214,10 @@ async def measure_misses(settings: Settings, stack: ExitStack) -> None:
     await fill(home_client, cluster.keys_with_home(1, 200, "other"))
     await asyncio.sleep(1.5)  # Wait until they are stored.
     comparison = FloorComparison(settings, stack, read)
-    await comparison.show(
+    await comparison.measure_and_print(
         "miss, remote home, clean", measure_once_per_key(_bind(read, reader), clean)
     )
-    await comparison.show(
+    await comparison.measure_and_print(
         "miss, remote home, another sharer",
         measure_once_per_key(_bind(read, third_client), clean[-60:]),
     )
@@ -221,9 +231,11 @@ async def measure_misses(settings: Settings, stack: ExitStack) -> None:
             samples.append(await measure_once_per_key(_bind(read, reader), batch))
         return median(samples)
 
-    await comparison.show("miss, remote home, owned by a third node (M)", read_owned_lines())
+    await comparison.measure_and_print(
+        "miss, remote home, owned by a third node (M)", read_owned_lines()
+    )
     absent = cluster.keys_with_home(1, count, "absent")
-    await comparison.show(
+    await comparison.measure_and_print(
         "miss, absent key (reads the store's file)",
         measure_once_per_key(_bind(_read_absent, reader), absent),
     )
@@ -265,13 +277,13 @@ async def measure_invalidation(settings: Settings, stack: ExitStack) -> None:
         return summarize(latencies)
 
     for sharers in (0, 1, 2, 4):
-        await comparison.show(
+        await comparison.measure_and_print(
             f"write that invalidates {sharers} sharers", write_with_sharers(sharers)
         )
     redis_py = import_redis_py()
     if Redis.available() and redis_py is not None:
         server = stack.enter_context(Redis(temporary_directory(stack)))
-        show(
+        print_sample(
             "Redis SET → seen by redis-py's client-side cache",
             _measure_redis_invalidation(redis_py, server.port, repetitions),
         )
@@ -338,7 +350,7 @@ async def measure_embedded_hits(settings: Settings, stack: ExitStack) -> None:
         samples["redis-py asyncio GET"] = summarize(latencies)
     ours = next(iter(samples.values()))
     for name, sample in samples.items():
-        show_latency(name, sample, f"{sample.p50_ms / ours.p50_ms:.1f}x ours", unit="µs")
+        print_latency(name, sample, f"{sample.p50_ms / ours.p50_ms:.1f}x ours", unit="µs")
 
 
 async def measure_zipf_hit_ratio(settings: Settings, stack: ExitStack) -> None:
@@ -390,7 +402,7 @@ async def measure_scaling(settings: Settings, stack: ExitStack) -> None:
             )
             samples = await _measure_cluster(settings, cluster, 1 % size)
         for name, sample in samples.items():
-            show(f"{size} node{'s' if size > 1 else ''}: {name}", sample)
+            print_sample(f"{size} node{'s' if size > 1 else ''}: {name}", sample)
 
 
 async def _measure_cluster(

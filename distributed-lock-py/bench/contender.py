@@ -1,6 +1,7 @@
 """The interface that the benchmark uses to run and measure a lock service (a "contender").
 
-A "pair" is one acquire followed by one release.
+A "pair" is one acquire followed by one release. Locks whose names start with "own" are used by one
+client each. All clients contend for the lock named "hot".
 """
 
 from __future__ import annotations
@@ -68,9 +69,9 @@ class Contender(ABC):
             if node is not None and node.alive:
                 node.kill()
 
-    def cpu_s(self) -> float:
+    def read_cpu_time_s(self) -> float:
         """Return the total CPU time of the running nodes."""
-        return sum(node.cpu_s() for node in self.nodes if node is not None)
+        return sum(node.read_cpu_time_s() for node in self.nodes if node is not None)
 
 
 class HttpContender(Contender):
@@ -97,12 +98,12 @@ class HttpContender(Contender):
                 await make_operation(connection, index)
                 for index, connection in enumerate(connections)
             ]
-            cpu_before = self.cpu_s()
+            cpu_before = self.read_cpu_time_s()
             latencies_s, elapsed = await closed_loop(operations, seconds)
-            cpu = self.cpu_s() - cpu_before
+            cpu_used_s = self.read_cpu_time_s() - cpu_before
             for connection in connections:
                 connection.close()
-            return summarize(latencies_s, elapsed, cpu)
+            return summarize(latencies_s, elapsed, cpu_used_s)
 
         return run_with_uvloop(run_load())
 

@@ -183,11 +183,11 @@ async def _make_request_bodies(client: LeanClient, lock: str) -> tuple[bytes, by
 async def _make_pair_operation(client: LeanClient, lock: str) -> Callable[[], Awaitable[None]]:
     acquire, release = await _make_request_bodies(client, lock)
 
-    async def pair() -> None:
+    async def acquire_and_release() -> None:
         expect_ok(await client.post(b"/v3/lock/lock", acquire), "lock")
         expect_ok(await client.post(b"/v3/lock/unlock", release), "unlock")
 
-    return pair
+    return acquire_and_release
 
 
 async def _run_client_with_retries(

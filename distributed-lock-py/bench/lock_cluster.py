@@ -1,4 +1,4 @@
-"""This project's lock manager as a contender, run as `main.py` processes with default flags."""
+"""The benchmark driver for this project's lock manager, which runs as `main.py` processes."""
 
 from __future__ import annotations
 
@@ -107,10 +107,10 @@ class LockManager(HttpContender):
 
     # --- Measurements ---
 
-    def measure_pairs(self, clients: int, seconds: float, prefix: str = "own") -> Sample:
+    def measure_pairs(self, clients: int, seconds: float) -> Sample:
         """Measure acquire and release pairs on separate locks."""
         return self._measure_on_leader(
-            clients, seconds, lambda client, i: _make_pair_operation(client, f"{prefix}-{i}", i)
+            clients, seconds, lambda client, i: _make_pair_operation(client, f"own-{i}", i)
         )
 
     def measure_handovers(self, clients: int, seconds: float) -> Sample:
@@ -146,15 +146,17 @@ class LockManager(HttpContender):
             self.server(leader).kill()
             self.nodes[leader] = None
 
-        return self.run_with_fault(kill, before_s, after_s, [leader])
+        return self.run_with_fault(kill, before_s, after_s, leader)
 
     def run_with_fault(
-        self, fault: Callable[[], None], before_s: float, after_s: float, initial_nodes: list[int]
+        self, fault: Callable[[], None], before_s: float, after_s: float, initial_node: int
     ) -> tuple[float, list[float]]:
         """Inject a fault while eight clients acquire and release locks.
 
-        The clients first connect to `initial_nodes[0]` and search for the new leader after the
-        fault. The result is the same as for `run_with_leader_kill`.
+        The clients first connect to `initial_node` and search for the new leader after the fault.
+
+        Returns:
+            The time of the fault and the completion time of each pair, from `time.perf_counter`.
         """
         completed_at: list[float] = []
 
@@ -163,7 +165,7 @@ class LockManager(HttpContender):
             clients = [
                 asyncio.create_task(
                     _run_client_with_retries(
-                        self.http_addresses, initial_nodes[0], i, deadline, completed_at
+                        self.http_addresses, initial_node, i, deadline, completed_at
                     )
                 )
                 for i in range(8)
@@ -183,11 +185,11 @@ def _make_pair_operation(
 ) -> Callable[[], Awaitable[None]]:
     body = b'{"lock_name":"%s","client_id":"c%d"}' % (lock.encode(), number)
 
-    async def pair() -> None:
+    async def acquire_and_release() -> None:
         expect_ok(await client.post(b"/acquire", body), "/acquire")
         expect_ok(await client.post(b"/release", body), "/release")
 
-    return pair
+    return acquire_and_release
 
 
 def _make_read_operation(client: LeanClient, number: int) -> Callable[[], Awaitable[None]]:

@@ -34,7 +34,7 @@ def measure_hang_outage(cluster: LockManager) -> float:
     server = cluster.server(leader)
     try:
         return longest_gap_s(
-            *cluster.run_with_fault(server.pause, LOAD_BEFORE_FAULT_S, LOAD_AFTER_FAULT_S, [leader])
+            *cluster.run_with_fault(server.pause, LOAD_BEFORE_FAULT_S, LOAD_AFTER_FAULT_S, leader)
         )
     finally:
         server.resume()

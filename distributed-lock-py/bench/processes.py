@@ -45,7 +45,7 @@ class Server:
         """Resume the process."""
         os.kill(self.pid, signal.SIGCONT)
 
-    def cpu_s(self) -> float:
+    def read_cpu_time_s(self) -> float:
         """Return the CPU time used so far, or 0 on systems without /proc."""
         try:
             fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()

@@ -108,10 +108,10 @@ def compare(options: argparse.Namespace, parts: set[str], work_dir: Path) -> Non
                 results = side_by_side.measure(contenders, work_dir, options.seconds, options.runs)
                 print("\n" + side_by_side.format_results(contenders, results) + "\n", flush=True)
             if "outage" in parts:
-                show_outages(options, contenders, is_first=number == 0)
+                report_outages(options, contenders, is_first=number == 0)
 
 
-def show_outages(
+def report_outages(
     options: argparse.Namespace, contenders: list[Contender], *, is_first: bool
 ) -> None:
     """Print the outage table.
@@ -137,7 +137,7 @@ def show_outages(
     )
 
 
-def show_nodes(options: argparse.Namespace, work_dir: Path) -> None:
+def report_cluster_sizes(options: argparse.Namespace, work_dir: Path) -> None:
     """Print how latency, throughput and CPU time depend on the cluster size."""
     sizes = tuple(int(size) for size in options.nodes.split(","))
     rows = [
@@ -155,7 +155,7 @@ def show_nodes(options: argparse.Namespace, work_dir: Path) -> None:
     print(format_table(headers, rows) + "\n", flush=True)
 
 
-def show_locks(options: argparse.Namespace, work_dir: Path) -> None:
+def report_held_locks(options: argparse.Namespace, work_dir: Path) -> None:
     """Print how memory, speed and snapshot pauses depend on the number of held locks."""
     steps = tuple(int(step) for step in options.held.split(","))
     rows = [
@@ -195,9 +195,9 @@ def main() -> None:
         if parts & {"speed", "outage"}:
             compare(options, parts, work_dir)
         if "nodes" in parts:
-            show_nodes(options, work_dir)
+            report_cluster_sizes(options, work_dir)
         if "locks" in parts:
-            show_locks(options, work_dir)
+            report_held_locks(options, work_dir)
 
 
 if __name__ == "__main__":

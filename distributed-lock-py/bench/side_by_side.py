@@ -34,7 +34,7 @@ WORKLOADS: dict[str, Workload] = {
 }
 ROWS = (
     Row(
-        "acquire+release pairs/s, 32 clients, own locks",
+        "acquire+release pairs/s, 32 clients, separate locks",
         "pairs-32",
         lambda sample: sample.per_second,
     ),

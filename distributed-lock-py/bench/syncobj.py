@@ -1,4 +1,4 @@
-"""PySyncObj, a Raft library for Python, as a contender.
+"""The benchmark driver for PySyncObj, a Raft library for Python.
 
 Its journal is enabled, but it is not durable, because PySyncObj never syncs to disk.
 """
@@ -114,11 +114,11 @@ class SyncObj(Contender):
     def _measure_load(self, clients: int, seconds: float, lock: str) -> Sample:
         """Measure clients that all use `lock`, or that each use their own lock if it is empty."""
         wait_until("PySyncObj's leader", lambda: self.leader() is not None)
-        before = self.cpu_s()
+        before = self.read_cpu_time_s()
         latencies_s, elapsed = self._node(self.leader() or 0).request(
             action="load", clients=clients, seconds=seconds, lock=lock
         )
-        return summarize(latencies_s, elapsed, self.cpu_s() - before)
+        return summarize(latencies_s, elapsed, self.read_cpu_time_s() - before)
 
     def run_with_leader_kill(self, before_s: float, after_s: float) -> tuple[float, list[float]]:
         """Kill the leader while clients in the other nodes acquire and release locks."""

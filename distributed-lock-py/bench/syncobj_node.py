@@ -58,7 +58,7 @@ def _make_operations(
     def make_operation(number: int) -> Callable[[], None]:
         name, client = lock or f"own-{address}-{number}", f"{address}-{number}"
 
-        def pair() -> None:
+        def acquire_and_release() -> None:
             deadline = time.monotonic() + TIMEOUT_S
             # PySyncObj has no wait queue, so clients poll for a held lock.
             while not consumer.acquire(name, client, time.time(), sync=True, timeout=TIMEOUT_S):
@@ -66,7 +66,7 @@ def _make_operations(
                     raise TimeoutError(f"{name} was not acquired")
             consumer.release(name, client, sync=True, timeout=TIMEOUT_S)
 
-        return pair
+        return acquire_and_release
 
     return [make_operation(number) for number in range(clients)]
 
@@ -77,7 +77,7 @@ def _run_clients_with_retries(manager: Any, address: str, seconds: float) -> lis
     deadline = time.perf_counter() + seconds
 
     def make_operation(number: int) -> Callable[[], None]:
-        def pair() -> None:
+        def acquire_and_release() -> None:
             name = f"f-{address}-{number}"
             try:
                 if manager.tryAcquire(name, sync=True, timeout=0.5):
@@ -86,7 +86,7 @@ def _run_clients_with_retries(manager: Any, address: str, seconds: float) -> lis
             except import_module("pysyncobj").SyncObjException:
                 time.sleep(min(0.01, max(0.0, deadline - time.perf_counter())))
 
-        return pair
+        return acquire_and_release
 
     threaded.closed_loop([make_operation(number) for number in range(4)], seconds)
     return completed_at

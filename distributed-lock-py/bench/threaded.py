@@ -29,8 +29,8 @@ def closed_loop(
             errors.append(error)
 
     threads = [
-        threading.Thread(target=repeat, args=pair)
-        for pair in zip(operations, latencies_s, strict=True)
+        threading.Thread(target=repeat, args=(operation, thread_latencies))
+        for operation, thread_latencies in zip(operations, latencies_s, strict=True)
     ]
     for thread in threads:
         thread.start()

@@ -1,4 +1,4 @@
-"""ZooKeeper as a contender, with its default `forceSync` and kazoo's Lock recipe."""
+"""The benchmark driver for ZooKeeper, with its default `forceSync` and kazoo's Lock recipe."""
 
 from __future__ import annotations
 
@@ -109,22 +109,22 @@ class ZooKeeper(Contender):
             for i, (session, path) in enumerate(zip(sessions, paths, strict=True))
         ]
 
-        def make_pair(lock: Any) -> Any:
-            def pair() -> None:
+        def make_pair_operation(lock: Any) -> Any:
+            def acquire_and_release() -> None:
                 lock.acquire()
                 lock.release()
 
-            return pair
+            return acquire_and_release
 
         try:
             for lock in locks:
                 lock.acquire()
                 lock.release()
-            before = self.cpu_s()
+            before = self.read_cpu_time_s()
             latencies_s, elapsed = threaded.closed_loop(
-                [make_pair(lock) for lock in locks], seconds
+                [make_pair_operation(lock) for lock in locks], seconds
             )
-            return summarize(latencies_s, elapsed, self.cpu_s() - before)
+            return summarize(latencies_s, elapsed, self.read_cpu_time_s() - before)
         finally:
             _close_sessions(sessions)
 
@@ -144,6 +144,7 @@ class ZooKeeper(Contender):
             attempt = 0
             while time.perf_counter() < deadline:
                 try:
+                    # A failed attempt may leave its lock held, so alternate between two locks.
                     lock = sessions[number].Lock(f"/f{number}_{attempt % 2}", "x")
                     lock.acquire(timeout=3)
                     lock.release()

@@ -44,57 +44,57 @@ class LocalCluster:
         self.addresses = [f"127.0.0.1:{port}" for port in ports]
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
-    def start(self, number: int) -> None:
+    def start(self, node_index: int) -> None:
         """Start one node."""
-        log = (self.root / f"node{number}.log").open("ab")
-        self.processes[number] = subprocess.Popen(
+        log = (self.root / f"node{node_index}.log").open("ab")
+        self.processes[node_index] = subprocess.Popen(
             [
                 sys.executable,
                 str(MAIN),
-                f"--id=node{number}",
-                f"--addr={self.addresses[number]}",
+                f"--id=node{node_index}",
+                f"--addr={self.addresses[node_index]}",
                 f"--peers={','.join(self.addresses)}",
-                f"--dataDir={self.root / f'data{number}'}",
+                f"--dataDir={self.root / f'data{node_index}'}",
                 *self.flags,
             ],
             stderr=log,
             env={**os.environ, **bytecode_cache_env(self.root)},
         )
 
-    def kill(self, number: int) -> None:
+    def kill(self, node_index: int) -> None:
         """Kill one node with SIGKILL."""
-        process = self.processes.pop(number)
+        process = self.processes.pop(node_index)
         process.kill()
         process.wait()
 
     def stop(self) -> None:
         """Kill all nodes."""
-        for number in list(self.processes):
-            self.kill(number)
+        for node_index in list(self.processes):
+            self.kill(node_index)
 
     def describe_memory(self) -> str:
         """Describe the resident memory and index size of each node."""
         parts = []
-        for number, process in sorted(self.processes.items()):
+        for node_index, process in sorted(self.processes.items()):
             text = Path(f"/proc/{process.pid}/status").read_text()
             rss_mb = int(text.split("VmRSS:")[1].split()[0]) // 1024
             peak_mb = int(text.split("VmHWM:")[1].split()[0]) // 1024
-            index_mb = self.status(number)["storage"]["index_bytes"] >> 20
-            parts.append(f"node{number} {rss_mb} MB (peak {peak_mb}, index {index_mb})")
+            index_mb = self.status(node_index)["storage"]["index_bytes"] >> 20
+            parts.append(f"node{node_index} {rss_mb} MB (peak {peak_mb}, index {index_mb})")
         return ", ".join(parts)
 
-    def status(self, number: int) -> dict[str, dict[str, int]]:
+    def status(self, node_index: int) -> dict[str, dict[str, int]]:
         """Return a node's response to `GET /status`."""
-        with urllib.request.urlopen(f"http://{self.addresses[number]}/status") as response:
+        with urllib.request.urlopen(f"http://{self.addresses[node_index]}/status") as response:
             status: dict[str, dict[str, int]] = json.load(response)
         return status
 
     def wait_for_owner(self, queue: str) -> int:
         """Wait until a running node owns the queue, and return that node's index."""
         while True:
-            for number in self.processes:
+            for node_index in self.processes:
                 with contextlib.suppress(OSError):
-                    url = f"http://{self.addresses[number]}/ring?queue={queue}"
+                    url = f"http://{self.addresses[node_index]}/ring?queue={queue}"
                     with urllib.request.urlopen(url) as response:
                         owner = json.load(response)["partitions"][0]["owner"]
                     if owner in self.addresses and self.addresses.index(owner) in self.processes:
@@ -184,8 +184,8 @@ async def drain(
 
 async def run(cluster: LocalCluster, count: int, body_bytes: int) -> None:
     """Run all measurements and print the results."""
-    for number in range(3):
-        cluster.start(number)
+    for node_index in range(3):
+        cluster.start(node_index)
     cluster.wait_for_owner("depth")
     await asyncio.sleep(5)  # Let partitions move to their preferred owners.
     owner = cluster.wait_for_owner("depth")
@@ -194,12 +194,12 @@ async def run(cluster: LocalCluster, count: int, body_bytes: int) -> None:
     print(f"filled:     {rate:,.0f}/s in batches of {BATCH_SIZE}")
     print(f"{count:,} deep: {cluster.describe_memory()}")
     await asyncio.sleep(2.5)
-    for number in range(3):
-        cluster.kill(number)
+    for node_index in range(3):
+        cluster.kill(node_index)
     start_s = time.perf_counter()
     print(f"            (started at {datetime.now(UTC):%H:%M:%S.%f})")
-    for number in range(3):
-        cluster.start(number)
+    for node_index in range(3):
+        cluster.start(node_index)
     await asyncio.wait_for(wait_for_first_message(cluster.addresses[0]), 60)
     print(
         "restart after kill -9 of all nodes: first message after "

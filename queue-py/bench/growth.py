@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from lean_stream import LeanStream
-from systems import QueueCluster, cpu_s
+from systems import QueueCluster, read_cpu_time_s
 
 CLIENTS = 32
 BATCH_SIZE = 100
@@ -46,9 +46,9 @@ async def measure_scaling(root: Path, seconds: float) -> None:
 
 async def _print_row(cluster: QueueCluster, label: str, queues: int, seconds: float) -> None:
     await _produce(cluster, queues, 0.5)
-    before = cpu_s(cluster.pids())
+    before = read_cpu_time_s(cluster.pids())
     rate = await _produce(cluster, queues, seconds)
-    cpu_us = (cpu_s(cluster.pids()) - before) / (rate * seconds) * 1e6
+    cpu_us = (read_cpu_time_s(cluster.pids()) - before) / (rate * seconds) * 1e6
     print(
         f"  {label:<44}{rate:>10,.0f}{cpu_us:>20,.0f}{cpu_us / len(cluster.addresses):>10,.0f}",
         flush=True,

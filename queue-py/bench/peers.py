@@ -31,7 +31,7 @@ class RabbitMQ(System):
     """A RabbitMQ quorum queue with publisher confirms and push delivery with prefetch."""
 
     name = "RabbitMQ"
-    needs = ("rabbitmq-server", "rabbitmqctl", "epmd")
+    required_commands = ("rabbitmq-server", "rabbitmqctl", "epmd")
     ports = (18501, 18502, 18503)
     epmd_port = 18500
 
@@ -108,8 +108,8 @@ class RabbitMQ(System):
         if process.returncode:
             raise RuntimeError(f"rabbitmqctl {command}: {output.decode()[-500:]}")
 
-    def _signal(self, number: int) -> None:
-        super()._signal(number)
+    def _signal(self, signum: int) -> None:
+        super()._signal(signum)
         # Erlang may still have started a daemon on the benchmark's epmd port.
         subprocess.run(
             ["epmd", "-port", str(self.epmd_port), "-kill"], capture_output=True, check=False
@@ -176,7 +176,7 @@ class JetStream(System):
     """A NATS JetStream work queue with pull delivery and confirmed acknowledgments."""
 
     name = "NATS R3"
-    needs = ("nats-server",)
+    required_commands = ("nats-server",)
     durable = False
     ports = (18511, 18512, 18513)
 
@@ -300,8 +300,8 @@ class _NatsSession(Session):
         self.arrived_s = time.perf_counter()
         for reply_to, _ in messages[:-1]:
             self.connection.transport.write(b"PUB %b 4\r\n+ACK\r\n" % reply_to)
-        acked = self.connection.request(messages[-1][0], b"+ACK")
-        return await self._acks.add(acked, [body for _, body in messages])
+        confirmation = self.connection.request(messages[-1][0], b"+ACK")
+        return await self._acks.add(confirmation, [body for _, body in messages])
 
     def close(self) -> None:
         self.connection.close()
@@ -311,7 +311,7 @@ class RedisStream(System):
     """A Redis stream that is used through XADD, XREADGROUP and XACK."""
 
     name = "Redis stream"
-    needs = ("redis-server",)
+    required_commands = ("redis-server",)
     port = 18520
 
     async def start(self) -> None:
@@ -393,8 +393,10 @@ class _RedisSession(Session):
             return await self._acks.wait_for_oldest()
         self.arrived_s = time.perf_counter()
         entries = response[0][1]
-        acked = self.connection.command(b"XACK", b"q", b"g", *[entry[0] for entry in entries])
-        return await self._acks.add(acked, [entry[1][1] for entry in entries])
+        confirmation = self.connection.command(
+            b"XACK", b"q", b"g", *[entry[0] for entry in entries]
+        )
+        return await self._acks.add(confirmation, [entry[1][1] for entry in entries])
 
     def close(self) -> None:
         self.connection.close()
@@ -404,7 +406,7 @@ class Beanstalkd(System):
     """A beanstalkd server that is used through put, reserve and delete."""
 
     name = "beanstalkd"
-    needs = ("beanstalkd",)
+    required_commands = ("beanstalkd",)
     port = 18530
 
     async def start(self) -> None:

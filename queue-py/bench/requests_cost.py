@@ -18,7 +18,7 @@ from pathlib import Path
 import import_paths  # noqa: F401
 import systems
 from run import closed_loop, fill, median
-from systems import QueueCluster, Session, cpu_s
+from systems import QueueCluster, Session, read_cpu_time_s
 
 from testkit.bench.event_loop import run_with_uvloop
 
@@ -55,7 +55,7 @@ async def measure(
         for session in sessions:
             await session.subscribe(4)
     owner_pids, all_pids = [cluster.owner_pid()], cluster.pids()
-    before = cpu_s(owner_pids), cpu_s(all_pids)
+    before = read_cpu_time_s(owner_pids), read_cpu_time_s(all_pids)
     rate, latencies = await closed_loop(operation, sessions, seconds)
     million_requests = max(1, len(latencies)) / 1e6
     for session in sessions:
@@ -63,8 +63,8 @@ async def measure(
     rate_or_latency = rate if clients > 1 else median(latencies)
     return (
         rate_or_latency,
-        (cpu_s(owner_pids) - before[0]) / million_requests,
-        (cpu_s(all_pids) - before[1]) / million_requests,
+        (read_cpu_time_s(owner_pids) - before[0]) / million_requests,
+        (read_cpu_time_s(all_pids) - before[1]) / million_requests,
     )
 
 

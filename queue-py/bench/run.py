@@ -35,7 +35,7 @@ from pathlib import Path
 import import_paths  # noqa: F401
 from growth import measure_scaling
 from peers import PEERS
-from systems import QueueCluster, Session, System, are_installed, cpu_s
+from systems import QueueCluster, Session, System, are_installed, read_cpu_time_s
 
 from testkit.bench.event_loop import run_with_uvloop
 
@@ -144,9 +144,9 @@ class Bench:
             return batch
 
         sessions = await self.open_sessions(system, clients)
-        before = cpu_s(system.pids())
+        before = read_cpu_time_s(system.pids())
         rate, latencies = await closed_loop(work, sessions, self.args.seconds)
-        cpu_us = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
+        cpu_us = (read_cpu_time_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
         label = f"{size} B, {clients} client{'s' * (clients > 1)}" + (
             f", batches of {batch}" if batch > 1 else ""
         )
@@ -172,9 +172,9 @@ class Bench:
         async def work(session: Session) -> int:
             return len(await session.consume(batch, 0.3))
 
-        before = cpu_s(system.pids())
+        before = read_cpu_time_s(system.pids())
         rate, latencies = await closed_loop(work, sessions, self.args.seconds)
-        cpu_us = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
+        cpu_us = (read_cpu_time_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
         label = f"{clients} clients" + (f", batches of {batch}" if batch > 1 else "")
         self.table.add(f"consume+ack/s, {label}", system.name, rate)
         self.table.add(f"  CPU us per message, consume, {label}", system.name, cpu_us)
@@ -344,7 +344,7 @@ async def run(args: argparse.Namespace, root: Path) -> None:
     for peer in PEERS:
         if requested is not None and peer.name.split()[0].lower() not in requested:
             continue
-        if are_installed(*peer.needs):
+        if are_installed(*peer.required_commands):
             systems.append(peer(_create_directory(root / peer.__name__)))
         else:
             print(f"{peer.name} is not installed")

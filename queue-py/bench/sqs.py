@@ -30,7 +30,7 @@ from time import perf_counter
 from typing import Any, NamedTuple, cast
 
 import import_paths  # noqa: F401
-from systems import QueueCluster, Session, System, cpu_s, wait_for_port
+from systems import QueueCluster, Session, System, read_cpu_time_s, wait_for_port
 
 from testkit.bench.event_loop import run_with_uvloop
 from testkit.bench.lean_client import LeanClient
@@ -244,7 +244,7 @@ async def measure(target: Target, operation: Operation, clients: int, seconds: f
             await _send_ten(sessions[0])
     completed = 0
     latencies: list[float] = []
-    before, start_s = cpu_s([target.pid]), perf_counter()
+    before, start_s = read_cpu_time_s([target.pid]), perf_counter()
 
     async def client(session: Session) -> None:
         nonlocal completed
@@ -257,7 +257,7 @@ async def measure(target: Target, operation: Operation, clients: int, seconds: f
         session.close()
 
     await asyncio.gather(*map(client, sessions))
-    elapsed_s, cpu_used_s = perf_counter() - start_s, cpu_s([target.pid]) - before
+    elapsed_s, cpu_used_s = perf_counter() - start_s, read_cpu_time_s([target.pid]) - before
     p99 = sorted(latencies)[len(latencies) * 99 // 100]
     return Sample(completed / elapsed_s, median(latencies), p99, cpu_used_s / completed * 1e6)
 
@@ -287,13 +287,13 @@ async def run(root: Path, args: argparse.Namespace) -> None:
                     [await measure(target, operation, clients, args.seconds) for target in targets]
                     for _ in range(args.rounds)
                 ]
-                show(label, targets, rounds)
+                print_results(label, targets, rounds)
     finally:
         cluster.stop()
         moto.stop()
 
 
-def show(label: str, targets: list[Target], rounds: list[list[Sample]]) -> None:
+def print_results(label: str, targets: list[Target], rounds: list[list[Sample]]) -> None:
     """Print the medians of one workload for each target."""
     for index, target in enumerate(targets):
         rate, p50, p99, cpu_us = map(

@@ -80,7 +80,11 @@ class PendingAcks:
         return bool(self._in_flight)
 
     async def add(self, confirmation: Awaitable[object], messages: list[bytes]) -> list[bytes]:
-        """Add an acknowledgment. If the consumer must wait, return the oldest confirmed batch."""
+        """Track an acknowledgment, and return the messages that are now confirmed.
+
+        For a single message, or if too many acknowledgments are in flight, this waits for the
+        oldest confirmation. Otherwise, it returns an empty list immediately.
+        """
         self._in_flight.append((confirmation, messages))
         if len(messages) == 1 or len(self._in_flight) > MAX_ACKS_IN_FLIGHT:
             return await self.wait_for_oldest()
@@ -165,7 +169,7 @@ class System(ABC):
         self.processes.clear()
 
 
-def cpu_s(pids: list[int]) -> float:
+def read_cpu_time_s(pids: list[int]) -> float:
     """Return the total CPU time of the processes, or 0 on systems other than Linux."""
     if not sys.platform.startswith("linux"):
         return 0.0
@@ -234,13 +238,13 @@ class QueueCluster(System):
 
     async def start(self) -> None:
         """Start the nodes and wait until the preferred node owns the queue."""
-        await self._start(settled=True)
+        await self._start(require_preferred_owner=True)
 
     async def restart(self) -> None:
         """Start the nodes and wait until any node owns the queue."""
-        await self._start(settled=False)
+        await self._start(require_preferred_owner=False)
 
-    async def _start(self, settled: bool) -> None:
+    async def _start(self, require_preferred_owner: bool) -> None:
         for n, address in enumerate(self.addresses):
             self.launch(
                 [
@@ -256,12 +260,12 @@ class QueueCluster(System):
             )
         for address, process in zip(self.addresses, self.processes, strict=True):
             await wait_for_port(int(address.rpartition(":")[2]), process)
-        await self.wait_for_owner(settled)
+        await self.wait_for_owner(require_preferred_owner)
 
-    async def wait_for_owner(self, settled: bool = True) -> None:
+    async def wait_for_owner(self, require_preferred_owner: bool = True) -> None:
         """Wait until the queue has an owner.
 
-        If `settled`, wait for the preferred owner to take over.
+        With `require_preferred_owner`, wait until the queue's first replica has taken over.
         """
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
@@ -271,7 +275,7 @@ class QueueCluster(System):
                     continue
                 partition = ring["partitions"][0]
                 if partition["owner"] and (
-                    not settled or partition["owner"] == partition["replicas"][0]
+                    not require_preferred_owner or partition["owner"] == partition["replicas"][0]
                 ):
                     self.owner = partition["owner"]
                     return
@@ -281,8 +285,8 @@ class QueueCluster(System):
     async def reset_queue(self) -> None:
         """Purge the queue."""
         client = await LeanClient.connect(self.owner)
-        status, text = await client.request(b"DELETE", b"/queues/%b/messages" % self.queue)
-        assert status == 200, (status, text)
+        status, response_body = await client.request(b"DELETE", b"/queues/%b/messages" % self.queue)
+        assert status == 200, (status, response_body)
         client.close()
 
     async def connect(self) -> Session:
@@ -346,6 +350,7 @@ class _StreamSession(Session):
         self.arrived_s = time.perf_counter()
         receipt, messages = stream.deliveries.popleft()
         if len(messages) > limit and (limit == 1 or receipt is None):
+            # The batch's receipt would acknowledge all of its messages, so neither part can use it.
             stream.deliveries.appendleft((None, messages[limit:]))
             receipt, messages = None, messages[:limit]
         if len(messages) == 1:
@@ -362,9 +367,9 @@ class _StreamSession(Session):
                 [message.receipt for message in messages],
             )
             fields = json.dumps({"op": "ack", "message_ids": ids, "receipts": receipts})
-            item = fields[:-1].encode()
-        acked = stream.request(item, self._encode_credit(len(messages)))
-        return await self._acks.add(acked, [message.body.encode() for message in messages])
+            item = fields[:-1].encode()  # `LeanStream.request` adds the closing brace.
+        confirmation = stream.request(item, self._encode_credit(len(messages)))
+        return await self._acks.add(confirmation, [message.body.encode() for message in messages])
 
     def close(self) -> None:
         self.stream.close()
@@ -381,14 +386,14 @@ class _HttpSession(Session):
         self._prefetched: list[dict[str, str]] = []
 
     async def produce(self, body: bytes) -> None:
-        text = b'{"queue":"%b","body":"%b"}' % (self.queue, body)
-        status, response_body = await self.client.post(b"/produce", text)
+        request_body = b'{"queue":"%b","body":"%b"}' % (self.queue, body)
+        status, response_body = await self.client.post(b"/produce", request_body)
         assert status == 201, (status, response_body)
 
     async def produce_many(self, bodies: list[bytes]) -> None:
         messages = b",".join([b'{"body":"%b"}' % body for body in bodies])
-        text = b'{"queue":"%b","messages":[%b]}' % (self.queue, messages)
-        status, response_body = await self.client.post(b"/produce", text)
+        request_body = b'{"queue":"%b","messages":[%b]}' % (self.queue, messages)
+        status, response_body = await self.client.post(b"/produce", request_body)
         assert status == 201, (status, response_body)
 
     async def consume(self, limit: int, wait_s: float) -> list[bytes]:
@@ -406,9 +411,9 @@ class _HttpSession(Session):
         self._store_response(*await self.client.post(b"/ack", json.dumps(ack_request).encode()))
         return [message["body"].encode() for message in messages]
 
-    def _store_response(self, status: int, text: bytes) -> None:
-        assert status in (200, 204), (status, text)
-        self._prefetched = json.loads(text)["messages"] if status == 200 else []
+    def _store_response(self, status: int, response_body: bytes) -> None:
+        assert status in (200, 204), (status, response_body)
+        self._prefetched = json.loads(response_body)["messages"] if status == 200 else []
         self.arrived_s = time.perf_counter()
 
     def close(self) -> None:

@@ -63,15 +63,15 @@ class Contender:
         """Start the system and wait until it serves requests."""
         raise NotImplementedError
 
-    def get_request(self, number: int) -> bytes:
+    def build_get_request(self, number: int) -> bytes:
         """Return the raw HTTP request that reads key `number`."""
         raise NotImplementedError
 
-    def set_request(self, number: int) -> bytes | None:
+    def build_set_request(self, number: int) -> bytes | None:
         """Return the raw HTTP request that writes key `number`, or None if there are no writes."""
         raise NotImplementedError
 
-    def health_request(self) -> bytes:
+    def build_health_request(self) -> bytes:
         """Return the cheapest possible request, for measuring new connections."""
         return b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 
@@ -110,26 +110,30 @@ def wait_for_success(port: int, path: str = "/healthz", seconds: float = 30.0) -
 class SecureStore(Contender):
     """A primary and a replica with the default settings. The result tables label them "ours".
 
-    `without` names a component that `parts_node.py` disables. With "replication", only the primary
-    is started.
+    `disabled_part` names a component that `parts_node.py` disables. With "replication", only the
+    primary is started.
     """
 
     name = "ours"
 
-    def __init__(self, directory: Path, without: str = "") -> None:
+    def __init__(self, directory: Path, disabled_part: str = "") -> None:
         super().__init__(directory)
-        self.without = without
+        self.disabled_part = disabled_part
 
     def start(self) -> None:
         """Start the nodes and wait until the primary is ready."""
-        main = [str(MAIN)] if not self.without else [str(HERE / "parts_node.py"), self.without]
+        main = (
+            [str(MAIN)]
+            if not self.disabled_part
+            else [str(HERE / "parts_node.py"), self.disabled_part]
+        )
         primary_flags = [f"--id=A{self.port}", f"--addr=127.0.0.1:{self.port}"]
-        if self.without != "replication":
+        if self.disabled_part != "replication":
             replica_port = free_port()
             primary_flags.append(f"--replica=https://127.0.0.1:{replica_port}")
         self.launch(sys.executable, *main, *primary_flags)
         wait_for_success(self.port)
-        if self.without != "replication":
+        if self.disabled_part != "replication":
             replica_flags = [f"--id=B{self.port}", f"--addr=127.0.0.1:{replica_port}"]
             self.launch(sys.executable, *main, *replica_flags)
             wait_for_success(replica_port)
@@ -137,14 +141,14 @@ class SecureStore(Contender):
         # Let the replication link open. Without a replica, let the primary stop waiting for it.
         time.sleep(1.2)
 
-    def get_request(self, number: int) -> bytes:
+    def build_get_request(self, number: int) -> bytes:
         """Return a request for `/get`."""
         return (
             f"GET /get?key=bench-{number} HTTP/1.1\r\nHost: x\r\n"
             "Authorization: Bearer token-admin-123\r\n\r\n"
         ).encode()
 
-    def set_request(self, number: int) -> bytes:
+    def build_set_request(self, number: int) -> bytes:
         """Return a request for `/set`."""
         body = json.dumps({"key": f"bench-{number}", "value": VALUE}).encode()
         return (
@@ -163,14 +167,14 @@ class Floor(Contender):
         self.launch(sys.executable, str(HERE / "floor_tls.py"), str(self.port), VALUE)
         wait_for_success(self.port)
 
-    def get_request(self, number: int) -> bytes:
+    def build_get_request(self, number: int) -> bytes:
         """Return the same request as for the secure store."""
         return (
             f"GET /get?key=bench-{number} HTTP/1.1\r\nHost: x\r\n"
             "Authorization: Bearer token-admin-123\r\n\r\n"
         ).encode()
 
-    def set_request(self, number: int) -> None:
+    def build_set_request(self, number: int) -> None:
         """Return None, because the floor stores nothing."""
 
 
@@ -279,15 +283,15 @@ class Etcd(Contender):
             f"Content-Type: application/json\r\nContent-Length: {len(raw)}\r\n\r\n"
         ).encode() + raw
 
-    def get_request(self, number: int) -> bytes:
+    def build_get_request(self, number: int) -> bytes:
         """Return a range request."""
         return self._encode_post("range", {"key": _b64(f"k{number}")})
 
-    def set_request(self, number: int) -> bytes:
+    def build_set_request(self, number: int) -> bytes:
         """Return a put request."""
         return self._encode_post("put", {"key": _b64(f"k{number}"), "value": _b64(VALUE)})
 
-    def health_request(self) -> bytes:
+    def build_health_request(self) -> bytes:
         """Return a request for etcd's health endpoint."""
         return b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 

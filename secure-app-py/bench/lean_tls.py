@@ -117,9 +117,9 @@ async def closed_loop(
             await operation()
             latencies_s.append(clock() - start)
 
-    cpu_before_s, start = sum(map(cpu_s, pids)), clock()
+    cpu_before_s, start = sum(map(read_cpu_time_s, pids)), clock()
     await asyncio.gather(*(repeat(operation) for operation in operations))
-    cpu_used_s, elapsed_s = sum(map(cpu_s, pids)) - cpu_before_s, clock() - start
+    cpu_used_s, elapsed_s = sum(map(read_cpu_time_s, pids)) - cpu_before_s, clock() - start
     latencies_s.sort()
     return Sample(
         len(latencies_s) / elapsed_s,
@@ -174,7 +174,7 @@ async def measure_connections(
     return await closed_loop(clients, seconds, pids, prepare)
 
 
-def cpu_s(pid: int) -> float:
+def read_cpu_time_s(pid: int) -> float:
     """Return a process's CPU time so far, or 0 on systems without /proc."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()

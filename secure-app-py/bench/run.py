@@ -17,7 +17,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import import_paths  # noqa: F401
 from contenders import Contender, Etcd, Floor, SecureStore, create_certificate
@@ -31,7 +31,7 @@ Workload = Callable[[Contender, float], Coroutine[Any, Any, Sample] | None]
 def read_workload(clients: int) -> Workload:
     """Return a workload of reads."""
     return lambda contender, seconds: measure_requests(
-        contender.port, contender.pids, clients, seconds, contender.get_request
+        contender.port, contender.pids, clients, seconds, contender.build_get_request
     )
 
 
@@ -39,14 +39,14 @@ def write_workload(clients: int) -> Workload:
     """Return a workload of writes, which skips contenders that store nothing."""
 
     def workload(contender: Contender, seconds: float) -> Coroutine[Any, Any, Sample] | None:
-        if contender.set_request(0) is None:
+        if contender.build_set_request(0) is None:
             return None
         return measure_requests(
             contender.port,
             contender.pids,
             clients,
             seconds,
-            lambda n: contender.set_request(n) or b"",
+            lambda n: contender.build_set_request(n) or b"",
         )
 
     return workload
@@ -55,7 +55,7 @@ def write_workload(clients: int) -> Workload:
 def handshake_workload(clients: int) -> Workload:
     """Return a workload of new TLS connections."""
     return lambda contender, seconds: measure_connections(
-        contender.port, contender.pids, clients, seconds, contender.health_request()
+        contender.port, contender.pids, clients, seconds, contender.build_health_request()
     )
 
 
@@ -66,6 +66,7 @@ WORKLOADS: dict[str, Workload] = {
     "get, 1 client": read_workload(1),
     "new TLS connection, 8 clients": handshake_workload(8),
 }
+# The components that --parts disables, one at a time.
 PARTS = (
     "",  # Nothing is disabled.
     "audit",
@@ -98,12 +99,12 @@ def median(samples: list[Sample]) -> Sample:
 
 
 def run_rounds(
-    contenders: list[Contender], names: list[str], count: int, seconds: float
+    contenders: list[Contender], workload_names: list[str], count: int, seconds: float
 ) -> dict[str, dict[str, Sample]]:
     """Run `count` rounds, and return the medians by workload and contender."""
-    samples_by_workload: dict[str, dict[str, list[Sample]]] = {name: {} for name in names}
+    samples_by_workload: dict[str, dict[str, list[Sample]]] = {name: {} for name in workload_names}
     for number in range(count):
-        for name in names:
+        for name in workload_names:
             for contender in contenders:
                 sample = measure(WORKLOADS[name], contender, seconds)
                 if sample is not None:
@@ -115,7 +116,7 @@ def run_rounds(
     }
 
 
-def show(name: str, row: dict[str, Sample], baseline: str) -> None:
+def print_results(name: str, row: dict[str, Sample], baseline: str) -> None:
     """Print one workload's results, with each throughput relative to the baseline."""
     print(f"\n{name}")
     baseline_sample = row.get(baseline)
@@ -131,26 +132,37 @@ def show(name: str, row: dict[str, Sample], baseline: str) -> None:
         )
 
 
-# Each target has a workload, a statistic, a baseline, the required ratio to the baseline, a label
-# and the direction of the comparison.
+class Target(NamedTuple):
+    """A performance target: a bound on the ratio of the store's result to a baseline's result."""
+
+    label: str
+    workload: str
+    statistic: str  # The name of a field of `Sample`.
+    baseline: str
+    operator: str  # ">=" or "<=".
+    ratio: float
+
+
 TARGETS = (
-    ("get, 32 clients", "per_s", "etcd", 2.0, "gets/s, 32 clients, against etcd", ">="),
-    ("get, 1 client", "p50_ms", "etcd", 0.6, "get p50, 1 client, against etcd", "<="),
-    ("set, 32 clients", "per_s", "etcd", 1.25, "sets/s, 32 clients, against etcd", ">="),
-    ("set, 1 client", "p50_ms", "etcd", 1.0, "set p50, 1 client, against etcd", "<="),
-    ("new TLS connection, 8 clients", "per_s", "floor", 1.0, "connections/s, against floor", ">="),
-    ("get, 32 clients", "cpu_us", "floor", 1.25, "CPU per get, against floor", "<="),
-)  # fmt: skip
+    Target("gets/s, 32 clients, against etcd", "get, 32 clients", "per_s", "etcd", ">=", 2.0),
+    Target("get p50, 1 client, against etcd", "get, 1 client", "p50_ms", "etcd", "<=", 0.6),
+    Target("sets/s, 32 clients, against etcd", "set, 32 clients", "per_s", "etcd", ">=", 1.25),
+    Target("set p50, 1 client, against etcd", "set, 1 client", "p50_ms", "etcd", "<=", 1.0),
+    Target(
+        "connections/s, against floor", "new TLS connection, 8 clients", "per_s", "floor", ">=", 1.0
+    ),
+    Target("CPU per get, against floor", "get, 32 clients", "cpu_us", "floor", "<=", 1.25),
+)
 
 
 def check_targets(table: dict[str, dict[str, Sample]]) -> None:
     """Print whether each performance target is met. Differences under 25% may be noise."""
     print("\ntargets")
-    for name, field, baseline, target, label, operator in TARGETS:
-        row = table.get(name, {})
+    for label, workload, statistic, baseline, operator, target in TARGETS:
+        row = table.get(workload, {})
         if baseline not in row or "ours" not in row:
             continue
-        ratio = getattr(row["ours"], field) / getattr(row[baseline], field)
+        ratio = getattr(row["ours"], statistic) / getattr(row[baseline], statistic)
         is_met = ratio >= target if operator == ">=" else ratio <= target
         verdict = "met" if is_met else "missed"
         print(f"  {label:36} {ratio:5.2f}x  (target {operator} {target}x)  {verdict}")
@@ -171,20 +183,20 @@ def compare(args: argparse.Namespace, directory: Path) -> None:
         for contender in contenders:
             contender.stop()
     for name, row in table.items():
-        show(name, row, "etcd" if "etcd" in row else "floor")
+        print_results(name, row, "etcd" if "etcd" in row else "floor")
     check_targets(table)
 
 
 def compare_parts(args: argparse.Namespace, directory: Path) -> None:
     """Measure the complete store, and then the store without each component, one at a time."""
-    names = ["set, 32 clients", "set, 1 client", "get, 32 clients"]
-    samples_by_workload: dict[str, dict[str, list[Sample]]] = {name: {} for name in names}
+    workload_names = ["set, 32 clients", "set, 1 client", "get, 32 clients"]
+    samples_by_workload: dict[str, dict[str, list[Sample]]] = {name: {} for name in workload_names}
     for _ in range(args.rounds):
         for part in PARTS:
             contender = SecureStore(directory, part)
             try:
                 contender.start()
-                for name in names:
+                for name in workload_names:
                     sample = measure(WORKLOADS[name], contender, args.seconds)
                     if sample is not None:
                         label = f"without {part}" if part else "complete"
@@ -192,7 +204,7 @@ def compare_parts(args: argparse.Namespace, directory: Path) -> None:
             finally:
                 contender.stop()
     for name, row in samples_by_workload.items():
-        show(name, {label: median(samples) for label, samples in row.items()}, "complete")
+        print_results(name, {label: median(samples) for label, samples in row.items()}, "complete")
 
 
 def main() -> None:
