@@ -101,7 +101,8 @@ async def list_all(
 ) -> list[Any]:
     """Fetch all pages of `GET /<name>` and return their rows.
 
-    Errors are raised as described for `request`.
+    Each page holds its rows in a field named after the path. Errors are raised as described
+    for `request`.
     """
     rows: list[Any] = []
     query: dict[str, str] = {}

@@ -37,8 +37,10 @@ class FakeNode:
     def api(self, tokens: Tokens | None = None) -> Api:
         def echo(request: Request) -> None:
             date = request.headers.get("X-Amz-Date", "1")
-            extra_headers = (("X-Own", request.headers.get("Idempotency-Key", date)),)
-            request.respond(b'{"got":"%s"}' % request.body.hex().encode(), headers=extra_headers)
+            extra_headers = (("X-Echo", request.headers.get("Idempotency-Key", date)),)
+            request.respond(
+                b'{"body_hex":"%s"}' % request.body.hex().encode(), headers=extra_headers
+            )
 
         def read(request: Request) -> None:
             key = request.query().get("key")
@@ -57,12 +59,15 @@ class FakeNode:
             raise KeyError(request.target)
 
         async def coroutine_handler(request: Request) -> None:
-            """Wait forever without a query. Otherwise respond, fail or forget to respond."""
+            """Block if the request has no query, and otherwise respond.
+
+            The query `fail` raises an error instead, and `forget` returns without a response.
+            """
             self.pending.append(request)
             try:
                 await asyncio.sleep(0 if request.query() else 3600)
             except asyncio.CancelledError:
-                self.disconnected.append("waits")
+                self.disconnected.append("coroutine")
                 raise
             if request.query().get("fail"):
                 raise ApiError(409, "Conflict")
@@ -89,8 +94,8 @@ class FakeNode:
             Route("GET", "/locks/{name}", lock, ""),
             Route("GET", "/slow", slow, "", None),
             Route("GET", "/broken", broken, ""),
-            Route("GET", "/nothing", no_content, "", is_safe=False),
-            Route("GET", "/waits", coroutine_handler, "", None),
+            Route("GET", "/no_content", no_content, "", is_safe=False),
+            Route("GET", "/coroutine", coroutine_handler, "", None),
             Route("GET", "/aiohttp", streaming, "", streams=True),
         )
         return Api("node", routes, self.counters, tokens=tokens, max_body_bytes=100_000)
@@ -129,7 +134,7 @@ def normalize(raw_response: bytes) -> bytes:
     return re.sub(rb"X-Request-Id: [0-9a-f]{12}-[0-9a-f]+\r", b"X-Request-Id: -\r", raw_response)
 
 
-async def until(condition: Callable[[], object]) -> None:
+async def wait_until(condition: Callable[[], object]) -> None:
     """Wait until the condition holds, for at most ten seconds."""
     async with asyncio.timeout(10):
         while not condition():  # noqa: ASYNC110 - the condition has no event to wait for

@@ -21,7 +21,7 @@ from nodekit.http.events import EventHub
 from nodekit.http.request import Request, parse_query
 from nodekit.http.routes import Route, RouteTable, openapi_document
 from nodekit.http.static import StaticFiles
-from nodekit.tests.support import Counters, FakeNode, send_raw, serving, until
+from nodekit.tests.support import Counters, FakeNode, send_raw, serving, wait_until
 
 STATIC_FILES = StaticFiles("nodekit.tests.page")
 TOKENS = {"reader": "read", "writer": "write", "operator": "admin"}
@@ -246,10 +246,10 @@ async def test_periodic_and_past_events_require_explicit_subscription() -> None:
     routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")
     async with serving(Api("node", routes, Counters())) as (_, port):
         all_events = asyncio.create_task(send_request(port, "/events"))
-        await until(lambda: hub.has_subscribers)
+        await wait_until(lambda: hub.has_subscribers)
         assert not hub.wants("regular")
         selected_events = asyncio.create_task(send_request(port, "/events?kinds=past,rare,regular"))
-        await until(lambda: calls > 2)
+        await wait_until(lambda: calls > 2)
         hub.publish("frequent", n=1)
         hub.close()
         default_stream = (await all_events)[2]
@@ -271,7 +271,7 @@ async def test_event_stream_runs_until_shutdown() -> None:
     async with serving(Api("node", routes, Counters())) as (_, port):
         hub.publish("before", n=0)
         stream = asyncio.create_task(send_request(port, "/events"))
-        await until(lambda: hub.has_subscribers)
+        await wait_until(lambda: hub.has_subscribers)
         hub.publish("change", n=1)
         hub.close()
         _, head, body = await stream

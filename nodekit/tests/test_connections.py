@@ -18,7 +18,7 @@ from nodekit.http.routes import Route
 from nodekit.peers import connections
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
-from nodekit.tests.support import Counters, send_raw, serving, until
+from nodekit.tests.support import Counters, send_raw, serving, wait_until
 from nodekit.tests.test_tls import make_certificate, save_pem
 from testkit.cluster import Reservation
 
@@ -107,11 +107,11 @@ async def test_messages_of_one_iteration_are_batched_in_order() -> None:
     one, two = Peer("one"), Peer("two")
     async with pair(one, two):
         assert not one.links.send("two", TextMessage("too early"))
-        await until(lambda: one.up and two.up)
+        await wait_until(lambda: one.up and two.up)
         for n in range(100_000):
             one.links.send("two", TextMessage(str(n)))
         two.up[0].send(TextMessage("back on the same link"))
-        await until(lambda: len(two.received) == 100_000 and one.received)
+        await wait_until(lambda: len(two.received) == 100_000 and one.received)
         assert two.received == [("one", str(n)) for n in range(100_000)]
         assert one.received == [("two", "back on the same link")]
         assert one.links.frames_sent == 2  # A frame holds at most 65,535 messages.
@@ -126,19 +126,19 @@ async def test_linger_delays_flush_until_next_send_size_limit_or_timeout(
     monkeypatch.setattr(connections, "LINGER_S", 3600.0)
     one, two = Peer("one"), Peer("two")
     async with pair(one, two):
-        await until(lambda: one.up)
+        await wait_until(lambda: one.up)
         for text in "ab":
             assert one.links.send("two", TextMessage(text), linger=True)
             await asyncio.sleep(0)
         one.links.flush()
         assert one.links.frames_sent == 0
         one.links.send("two", TextMessage("c"))
-        await until(lambda: len(two.received) == 3)
+        await wait_until(lambda: len(two.received) == 3)
         one.links.send("two", TextMessage("d" * connections.LINGER_BYTES), linger=True)
-        await until(lambda: len(two.received) == 4)
+        await wait_until(lambda: len(two.received) == 4)
         monkeypatch.setattr(connections, "LINGER_S", 0.001)
         one.links.send("two", TextMessage("e"), linger=True)
-        await until(lambda: len(two.received) == 5)
+        await wait_until(lambda: len(two.received) == 5)
         assert [text[0] for _, text in two.received] == list("abcde")
         assert one.links.frames_sent == 3
 
@@ -146,23 +146,23 @@ async def test_linger_delays_flush_until_next_send_size_limit_or_timeout(
 async def test_large_message_is_delivered_and_oversized_one_dropped() -> None:
     one, two = Peer("one"), Peer("two")
     async with pair(one, two):
-        await until(lambda: one.up)
+        await wait_until(lambda: one.up)
         text = "x" * 5_000_000
         assert one.links.send("two", TextMessage(text))
         assert not one.links.send("two", TextMessage("x" * connections.MAX_FRAME_BYTES))
         assert one.links.send("two", TextMessage("after it"))
-        await until(lambda: len(two.received) == 2)
+        await wait_until(lambda: len(two.received) == 2)
         assert two.received == [("one", text), ("one", "after it")]
 
 
 async def test_link_reconnects_after_abort(caplog: pytest.LogCaptureFixture) -> None:
     one, two = Peer("one"), Peer("two")
     async with pair(one, two):
-        await until(lambda: one.up)
+        await wait_until(lambda: one.up)
         two.up[0].stream.abort()
-        await until(lambda: len(one.up) == 2 and len(two.up) == 2)
+        await wait_until(lambda: len(one.up) == 2 and len(two.up) == 2)
         assert one.links.send("two", TextMessage("again"))
-        await until(lambda: two.received)
+        await wait_until(lambda: two.received)
         assert set(two.links.incoming) == {"one"}
     assert not [r for r in caplog.records if r.levelno >= logging.WARNING]
 
@@ -183,7 +183,7 @@ async def test_handshake_failure_is_logged_on_both_sides(
 ) -> None:
     one, two = Peer("one"), Peer("two", **peer_options)  # type: ignore[arg-type]
     async with pair(one, two):
-        await until(lambda: len(one.rejections) > 3)
+        await wait_until(lambda: len(one.rejections) > 3)
         assert reason in one.links.missing["two"]
         assert not one.up
         assert not two.up
@@ -206,7 +206,7 @@ async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.Monkey
 
     two.links._verify_handshake = accept_any_proof  # type: ignore[method-assign]
     async with pair(one, two):
-        await until(lambda: "the cluster secrets differ" in one.links.missing["two"])
+        await wait_until(lambda: "the cluster secrets differ" in one.links.missing["two"])
         assert not one.up
 
 
@@ -214,20 +214,20 @@ async def test_message_sent_right_after_handshake_is_delivered() -> None:
     one, two = Peer("one"), Peer("two")
     two.sends_welcome = True
     async with pair(one, two):
-        await until(lambda: one.received)
+        await wait_until(lambda: one.received)
         assert one.received == [("two", "welcome")]
 
 
 async def test_non_ascii_secret_is_accepted() -> None:
     one, two = (Peer(name, secret="rahasia-é-✓".encode()) for name in ("one", "two"))
     async with pair(one, two):
-        await until(lambda: one.up)
+        await wait_until(lambda: one.up)
 
 
 async def test_highest_common_version_is_negotiated() -> None:
     one, two = Peer("one", versions=(1, 2)), Peer("two", versions=(2, 3))
     async with pair(one, two):
-        await until(lambda: one.up and two.up)
+        await wait_until(lambda: one.up and two.up)
         assert one.up[0].version == two.up[0].version == 2
 
 
@@ -250,7 +250,7 @@ async def test_missing_peers_are_reported_with_reason(
         one.links.connect(
             {"two": unused_url, "three": two.url, "four": two.url.replace("http", "https")}
         )
-        await until(lambda: "not connected yet" not in one.links.missing.values())
+        await wait_until(lambda: "not connected yet" not in one.links.missing.values())
         assert one.links.missing["two"] == "connection refused"
         assert (
             one.links.missing["three"]
@@ -264,11 +264,11 @@ async def test_candidate_urls_are_tried_in_turn(unused_url: str) -> None:
     one, two, three = Peer("one"), Peer("two"), Peer("three")
     async with pair(one, two), three.serving():
         one.links.connect({"two": (three.url, unused_url, two.url)})
-        await until(lambda: "two" in one.links.outgoing)
+        await wait_until(lambda: "two" in one.links.outgoing)
         assert one.links.current_urls == {"two": two.url}
         link = one.links.outgoing["two"]
         one.links.connect({"two": (two.url, unused_url)})
-        await until(lambda: one.links.send("two", TextMessage("still here")) and two.received)
+        await wait_until(lambda: one.links.send("two", TextMessage("still here")) and two.received)
         assert one.links.outgoing["two"] is link
 
 
@@ -283,9 +283,9 @@ async def test_untrusted_certificate_error_mentions_tls_ca(tmp_path: Path) -> No
         Peer("three", tls=untrusted),
     )
     async with three.serving(), pair(one, two):
-        await until(lambda: one.up)
+        await wait_until(lambda: one.up)
         one.links.connect({"three": three.url})
-        await until(lambda: "--tls_ca" in one.links.missing["three"])
+        await wait_until(lambda: "--tls_ca" in one.links.missing["three"])
 
 
 async def test_wrong_upgrade_protocol_gets_426(caplog: pytest.LogCaptureFixture) -> None:
@@ -305,24 +305,24 @@ async def test_silent_peer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(connections, "KEEPALIVE_S", 0.05)
     one, two = Peer("one"), Peer("two")
     async with pair(one, two):
-        await until(lambda: one.up and two.up)
+        await wait_until(lambda: one.up and two.up)
         await asyncio.sleep(0.2)
         assert not one.down  # Heartbeats keep the link open.
         transport = two.up[0].stream.transport
         assert transport is not None
         transport.pause_reading()  # Simulate a stopped process.
-        await until(lambda: one.down)
+        await wait_until(lambda: one.down)
 
 
 async def test_drained_applies_backpressure_and_reports_closure() -> None:
     one, two = Peer("one"), Peer("two")
     count = (connections.OUTBOX_BYTES >> 20) + 16
     async with pair(one, two):
-        await until(lambda: one.up)
+        await wait_until(lambda: one.up)
         for _ in range(count):
             assert one.up[0].send(TextMessage("x" * (1 << 20)))
             assert await one.up[0].drained()
-        await until(lambda: len(two.received) == count)
+        await wait_until(lambda: len(two.received) == count)
         one.up[0].stream.pause_writing()
         two.up[0].stream.abort()
         assert not await one.up[0].drained()

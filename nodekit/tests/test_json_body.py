@@ -110,15 +110,15 @@ class Step(msgspec.Struct):
 
 
 class Steps(msgspec.Struct):
-    some: Annotated[tuple[Step, ...], msgspec.Meta(max_length=9)] = ()
-    named: dict[str, Step] | None = None
+    step_list: Annotated[tuple[Step, ...], msgspec.Meta(max_length=9)] = ()
+    step_map: dict[str, Step] | None = None
 
 
 @pytest.mark.parametrize(
     ("body", "field"),
     [
-        (b'{"some":[{},{"verb":"put"}]}', "some[1].verb"),
-        (b'{"named":{"a":{"verb":"put"}}}', "named[...].verb"),
+        (b'{"step_list":[{},{"verb":"put"}]}', "step_list[1].verb"),
+        (b'{"step_map":{"a":{"verb":"put"}}}', "step_map[...].verb"),
     ],
 )
 def test_enum_error_lists_valid_values(body: bytes, field: str) -> None:

@@ -26,7 +26,7 @@ from nodekit.http.server import (
     HttpServer,
 )
 from nodekit.http.unconfirmed_responses import UnconfirmedResponses
-from nodekit.tests.support import Counters, FakeNode, normalize, send_raw, serving, until
+from nodekit.tests.support import Counters, FakeNode, normalize, send_raw, serving, wait_until
 
 HOST = b"Host: a\r\n"
 FINAL_REQUEST = b"GET /read?key=last HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n"
@@ -92,11 +92,11 @@ CORPUS = {
     "problem": get(b"/read", b"Accept: application/problem+json"),
     "head": b"HEAD /read?key=a HTTP/1.1\r\n" + HOST + b"\r\n",
     "streaming route": get(b"/aiohttp"),
-    "no content": get(b"/nothing"),
-    "HEAD of unsafe route": b"HEAD /nothing HTTP/1.1\r\n" + HOST + b"\r\n",
-    "coroutine": get(b"/waits?for=it"),
-    "coroutine fails": get(b"/waits?fail=1"),
-    "coroutine does not respond": get(b"/waits?forget=1"),
+    "no content": get(b"/no_content"),
+    "HEAD of unsafe route": b"HEAD /no_content HTTP/1.1\r\n" + HOST + b"\r\n",
+    "coroutine": get(b"/coroutine?for=it"),
+    "coroutine fails": get(b"/coroutine?fail=1"),
+    "coroutine does not respond": get(b"/coroutine?forget=1"),
     "not found": get(b"/nowhere"),
     "absolute URL": get(b"http://elsewhere/read?key=caf%C3%A9"),
     "wrong method": b"POST /read HTTP/1.1\r\n" + HOST + b"\r\n",
@@ -167,7 +167,7 @@ async def test_pipelined_responses_keep_request_order() -> None:
         raw_request = get(b"/slow?1") + get(b"/read?key=quick") + get(b"/slow?2") + FINAL_REQUEST
         response = asyncio.create_task(send_raw(port, raw_request))
         for number in (b"1", b"2"):
-            await until(lambda: node.pending)
+            await wait_until(lambda: node.pending)
             assert len(node.pending) == 1  # The next request starts only after this response.
             node.pending.pop().respond(number)
         order = [
@@ -180,7 +180,7 @@ async def test_large_response_completes_before_next_one() -> None:
     node, large = FakeNode(), b'"%b"' % (b"x" * 3 * LARGE_BYTES)
     async with serving(node.api()) as (_, port):
         response_task = asyncio.ensure_future(send_raw(port, get(b"/slow") + FINAL_REQUEST))
-        await until(lambda: node.pending)
+        await wait_until(lambda: node.pending)
         node.pending[0].respond(large)
         head, _, rest = (await response_task).partition(b"\r\n\r\n")
     assert b"Content-Length: %d\r\n" % len(large) in head
@@ -194,9 +194,9 @@ async def test_disconnect_notifies_handler() -> None:
         for headers in ((), (b"Cookie: a=b",)):  # A cookie forces the aiohttp path.
             _, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(get(b"/slow", *headers))
-            await until(lambda: node.pending)
+            await wait_until(lambda: node.pending)
             writer.close()
-            await until(lambda: node.disconnected)
+            await wait_until(lambda: node.disconnected)
             node.disconnected.clear()
             request = node.pending.pop()
             assert not request.is_open
@@ -208,12 +208,12 @@ async def test_disconnect_cancels_coroutine_handler() -> None:
     async with serving(node.api()) as (_, port):
         for headers in ((), (b"Cookie: a=b",)):
             _, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(get(b"/waits", *headers) + FINAL_REQUEST)
-            await until(lambda: node.pending)
+            writer.write(get(b"/coroutine", *headers) + FINAL_REQUEST)
+            await wait_until(lambda: node.pending)
             node.pending.clear()
             writer.close()
-            await until(lambda: node.disconnected)
-            assert node.disconnected.pop() == "waits"
+            await wait_until(lambda: node.disconnected)
+            assert node.disconnected.pop() == "coroutine"
 
 
 async def test_stop_finishes_requests_in_flight_and_closes_idle_connections() -> None:
@@ -226,7 +226,7 @@ async def test_stop_finishes_requests_in_flight_and_closes_idle_connections() ->
         responses = [
             asyncio.create_task(send_raw(port, raw_request)) for raw_request in raw_requests
         ]
-        await until(lambda: len(node.pending) == 2)
+        await wait_until(lambda: len(node.pending) == 2)
         stopping = asyncio.create_task(server.stop(60))
         assert [await reader.read() for reader, _ in idle] == [b"", b""]
         for request in node.pending:
@@ -303,7 +303,7 @@ async def test_expect_100_continue() -> None:
         writer.write(post(b"", b"Expect: 100-continue").replace(b"Length: 0", b"Length: 3"))
         assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
         writer.write(b"abc")
-        assert b"200 OK" in await reader.readuntil(b'{"got":"616263"}')
+        assert b"200 OK" in await reader.readuntil(b'{"body_hex":"616263"}')
         writer.close()
 
 
@@ -315,9 +315,9 @@ async def test_timeouts_close_slow_idle_and_non_reading_clients() -> None:
         ]
         slow[1].write(b"GET /read")
         not_reading[1].write(get(b"/slow?not-reading"))
-        await until(lambda: node.pending)
+        await wait_until(lambda: node.pending)
         waiting[1].write(get(b"/slow?waiting"))
-        await until(
+        await wait_until(
             lambda: len(node.pending) == 2 and sum(c.is_idle for c in server.connections) == 1
         )
         node.pending[0].respond(bytes(50_000_000))
@@ -334,7 +334,7 @@ async def test_timeouts_close_slow_idle_and_non_reading_clients() -> None:
         await waiting[0].readuntil(b"no timeout")
         for _, writer in (slow, silent, not_reading, waiting):
             writer.close()
-        await until(lambda: not server.transports)
+        await wait_until(lambda: not server.transports)
 
 
 async def test_idle_connections_are_evicted_at_limit() -> None:
@@ -359,7 +359,7 @@ async def test_idle_aiohttp_connections_are_evicted_at_limit() -> None:
         assert len(server.transports) <= 20
         for writer in clients:
             writer.close()
-        await until(lambda: not server.idle_aiohttp_transports)
+        await wait_until(lambda: not server.idle_aiohttp_transports)
 
 
 @settings(max_examples=60, deadline=None)
@@ -391,7 +391,7 @@ def test_pipelined_requests_can_be_split_anywhere(names: list[str], offsets: lis
 async def test_bytearray_input_from_windows_loop_is_accepted() -> None:
     async with serving(FakeNode().api()) as (server, port):
         await asyncio.open_connection("127.0.0.1", port)
-        await until(lambda: server.connections)
+        await wait_until(lambda: server.connections)
         (connection,) = server.connections
         connection.data_received(bytearray(get(b"/read?key=a")))  # type: ignore[arg-type]
         connection.data_received(bytearray(get(b"/aiohttp")))  # type: ignore[arg-type]
