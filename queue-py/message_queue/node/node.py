@@ -193,14 +193,14 @@ class QueueNode:
             nodes=len(assignment.ring.members),
             incarnation=node.incarnation,
             membership=assignment.ring,
-            pauses=True,
+            confirms_pause=True,
             majority_bootstrap_ms=MAJORITY_BOOTSTRAP_DELAY_MS
             if config.found_with_majority
             else NEVER_MS,
             fresh=not node.store.states,
             seed=node.incarnation,
             wall_ms=wall_ms(),
-            stopped_ms=estimate_downtime_ms(
+            downtime_ms=estimate_downtime_ms(
                 recovered.clock, now_ms, wall_ms(), alone=len(assignment.ring.members) == 1
             ),
         )

@@ -562,7 +562,7 @@ class Replica:
         leadership.transfer_to = to
         leadership.transfer_until_ms = step.now_ms + TRANSFER_TIMEOUT_MS * step.config.slowdown
         leadership.target = target
-        leadership.paused = not step.config.pauses
+        leadership.paused = not step.config.confirms_pause
         step.effects.pausing.append(self.partition)
         self._finish_transfer()
 

@@ -92,7 +92,7 @@ class Replicator:
         self.config = config
         placement = ReplicaPlacement(config)
         self.peers = {node: Peer() for node in nodes(placement.ring) if node != config.node}
-        self._clock = ClusterClock(restored_ms, now_ms, config.stopped_ms)
+        self._clock = ClusterClock(restored_ms, now_ms, config.downtime_ms)
         self._clock_stored_ms = restored_ms
         self._step = Step(config, placement, self.peers, self._clock, now_ms)
         self.replicas = {

@@ -73,7 +73,7 @@ class ReplicationConfig(Struct, frozen=True):
     fresh: bool = False  # The store was empty at startup: a new node or a lost disk.
     seed: int = 0  # Seeds the election jitter and the partition origins.
     wall_ms: int = 0  # Wall clock at startup, which is the initial time of a new cluster.
-    stopped_ms: int = 0  # An estimate of how long this node was stopped.
+    downtime_ms: int = 0  # An estimate of how long this node was stopped.
     heartbeat_ms: int = 200
     lease_ms: int = 600  # After renewing a lease, a follower votes for no other node for this long.
     election_timeout_ms: int = 900  # A silent but connected leader is replaced after this.
@@ -84,7 +84,7 @@ class ReplicationConfig(Struct, frozen=True):
     # safe only if no disk is lost before the remaining nodes start.
     majority_bootstrap_ms: int = NEVER_MS
     window_bytes: int = 1 << 20  # Recent entries kept per partition for resending.
-    pauses: bool = False  # Whether the node handles `Effects.pausing`.
+    confirms_pause: bool = False  # Whether the node handles `Effects.pausing`.
     copy_bytes: int = 1 << 20  # The size limit of one `Copies` message.
 
     @property

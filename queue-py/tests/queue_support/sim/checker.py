@@ -79,7 +79,7 @@ class QueueHarness(Harness[SimNode]):
             seed=node.host.rng.getrandbits(63),
             wall_ms=node.host.wall_ms(),
             window_bytes=self.window_bytes,
-            pauses=True,
+            confirms_pause=True,
         )
 
     def on_ring_adopted(self, node: SimNode, ring: Membership) -> None:

@@ -171,7 +171,7 @@ class RingChangeHarness(StoppingHarness):
             seed=node.host.rng.getrandbits(63),
             wall_ms=node.host.wall_ms(),
             window_bytes=self.window_bytes,
-            pauses=True,
+            confirms_pause=True,
         )
 
     def place(self, ring: Membership) -> dict[int, tuple[int, ...]]:
