@@ -1,8 +1,9 @@
 """Debugging exercises. Each one is a copy of a service that contains a single bug.
 
 `python -m testkit.exercise 7` copies a service to `.run/exercise-7` and applies a mutation without
-revealing which one. `7 check` runs the tests that must pass again, `7 solution` shows the bug, and
-`7 again` starts over. `sheet` prints the answers to all exercises.
+revealing which one. An action may follow the exercise number: `check` runs the tests that detect
+the bug, `solution` shows the bug, and `again` discards the copy and starts over. The `sheet` action
+needs no number and prints the answers to all exercises.
 
 `make exercise`, scripts/exercise.sh and scripts/exercise.ps1 take the same arguments. Each action
 can also be written as a flag, such as `--check`. With make, a flag must follow `--`, as in
@@ -46,21 +47,21 @@ class Exercise:
         service: Short name of the service.
         bug: ID of a mutation in that service's mutations.toml.
         level: "easy", "medium" or "hard".
-        story: The bug report, written from a user's point of view.
-        where: The tests to start with, relative to the service's tests directory.
+        bug_report: The bug report, written from a user's point of view.
+        where: Glob for the tests to start with, relative to the service's tests directory.
         question: A follow-up question for an examiner to ask.
         answer: The expected answer.
-        wrong: Code to use instead of the mutation's `new` text, if that would be too obvious.
+        replacement: Code to use instead of the mutation's `new` text if that is too obvious.
     """
 
     service: str
     bug: str
     level: str
-    story: str
+    bug_report: str
     where: str
     question: str
     answer: str
-    wrong: str = ""
+    replacement: str = ""
 
     @property
     def directory(self) -> str:
@@ -71,7 +72,7 @@ class Exercise:
         """Return the mutation that this exercise applies."""
         table = mutations.load(mutations.ROOT / self.directory)
         mutation = next(entry for entry in table if entry.id == self.bug)
-        return replace(mutation, new=self.wrong) if self.wrong else mutation
+        return replace(mutation, new=self.replacement) if self.replacement else mutation
 
 
 def load() -> list[Exercise]:
@@ -125,7 +126,7 @@ def create(number: int, exercise: Exercise, command: str = DEFAULT_COMMAND) -> N
     tests = " ".join(path.relative_to(workspace).as_posix() for path in test_paths)
     _print(
         f"Exercise {number} ({exercise.level}), {exercise.directory}\n\n"
-        f"{exercise.story.strip()}\n\n"
+        f"{exercise.bug_report.strip()}\n\n"
         f"There is one bug in the copy of the service in {workspace}.\n"
         "Find a failing test, identify the rule that is violated, and fix the code:\n\n"
         f'  cd "{workspace}"\n  {python} -m pytest -q -x {tests}\n\n'

@@ -1,6 +1,7 @@
 """A checker for mutual exclusion and fencing tokens, based on when each lock was certainly held.
 
-The client is the operation's `process`, and the lock is its `key`. These kinds are recognized:
+The client is the operation's `process`, and the lock is its `key`. The checker recognizes these
+kinds of operations:
 
 * `acquire`: the argument may contain "type", "permits", "limit" and "ttl_ms". The result is the
   fencing token. If one request grants several locks, record one operation per lock and give them
@@ -12,8 +13,8 @@ The client is the operation's `process`, and the lock is its `key`. These kinds 
 A client certainly holds a lock from the completion of its acquire until it invokes an operation
 that gives up the lock, or until its lease expires. The lease is counted from the *invocation* of
 the acquire, as a careful client would count it. If two such holds conflict and overlap, that is a
-violation regardless of clocks and network delays. The running time is linear in the length of the
-history.
+violation regardless of clocks and network delays. The checker's running time is linear in the
+length of the history.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ class Hold:
     start_us: int
     end_us: int
     acquire: Operation
-    # Earlier than the invocation of `acquire` if a previous operation with an unknown outcome may
-    # have obtained the same token.
+    # The earliest time at which the token may have been granted. This is normally the invocation of
+    # `acquire`, but is earlier if an operation with an unknown outcome may have obtained the token.
     earliest_grant_us: int
 
 
@@ -64,9 +65,10 @@ def check(history: History | Iterable[Operation], *, slack_ms: float = 0) -> Ver
 def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
     """Derive the holds from operations that are sorted by invocation time."""
     holds: list[Hold] = []
-    # Both dictionaries are keyed by (lock, client). The second stores the earliest time at which
-    # the client may have been granted a token that a later acquire returns.
-    active_holds: dict[tuple[str, str], Hold] = {}
+    active_holds: dict[tuple[str, str], Hold] = {}  # Keyed by (lock, client).
+    # After an operation with an unknown outcome, the client may hold a token without knowing it,
+    # and a later acquire may return that token. For each (lock, client), this stores the earliest
+    # time at which such a token may have been granted.
     uncertain_since_us: dict[tuple[str, str], int] = {}
     for operation in operations:
         key = (operation.key, operation.process)
@@ -173,13 +175,14 @@ def _check_tokens(holds: list[Hold]) -> Verdict | None:
     return None
 
 
-def _is_same_grant(one: Hold, other: Hold) -> bool:
+def _is_same_grant(hold: Hold, other: Hold) -> bool:
     """Return whether two holds may share a token, because they come from the same grant."""
-    if one.client != other.client:
+    if hold.client != other.client:
         return False
-    together = (one.acquire.argument or {}).get("together")
-    return one.lock == other.lock or (
-        together is not None and together == (other.acquire.argument or {}).get("together")
+    request_group = (hold.acquire.argument or {}).get("together")
+    return hold.lock == other.lock or (
+        request_group is not None
+        and request_group == (other.acquire.argument or {}).get("together")
     )
 
 
@@ -212,5 +215,5 @@ def _check_overlaps(holds: list[Hold]) -> Verdict | None:
     return None
 
 
-def _conflicts(one: Hold, other: Hold) -> bool:
-    return "exclusive" in (one.kind, other.kind) or one.kind != other.kind
+def _conflicts(hold: Hold, other: Hold) -> bool:
+    return "exclusive" in (hold.kind, other.kind) or hold.kind != other.kind

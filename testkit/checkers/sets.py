@@ -14,7 +14,11 @@ from testkit.history import History, Operation
 
 
 def check(history: History | Iterable[Operation], final: Iterable[Any]) -> Verdict:
-    """Check that `final` contains every acknowledged element and none that was never added."""
+    """Check that `final` contains every acknowledged element and none that was never added.
+
+    The verdict's `recovered` count is the number of elements that are present although the outcome
+    of their `add` was unknown.
+    """
     present = {freeze(element) for element in final}
     attempted = {}
     for operation in history:

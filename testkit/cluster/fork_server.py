@@ -101,7 +101,8 @@ def main() -> None:
     # Only the nodes and the test process handle Ctrl-C.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for program in sys.argv[2:]:
-        with suppress(Exception):  # The node reports the same error when it starts.
+        # If an import fails here, it fails again in the node, which then reports the error.
+        with suppress(Exception):
             preload(program)
     gc.collect()
     # Keep the children's garbage collectors from touching, and thus copying, shared pages.

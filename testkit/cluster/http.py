@@ -1,8 +1,8 @@
 """A minimal HTTP/1.1 JSON client that sends one request at a time over one connection.
 
-Tests use it instead of aiohttp's client for three reasons. It needs far less CPU time, it never
-retries implicitly, and it returns network errors as values. The last two allow a history to
-distinguish a failed operation from one whose outcome is unknown.
+Tests use it instead of aiohttp's client because it needs far less CPU time. It also never retries
+implicitly and returns network errors as values, so a test can distinguish a failed operation from
+one whose outcome is unknown.
 """
 
 from __future__ import annotations
@@ -189,7 +189,8 @@ def _parse_response(
     For speed, this searches for the few headers that affect framing instead of parsing all of them.
 
     Returns:
-        The response and whether the connection can be reused, or None if it is incomplete.
+        The response and whether the connection can be reused, or None if the response is
+        incomplete.
 
     Raises:
         ValueError: The data is not a valid HTTP response.

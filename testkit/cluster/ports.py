@@ -55,7 +55,7 @@ def _reserve_shared_port() -> tuple[int, socket.socket]:
 
 
 def _reserve_with_marker() -> tuple[int, socket.socket]:
-    # The global generator may be seeded, so two tests could draw the same ports.
+    # Use a new generator. If tests seeded the global one, they would all draw the same ports.
     rng = random.Random()
     for _ in range(MAX_ATTEMPTS):
         port = rng.choice(EVEN_PORTS)

@@ -38,8 +38,8 @@ def _parent_death_prefix() -> tuple[str, ...]:
     prefix = ("setpriv", "--pdeathsig", "KILL")
     if sys.platform != "linux" or shutil.which("setpriv") is None:
         return ()
-    works = subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode == 0
-    return prefix if works else ()
+    result = subprocess.run([*prefix, "true"], capture_output=True, check=False)
+    return prefix if result.returncode == 0 else ()
 
 
 @atexit.register

@@ -196,12 +196,12 @@ async def port_in_use_is_rejected(service: Service, root: Path) -> None:
     try:
         for channel in service.channels:
             host, _, port = cluster.views[0].bind(channel).rpartition(":")
-            with socket.socket() as holder:
+            with socket.socket() as occupying_socket:
                 # On Windows, SO_REUSEADDR would let the node bind the port too.
                 if sys.platform != "win32":
-                    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                holder.bind((host, int(port)))
-                holder.listen()
+                    occupying_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                occupying_socket.bind((host, int(port)))
+                occupying_socket.listen()
                 await _assert_startup_fails(service, flags, root, port, fork=False)
     finally:
         cluster.close()

@@ -1,8 +1,8 @@
 """Replay one seed of a simulation, or run many seeds.
 
 The target is a service (`lock`, `queue`, `cache` or `secure`), the path of a Python file, or a
-module name. A service stands for its tests/sim/harness.py. Append `:NAME` to select one scenario by
-its name or its variable name. By default, all scenarios run.
+module name. A service name selects that service's tests/sim/harness.py. Append `:NAME` to select
+one scenario by its name or its variable name. By default, all scenarios run.
 
 `--step` and `--html` visualize one seed of the first selected scenario.
 """

@@ -7,8 +7,9 @@ As on a real machine, a write passes through three levels of durability:
   process crash.
 * Synced: `sync()` has completed. The data survives a power failure.
 
-A crash keeps a random prefix of the unprotected operations, and may leave the next append torn.
-Operations reach the disk in order, so every prefix is a possible state.
+Of the operations that are not guaranteed to survive a crash, a random prefix survives anyway. If
+the first lost operation is an append, it may be torn (partially written). Operations reach the disk
+in order, so every prefix is a possible state.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class Disk:
         self._sync_positions: list[int] = []  # Positions in _pending at which a sync was requested.
         self._busy_until_us = 0
         self._incarnation = 0
-        self._fail_next = False
+        self._next_sync_fails = False
 
     # Interface for the node
 
@@ -163,8 +164,8 @@ class Disk:
     def sync(self, token: Any = None) -> None:
         """Start making all writes so far durable, and call `on_sync_done(token)` when done.
 
-        A sync in progress protects nothing, because the process may die before its write system
-        call. Syncs complete in order.
+        Until the sync completes, even a process crash can lose unflushed writes, because the
+        process may die before its write system call. Syncs complete in order.
 
         If the sync fails, the node's `on_sync_failed(token)` is called instead. As on Linux, the
         affected writes may be lost even if a later fsync succeeds, so the node must halt.
@@ -188,25 +189,25 @@ class Disk:
 
     def fail_next_sync(self) -> None:
         """Make the next sync that completes report an error."""
-        self._fail_next = True
+        self._next_sync_fails = True
 
     def heal(self) -> None:
         """Cancel a failure requested with `fail_next_sync()`."""
-        self._fail_next = False
+        self._next_sync_fails = False
 
     def crash(self, *, power: bool = False) -> None:
         """Simulate a process crash, or a power failure if `power` is true."""
-        protected_count = 0 if power else self._flushed_count
+        guaranteed_count = 0 if power else self._flushed_count
         if self.settings.atomic:
-            transaction_ends = [0, *self._sync_positions, protected_count]
+            transaction_ends = [0, *self._sync_positions, guaranteed_count]
             surviving_count = self._rng.choice(
-                [end for end in transaction_ends if end >= protected_count]
+                [end for end in transaction_ends if end >= guaranteed_count]
             )
         else:
-            surviving_count = self._rng.randint(protected_count, len(self._pending))
+            surviving_count = self._rng.randint(guaranteed_count, len(self._pending))
         for operation in self._pending[:surviving_count]:
             self._durable.apply(operation)
-        if not self.settings.atomic and protected_count <= surviving_count < len(self._pending):
+        if not self.settings.atomic and guaranteed_count <= surviving_count < len(self._pending):
             self._tear(self._pending[surviving_count])
         self._restart_from_durable()
 
@@ -236,10 +237,10 @@ class Disk:
         del self._pending[:position]
         self._flushed_count = max(0, self._flushed_count - position)
         self._sync_positions = [boundary - position for boundary in self._sync_positions]
-        if self._fail_next:
+        if self._next_sync_fails:
             # After a failed fsync, Linux marks the pages clean even if they never reached the disk
             # ("fsyncgate"). Any of the writes may be lost. A random prefix approximates that.
-            self._fail_next = False
+            self._next_sync_fails = False
             surviving_count = (
                 0 if self.settings.atomic else self._rng.randint(0, len(synced_operations))
             )
@@ -269,4 +270,4 @@ class Disk:
         self._flushed_count = 0
         self._busy_until_us = self._clock.now_us
         self._incarnation += 1
-        self._fail_next = False
+        self._next_sync_fails = False

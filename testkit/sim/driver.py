@@ -261,7 +261,7 @@ def run_many(scenario: Scenario[Any], numbers: Iterable[int], workers: int = 2) 
     if fork is unavailable, as on Windows, or if parallelism would not pay off.
 
     Raises:
-        SimFailure: The failure of the first seed that failed.
+        SimFailure: A run failed. If several fail, the one earliest in `numbers` is reported.
     """
     numbers = list(numbers)
     total = Coverage()
@@ -293,7 +293,10 @@ def _init_worker(scenario: Scenario[Any]) -> None:
 
 
 def _run_chunk(chunk: list[int]) -> Coverage | SimFailure:
-    """Run seeds in a worker. Return a failure, because raising it would print it twice."""
+    """Run a chunk of seeds in a worker process and return their total coverage.
+
+    A failure is returned instead of raised, because raising it would print it twice.
+    """
     total = Coverage()
     for seed in chunk:
         try:

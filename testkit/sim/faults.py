@@ -1,8 +1,8 @@
 """A random schedule of faults, determined by the seed.
 
-New faults start at random intervals. Each fault ends on its own schedule, with a restart, a heal or
-a resume, so faults can overlap. At most `max_down` nodes are down or paused at the same time,
-except after a power failure.
+New faults start at random intervals. Each fault ends after its own random delay, when the node
+restarts or resumes or the network heals, so faults can overlap. At most `max_down` nodes are down
+or paused at the same time, except after a power failure.
 """
 
 from __future__ import annotations
@@ -93,8 +93,8 @@ class FaultPlan:
         self._rng = Random(f"{world.seed}/faults")
         self._weights = faults.weights()
         self._running = True
-        self._wipes = 0
-        self._corruptions = 0
+        self._wipe_count = 0
+        self._corruption_count = 0
         minority = (len(world.names) - 1) // 2
         self._max_down = minority if faults.max_down is None else faults.max_down
 
@@ -122,11 +122,11 @@ class FaultPlan:
     def _schedule_recovery(
         self, delay_range_ms: tuple[float, float], action: Callable[..., None], *args: Any
     ) -> None:
-        def undo() -> None:
+        def recover() -> None:
             if self._running:
                 action(*args)
 
-        self._world.clock.call_later(self._rng.uniform(*delay_range_ms), undo)
+        self._world.clock.call_later(self._rng.uniform(*delay_range_ms), recover)
 
     def _pick_victim(self) -> str | None:
         """Return a random running node, or None if no further node may go down."""
@@ -161,16 +161,16 @@ class FaultPlan:
 
     def _wipe(self) -> bool:
         victim = self._pick_victim()
-        if victim is None or self._wipes >= self._faults.max_wipes:
+        if victim is None or self._wipe_count >= self._faults.max_wipes:
             return False
-        self._wipes += 1
+        self._wipe_count += 1
         self._world.wipe(victim)
         self._schedule_recovery(self._faults.down_ms, self._world.start, victim)
         return True
 
     def _corrupt(self) -> bool:
         victim = self._pick_victim()
-        if victim is None or self._corruptions >= self._faults.max_corruptions:
+        if victim is None or self._corruption_count >= self._faults.max_corruptions:
             return False
         world, disk = self._world, self._world.disks[victim]
         world.crash(victim)
@@ -178,7 +178,7 @@ class FaultPlan:
         logs = [name for name in disk.logs() if disk.log(name)]
         if not logs:
             return False
-        self._corruptions += 1
+        self._corruption_count += 1
         log = self._rng.choice(logs)
         index = self._rng.randrange(len(disk.log(log)))
         world.trace.add(world.clock.now_us, "CORRUPT", victim, log, index)

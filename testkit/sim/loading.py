@@ -29,8 +29,8 @@ def load(target: str) -> ModuleType:
     """Import a module that defines scenarios. Each file is loaded once per process.
 
     Args:
-        target: A service name such as `lock`, which stands for its tests/sim/harness.py, or the
-            path of a Python file, or a module name.
+        target: A service name, the path of a Python file, or a module name. A service name such as
+            `lock` selects that service's tests/sim/harness.py.
 
     Raises:
         FileNotFoundError: The file does not exist.
@@ -63,7 +63,10 @@ def load(target: str) -> ModuleType:
 
 
 def scenarios(target: str) -> dict[str, Scenario[Any]]:
-    """Return a module's scenarios by name, in definition order, including those in lists."""
+    """Return a module's scenarios by name, in definition order.
+
+    This includes scenarios in module-level lists and tuples.
+    """
     by_name: dict[str, Scenario[Any]] = {}
     for value in vars(load(target)).values():
         for scenario in value if isinstance(value, list | tuple) else (value,):

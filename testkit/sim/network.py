@@ -86,7 +86,7 @@ class Network:
 
     Attributes:
         counters: Message counts under the keys sent, delivered, dropped, duplicated, cut, reordered
-            and targeted. The last one counts messages dropped by a `DropRule`.
+            and targeted. `targeted` counts messages dropped by a `DropRule`.
         tap: Optional callback for every message that is sent, lost or delivered. It receives the
             event, the source, the target, the sequence number on the link, and the message.
     """

@@ -171,16 +171,16 @@ class Endpoint(asyncio.Transport):
         self._inbound_bytes = 0
         self._delivery_scheduled = False
         self._is_reading = True
-        self._closing = False
+        self._is_closing = False
         self._eof_sent = False
-        self._lost = False
+        self._is_disconnected = False
         self._writing_paused = False
-        self._high_water = HIGH_WATER_BYTES
+        self._high_water_bytes = HIGH_WATER_BYTES
         self._extra_info: dict[str, Any] = {}
 
     def attach(self, protocol: asyncio.BaseProtocol, extra_info: dict[str, Any]) -> None:
         """Attach `protocol` to this transport. The caller must run in this side's context."""
-        if self._lost:
+        if self._is_disconnected:
             return  # The connection was reset before it was accepted, so accept() skips it.
         self._is_connected = True
         self._extra_info = extra_info
@@ -209,11 +209,11 @@ class Endpoint(asyncio.Transport):
 
     def is_closing(self) -> bool:
         """Return whether the transport is closing or closed."""
-        return self._closing
+        return self._is_closing
 
     def is_reading(self) -> bool:
         """Return whether the transport is receiving data."""
-        return self._is_reading and not self._closing
+        return self._is_reading and not self._is_closing
 
     def pause_reading(self) -> None:
         """Stop delivering data to the protocol."""
@@ -226,7 +226,7 @@ class Endpoint(asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Send data to the peer, and pause the protocol if too much is buffered."""
-        if self._closing or self._eof_sent or not data:
+        if self._is_closing or self._eof_sent or not data:
             return
         peer = self._connection.peer_of(self)
         payload = bytes(data)
@@ -234,7 +234,7 @@ class Endpoint(asyncio.Transport):
         peer.enqueue_inbound(payload if delivered_bytes is None else payload[:delivered_bytes])
         if delivered_bytes is not None:
             self._loop.call_later(self._loop.net.delay_ms[1] / 1000, self._connection.reset)
-        elif peer.pending_bytes > self._high_water and not self._writing_paused:
+        elif peer.pending_bytes > self._high_water_bytes and not self._writing_paused:
             self._writing_paused = True
             self._protocol.pause_writing()
 
@@ -248,7 +248,7 @@ class Endpoint(asyncio.Transport):
 
     def write_eof(self) -> None:
         """Close the write side after the buffered data has been delivered."""
-        if not self._eof_sent and not self._closing:
+        if not self._eof_sent and not self._is_closing:
             self._eof_sent = True
             self._connection.peer_of(self).enqueue_inbound(None)
 
@@ -258,17 +258,17 @@ class Endpoint(asyncio.Transport):
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Set the high-water mark. The low-water mark is always a quarter of it."""
-        self._high_water = HIGH_WATER_BYTES if high is None else high
+        self._high_water_bytes = HIGH_WATER_BYTES if high is None else high
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
         """Return the low-water and high-water marks."""
-        return self._high_water // 4, self._high_water
+        return self._high_water_bytes // 4, self._high_water_bytes
 
     def close(self) -> None:
         """Close the transport gracefully. Buffered data is still delivered."""
-        if not self._closing:
+        if not self._is_closing:
             self.write_eof()
-            self._closing = True
+            self._is_closing = True
             self._call_soon(self.mark_lost, None)
 
     def abort(self) -> None:
@@ -291,7 +291,7 @@ class Endpoint(asyncio.Transport):
 
     def schedule_delivery(self) -> None:
         """Schedule the delivery of the next queued chunk after a random delay."""
-        if self._inbound and not self._delivery_scheduled and not self._lost:
+        if self._inbound and not self._delivery_scheduled and not self._is_disconnected:
             self._delivery_scheduled = True
             delay_s = self._loop.net.random_delay_s()
             self._loop.call_later(delay_s, self._deliver_next, context=self._context)
@@ -299,12 +299,12 @@ class Endpoint(asyncio.Transport):
     def _deliver_next(self) -> None:
         self._delivery_scheduled = False
         is_blackholed = self._connection.address in self._loop.net.blackholed
-        if not self._is_reading or self._lost or is_blackholed or not self._inbound:
+        if not self._is_reading or self._is_disconnected or is_blackholed or not self._inbound:
             return
         data = self._inbound.popleft()
         self._inbound_bytes -= len(data or b"")
         self._connection.peer_of(self).on_peer_read()
-        if self._closing:
+        if self._is_closing:
             pass  # This side has closed, so the data is discarded.
         elif data is not None:
             self._protocol.data_received(data)
@@ -314,15 +314,15 @@ class Endpoint(asyncio.Transport):
 
     def on_peer_read(self) -> None:
         """Resume a paused writer once the buffer has drained to the low-water mark."""
-        if self._writing_paused and self.get_write_buffer_size() <= self._high_water // 4:
+        if self._writing_paused and self.get_write_buffer_size() <= self._high_water_bytes // 4:
             self._writing_paused = False
             self._call_soon(self._protocol.resume_writing)
 
     def mark_lost(self, error: Exception | None) -> None:
         """Mark this side as disconnected and notify its protocol."""
-        if self._lost:
+        if self._is_disconnected:
             return
-        self._lost = self._closing = True
+        self._is_disconnected = self._is_closing = True
         if self._is_connected:
             self._call_soon(self._protocol.connection_lost, error)
         if self._connection.peer_of(self).is_closing():
@@ -368,7 +368,7 @@ class Server(asyncio.AbstractServer):
 
     @property
     def sockets(self) -> Sequence[_Socket]:
-        """The listening sockets, which are empty once the server is closed."""
+        """The listening sockets, or an empty tuple if the server is closed."""
         return (_Socket(self.address),) if self.is_serving() else ()
 
     def get_loop(self) -> asyncio.AbstractEventLoop:

@@ -52,7 +52,7 @@ class Host:
     """A node's interface to the simulated world. Each incarnation gets a new one."""
 
     __slots__ = (
-        "_base_us",
+        "_clock_offset_us",
         "_rate_ppm",
         "_timers",
         "_world",
@@ -74,21 +74,21 @@ class Host:
         drift = world.drift_ppm
         # The clock rate in parts per million, where 1,000,000 means no drift.
         self._rate_ppm = 1_000_000 + (self.rng.randint(-drift, drift) if drift else 0)
-        self._base_us = self.rng.randint(0, 10**12) if drift else 0
+        self._clock_offset_us = self.rng.randint(0, 10**12) if drift else 0
 
     def now_us(self) -> int:
         """Return the node's monotonic clock.
 
         If clock drift is enabled, the clock starts at a random value and runs at a random rate.
         """
-        return self._base_us + self._world.clock.now_us * self._rate_ppm // 1_000_000
+        return self._clock_offset_us + self._world.clock.now_us * self._rate_ppm // 1_000_000
 
     def now_ms(self) -> int:
         """Return the node's monotonic clock in whole milliseconds."""
         return self.now_us() // 1000
 
     def wall_ms(self) -> int:
-        """Return the node's wall clock, which jumps when a `wall_jump` fault occurs."""
+        """Return the node's wall clock, which a `wall_jump` fault moves forward or backward."""
         return (
             WALL_CLOCK_START_MS
             + self._world.clock.now_us // 1000
@@ -172,7 +172,7 @@ class World(Generic[N]):
         self.rng = Random(f"{seed}/clients")
         self.history = History(clock=lambda: self.clock.now_us)
         self.nodes: dict[str, N] = {}  # Running nodes, including paused ones.
-        self.events = 0
+        self.events = 0  # Number of events that the nodes have handled.
         self.wall_offset_ms = dict.fromkeys(names, 0)
         self.network = Network(
             self.clock, Random(f"{seed}/network"), names, self._deliver_message, link, wire
@@ -183,7 +183,7 @@ class World(Generic[N]):
         }
         self._build = build
         self._check = check
-        self._reset_hints = reset_hints
+        self._notify_peers_on_crash = reset_hints
         self._hosts: dict[str, Host] = {}
         self._paused: dict[str, list[tuple[str, Callable[[N], None]]]] = {}
         self._incarnations = dict.fromkeys(names, 0)
@@ -241,7 +241,7 @@ class World(Generic[N]):
     def crash(self, name: str, *, power: bool = False) -> None:
         """Kill a node's process, or cut the power to its machine if `power` is true.
 
-        Writes that the disk has not protected may be lost.
+        A process crash may lose unflushed writes. A power failure may lose all unsynced writes.
         """
         if name not in self.nodes:
             return
@@ -270,7 +270,7 @@ class World(Generic[N]):
             self.start(name)
 
     def pause(self, name: str) -> None:
-        """Suspend a node. Its messages, timers and syncs are deferred, but its clock runs on."""
+        """Suspend a node. Its messages, timers and syncs are deferred, but its clock advances."""
         if name in self.nodes and name not in self._paused:
             self._trace_fault("pause", name)
             self._paused[name] = []
@@ -351,7 +351,9 @@ class World(Generic[N]):
     ) -> None:
         """Run `action` on a node and then check the invariants.
 
-        The action is dropped if the node is down, and deferred if the node is paused.
+        The action is dropped if the node is down, and deferred if the node is paused. If `host` is
+        given, the action is also dropped if that incarnation has ended. `label` names the event in
+        the trace, and an empty label leaves the event out of the trace.
         """
         node = self.nodes.get(name)
         if node is None or (host is not None and not host.alive):
@@ -369,7 +371,7 @@ class World(Generic[N]):
         self._hosts[name].retire()
         self.nodes.pop(name, None)
         self._paused.pop(name, None)
-        if self._reset_hints:
+        if self._notify_peers_on_crash:
             for peer in self.names:
                 if peer in self.nodes and not self.network.is_cut(name, peer):
                     delay_ms = 0.1 + self.rng.random()

@@ -24,7 +24,7 @@ def test_exercise_applies_and_compiles(number: int, tmp_path: Path) -> None:
     copy.write_text((service / mutation.file).read_text(encoding="utf-8"), encoding="utf-8")
     mutations.apply(mutation, tmp_path)
     compile(copy.read_text(encoding="utf-8"), mutation.file, "exec")
-    assert mutation.why not in entry.story
+    assert mutation.why not in entry.bug_report
 
 
 def test_exercise_can_be_created_fixed_and_explained(

@@ -32,7 +32,7 @@ class ToyNode:
     def start(self, disk: Disk) -> None:
         self.total = disk.get("total", 0)
         self.host.cover("starts")
-        self.host.set_timer("beat", 20)
+        self.host.set_timer("broadcast", 20)
 
     def on_message(self, source: str, message: Any) -> None:
         self.host.cover("messages")
@@ -40,7 +40,7 @@ class ToyNode:
     def on_timer(self, name: str) -> None:
         for peer in self.host.peers:
             self.host.send(peer, ("total", self.total))
-        self.host.set_timer("beat", 20 + self.host.rng.random())
+        self.host.set_timer("broadcast", 20 + self.host.rng.random())
 
     def on_sync_done(self, token: Any) -> None:
         while self.pending_replies and self.pending_replies[0][0] <= token:

@@ -63,9 +63,10 @@ class Identity:
 
 @dataclass(slots=True)
 class Arrow:
-    """The transit of a message.
+    """An arrow in the diagram, which represents one message from sender to receiver.
 
-    `sent` and `ended` are frame indexes. `ended` is None if the message is still in flight at the
+    `sent` is the index of the frame in which the message was sent, and `ended` is the index of the
+    frame in which it arrived or was lost. `ended` is None if the message is still in flight at the
     end of the run.
     """
 
@@ -77,7 +78,11 @@ class Arrow:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """The state of the cluster after one event. A frame without an event starts a new caption."""
+    """The state of the cluster after one event.
+
+    `caption` is the heading of the part of the run that the frame belongs to. The first frame under
+    each caption has an empty `event`.
+    """
 
     caption: str
     event: str
