@@ -100,7 +100,7 @@ story: ## Replay a scenario step by step: make story figure-8 [HTML=page.html]; 
 bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
 	set -e; for directory in $(call directories,$(SERVICE)); do .venv/bin/python $$directory/bench/run.py $(ARGS); done
 
-windows: ## Run the tests on Python for Windows under Wine: [ARGS="queue-py -k recovery"]
+windows: ## Run all tests on Python for Windows under Wine: [ARGS="queue-py -k recovery"]
 	@command -v windows >/dev/null || { echo "error: the 'windows' command, which runs Windows programs, is not installed"; exit 1; }
 	windows python scripts/environment.py .run/windows $(FULL_REQUIREMENTS)
 	TEST_TIMEOUT_SCALE=6 windows .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -o faulthandler_timeout=600 \

@@ -13,14 +13,16 @@ ROOT = Path(__file__).resolve().parents[1]
 SERVICES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
 
 
-def main(end: str) -> None:
+def main(versions: str) -> None:
     """Print one requirement per line."""
     ranges: set[str] = set()
     for service in SERVICES:
         text = (ROOT / service / "pyproject.toml").read_text(encoding="utf-8")
         ranges.update(tomllib.loads(text)["project"]["dependencies"])
+    # Pinning each lower bound selects the oldest versions. pip selects the newest by default.
+    operator = {"oldest": "==", "newest": ">="}[versions]
     for requirement in sorted(ranges):
-        print(requirement.replace(">=", {"oldest": "==", "newest": ">="}[end]))
+        print(requirement.replace(">=", operator))
 
 
 if __name__ == "__main__":

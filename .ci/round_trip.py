@@ -25,7 +25,7 @@ sys.path.insert(0, str(SCRIPTS))
 from services import HOST, SERVICES, port_base  # noqa: E402 - scripts/ is not a package
 
 ADMIN = {"Authorization": "Bearer token-admin-123"}  # The public demo token.
-LOCK_REQUEST = {"lock_name": "night", "client_id": "round-trip"}
+LOCK_REQUEST = {"lock_name": "sample", "client_id": "round-trip"}
 
 
 def run_clusters_script(action: str) -> str:
@@ -73,9 +73,11 @@ def main() -> None:
     try:
         run_clusters_script("start")
         expect(send("lock", "/acquire", LOCK_REQUEST), 200, status="acquired")
-        expect(send("queue", "/produce", {"queue": "night", "body": "订单"}), 201, status="created")
-        expect(send("cache", "/write", {"key": "night", "value": [1, 2]}), 200, status="ok")
-        expect(send("secure", "/set", {"key": "night", "value": "rahasia"}), 200, status="ok")
+        expect(
+            send("queue", "/produce", {"queue": "sample", "body": "订单"}), 201, status="created"
+        )
+        expect(send("cache", "/write", {"key": "sample", "value": [1, 2]}), 200, status="ok")
+        expect(send("secure", "/set", {"key": "sample", "value": "rahasia"}), 200, status="ok")
         stopped = run_clusters_script("stop")
         if "killing" in stopped:
             raise SystemExit(f"a node had to be killed:\n{stopped}")
@@ -83,9 +85,9 @@ def main() -> None:
         other = {**LOCK_REQUEST, "client_id": "another-client", "wait_ms": 0}
         expect(send("lock", "/acquire", other), 409, status="held")
         expect(send("lock", "/release", LOCK_REQUEST), 200, status="released")
-        expect(send("queue", "/consume?queue=night"), 200, body="订单")
-        expect(send("cache", "/read?key=night"), 200, value=[1, 2])
-        expect(send("secure", "/get?key=night"), 200, value="rahasia")
+        expect(send("queue", "/consume?queue=sample"), 200, body="订单")
+        expect(send("cache", "/read?key=sample"), 200, value=[1, 2])
+        expect(send("secure", "/get?key=sample"), 200, value="rahasia")
     finally:
         run_clusters_script("stop")
     print(f"All four clusters kept their data on {sys.platform} {sys.version.split()[0]}")

@@ -38,7 +38,7 @@ def pins() -> list[str]:
 
 
 def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
-    """Return the vulnerabilities, the packages that were not audited, and the reason for those."""
+    """Return the vulnerabilities, the packages that were not audited, and why they were not."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "requirements.txt"
         path.write_text("\n".join(requirements) + "\n")
