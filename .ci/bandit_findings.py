@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-SHIPPED = (
+SCANNED_PATHS = (
     "distributed-lock-py/src",
     "queue-py/main.py",
     "queue-py/message_queue",
@@ -33,7 +33,7 @@ SHIPPED = (
 )
 
 
-def findings() -> list[dict[str, Any]]:
+def run_bandit() -> list[dict[str, Any]]:
     """Return bandit's findings. Exit if bandit could not read a file."""
     command = [
         sys.executable,
@@ -45,7 +45,7 @@ def findings() -> list[dict[str, Any]]:
         "json",
         "-c",
         "pyproject.toml",
-        *SHIPPED,
+        *SCANNED_PATHS,
     ]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)  # noqa: S603 - fixed arguments
     report = json.loads(result.stdout)
@@ -70,16 +70,17 @@ def is_justified(finding: dict[str, Any], ignored: dict[str, set[str]]) -> bool:
             return True
     lines = (ROOT / path).read_text().splitlines()
     span = [finding["line_number"], *finding["line_range"]]
-    text = lines[min(span) - 1 : max(span)]
+    finding_lines = lines[min(span) - 1 : max(span)]
     return any(
-        re.search(rf"# noqa: [A-Z0-9, ]*\b{code}\b[A-Z0-9, ]*\s+[-#]\s*\S", line) for line in text
+        re.search(rf"# noqa: [A-Z0-9, ]*\b{code}\b[A-Z0-9, ]*\s+[-#]\s*\S", line)
+        for line in finding_lines
     )
 
 
 def main() -> int:
     """Print the findings that have no justification, and return the exit code."""
     ignored = ignored_by_ruff()
-    results = findings()
+    results = run_bandit()
     unjustified = [finding for finding in results if not is_justified(finding, ignored)]
     for item in unjustified:
         print(f"{item['filename']}:{item['line_number']}: {item['test_id']} {item['issue_text']}")

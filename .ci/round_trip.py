@@ -24,7 +24,7 @@ sys.path.insert(0, str(SCRIPTS))
 
 from services import HOST, SERVICES, port_base  # noqa: E402 - scripts/ is not a package
 
-ADMIN = {"Authorization": "Bearer token-admin-123"}  # The public demo token.
+ADMIN_HEADERS = {"Authorization": "Bearer token-admin-123"}  # The public demo token.
 LOCK_REQUEST = {"lock_name": "sample", "client_id": "round-trip"}
 
 
@@ -43,7 +43,7 @@ def run_clusters_script(action: str) -> str:
 
 def send(service: str, path: str, body: object = None) -> tuple[int, Any]:
     """Send a request to a service, and return the status code and the JSON body."""
-    definition = next(each for each in SERVICES if each.name == service)
+    definition = next(candidate for candidate in SERVICES if candidate.name == service)
     url = f"{definition.scheme}://{HOST}:{port_base() + definition.port_offset}"
     if service == "lock" and path != "/status":
         url = send("lock", "/status")[1]["leader"]
@@ -54,7 +54,7 @@ def send(service: str, path: str, body: object = None) -> tuple[int, Any]:
         urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
     )
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url + path, data, ADMIN if service == "secure" else {})  # noqa: S310 - HOST is loopback
+    request = urllib.request.Request(url + path, data, ADMIN_HEADERS if service == "secure" else {})  # noqa: S310 - HOST is loopback
     try:
         with opener.open(request, timeout=60) as response:
             return response.status, json.loads(response.read() or b"null")
@@ -78,12 +78,12 @@ def main() -> None:
         )
         expect(send("cache", "/write", {"key": "sample", "value": [1, 2]}), 200, status="ok")
         expect(send("secure", "/set", {"key": "sample", "value": "rahasia"}), 200, status="ok")
-        stopped = run_clusters_script("stop")
-        if "killing" in stopped:
-            raise SystemExit(f"a node had to be killed:\n{stopped}")
+        stop_output = run_clusters_script("stop")
+        if "killing" in stop_output:
+            raise SystemExit(f"a node had to be killed:\n{stop_output}")
         run_clusters_script("start")
-        other = {**LOCK_REQUEST, "client_id": "another-client", "wait_ms": 0}
-        expect(send("lock", "/acquire", other), 409, status="held")
+        competing_request = {**LOCK_REQUEST, "client_id": "another-client", "wait_ms": 0}
+        expect(send("lock", "/acquire", competing_request), 409, status="held")
         expect(send("lock", "/release", LOCK_REQUEST), 200, status="released")
         expect(send("queue", "/consume?queue=sample"), 200, body="订单")
         expect(send("cache", "/read?key=sample"), 200, value=[1, 2])

@@ -51,11 +51,11 @@ def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
         error = (result.stderr.strip().splitlines() or ["no output"])[-1]
         return [], requirements, error
     vulnerable = [
-        f"{d['name']} {d['version']}: {v['id']}, fixed in {v['fix_versions'] or 'no version'}"
-        for d in dependencies
-        for v in d.get("vulns", ())
+        f"{dependency['name']} {dependency['version']}: {vulnerability['id']}, fixed in {vulnerability['fix_versions'] or 'no version'}"
+        for dependency in dependencies
+        for vulnerability in dependency.get("vulns", ())
     ]
-    skipped = [d["name"] for d in dependencies if "skip_reason" in d]
+    skipped = [dependency["name"] for dependency in dependencies if "skip_reason" in dependency]
     return vulnerable, skipped, "the audit service does not know these versions or is unreachable"
 
 
