@@ -51,7 +51,8 @@ def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
         error = (result.stderr.strip().splitlines() or ["no output"])[-1]
         return [], requirements, error
     vulnerable = [
-        f"{dependency['name']} {dependency['version']}: {vulnerability['id']}, fixed in {vulnerability['fix_versions'] or 'no version'}"
+        f"{dependency['name']} {dependency['version']}: {vulnerability['id']}, "
+        f"fixed in {vulnerability['fix_versions'] or 'no version'}"
         for dependency in dependencies
         for vulnerability in dependency.get("vulns", ())
     ]
