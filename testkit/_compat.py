@@ -72,6 +72,7 @@ def _accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Cal
         return function(*args, **kwargs)
 
     signature = inspect.signature(function)
+    # Add the old keyword to the signature, so that inspect.signature() reports both spellings.
     old_parameter = inspect.Parameter(old, inspect.Parameter.KEYWORD_ONLY, default=...)
     parameters = [*signature.parameters.values(), old_parameter]
     vars(wrapper)["__signature__"] = signature.replace(parameters=parameters)
