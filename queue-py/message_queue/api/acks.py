@@ -76,7 +76,11 @@ class PendingAck(msgspec.Struct, eq=False):
 
 
 _PartitionGroup = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
-"""The acks for one partition: LSNs, receipts, and the request and index that each belongs to."""
+"""The acks for one partition, as three parallel lists.
+
+The lists hold the log sequence numbers (LSNs), the receipts, and the *slots*. A slot is the request
+that contains a message ID, and the index of that ID in the request.
+"""
 
 
 def settle(
@@ -89,7 +93,8 @@ def settle(
         and (parsed := parse_id(ack.ids[0]))
         and parsed[0] < PARTITIONS
     ):
-        # Fast path for the common case of a single ID, which needs no grouping.
+        # Fast path for the common case of a single ID, which needs no grouping. `parsed` is the
+        # ID's partition and LSN.
         operation = Settle(parsed[0], (parsed[1],), (ack.receipts[0],))
         service.begin(operation, partial(_on_single_result, ack, metrics), forward)
         return
@@ -122,7 +127,7 @@ def _on_single_result(ack: PendingAck, metrics: Metrics, response: Response) -> 
 
 
 def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, response: Response) -> None:
-    """Distribute a leader's results to the requests.
+    """Distribute a leader's results to the requests in `slots` (see `_PartitionGroup`).
 
     This must not raise, because the leader calls it while it completes a whole batch.
     """
@@ -164,6 +169,8 @@ def pending_ack_from_item(item: AckItem, done: Callable[[Response], None]) -> Pe
 
 def parse_delivery_ack(item: AckItem) -> SettleRuns:
     """Convert a stream ack of a whole delivery into an operation.
+
+    The delivery's receipt lists runs of consecutive messages in one partition.
 
     Raises:
         ApiError: 400 if the item is invalid, or 404 if its receipt cannot belong to a delivery.

@@ -29,7 +29,7 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 MAX_ITEMS: Final = 1000
 """Maximum number of items in one frame."""
 MAX_CREDIT: Final = MAX_BATCH
-"""Maximum unused credit of a subscription, in messages."""
+"""Maximum credit of a subscription: the number of further messages that the server may send."""
 
 Cid = Annotated[str, Meta(max_length=64)] | Annotated[int, Meta(ge=0, le=2**53)]
 """A correlation ID, which matches a response to its request."""
@@ -203,6 +203,7 @@ def parse(frame: bytes) -> Sequence[Item | InvalidItem]:
             return items
         raw_items = _raw_items_decoder.decode(frame)
     except msgspec.ValidationError:
+        # Decode the items one by one, so that an invalid item does not fail the valid ones.
         try:
             raw_items = _raw_items_decoder.decode(frame)
         except (msgspec.DecodeError, RecursionError):
@@ -224,6 +225,7 @@ def _parse_item(text: bytes) -> Item | InvalidItem:
 
 
 def _extract_cid(text: bytes) -> Cid | None:
+    """Return the `cid` of an invalid item, or None if it is absent or cannot be decoded."""
     try:
         return _cid_decoder.decode(text).cid
     except (msgspec.MsgspecError, RecursionError):
@@ -262,6 +264,7 @@ def encode_delivery(subscription: Cid, response: Response) -> bytes:
     encoded_cid = _json.encode(subscription)
     if response.receipt:
         encoded_cid += b',"receipt":"%b"' % response.receipt.encode()
+    # Drop the body's opening brace, so that its fields continue the item's object.
     return b'{"subscription":%b,%b' % (encoded_cid, response.body[1:])
 
 

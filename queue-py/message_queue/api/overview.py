@@ -1,7 +1,8 @@
 """`GET /overview`: the top queues of the cluster by depth, age, rate or name.
 
 This route lets the dashboard handle clusters with 10,000 queues. Each node ranks the queues that it
-leads and returns its top entries. The node that received the request merges them.
+leads and returns its top entries. The node that received the request merges them. A queue's *depth*
+is the number of messages in it.
 
 Write rates are computed from the difference between two requests, so a node keeps no state for them
 while no client is polling.
@@ -99,6 +100,7 @@ class OverviewHandler:
         self._local_stats = local_stats
         self._peers = peers
         self._arrived: dict[str, int] = {}
+        """The number of messages that each queue had stored at the time of the last sample."""
         self._sampled_at_s = 0.0
         self._rates: dict[str, float] = {}
         self._expiry_timer: asyncio.TimerHandle | None = None
@@ -143,6 +145,7 @@ class OverviewHandler:
         request.respond(msgspec.json.encode(overview))
 
     async def _local_overview(self, query: OverviewQuery) -> Overview:
+        """Rank the queues that this node leads, yielding to the event loop between chunks."""
         overview = Overview([])
         search, sort_key = query.search.casefold(), _SORT_KEYS[query.by]
         arrived: dict[str, int] = {}

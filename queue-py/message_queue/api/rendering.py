@@ -36,14 +36,14 @@ def format_timestamp(wall_ms: int) -> bytes:
 
 
 class Slice(msgspec.Struct, frozen=True, gc=False):
-    """A run of messages with consecutive LSNs that differ only in their bodies."""
+    """A run of messages with consecutive log sequence numbers that differ only in their bodies."""
 
     first: int
     """The log sequence number (LSN) of the first message."""
     queue: str
     epoch: int
     attempt: int
-    """The number of this delivery, which forms the receipt together with `epoch`."""
+    """The number of this delivery. It forms the receipt together with the leader's `epoch`."""
     counted_attempts: int
     """The attempt count that is shown to consumers."""
     wall_ms: int
@@ -112,7 +112,8 @@ def render_messages(partition: int, slices: Sequence[Slice], with_receipt: bool)
 def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
     """Return a receipt that acknowledges all the messages in `slices` at once.
 
-    Return an empty string if there is only one message, or if the messages form more than
+    The receipt lists *runs*: consecutive messages with the same epoch and attempt. Return an empty
+    string, which means no shared receipt, if there is only one message or there are more than
     `MAX_RUNS` runs.
     """
     runs: list[tuple[int, int, int, int]] = []  # First LSN, count, epoch and attempt.
@@ -142,7 +143,7 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
                 )
             )
         next_lsn = message_slice.first + len(message_slice.bodies)
-    if len(runs) == 1 and runs[0][1] == 1:
+    if len(runs) == 1 and runs[0][1] == 1:  # A single message has its own receipt.
         return ""
     return format_batch_receipt(partition, runs)
 

@@ -92,9 +92,9 @@ MAX_CACHED_QUERY_BYTES = 512
 class Handlers:
     """The request handlers. Their names are the operation IDs in `/openapi.json`.
 
-    The frequent ones respond from a callback, in the same event loop iteration as the leader, and
-    need no task. A handler returns a coroutine only if it may have to wait or to contact several
-    nodes.
+    The handlers of frequent requests respond from a callback, in the event loop iteration in which
+    the partition's leader completes the operation, and need no task. A handler returns a coroutine
+    only if it may have to wait or to contact several nodes.
     """
 
     def __init__(self, service: Service, metrics: Metrics, streams: Streams) -> None:

@@ -46,7 +46,7 @@ Lifetime = Annotated[int, Meta(ge=1, le=MAX_LIFETIME_MS)]
 Priority = Annotated[int, Meta(ge=0, le=9)]
 BatchLimit = Annotated[int, Meta(ge=1, le=MAX_BATCH)]
 ReceiptText = Annotated[str, Meta(max_length=64)]
-"""A receipt. One that was never issued is rejected with 409, like a superseded one."""
+"""A token that identifies one delivery. An unknown or superseded receipt is rejected with 409."""
 IdText = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
@@ -398,6 +398,7 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
 def _new_message(
     fields: ProduceBody | MessageBody, body: msgspec.Raw, index: int = -1
 ) -> NewMessage:
+    """Build a `NewMessage`. `index` is its position in the batch, or -1 for a single message."""
     return NewMessage(
         bytes(body),
         _encode_headers(fields.headers, index) if fields.headers else None,

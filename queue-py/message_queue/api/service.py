@@ -1,4 +1,8 @@
-"""The interface between the API and the node, which keeps the API from importing the node."""
+"""The interface between the API and the node, which keeps the API from importing the node.
+
+Each queue belongs to a partition. One node, the partition's *leader*, runs all its operations. The
+*ring* is the list of cluster members, from which the placement of partitions is computed.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,11 @@ class Service(MonitoredNode, Protocol):
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
 
     async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Response:
-        """Move a queue's dead letters back, or empty it if it is itself a dead-letter queue."""
+        """Move a queue's dead letters back to it.
+
+        If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
+        `limit` of None moves all of them.
+        """
 
     def local_settings(self, queue: str) -> Settings | None:
         """Return a queue's settings if it exists and this node leads it."""
@@ -55,7 +63,7 @@ class Service(MonitoredNode, Protocol):
         """Yield the statistics of each queue that this node leads."""
 
     async def change_ring(self, join: bool, addr: str) -> Response:
-        """Add the node at `addr` to the ring, or remove it."""
+        """Add the node at `addr` to the ring if `join` is true, or else remove it."""
 
     def ring(self, queue: str | None) -> dict[str, object]:
-        """Describe the ring: its nodes, partitions, leaders and epochs."""
+        """Describe the ring's nodes and all partitions, or only the partition of `queue`."""

@@ -1,16 +1,19 @@
 """`GET /stream`: producing and consuming over one WebSocket. See `frames.py` for the format.
 
-Each request item is started with a callback, so many can be in flight without a task for each. Acks
-that arrive on any stream in the same step (see `node/step_scheduler.py`) are sent to their leaders
-together. Each subscription has a task that consumes while it has credit. All output that one step
-produces for a client is sent as one frame.
+Each request item is started with a callback, so many can be in flight without a task for each. Each
+subscription has a *feeder* task that consumes while the subscription has *credit*, the number of
+further messages that the client will accept.
+
+A *step* is the processing of one event, such as an incoming frame (see `node/step_scheduler.py`).
+Acks that arrive on any stream in the same step are sent to their leaders together. All output that
+one step produces for a client is sent as one frame.
 
 The numbers of connections, subscriptions and items in flight are limited, and so is credit. If a
 client does not read its output, the server stops reading the client's input.
 
-When a connection closes, deliveries that were not yet written to it are undone. Those that were
-written stay leased until their leases expire, so the client can reconnect to any node and settle
-them.
+When a connection closes, deliveries that were not yet written to it are undone. Deliveries
+that were written stay leased until their leases expire, so the client can reconnect to any node and
+ack or nack them.
 """
 
 from __future__ import annotations
@@ -298,8 +301,10 @@ class _Stream:
         operation: DirectOperation,
         done: Callable[[Cid | None, Response], None] | None = None,
     ) -> None:
+        """Start an operation. Its response goes to `done`, or by default to `_complete`."""
         if self._acks_in_flight:
-            self._streams.settle()  # Acks that this client sent earlier must not be overtaken.
+            # Send the collected acks first, so that this operation cannot overtake them.
+            self._streams.settle()
         self._in_flight += 1
         self._service.begin(operation, partial(done or self._complete, cid))
 
@@ -397,18 +402,21 @@ class _Stream:
                 self._enqueue(frames.encode_subscription_error(subscription.cid, response), None)
                 await asyncio.sleep(random.uniform(*_ERROR_BACKOFF_S))  # noqa: S311 - jitter
             elif self._loop.time() - started_s < MAX_WAIT_MS / 1000 / 2:
-                # The long poll returned early because the leader has too many waiters.
+                # The long poll returned early because the leader has too many waiters. Pause, so
+                # that this loop does not spin.
                 await asyncio.sleep(random.uniform(*_EMPTY_POLL_BACKOFF_S))  # noqa: S311 - jitter
 
     # --- Output -----------------------------------------------------------------------------------
 
     def _respond(self, cid: Cid | None, response: Response) -> None:
+        """Queue a response. An item without a `cid` gets one only if it has failed."""
         if response.status >= 400:
             self._metrics.errors += 1
         if cid is not None or response.status >= 400:
             self._enqueue(frames.encode_response(cid, response), None)
 
     def _enqueue(self, item: bytes, delivered: Delivered | None) -> None:
+        """Buffer an output item. If it is never written, the leases of `delivered` are undone."""
         if self._closed:
             if delivered is not None:
                 delivered.undo()

@@ -13,10 +13,10 @@ the server's CPU time per echoed message, with a client that masks its frames. C
 * Between 9% less and 4% more for the same sizes, with 32 messages in flight.
 * 77% more for messages of 16 KiB.
 
-Unmasking is the cost that grows with the message size: this module uses big-integer arithmetic for
-it, while aiohttp has a C extension. `QueueClient` sends through aiohttp, which applies a random
-mask to every frame, so its frames do need unmasking. Only frames with an all-zero mask skip that
-step, such as those of the benchmark client in `bench/lean_stream.py`.
+The cost of unmasking grows with the message size, because this module uses big-integer arithmetic
+where aiohttp has a C extension. `QueueClient` sends through aiohttp, which applies a random mask
+to every frame, so its frames do need unmasking. Only frames with an all-zero mask skip that step,
+such as those of the benchmark client in `bench/lean_stream.py`.
 
 `FrameReader` parses frames without doing I/O. `WebSocket` takes over the transport of an HTTP
 request. Extensions and subprotocols are not supported.
@@ -82,6 +82,7 @@ class FrameReader:
         self._opcode = CONTINUATION
         """The opcode of the fragmented message in progress, or `CONTINUATION` if there is none."""
         self._partial = bytearray()
+        """The payload received so far of the fragmented message in progress."""
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
         """Parse `data` and return the messages that it completes.
@@ -101,7 +102,7 @@ class FrameReader:
         while end - offset >= 2:
             # RFC 6455, 5.2: the first byte holds the FIN bit (0x80) and the opcode. The second
             # holds the mask bit (0x80) and the length, where 126 and 127 announce a 16-bit or
-            # 64-bit length. A four-byte mask follows, and the payload begins at `start`.
+            # 64-bit length. A four-byte mask follows, and the payload begins at `payload_start`.
             first_byte, second_byte = data[offset], data[offset + 1]
             size, start = second_byte & 0x7F, offset + 6
             if size == 126:
@@ -182,6 +183,7 @@ def _check_close(payload: bytes) -> None:
     if not payload:
         return
     code = int.from_bytes(payload[:2], "big")
+    # The codes from 3000 to 4999 are reserved for libraries and applications.
     if len(payload) < 2 or not (code in _CLOSE_CODES or 3000 <= code < 5000):
         raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "invalid close code")
     try:
@@ -335,6 +337,7 @@ class WebSocket(asyncio.Protocol):
             self._closed_future.set_result(None)
 
     def _heartbeat(self) -> None:
+        """Send a ping, or abort the connection if the peer was silent for a whole interval."""
         if not self._received_data:
             self._transport.abort()
             return

@@ -1,5 +1,8 @@
 """The client's connection to the cluster: one WebSocket to one node at a time.
 
+An *item* is one JSON object, such as a request or a response. A response is matched to its request
+by a correlation ID, `cid`.
+
 Request items are batched into frames. If no request is in flight, the items of the current event
 loop iteration are sent immediately. Otherwise, items accumulate until the next response arrives, or
 for at most `LINGER_S`.
@@ -33,7 +36,7 @@ RETRY_DELAY_RANGE_S = (0.02, 0.5)
 CONNECT_TIMEOUT_S = 2.0
 HEARTBEAT_S = 5.0
 MAX_IN_FLIGHT = 2048
-"""Further requests wait in `request`. This is below the server's limit per connection."""
+"""Further requests wait in `request`, so that the client stays below the server's limit."""
 MAX_FRAME_ITEMS = 500
 MAX_FRAME_BYTES = 512 * 1024
 MAX_INCOMING_FRAME_BYTES = 64 << 20
@@ -262,6 +265,7 @@ class StreamConnection:
             raise NoResponseError(in_doubt, last_reply) from None
 
     async def _attempt(self, cid: int, pending: _PendingRequest) -> Reply:
+        """Send a request once, and wait for its response."""
         self._pending[cid] = pending
         self._batched.append(pending.item)
         pending.sent = self.connected
@@ -307,8 +311,8 @@ class StreamConnection:
                 if status in AUTH_ERRORS:
                     self._record_auth_failure(url, Reply(status, {"error": AUTH_ERRORS[status]}))
                 elif status in NOT_A_NODE_STATUSES and not self.connections:
-                    # Had the client connected before, this would more likely be a load balancer
-                    # without backends.
+                    # After an earlier successful connection, this status more likely comes from a
+                    # load balancer without backends, so the client keeps retrying in that case.
                     self._record_non_node(url, status)
                 description = f"{url}: {str(e) or type(e).__name__}"
                 if description != self._last_error:  # Log each error once, not at every attempt.
@@ -377,6 +381,7 @@ class StreamConnection:
                 self._on_disconnect(too_big=ws.close_code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG)
 
     def _dispatch(self, items: list[Incoming]) -> None:
+        """Pass each item of an incoming frame to its waiting request or to a callback."""
         for item in items:
             if item.messages is not None and item.subscription is not None:
                 if self._on_delivery is not None:
@@ -399,7 +404,7 @@ class StreamConnection:
                     pending.future.set_result(reply)
             else:
                 log.warning("the node rejected an item: %s", bytes(item.body).decode())
-        if self._batched:
+        if self._batched:  # These items were waiting for a response, so send them now.
             if self._flush_handle is not None:
                 self._flush_handle.cancel()
             self._flush()

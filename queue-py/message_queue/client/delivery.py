@@ -1,4 +1,9 @@
-"""Delivered messages, subscriptions, and the client's exceptions."""
+"""Delivered messages, subscriptions, and the client's exceptions.
+
+A delivered message is *leased*: it is hidden from other consumers for a limited time. The client
+*settles* it with an ack (done), a nack (failed attempt) or a release (not attempted). *Credit* is
+the number of further messages that the server may send to a subscription.
+"""
 
 from __future__ import annotations
 
@@ -141,7 +146,8 @@ class DeliveryBatch:
         self._acked += 1
         await asyncio.sleep(0)  # Give the other messages a chance to be acked.
         if self._acked < self._count:
-            # Some messages are acked separately, so the batch receipt cannot be used.
+            # Some messages are acked separately, so the batch receipt cannot be used. A count of -1
+            # makes all later calls return None too.
             self._count = -1
         if self._count < 0:
             return None
@@ -152,7 +158,8 @@ class DeliveryBatch:
             self._batch_ack.add_done_callback(lambda task: task.cancelled() or task.exception())
         reply = await asyncio.shield(self._batch_ack)
         if reply.status in (404, 409):
-            # The messages that the error does not list were acked.
+            # The error lists the messages whose ack failed, and the others were acked. An error
+            # without a list applies to every message.
             lost = reply.body.get("overtaken") or reply.body.get("unknown") or (message_id,)
             return reply if message_id in lost else Reply(200, {})
         return reply
@@ -428,6 +435,7 @@ class Subscription:
         """Number of unsettled messages, including those in the buffer."""
         self._unsent_credit = 0
         self._arrived = asyncio.Event()
+        """Wakes `next` after a delivery, an error or `close`."""
         self._closed = False
         self._error: Refused | None = None
 

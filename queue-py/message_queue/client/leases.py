@@ -1,7 +1,7 @@
 """The background thread that keeps a client's leases alive.
 
-The thread has its own event loop and connection, so it does not depend on the application's event
-loop:
+A lease hides a delivered message from other consumers for a limited time. The thread has its own
+event loop and connection, so it does not depend on the application's event loop:
 
 * If a handler blocks that loop, the thread keeps extending the leases, three times per lease
   period.
@@ -87,6 +87,7 @@ class LeaseKeeper:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wake = asyncio.Event()
         self._to_settle: deque[tuple[str, str, str]] = deque()
+        """The (op, message ID, receipt) of each ack, nack or release that is not yet sent."""
         self._tasks: set[asyncio.Task[object]] = set()
         self._extending: set[LeasedMessage] = set()
         self._poll_interval_s = MAX_POLL_INTERVAL_S
@@ -152,7 +153,8 @@ class LeaseKeeper:
         try:
             while not (self._stopping or self._client_loop.is_closed()):
                 self._settle_all()
-                # If the loop is not running, no message is being processed.
+                # While the client's loop is not running, no message is being processed, so the
+                # leases are not extended.
                 if self._client_loop.is_running():
                     self._extend_all(monotonic_ms())
                     self._probe_client_loop()
@@ -205,6 +207,9 @@ class LeaseKeeper:
         task.add_done_callback(self._tasks.discard)
 
     async def _extend(self, message: LeasedMessage) -> None:
+        """Extend one lease, or mark the message as lost if the server no longer accepts its
+        receipt.
+        """
         receipt, visibility_ms = message.receipt, message.visibility_ms
         requested_ms = monotonic_ms()
         try:

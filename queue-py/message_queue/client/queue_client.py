@@ -165,7 +165,8 @@ class QueueClient:
             for subscription in list(self._subscriptions.values()):
                 subscription.close()
             if connection.connected and self._lease_keeper is not None:
-                # Use a request as a barrier: its response arrives after all earlier deliveries.
+                # Use a request as a barrier: its response arrives after all earlier deliveries. No
+                # subscription has the ID 0, so the request changes nothing.
                 with suppress(NoResponseError):
                     item = {"op": "unsubscribe", "subscription": 0}
                     await connection.request(item, repeatable=False, timeout_s=CLOSE_TIMEOUT_S)
@@ -448,9 +449,11 @@ class QueueClient:
                     await self._idle.wait()
 
     def _subscribe_items(self) -> list[bytes]:
+        """Return the items that recreate all subscriptions on a new connection."""
         return [subscription.subscribe_item() for subscription in self._subscriptions.values()]
 
     def _credit_items(self) -> list[bytes]:
+        """Return an item for each subscription that has unsent flow-control credit."""
         return [
             item
             for subscription in self._subscriptions.values()
@@ -489,6 +492,7 @@ def _option_fields(
     ttl_ms: int | None,
     group_id: str | None,
 ) -> dict[str, Any]:
+    """Return the request fields for the produce options that differ from their defaults."""
     if headers is not None and isinstance(headers, Mapping):
         headers = dict(headers)
     options = {"headers": headers, "ttl_ms": ttl_ms, "group_id": group_id}
