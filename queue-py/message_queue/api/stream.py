@@ -471,7 +471,11 @@ class _Stream:
             count = len(items)
             self._unsent = self._unsent[count:]
             self._unsent_bytes -= sum(map(len, items))
-            self._undelivered = {n - count: d for n, d in self._undelivered.items() if n >= count}
+            self._undelivered = {
+                index - count: delivered
+                for index, delivered in self._undelivered.items()
+                if index >= count
+            }
         if self._drained is not None and self._unsent_bytes <= MAX_UNSENT_BYTES // 2:
             self._drained.set()
             self._drained = None
