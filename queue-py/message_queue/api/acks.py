@@ -200,10 +200,14 @@ def delivery_ack_response(partition: int, response: Response) -> tuple[int, Resp
     if not (settled.overtaken or settled.unknown):
         return settled.acknowledged, SINGLE_ACK_RESPONSES[200]
     if settled.unknown:
-        failed_lsns, error, field = settled.unknown, ApiError(404, "Message not found"), "unknown"
+        failed_lsns, error, details_key = (
+            settled.unknown,
+            ApiError(404, "Message not found"),
+            "unknown",
+        )
     else:
-        failed_lsns, field = settled.overtaken, "overtaken"
+        failed_lsns, details_key = settled.overtaken, "overtaken"
         error = ApiError(409, "Receipt overtaken by another delivery")
-    error.details[field] = [message_id(partition, lsn) for lsn in failed_lsns]
+    error.details[details_key] = [message_id(partition, lsn) for lsn in failed_lsns]
     error.details["acknowledged"] = settled.acknowledged
     return settled.acknowledged, frames.error_response(error)

@@ -99,7 +99,7 @@ class OverviewHandler:
         self._name = name
         self._local_stats = local_stats
         self._peers = peers
-        self._arrived: dict[str, int] = {}
+        self._arrival_counts: dict[str, int] = {}
         """The number of messages that each queue had stored at the time of the last sample."""
         self._sampled_at_s = 0.0
         self._rates: dict[str, float] = {}
@@ -121,7 +121,7 @@ class OverviewHandler:
     async def answer(self, request: Request) -> None:
         """Rank the local queues, merge in those of the other nodes, and respond."""
         query = read_query(request.target, OverviewQuery)
-        overview = await self._local_overview(query)
+        overview = await self._rank_local_queues(query)
         if not query.here:
             parameters = {
                 "search": query.search,
@@ -144,15 +144,15 @@ class OverviewHandler:
             overview.queues = nsmallest(query.most, overview.queues, key=_SORT_KEYS[query.by])
         request.respond(msgspec.json.encode(overview))
 
-    async def _local_overview(self, query: OverviewQuery) -> Overview:
+    async def _rank_local_queues(self, query: OverviewQuery) -> Overview:
         """Rank the queues that this node leads, yielding to the event loop between chunks."""
         overview = Overview([])
         search, sort_key = query.search.casefold(), _SORT_KEYS[query.by]
-        arrived: dict[str, int] = {}
-        remaining = iter(self._local_stats())
+        arrival_counts: dict[str, int] = {}
+        stats_iterator = iter(self._local_stats())
         cpu_start_s = thread_time()
-        while chunk := list(islice(remaining, CHUNK_SIZE)):
-            arrived.update((stats["queue"], stats["arrived"]) for stats in chunk)
+        while chunk := list(islice(stats_iterator, CHUNK_SIZE)):
+            arrival_counts.update((stats["queue"], stats["arrived"]) for stats in chunk)
             matches = [
                 self._summarize(stats) for stats in chunk if search in stats["queue"].casefold()
             ]
@@ -162,7 +162,7 @@ class OverviewHandler:
             overview.cpu_ms += (thread_time() - cpu_start_s) * 1000
             await asyncio.sleep(0)
             cpu_start_s = thread_time()
-        self._update_rates(arrived)
+        self._update_rates(arrival_counts)
         return overview
 
     def _summarize(self, stats: dict[str, Any]) -> QueueSummary:
@@ -177,21 +177,21 @@ class OverviewHandler:
             self._name,
         )
 
-    def _update_rates(self, arrived: dict[str, int]) -> None:
+    def _update_rates(self, arrival_counts: dict[str, int]) -> None:
         """Compute the write rates since the previous sample, for use in the next response."""
         now_s = monotonic()
         elapsed_s = now_s - self._sampled_at_s
         if elapsed_s < MIN_RATE_INTERVAL_S:
             return
         self._rates = {
-            name: max(0, count - self._arrived[name]) / elapsed_s
-            for name, count in arrived.items()
-            if name in self._arrived
+            name: max(0, count - self._arrival_counts[name]) / elapsed_s
+            for name, count in arrival_counts.items()
+            if name in self._arrival_counts
         }
-        self._arrived, self._sampled_at_s = arrived, now_s
+        self._arrival_counts, self._sampled_at_s = arrival_counts, now_s
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         self._expiry_timer = asyncio.get_running_loop().call_later(RATE_EXPIRY_S, self._clear_rates)
 
     def _clear_rates(self) -> None:
-        self._arrived, self._rates, self._expiry_timer = {}, {}, None
+        self._arrival_counts, self._rates, self._expiry_timer = {}, {}, None

@@ -131,9 +131,9 @@ class Handlers:
         cacheable = len(request.target) <= MAX_CACHED_QUERY_BYTES
         parse = _parse_consume if cacheable else _parse_consume.__wrapped__
         operation, forward = parse(request.target)
-        return self._fetch(operation, forward, request)
+        return self._deliver_or_wait(operation, forward, request)
 
-    def _fetch(
+    def _deliver_or_wait(
         self, operation: Consume, forward: bool, request: Request
     ) -> Coroutine[Any, Any, None] | None:
         """Deliver immediately if a message is ready on this node, or else return a coroutine."""
@@ -154,17 +154,17 @@ class Handlers:
         forward = read_forward(request)
         statuses: dict[int, int] = {}
 
-        def done(response: Response) -> None:
+        def on_acked(response: Response) -> None:
             if body.next is not None and set(statuses.values()) == {200}:
                 # Defer the consume, because the leader is still completing its batch.
-                fetch = partial(self._fetch, parse_consume(body.next), forward)
-                self._loop.call_soon(run_handler, fetch, request)
+                consume_next = partial(self._deliver_or_wait, parse_consume(body.next), forward)
+                self._loop.call_soon(run_handler, consume_next, request)
             else:
                 _respond_safely(request, response)
 
         is_batch = body.message_ids is not None
         pending = PendingAck(
-            ids, [body.receipt] * len(ids), is_batch, done, statuses, request.request_id
+            ids, [body.receipt] * len(ids), is_batch, on_acked, statuses, request.request_id
         )
         settle([pending], self._service, self._metrics, forward)
 
@@ -242,8 +242,8 @@ class Handlers:
         read_query(request.target, NoQuery)
         try:
             addr = str(parse_address(body.addr))
-        except ValueError as e:
-            raise ApiError(400, "Invalid address", field="addr", detail=str(e)) from e
+        except ValueError as error:
+            raise ApiError(400, "Invalid address", field="addr", detail=str(error)) from error
         respond(await self._service.change_ring(join, addr), request)
 
 

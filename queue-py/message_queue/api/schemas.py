@@ -244,8 +244,8 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
         except UnicodeDecodeError:
             try:
                 body = encoding.decode(body).encode()
-            except encoding.TextError as e:
-                raise ApiError(400, "Invalid JSON", detail=f"The body is {e}") from None
+            except encoding.TextError as error:
+                raise ApiError(400, "Invalid JSON", detail=f"The body is {error}") from None
     value = json_body.decode(body, decoder)
     batch = getattr(value, "messages", None)
     # The messages of a batch are siblings, so their opening braces do not add to the depth.
@@ -258,8 +258,8 @@ def read_query(target: str, struct: type[T]) -> T:
     """Parse the query string of `target` into `struct`. Raise `ApiError` (400) if it is invalid."""
     try:
         return msgspec.convert(request.parse_query(target), struct, strict=False)
-    except msgspec.ValidationError as e:
-        raise json_body.field_error(e, struct) from None
+    except msgspec.ValidationError as error:
+        raise json_body.field_error(error, struct) from None
 
 
 def check_name(value: str, field: str) -> str:
@@ -322,10 +322,10 @@ def parse_produce(http_request: Request) -> Produce:
     """Convert a `POST /produce` request into an operation, or raise `ApiError` (400)."""
     fields = decode_json(http_request.body, _produce_decoder)
     queue = check_name(fields.queue, "queue")
-    messages, batch = new_messages(fields)
+    messages, is_batch = new_messages(fields)
     if trace := _trace_context(http_request.headers):
         messages = tuple([_with_trace_context(message, trace) for message in messages])
-    return Produce(queue, messages, batch)
+    return Produce(queue, messages, is_batch)
 
 
 def _trace_context(headers: Mapping[str, str]) -> dict[str, str]:
@@ -379,7 +379,7 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
     if body.messages is UNSET:
         if body.body is UNSET:
             raise ApiError(400, "Missing field", field="body")
-        return (_new_message(body, body.body),), False
+        return (_build_message(body, body.body),), False
     if body.body is not UNSET:
         raise ApiError(
             400, "Invalid field", field="body", detail="Cannot be combined with messages"
@@ -390,12 +390,12 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
                 400, "Invalid field", field=field, detail="Must be set on each message of a batch"
             )
     messages = [
-        _new_message(message, message.body, index) for index, message in enumerate(body.messages)
+        _build_message(message, message.body, index) for index, message in enumerate(body.messages)
     ]
     return tuple(messages), True
 
 
-def _new_message(
+def _build_message(
     fields: ProduceBody | MessageBody, body: msgspec.Raw, index: int = -1
 ) -> NewMessage:
     """Build a `NewMessage`. `index` is its position in the batch, or -1 for a single message."""
@@ -418,9 +418,9 @@ def _encode_headers(headers: Headers, index: int) -> bytes:
     text = _json.encode(headers)
     try:
         _header_values_decoder.decode(text)
-    except msgspec.MsgspecError as e:
+    except msgspec.MsgspecError as error:
         path = "`$.headers" if index < 0 else f"`$.messages[{index}].headers"
-        raise field_error(msgspec.ValidationError(str(e).replace("`$", path))) from None
+        raise field_error(msgspec.ValidationError(str(error).replace("`$", path))) from None
     return text
 
 

@@ -252,8 +252,8 @@ class _Stream:
         if self._in_flight >= MAX_IN_FLIGHT:
             raise ApiError(429, "Too many items under way", limit=MAX_IN_FLIGHT, definite=True)
         if type(item) is ProduceItem:
-            messages, batch = new_messages(item)
-            self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, batch))
+            messages, is_batch = new_messages(item)
+            self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, is_batch))
         elif type(item) is AckItem:
             if item.delivery is None:
                 ack = pending_ack_from_item(item, partial(self._on_acked, item.cid))

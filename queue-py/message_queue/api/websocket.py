@@ -70,7 +70,14 @@ class FrameReader:
     It reassembles fragmented messages, and rejects messages longer than `max_bytes`.
     """
 
-    __slots__ = ("_buffered_bytes", "_max_bytes", "_needed_bytes", "_opcode", "_partial", "_parts")
+    __slots__ = (
+        "_buffered_bytes",
+        "_fragments",
+        "_max_bytes",
+        "_needed_bytes",
+        "_opcode",
+        "_parts",
+    )
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -81,7 +88,7 @@ class FrameReader:
         """How many bytes must be buffered before parsing can make progress."""
         self._opcode = CONTINUATION
         """The opcode of the fragmented message in progress, or `CONTINUATION` if there is none."""
-        self._partial = bytearray()
+        self._fragments = bytearray()
         """The payload received so far of the fragmented message in progress."""
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
@@ -104,16 +111,19 @@ class FrameReader:
             # holds the mask bit (0x80) and the length, where 126 and 127 announce a 16-bit or
             # 64-bit length. A four-byte mask follows, and the payload begins at `payload_start`.
             first_byte, second_byte = data[offset], data[offset + 1]
-            size, start = second_byte & 0x7F, offset + 6
+            size, payload_start = second_byte & 0x7F, offset + 6
             if size == 126:
-                size, start = (
+                size, payload_start = (
                     data[offset + 2] << 8 | data[offset + 3] if end > offset + 3 else 0,
                     offset + 8,
                 )
             elif size == 127:
-                size, start = int.from_bytes(data[offset + 2 : offset + 10], "big"), offset + 14
-            if end < start:
-                self._needed_bytes = start - offset
+                size, payload_start = (
+                    int.from_bytes(data[offset + 2 : offset + 10], "big"),
+                    offset + 14,
+                )
+            if end < payload_start:
+                self._needed_bytes = payload_start - offset
                 break
             # Fast path: a masked, unfragmented text frame needs no further header checks.
             is_simple = (
@@ -121,14 +131,14 @@ class FrameReader:
             )
             if not is_simple or size > self._max_bytes:
                 self._check_header(first_byte, second_byte, size)
-            if end < start + size:
-                self._needed_bytes = start + size - offset
+            if end < payload_start + size:
+                self._needed_bytes = payload_start + size - offset
                 break
-            payload = data[start : start + size]
-            mask = data[start - 4 : start]
+            payload = data[payload_start : payload_start + size]
+            mask = data[payload_start - 4 : payload_start]
             if mask != _NO_MASK:
                 payload = _unmask(payload, mask)
-            offset = start + size
+            offset = payload_start + size
             if is_simple and offset == end:
                 messages.append((TEXT, payload))
                 return messages
@@ -163,7 +173,7 @@ class FrameReader:
             raise ProtocolError(
                 WSCloseCode.PROTOCOL_ERROR, "unexpected or missing continuation frame"
             )
-        if len(self._partial) + size > self._max_bytes:
+        if len(self._fragments) + size > self._max_bytes:
             raise ProtocolError(WSCloseCode.MESSAGE_TOO_BIG, "message too big")
 
     def _add_fragment(
@@ -171,11 +181,11 @@ class FrameReader:
     ) -> None:
         if opcode != CONTINUATION:
             self._opcode = opcode
-        self._partial += payload
+        self._fragments += payload
         if is_final:
-            messages.append((self._opcode, bytes(self._partial)))
+            messages.append((self._opcode, bytes(self._fragments)))
             self._opcode = CONTINUATION
-            self._partial.clear()
+            self._fragments.clear()
 
 
 def _check_close(payload: bytes) -> None:
@@ -279,7 +289,7 @@ class WebSocket(asyncio.Protocol):
         self._received_data = True
         self._closing = False
         self._closed_future: asyncio.Future[None] = self._loop.create_future()
-        self._timer = self._loop.call_later(heartbeat_s, self._heartbeat)
+        self._timer = self._loop.call_later(heartbeat_s, self._on_heartbeat_timer)
         self._http_protocol = request.protocol
         """The previous protocol, which must also be notified when the connection is lost."""
         self._transport = request.transport
@@ -336,14 +346,14 @@ class WebSocket(asyncio.Protocol):
         if not self._closed_future.done():
             self._closed_future.set_result(None)
 
-    def _heartbeat(self) -> None:
+    def _on_heartbeat_timer(self) -> None:
         """Send a ping, or abort the connection if the peer was silent for a whole interval."""
         if not self._received_data:
             self._transport.abort()
             return
         self._received_data = False
         self._send_control(b"", PING)
-        self._timer = self._loop.call_later(self._heartbeat_s, self._heartbeat)
+        self._timer = self._loop.call_later(self._heartbeat_s, self._on_heartbeat_timer)
 
     def pause_reading(self) -> None:
         """Stop reading from the socket, which applies backpressure to the peer."""

@@ -306,15 +306,15 @@ class StreamConnection:
             started_s = asyncio.get_running_loop().time()
             try:
                 await self._run_connection(url)
-            except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as e:
-                status = e.status if isinstance(e, aiohttp.WSServerHandshakeError) else 0
+            except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as error:
+                status = error.status if isinstance(error, aiohttp.WSServerHandshakeError) else 0
                 if status in AUTH_ERRORS:
                     self._record_auth_failure(url, Reply(status, {"error": AUTH_ERRORS[status]}))
                 elif status in NOT_A_NODE_STATUSES and not self.connections:
                     # After an earlier successful connection, this status more likely comes from a
                     # load balancer without backends, so the client keeps retrying in that case.
                     self._record_non_node(url, status)
-                description = f"{url}: {str(e) or type(e).__name__}"
+                description = f"{url}: {str(error) or type(error).__name__}"
                 if description != self._last_error:  # Log each error once, not at every attempt.
                     self._last_error = description
                     log.warning("cannot connect to %s", description)

@@ -160,8 +160,8 @@ class DeliveryBatch:
         if reply.status in (404, 409):
             # The error lists the messages whose ack failed, and the others were acked. An error
             # without a list applies to every message.
-            lost = reply.body.get("overtaken") or reply.body.get("unknown") or (message_id,)
-            return reply if message_id in lost else Reply(200, {})
+            lost_ids = reply.body.get("overtaken") or reply.body.get("unknown") or (message_id,)
+            return reply if message_id in lost_ids else Reply(200, {})
         return reply
 
 
@@ -407,9 +407,9 @@ class Message:
         else:
             try:
                 await self.nack()
-            except QueueError as e:
+            except QueueError as nack_error:
                 # Let the block's own exception propagate. The lease will expire anyway.
-                log.warning("cannot nack message %s: %s", self.id, e)
+                log.warning("cannot nack message %s: %s", self.id, nack_error)
 
 
 class Subscription:
@@ -519,9 +519,9 @@ class Subscription:
         if not message.can_start:
             try:
                 await message.begin()
-            except (OutcomeUnknown, Unavailable, Refused) as e:
+            except (OutcomeUnknown, Unavailable, Refused) as error:
                 # These errors normally follow a timeout, so the caller's loop does not spin.
-                log.warning("cannot confirm the lease on message %s: %s", message.id, e)
+                log.warning("cannot confirm the lease on message %s: %s", message.id, error)
 
     def free_slot(self) -> None:
         """Record that a message was settled, which frees one credit."""

@@ -81,7 +81,7 @@ class QueueClient:
         token: str | None = None,
     ) -> None:
         entries = urls.split(",") if isinstance(urls, str) else urls
-        base_urls = [_base_url(url) for url in entries if url.strip()]
+        base_urls = [_to_base_url(url) for url in entries if url.strip()]
         if not base_urls:
             raise ValueError("urls must contain at least one node address")
         if token is not None and not (token.isascii() and token.isprintable() and token.strip()):
@@ -238,7 +238,7 @@ class QueueClient:
             TypeError: An argument has a type that JSON cannot represent.
             ValueError: An argument has a value that JSON cannot represent.
         """
-        fields = _option_fields(headers, delay_ms, priority, ttl_ms, group_id)
+        fields = _build_option_fields(headers, delay_ms, priority, ttl_ms, group_id)
         if dedupe_id is None and once:
             dedupe_id = self._next_dedupe_id()
         if dedupe_id is not None:
@@ -281,7 +281,7 @@ class QueueClient:
         Returns:
             The IDs of the messages, in the order of `bodies`.
         """
-        fields = _option_fields(headers, delay_ms, priority, ttl_ms, group_id)
+        fields = _build_option_fields(headers, delay_ms, priority, ttl_ms, group_id)
         messages = []
         for body in bodies:
             message = _check_json({"body": body, **fields})
@@ -379,17 +379,19 @@ class QueueClient:
         connection = self._require_connection()
         try:
             return await connection.request(item, repeatable=repeatable, timeout_s=self.timeout_s)
-        except NoResponseError as e:
+        except NoResponseError as error:
             when = (
                 "before the client was closed"
                 if connection.closed
                 else f"within {self.timeout_s} s"
             )
-            if not e.sent:
-                raise Unavailable(e.reason or f"no node could be reached {when}") from None
+            if not error.sent:
+                raise Unavailable(error.reason or f"no node could be reached {when}") from None
             description = f"no definite response to {item['op']} {when}"
             last_error = (
-                f"; last error: {e.last.status} {e.last.body.get('error')}" if e.last else ""
+                f"; last error: {error.last.status} {error.last.body.get('error')}"
+                if error.last
+                else ""
             )
             raise OutcomeUnknown(description + last_error) from None
 
@@ -485,7 +487,7 @@ class QueueClient:
             subscription.fail(Refused(reply.status, reply.body))
 
 
-def _option_fields(
+def _build_option_fields(
     headers: Mapping[str, Any] | None,
     delay_ms: int,
     priority: int,
@@ -512,6 +514,6 @@ def _check_json(fields: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _base_url(url: str) -> str:
+def _to_base_url(url: str) -> str:
     url = url.strip().rstrip("/")
     return url if "://" in url else f"http://{url}"
