@@ -37,7 +37,7 @@ def test_signal_during_imports_exits_cleanly(
         "pathlib.Path(__file__).with_name('importing').touch()\n"
         "while True:\n"
         "    try:\n"
-        "        time.sleep(60)\n"
+        "        time.sleep(0.05)\n"
         "    except BaseException:\n"
         "        pass\n"
     )

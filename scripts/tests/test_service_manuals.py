@@ -87,7 +87,7 @@ async def test_queue_membership_changes(tmp_path):
         await runner.run_examples("queue-py/docs/operating.md", "Check health")
         assert "--virtual_nodes" in await runner.run_examples("queue-py/docs/operating.md", "Flags")
         assert "nodeD" in await runner.run_examples("queue-py/docs/operating.md", "Add a node")
-        # Each membership change has two phases, and each phase increments the version.
+        # A completed membership change increases the version by two.
         await runner.wait_for_membership("/ring", 3)
         members = await runner.run_examples("queue-py/docs/operating.md", "Remove a node")
         assert members.count("127.0.0.1:") == 3
