@@ -32,8 +32,9 @@ from message_queue.vendor.nodekit.config.settings import (
 class Config(NodeConfig):
     """The settings of a node.
 
-    `position` identifies the node in the ring. It is the node's index in `--peers`, or the position
-    that it was assigned when it joined.
+    `position` identifies the node in the ring, the list of cluster members. It is the node's index
+    in `--peers`, or the position that the node was assigned when it joined. It is -1 until it is
+    known.
     """
 
     addr: Address = setting(
@@ -115,7 +116,7 @@ class Config(NodeConfig):
                 raise ConfigError(
                     f"--peers: must include this node's own address {self.public_addr}{hint}"
                 )
-            vars(self)["position"] = self.peers.index(own_addr)
+            vars(self)["position"] = self.peers.index(own_addr)  # The dataclass is frozen.
         self.require_cluster_secret("--addr", self.addr)
 
     @property

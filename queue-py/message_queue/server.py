@@ -106,6 +106,7 @@ async def start_node(
             opening = asyncio.ensure_future(
                 QueueNode.open(config, assignment, metrics, events, data_dir)
             )
+            # The first item of the result is the set of finished tasks.
             if not (await asyncio.wait({opening}, timeout=SLOW_START_S))[0]:
                 await report_unavailable("reading its log")
             node = await opening
@@ -202,7 +203,7 @@ async def serve(
             await node.stop()
             node.events.close()
             await peer_proxy.close()
-            # Stop these first, because the HTTP server waits for their handlers.
+            # Close the peer connections first, because the HTTP server waits for their handlers.
             await links.stop()
             await http_server.stop(DRAIN_TIMEOUT_S)
     except TimeoutError:

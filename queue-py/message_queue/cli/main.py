@@ -239,6 +239,7 @@ def receive(
 
 
 async def _next_message(messages: AsyncGenerator[Message, None], wait_s: float) -> Message | None:
+    """Return the next message, or None if none arrives within `wait_s` or the iterator ends."""
     try:
         async with asyncio.timeout(wait_s):
             return await anext(messages)
@@ -376,6 +377,7 @@ class _Worker:
         idle_s: float | None,
         start_task: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
+        """Start a task for each message. An `idle_s` of None waits practically forever (1e9 s)."""
         while (message := await _next_message(messages, idle_s or 1e9)) is not None:
             start_task(self._process(message))
 
@@ -390,7 +392,7 @@ class _Worker:
             code = await self._runner.run(self._argv, variables, _body_text(message).encode())
             if not code:
                 return
-            # The command was interrupted, so this is not a failed attempt.
+            # A failure after a stop signal is an interruption, so it does not count as an attempt.
             if self._runner.last_signal:
                 await message.give_back()
                 return

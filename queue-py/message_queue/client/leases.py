@@ -207,9 +207,7 @@ class LeaseKeeper:
         task.add_done_callback(self._tasks.discard)
 
     async def _extend(self, message: LeasedMessage) -> None:
-        """Extend one lease, or mark the message as lost if the server no longer accepts its
-        receipt.
-        """
+        """Extend one lease, or mark the message as lost if the server rejects its receipt."""
         receipt, visibility_ms = message.receipt, message.visibility_ms
         requested_ms = monotonic_ms()
         try:

@@ -1,4 +1,9 @@
-"""Loading of message bodies for deliveries and for peers, from memory or from the log on disk."""
+"""Loading of message bodies for deliveries and for peers, from memory or from the log on disk.
+
+A *put* is the log record that stores a message, and its log sequence number (LSN) identifies it. A
+*slice* is a run of consecutive messages that differ only in their bodies. A queue's *backlog* holds
+its waiting messages that have no group, delay or TTL.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ READ_AHEAD_BYTES = 4 << 20
 FETCH_BATCH_SIZE = 1024
 """Maximum number of messages in one fetch, which blocks the event loop for a few milliseconds."""
 MAX_TRACKED_QUEUES = 1000
-_CHUNK_OFFSET_MASK = 1023
+_CHUNK_OFFSET_MASK = 1023  # The index divides the LSNs into chunks of 1024.
 StoredPuts = dict[int, tuple[bytes, bytes]]
 """A mapping from LSN to (encoded metadata, body)."""
 Spawn = Callable[[Coroutine[Any, Any, None]], None]
@@ -69,7 +74,7 @@ class BodyReader:
                         item.first,
                         item.queue,
                         item.epoch,
-                        1,
+                        1,  # Both attempt counts are 1, because a batch is a first delivery.
                         1,
                         meta.wall_ms,
                         meta.headers,
@@ -118,6 +123,7 @@ class BodyReader:
         return [item.bodies[0] for item in slices] if slices is not None else None
 
     async def _read_missing_bodies(self, leased: Sequence[Leased]) -> StoredPuts | None:
+        """Read the bodies that are not in memory. Return None if one of them cannot be read."""
         lsns: list[int] = []
         for item in leased:
             if type(item) is InFlightBatch:
@@ -144,7 +150,8 @@ class BodyReader:
         try:
             found, damaged = await store.read(partition, lsns)
             if len(found) + len(damaged) < len(lsns):
-                # The other replicas committed these records before they reached the local disk.
+                # The other replicas committed these records before they reached the local disk, so
+                # wait for the pending writes and read again.
                 await store.flush()
                 found, damaged = await store.read(partition, lsns)
         except OSError as e:
@@ -258,7 +265,7 @@ def _batch_slices(batch: InFlightBatch, puts: StoredPuts) -> list[Slice]:
                 first,
                 batch.queue,
                 batch.epoch,
-                1,
+                1,  # Both attempt counts are 1, because a batch is a first delivery.
                 1,
                 meta.wall_ms,
                 meta.headers,

@@ -1,5 +1,8 @@
 """Assignment of a ring position to a starting node.
 
+The *ring* is the versioned list of cluster members, and a *position* is the number that identifies
+a node in it. A starting node obtains its position in one of three ways.
+
 A node that finds `ring.json` in its data directory uses the stored ring, which overrides `--peers`
 and `--join`.
 
@@ -61,7 +64,7 @@ class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     id: str
     addr: str
-    position: int = -1
+    position: int = -1  # -1 means that the node has no position yet.
 
 
 _assignment_decoder = msgspec.json.Decoder(RingAssignment)
@@ -138,7 +141,7 @@ def save_ring(data_dir: Path, ring: Membership) -> None:
     Raises:
         OSError: The file cannot be written.
     """
-    if ring.version > 1:
+    if ring.version > 1:  # Version 1 is the initial ring, which is rebuilt from the flags.
         write_durably(data_dir / "ring.json", msgspec.json.encode(ring))
 
 
@@ -186,7 +189,7 @@ def join_session(client_ssl: ssl.SSLContext | None) -> aiohttp.ClientSession:
 async def send_join_request(
     session: aiohttp.ClientSession, config: Config, member: str, request: JoinRequest
 ) -> RingAssignment | str:
-    """Send `request` to `member`. Return its response, or a description of the failure."""
+    """Send `request` to `member`. Return the assignment, or a description of the failure."""
     headers = {"Content-Type": "application/json"}
     if config.cluster_secret:
         headers[SECRET_HEADER] = config.cluster_secret.decode("latin-1")

@@ -1,5 +1,7 @@
 """Moving messages to a dead-letter queue, and back to their source queue.
 
+A message becomes a *dead letter* after `max_deliveries` deliveries. Moving it back is a *redrive*.
+
 The two queues usually belong to different partitions, so a move takes three durable steps:
 
 1. The source partition stores a note that lists the messages being moved.
@@ -74,7 +76,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
 class DeadLetterMove(msgspec.Struct, frozen=True, array_like=True):
     """The note for messages that are being moved to a dead-letter queue.
 
-    Each item of `letters` is a pair of an LSN and an attempt count.
+    Each item of `letters` is a pair of a log sequence number (LSN) and an attempt count.
     """
 
     letters: tuple[tuple[int, int], ...]
@@ -87,7 +89,7 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
     upto: int
     """LSN of the last message to move. Messages that are dead-lettered during the redrive stay."""
     limit: int | None
-    """Maximum number of messages to move. The count restarts after a failover."""
+    """Maximum number of messages to move, or None for all. The count restarts after a failover."""
 
 
 _origin_decoder = msgspec.json.Decoder(Origin)
@@ -144,7 +146,7 @@ class DeadLetterMover:
     def move_exhausted(self, entries: Iterable[MessageEntry]) -> None:
         """Schedule messages that have reached `max_deliveries` for their dead-letter queue.
 
-        The messages must already be in the `SETTLING` state.
+        The messages must already be in the `SETTLING` state, in which they are not delivered.
         """
         for entry in entries:
             waiting = self._exhausted.get(entry.queue)
@@ -164,8 +166,8 @@ class DeadLetterMover:
     async def _move_batch(self, queue: str, batch: Sequence[MessageEntry]) -> None:
         """Move one batch to the dead-letter queue, retrying on failure.
 
-        Retries stop when the queue no longer has a dead-letter queue, or when the leadership ends.
-        In the latter case, the next leader resumes from the note.
+        Retries stop if the queue no longer has a dead-letter queue. They also stop if the
+        leadership ends, in which case the next leader resumes from the note.
         """
         leader = self._leader
         queues = leader.machine.queues
@@ -349,7 +351,7 @@ class DeadLetterMover:
                 moved=True,
             )
             by_source.setdefault(origin.source, []).append((entry, message))
-        # Try every source, so that one that rejects messages does not block the others.
+        # Try every source queue, so that a queue that rejects messages does not block the others.
         stored = [
             await self._send_back(source, letters, progress)
             for source, letters in by_source.items()
@@ -365,8 +367,8 @@ class DeadLetterMover:
         """Move `letters` to `source`. Return False if the source did not store them."""
         leader = self._leader
         queues = leader.machine.queues
-        # Skip messages that a consumer has leased since they were browsed. Settling the others
-        # prevents their delivery during the move.
+        # Skip messages that a consumer has leased since they were read. `settle` puts the others in
+        # the `SETTLING` state, which prevents their delivery during the move.
         claimed = [
             (entry, message)
             for entry, message in letters

@@ -26,6 +26,7 @@ class EventReporter:
         self._metrics = metrics
         self._events = events
         self._reported: set[tuple[str, int]] = set()
+        """Each (event name, partition) that has already been logged."""
 
     def report(self, event: CoreEvent) -> None:
         """Log an event, count it, and publish it on `/events`."""

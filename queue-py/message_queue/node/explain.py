@@ -1,4 +1,7 @@
-"""Log lines that explain replication decisions, and the slow timings of classroom mode."""
+"""Log lines that explain replication decisions, and the slow timings of classroom mode.
+
+Classroom mode (`--classroom`) slows a cluster down, so that students can follow it in the log.
+"""
 
 from __future__ import annotations
 
@@ -64,8 +67,10 @@ class ReplicationExplainer:
         self._connected = connected
         self._queues = queues
         self._leaders: dict[int, int] = {}
+        """The ring position of the last known leader of each partition."""
         self._last_message_s: dict[int, float] = {}
         self._reported_silence_s: dict[int, int] = {}
+        """The duration of silence that was last logged for each node."""
         self.enabled = explainer.enabled
 
     def observe_leader(self, partition: int, leader: int) -> None:
@@ -115,7 +120,8 @@ class ReplicationExplainer:
                 for queues in map(self._format_queues, led_partitions)
                 if queues
             ]
-            # A follower only knows the names of queues for which it has forwarded a produce.
+            # A follower only knows the names of queues for which it has forwarded a produce. If it
+            # knows none, it logs the number of partitions instead.
             for subject in subjects or [f"{name}, leader of {len(led_partitions)} partitions"]:
                 self._explainer.step(
                     f"{subject}, has been silent for {silent_s} s and will be replaced after "
@@ -140,6 +146,7 @@ class ReplicationExplainer:
             self._explainer.step(f"{queues}: {record} is on a majority of the replicas")
 
     def _format_queues(self, partition: int) -> str:
+        """Return the names of a partition's known queues for a log line, or "" if there are none."""
         names = self._queues(partition)
         omitted = len(names) - MAX_QUEUE_NAMES
         return ", ".join(names[:MAX_QUEUE_NAMES]) + (f" and {omitted} more" if omitted > 0 else "")

@@ -1,7 +1,8 @@
 """The node's handling of ring changes.
 
-The replication core decides what the ring is. This module connects to the ring's members, stores
-the ring on disk, tracks address changes, and serves join and leave requests.
+The *ring* is the versioned list of cluster members, and a *position* is the number that identifies
+a node in it. The replication core decides what the ring is. This module connects to the ring's
+members, stores the ring on disk, tracks address changes, and serves join and leave requests.
 """
 
 from __future__ import annotations
@@ -356,6 +357,7 @@ class ClusterMembership:
         return True
 
     def _accepted_response(self, op: ChangeRing) -> Response:
+        """Build the response to an accepted change from the node's state in the current ring."""
         ring = self.ring
         status, code, position = "left", 200, None
         for member_position, member in nodes(ring).items():

@@ -32,9 +32,9 @@ def retain_freed_memory() -> None:
 class MemoryBudget:
     """The memory usage of messages as of the last `update`, and the resulting restrictions.
 
-    Bodies and waiting messages stay in memory only while usage is below the limit. Leases, delays,
-    TTLs, groups and the index cannot be evicted. They have a second, higher limit, above which the
-    node rejects new messages.
+    Bodies and waiting messages stay in memory only while usage is below `limit`. Leases, delays,
+    TTLs, groups and the log's index cannot be evicted. A second, higher limit therefore applies to
+    the total usage, and the node rejects new messages above it.
     """
 
     __slots__ = ("_limit", "full", "keep_bodies", "used")
@@ -49,7 +49,7 @@ class MemoryBudget:
         """Approximate memory usage in bytes."""
 
     def update(self, message_bytes: int, index_bytes: int) -> None:
-        """Record the memory used by the delivery machines, including bodies, and by the index."""
+        """Record the memory used by the partitions' messages and by the log's index."""
         self.keep_bodies = message_bytes < self._limit
         self.used = message_bytes + index_bytes
         self.full = self.used > self._limit + max(METADATA_FACTOR * self._limit, MIN_METADATA_BYTES)

@@ -1,7 +1,7 @@
 """The node, which connects the pure core to storage, peers and clients.
 
-Peer messages, timer ticks and batches of client operations each cause one step of the replication
-core. `QueueNode.apply` carries out the effects of that step:
+The replication core does no I/O. Peer messages, timer ticks and batches of client operations each
+cause one step of the core, which returns *effects*. `QueueNode.apply` carries them out:
 
 1. It sends messages to peers.
 
@@ -9,8 +9,11 @@ core. `QueueNode.apply` carries out the effects of that step:
 
 3. It passes leadership changes and commits to the partition leaders, which respond to clients.
 
-Each partition that this node leads has a `PartitionLeader`. Client operations accumulate there
-while earlier batches are in flight, and are then proposed together. Batching uses no timer.
+A *partition* is a group of queues that are replicated together. Each partition that this node leads
+has a `PartitionLeader`. Client operations accumulate there while earlier batches are in flight, and
+are then proposed together. Batching uses no timer.
+
+A *position* is the number that identifies a node in the *ring*, the list of cluster members.
 """
 
 from __future__ import annotations
@@ -78,6 +81,7 @@ log = logging.getLogger(__name__)
 AnyMessage = PeerMessage | NodeMessage
 MIN_TICK_INTERVAL_S = 0.01
 CORE_TICK_MS = 50
+"""Core tick interval while the cluster is not stable (see `BUSY_TICK_MS`)."""
 BUSY_TICK_MS = 100
 """Core tick interval while timers are pending and the cluster is stable.
 
@@ -139,8 +143,12 @@ class QueueNode:
         self.replicator: Replicator
         self.links: PeerTransport[AnyMessage]
         self._proposing: list[PartitionLeader] = []
+        """The leaders whose next batch is scheduled to be proposed."""
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
-        """The loop time at which each leaderless partition was first seen without a leader."""
+        """The loop time at which each leaderless partition was first seen without a leader.
+
+        The value is minus infinity for a partition that has had no leader since this node started.
+        """
         self._timer_added = asyncio.Event()
         self._leaders_with_timers: set[PartitionLeader] = set()
         """Only these leaders are ticked, so an idle node does no work per partition."""
@@ -161,6 +169,7 @@ class QueueNode:
         """Whether records were stored since the memory usage was last measured."""
         self._core_due_ms = self._settling_until_ms = 0
         self._leases_due: dict[int, int] = {}
+        """The earliest time at which each partition's consumer leases are shared again."""
         self._ticker: asyncio.Task[None] | None = None
 
     @classmethod
@@ -354,10 +363,9 @@ class QueueNode:
         self.notify_change()
 
     async def _on_leadership_acquired(self, acquired: LeadershipAcquired) -> None:
-        """Rebuild the delivery machine of a partition that this node now leads, and start serving.
+        """Rebuild the delivery state of a partition that this node now leads, and start serving.
 
-        Some committed records may still be queued for the local disk, in which case this waits for
-        them.
+        If committed records are still queued for the local disk, wait until they have been written.
         """
         partition, epoch = acquired.partition, acquired.epoch
         state = self.replicator.state(partition)
@@ -422,7 +430,7 @@ class QueueNode:
     # --- Services for partition leaders (see `partition_leader.LeadingNode`) ----------------------
 
     def cluster_ms(self) -> int:
-        """Return the current cluster time."""
+        """Return the current cluster time, the clock that the nodes share for leases and delays."""
         return self.replicator.cluster_ms(monotonic_ms())
 
     def may_serve(self, partition: int) -> bool:
@@ -564,8 +572,8 @@ class QueueNode:
                 stable = not self.leaderless_since and now_ms > self._settling_until_ms
                 interval_ms = BUSY_TICK_MS if self._leaders_with_timers else IDLE_TICK_MS
                 self._core_due_ms = now_ms + (interval_ms if stable else CORE_TICK_MS)
-                # Share consumer leases first, because the tick may hand a partition over with the
-                # leases that were shared last.
+                # Share consumer leases first. The tick may hand a partition over, and the successor
+                # then receives the most recently shared leases.
                 self._share_leases(now_ms)
                 if self._memory_usage_stale:
                     self._memory_usage_stale = False

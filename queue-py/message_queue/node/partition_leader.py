@@ -1,4 +1,12 @@
-"""A partition's leader, which connects its delivery machine to clients, disk and timers."""
+"""A partition's leader, which connects its delivery machine to clients, disk and timers.
+
+A *partition* is a group of queues that are replicated together. Its *delivery machine*
+(`PartitionMachine`) holds the state of those queues and does no I/O. A *token* is the number by
+which the machine refers to an operation that is in progress.
+
+There are two kinds of lease. A message's lease hides it from other consumers. The *leader lease* is
+the period in which no other node can become the partition's leader.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +168,8 @@ class PartitionLeader:
         self._due_ms: int | None = None
         """The earliest deadline reported to the node's timer loop, or None if there is none.
 
-        Commit timeouts need no deadline of their own, because ticks come several times per second.
+        The value is `_NEVER_MS` while only commits are pending. Commit timeouts need no deadline of
+        their own, because ticks come several times per second.
         """
         self._awaiting_commit: dict[int, tuple[ResponseCallback, float]] = {}
         """The callback and start time of each operation that waits for a commit, oldest first."""
@@ -283,6 +292,7 @@ class PartitionLeader:
         return _UNREADABLE if slices is None else self._render_delivery(op, slices)
 
     def _reply(self, poll: PendingConsume, response: Response | None) -> None:
+        """Complete a consume. None means that this node is no longer the leader and did nothing."""
         done, poll.done = poll.done, None
         if response is None or response.status != 200:
             self._cancel(poll)
@@ -290,6 +300,7 @@ class PartitionLeader:
             done(response)
 
     def _cancel(self, poll: PendingConsume) -> None:
+        """End a consume without responding, and release any messages that were leased to it."""
         self._stop_waiting(poll)
         leased, poll.leased, poll.done = poll.leased, (), None
         if leased:
@@ -339,7 +350,7 @@ class PartitionLeader:
             if op.batch
             else render_message(self.partition, slices[0], with_receipt=True)
         )
-        # The client needs the lease duration to know when to extend.
+        # Insert the lease duration into the JSON object, so that the client knows when to extend.
         if op.prefetch and op.visibility_ms is None:
             lease_ms = self.machine.queues.settings(op.queue).visibility_ms
             body = b'{"visibility_ms":%d,%b' % (max(lease_ms, MIN_PREFETCH_LEASE_MS), body[1:])
@@ -454,7 +465,7 @@ class PartitionLeader:
             self.machine.tick(now_ms)
             self.process_output()
         if queues.paused:
-            return 0.0
+            return 0.0  # Check again at the next tick whether the leader lease is back.
         next_ms = self.machine.next_due_ms()
         machine_due_s = (next_ms - now_ms) / 1000 if next_ms is not None else None
         self._due_ms = _NEVER_MS if next_ms is None and self._awaiting_commit else next_ms
@@ -474,7 +485,10 @@ class PartitionLeader:
         return None
 
     def end(self, clean: bool) -> None:
-        """End the leadership, and complete all pending operations and long polls."""
+        """End the leadership, and complete all pending operations and long polls.
+
+        Operations that were already proposed have an unknown outcome, unless `clean` is set.
+        """
         self.ended = True
         self.machine.on_leadership_lost(clean)
         self.process_output()

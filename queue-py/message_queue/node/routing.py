@@ -1,18 +1,22 @@
 """Routing of operations from any node to the leader of their partition.
 
+A *partition* is a group of queues with one leader. A *position* is the number of a node.
+
 `Router._start` runs an operation locally or forwards it to the leader. If there is no leader, or
-the leader has briefly lost its lease, the operation has had no effect and enters the partition's
-retry queue. Retries run oldest first, and fail with 503 when their time is up. The router is
+the leader is briefly unable to serve, the operation has had no effect and enters the partition's
+retry queue. Retries run oldest first, and fail with 503 at their deadline. The router is
 callback-based, and its coroutines wrap the callback in a future.
 
 A client receives a response within two seconds, plus the `wait_ms` that it requested. Only a purge
 may take longer.
 
-A producer that pipelines its requests still has its messages stored in order (guarantee 5). While
-an *ordered* operation waits for a retry, later ordered operations queue behind it. Order also holds
-across forwarding. Once the receiving node has rejected an ordered operation, it rejects the
-following ones until one arrives with a marker that restarts the sequence. The sender sets that
-marker only after it has received responses to all earlier operations.
+A producer that pipelines its requests still has its messages stored in order (guarantee 5 in
+`docs/guarantees.md`). An operation is *ordered* if `Router.begin` started it with forwarding
+allowed. While an ordered operation waits for a retry, later ordered operations queue behind it.
+
+Order also holds across forwarding. Once the receiving node has rejected an ordered operation, it
+rejects the following ones until an operation arrives with the `RESUME_ORDER` marker. The sender
+sets that marker only after it has received responses to all earlier operations.
 
 An operation is forwarded at most once. The receiving node either runs it or responds that it is not
 the leader. Peer connections can lose messages, so a forwarded operation has an unknown outcome if
@@ -138,8 +142,9 @@ class PendingOperation(Struct, eq=False):
     ordered: bool
     started_s: float
     wait_s: float = 0.0
-    """The duration of a long poll."""
+    """The duration of a long poll, or zero for any other operation."""
     last_attempt_s: float = 0.0
+    """When the latest retry started. Zero until the first retry."""
     leader_deadline_s: float = 0.0
     """When to stop waiting for a leader. Zero until the first retry."""
     leader: int | None = None
@@ -191,7 +196,7 @@ class Router:
         """For each (partition, ordered), a heap of the operations that wait for a leader."""
         self._last_number = self._waiting_count = self._waiting_bytes = 0
         self._ordered_in_flight: dict[int, list[int]] = {}
-        """For each partition, the target node and its number of ordered operations in flight."""
+        """For each partition, the pair [target node, number of ordered operations in flight]."""
         self._needs_restart: set[tuple[int, int]] = set()
         """Each (node, partition) that has rejected an ordered operation.
 
@@ -256,7 +261,8 @@ class Router:
         position = pending.leader = node.leader(partition)
         in_flight = self._ordered_in_flight.get(partition) if pending.ordered else None
         if position is None or (in_flight is not None and in_flight[0] != position):
-            # Sending now could overtake operations in flight to the previous leader.
+            # Either no leader is known, or sending now could overtake operations that are in flight
+            # to the previous leader.
             self.retry(pending)
             return
         if type(op) is Produce and self._logged_leaders.get(op.queue) != position:
@@ -271,7 +277,7 @@ class Router:
             self.retry(pending)
 
     def _forward(self, pending: PendingOperation, position: int) -> None:
-        order = 0
+        order = 0  # No ordering constraint.
         if pending.ordered:
             pending.forwarded_to = position
             self._ordered_in_flight.setdefault(pending.partition, [position, 0])[1] += 1
@@ -360,6 +366,7 @@ class Router:
         del self.retries[partition, ordered]
 
     def _reject_expired(self, waiting: list[PendingOperation]) -> None:
+        """Reject the operations whose deadline has passed, or all if the node no longer serves."""
         reason, now_s = self._node.rejection_reason(), self._loop.time()
         while waiting and (reason or waiting[0].leader_deadline_s <= now_s):
             pending = self._pop(waiting)
@@ -429,7 +436,9 @@ class ForwardSender:
     def begin(
         self, position: int, operation: Operation, done: ResponseCallback, order: int = 0
     ) -> Cancel | None:
-        """Forward an operation to the node at `position`. See `Forward` for `order`.
+        """Forward an operation to the node at `position`.
+
+        `order` is `IN_ORDER`, `RESUME_ORDER`, or 0 for an operation without an ordering constraint.
 
         Returns:
             A function that the caller must call if it stops waiting, or None if the operation could
@@ -480,8 +489,9 @@ class ForwardHandler:
         self._polling: set[tuple[int, int]] = set()
         """The (sender, forward number) of each consume that has no response yet."""
         self._cancels: dict[tuple[int, int], Cancel | None] = {}
-        """Cancel functions of those consumes, and of the completed ones in `_undo_deadlines`."""
+        """Cancel functions of the consumes in `_polling` and in `_undo_deadlines`."""
         self._undo_deadlines: deque[tuple[float, tuple[int, int]]] = deque()
+        """The (undo deadline, (sender, forward number)) of each completed consume, oldest first."""
 
     def serve(self, position: int, forward: Forward) -> None:
         """Run an operation that a peer has forwarded, and send the response."""
@@ -503,15 +513,18 @@ class ForwardHandler:
     def _respond(
         self, target: tuple[int, int], number: int, order: int, response: Response | None
     ) -> None:
+        """Send the response to a forwarded operation. `target` is (sender, partition)."""
         if response is None and order:
             self._rejected.add(target)
         self._send(target[0], ForwardResponse(number, response))
 
     def _deliver(self, key: tuple[int, int], response: Response | None) -> None:
+        """Send the response to a forwarded consume. `key` is (sender, forward number)."""
         self._polling.discard(key)
         self._undo_deadlines.append((self._loop.time() + UNDO_WINDOW_S, key))
         if not self._send(key[0], ForwardResponse(key[1], response)):
-            # Deferred, because `serve` may not have stored the cancel function yet.
+            # The response could not be sent, so undo the leases. This is deferred, because `serve`
+            # may not have stored the cancel function yet.
             self._loop.call_soon(self.cancel, *key)
 
     def cancel(self, position: int, number: int) -> None:
@@ -530,5 +543,6 @@ class ForwardHandler:
         """Drop the cancel functions of deliveries whose undo window has passed."""
         while self._undo_deadlines and self._undo_deadlines[0][0] <= loop_s:
             key = self._undo_deadlines.popleft()[1]
-            if key not in self._polling:  # A restarted peer reuses forward numbers.
+            # A restarted peer reuses forward numbers, so the key may belong to a new long poll.
+            if key not in self._polling:
                 self._cancels.pop(key, None)

@@ -78,7 +78,11 @@ class NodeService:
         return await self.execute(Configure(queue, changes), forward)
 
     async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Response:
-        """Move a queue's dead letters back, or empty it if it is itself a dead-letter queue."""
+        """Move a queue's dead letters back to it.
+
+        If `queue` is itself a dead-letter queue, move its messages back to their source queues. A
+        `limit` of None moves all of them.
+        """
         stats_response = await self.execute(ShowQueue(queue))
         if stats_response.status not in (200, 404):
             return stats_response

@@ -4,8 +4,8 @@ A step is the processing of one incoming frame, or of one batch that has become 
 clients and peers is buffered during the step, so that each recipient gets a single frame.
 
 The buffers are flushed as soon as the step ends, instead of in the next event loop iteration. On a
-busy loop, that iteration would cost little. But a single message passes through four idle
-processes, and an extra iteration in each of them adds directly to its latency.
+busy loop, that iteration would cost little. In an idle cluster, however, a single message passes
+through four processes, and an extra iteration in each of them adds directly to its latency.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ NEW_QUEUE_SETTINGS: Final[Mapping[str, object]] = {
     "visibility_ms": 30_000,
     "max_deliveries": None,
     "dead_letter": None,
-    "retention_ms": 345_600_000,
+    "retention_ms": 345_600_000,  # Four days.
 }
 
 
@@ -193,7 +193,7 @@ def to_settings_changes(attributes: Mapping[str, str], now_s: int) -> dict[str, 
             changes["dead_letter"] = target
             changes["max_deliveries"] = policy.maxReceiveCount if policy is not None else None
         elif name != "FifoQueue":  # The `.fifo` suffix of the name already implies it.
-            stored[name] = value or None
+            stored[name] = value or None  # None removes the attribute.
     return changes
 
 
@@ -262,7 +262,7 @@ def tags_of(settings: Mapping[str, Any]) -> dict[str, str]:
 
 def queue_from_arn(queue_arn: str) -> str:
     """Return the queue name in an ARN, ignoring its region and account."""
-    parts = queue_arn.split(":", 5)
+    parts = queue_arn.split(":", 5)  # arn:partition:sqs:region:account:name
     if len(parts) != 6 or parts[0] != "arn" or parts[2] != "sqs" or not parts[5]:
         raise invalid_parameter(f"{queue_arn} is not a valid queue ARN.")
     return parts[5]

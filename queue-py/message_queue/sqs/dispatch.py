@@ -111,6 +111,7 @@ class SqsDispatcher:
 
 
 async def _finish(request: SqsRequest, pending: PendingAction) -> None:
+    """Wait for an action to complete, and send an error response if it raises `SqsError`."""
     try:
         await pending
     except SqsError as e:

@@ -41,7 +41,7 @@ _TRACE_HEADER: Final = "AWS.TraceHeader"
 # The characters that XML 1.0 (section 2.2) forbids are also forbidden in messages.
 _CONTROL: Final = bytes(set(range(32)) - set(b"\t\n\r"))
 _WITHOUT_CONTROLS: Final = bytes.maketrans(_CONTROL, b" " * len(_CONTROL))
-_NONCHARACTERS: Final = (b"\xef\xbf\xbe", b"\xef\xbf\xbf")
+_NONCHARACTERS: Final = (b"\xef\xbf\xbe", b"\xef\xbf\xbf")  # U+FFFE and U+FFFF in UTF-8.
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*", re.ASCII)
 _TOKEN: Final = re.compile(r"[!-~]{1,128}", re.ASCII)
 _NUMBER: Final = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
@@ -147,7 +147,10 @@ def check_fifo(params: SendMessage, options: QueueOptions) -> None:
 def _fifo_ids(
     params: SendMessage, body: bytes, options: QueueOptions, headers: dict[str, Scalar]
 ) -> tuple[str, str]:
-    """Return the group ID and the deduplication ID of a message for a FIFO queue."""
+    """Return the group ID and the deduplication ID of a message for a FIFO queue.
+
+    An explicit deduplication ID is also added to `headers`, so that consumers receive it.
+    """
     check_fifo(params, options)
     group = _check_token(params.MessageGroupId or "", "MessageGroupId")
     if params.MessageDeduplicationId:
@@ -172,6 +175,7 @@ def _check_characters(body: bytes) -> None:
 
 
 def _delay_ms(seconds: int, options: QueueOptions) -> int:
+    """Validate a message's `DelaySeconds`, and return the effective delay in milliseconds."""
     if options.is_fifo and seconds:
         raise invalid_value(seconds, "DelaySeconds", _WRONG_QUEUE_TYPE)
     if not 0 <= seconds <= MAX_DELAY_S:
@@ -262,7 +266,10 @@ def _check_value(name: str, value: AttributeValue) -> str:
 
 
 def _exact_int(text: str) -> int | None:
-    """Return `text` as an integer if it survives a round trip through any JSON parser unchanged."""
+    """Return `text` as an integer if any JSON parser would preserve it, or else None.
+
+    A parser that uses floats preserves 15 digits.
+    """
     if len(text) > 15 or not text.lstrip("-").isdecimal() or str(int(text)) != text:
         return None
     return int(text)
@@ -404,6 +411,7 @@ def _attribute_json(value: AttributeValue) -> dict[str, str]:
 def _message_attributes(
     headers: Mapping[str, Scalar], selection: AttributeSelection
 ) -> AttributeValues:
+    """Convert the requested headers into SQS message attributes."""
     result: AttributeValues = {}
     for name, value in headers.items():
         if value is None or name.startswith(_RESERVED_PREFIX) or not selection.includes(name):
@@ -430,6 +438,7 @@ def _system_attributes(
     names: frozenset[str],
     region: str,
 ) -> dict[str, str]:
+    """Return the system attributes of a delivery that are listed in `names`."""
     headers = delivered.headers
     sent_ms = str(round(delivered.enqueued_at.timestamp() * 1000))
     result = {

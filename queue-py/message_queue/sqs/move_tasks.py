@@ -52,7 +52,9 @@ class MoveTask(Struct, omit_defaults=True):
     started_ms: int
     to_move: int
     destination: str = ""
+    """The target queue, or "" to move each message back to its source queue."""
     rate: int = 0
+    """The maximum number of messages per second, or 0 for no limit."""
     status: str = "RUNNING"
     moved: int = 0
     reason: str = ""
@@ -192,7 +194,10 @@ class MoveTaskActions:
             log.warning("queue %s: cannot save the final state of its move task: %s", queue, e)
 
     async def _move(self, queue: str, task: MoveTask, limit: int) -> tuple[int, str]:
-        """Move up to `limit` messages. Return the count, and the reason if the move was held up."""
+        """Move up to `limit` messages.
+
+        Return the number moved, and the reason why the move stalled, which is "" if it did not.
+        """
         if task.destination:
             return await self._move_to(queue, task.destination, limit)
         response = await self._service.execute(Redrive(queue, None, limit))
@@ -205,7 +210,7 @@ class MoveTaskActions:
         return result["messages"], reason
 
     async def _move_to(self, queue: str, target: str, limit: int) -> tuple[int, str]:
-        """Move messages to a specific queue.
+        """Move messages to a specific queue, and return the same pair as `_move`.
 
         Each message is stored at the target with a deduplication ID before it is acked at the
         source. An interrupted move therefore neither loses nor duplicates a message.

@@ -21,6 +21,8 @@ _XML: Final = "text/xml"
 _XML_NAMESPACE: Final = "http://queue.amazonaws.com/doc/2012-11-05/"
 _INVALID_XML_CHARS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 # In requests, `TagKey.1=…` is a list, and `Attribute.1.Name=…&Attribute.1.Value=…` is a map.
+# `_LISTS` gives the JSON parameter for each list. `_MAPS` gives the JSON parameter for each map,
+# and the name of the field that holds its keys.
 _LISTS: Final[Mapping[str, str]] = {
     "AttributeName": "AttributeNames",
     "MessageAttributeName": "MessageAttributeNames",
@@ -36,7 +38,8 @@ _MAPS: Final[Mapping[str, tuple[str, str]]] = {
     "MessageSystemAttribute": ("MessageSystemAttributes", "Name"),
     "Tag": ("Tags", "Key"),
 }
-# For each repeated response field: the name of its elements, and for a map the name of its keys.
+# For each repeated response field: the name of its elements, and the name of its keys. The key name
+# is "" for a list.
 _REPEATED: Final[Mapping[str, tuple[str, str]]] = {
     "Attributes": ("Attribute", "Name"),
     "Failed": ("BatchResultErrorEntry", ""),
@@ -74,6 +77,7 @@ def to_json_parameters(form: Mapping[str, Any]) -> dict[str, Any]:
     result: dict[str, Any] = {}
     for name, value in form.items():
         if not isinstance(value, dict):
+            # An empty list arrives as an empty string under its JSON name.
             result[name] = value if value or name not in _LISTS.values() else []
         elif name in _LISTS:
             result[_LISTS[name]] = [

@@ -1,4 +1,7 @@
-"""A cache of which queues exist and of their SQS options."""
+"""A cache of which queues exist and of their SQS options.
+
+A queue's *owner* is the node that leads its partition, and therefore has its current settings.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,9 @@ class QueueCache:
         self._service = service
         self._loop = asyncio.get_running_loop()
         self._local: dict[str, tuple[Settings, QueueOptions]] = {}
+        """For each queue that this node owns, its settings and the options parsed from them."""
         self._remote: dict[str, tuple[float, QueueOptions]] = {}
+        """For each fetched queue, the loop time at which the entry expires, and the options."""
 
     def get(self, queue: str) -> QueueOptions | None:
         """Return a queue's options without waiting, or None if the caller must `fetch` them."""
@@ -98,6 +103,7 @@ class QueueCache:
 
 @cache
 def _one_name_per_partition() -> tuple[str, ...]:
+    """Return one queue name for each partition. The queues need not exist."""
     names: dict[int, str] = {}
     candidates = map(str, count())
     while len(names) < PARTITIONS:

@@ -62,7 +62,8 @@ class QueueActions:
                 raise
         else:
             settings = msgspec.convert(stats["settings"], Settings)
-            # A queue that was created by its first message has no attributes yet, so adopt it.
+            # A queue that was created by its first message still has the default settings. Such a
+            # queue skips this conflict check and receives the requested attributes.
             if not requested or settings != default_settings(name):
                 conflict = attributes.find_conflict(
                     requested, attributes.from_stats(stats, request.region)
@@ -75,7 +76,7 @@ class QueueActions:
                     )
                 request.respond({"QueueUrl": request.queue_url(name)})
                 return
-            # A retention period would expire the messages that it already holds.
+            # Omit the default retention period, which would expire the queue's existing messages.
             del defaults["retention_ms"]
         now_s = int(time())
         changes = {**defaults, **attributes.to_settings_changes(requested, now_s)}

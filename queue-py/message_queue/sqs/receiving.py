@@ -54,7 +54,7 @@ MAX_VISIBILITY_S: Final = MAX_VISIBILITY_MS // 1000
 
 
 class ReceiptHandle(NamedTuple):
-    """The decoded contents of a receipt handle."""
+    """The decoded contents of a receipt handle. `lsn` is the message's log sequence number."""
 
     partition: int
     lsn: int
@@ -275,7 +275,7 @@ def _deliver(
 def _receive_result(
     request: SqsRequest, params: ReceiveMessage, options: QueueOptions, response: Response
 ) -> Mapping[str, object]:
-    if response.status != 200:
+    if response.status != 200:  # The status is 204, because no message was ready.
         return {}
     selection = AttributeSelection(
         (*params.AttributeNames, *params.MessageSystemAttributeNames), params.MessageAttributeNames

@@ -28,8 +28,8 @@ PendingAction = Coroutine[Any, Any, None]
 class SqsRequest:
     """A request in the JSON protocol. `QueryRequest` overrides the response format.
 
-    A handler either calls `respond` or raises `SqsError`. A callback from the queue uses `complete`
-    instead.
+    A handler either calls `respond` or raises `SqsError`. A handler that receives its result in a
+    callback from the queue's leader uses `complete` instead.
     """
 
     __slots__ = ("http_request", "scheme")

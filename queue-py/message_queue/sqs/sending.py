@@ -88,7 +88,7 @@ class SendActions:
         valid: list[tuple[str, PreparedMessage]] = []
         errors: list[ErrorEntry] = []
         for entry in params.Entries:
-            check_fifo(entry, options)
+            check_fifo(entry, options)  # A missing FIFO parameter fails the whole batch.
         for entry in params.Entries:
             try:
                 valid.append((entry.Id, prepare_message(entry, options)))
@@ -103,7 +103,8 @@ class SendActions:
 
 
 def _single_result(prepared: PreparedMessage, is_fifo: bool, response: Response) -> SendResult:
-    # The owner's response always starts with {"id":"…", so it need not be parsed.
+    # The leader's response always starts with {"id":"…", so the ID can be sliced out without
+    # parsing the JSON.
     body = response.body
     return _send_result(prepared, body[_ID_OFFSET : body.index(b'"', _ID_OFFSET)].decode(), is_fifo)
 

@@ -89,12 +89,16 @@ def _check_time(timestamp: str, date: str) -> None:
 
 
 def canonical_request(request: Request, names: list[str]) -> str:
-    """Return the canonical form of the request, over which the signature is computed."""
+    """Return the canonical form of the request, over which the signature is computed.
+
+    `names` lists the headers that the client has signed.
+    """
     if "host" not in names:
         raise SqsError("IncompleteSignature", "The Host header is not signed.", 403)
     get_header = request.headers.get
     if "x-amz-target" not in names and get_header("X-Amz-Target") is not None:
-        # Otherwise, the signature would be valid for any action with the same parameters.
+        # This header names the action. If it were unsigned, the signature would be valid for any
+        # action with the same parameters.
         raise SqsError("IncompleteSignature", "The X-Amz-Target header is not signed.", 403)
     header_lines = "".join([f"{name}:{' '.join(get_header(name, '').split())}\n" for name in names])
     body_hash = sha256(request.body).hexdigest()
