@@ -86,6 +86,7 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
     """The note for a redrive in progress."""
 
     source: str | None
+    """The queue whose dead letters are moved, or None to move those of every queue."""
     upto: int
     """LSN of the last message to move. Messages that are dead-lettered during the redrive stay."""
     limit: int | None
@@ -197,6 +198,7 @@ class DeadLetterMover:
             await asyncio.sleep(retry_s)
             retry_s = next_pause_s(retry_s, status)
         if not leader.ended:
+            # An empty value deletes the note. The token is 0 because no caller awaits the commit.
             leader.machine.store_note(0, key, b"")
             leader.process_output()
 
@@ -217,7 +219,7 @@ class DeadLetterMover:
                 entry.priority,
                 entry.group,
             )
-            origin_json = _json.encode(origin)[1:-1]
+            origin_json = _json.encode(origin)[1:-1]  # The fields without the enclosing braces.
             letters.append(
                 NewMessage(
                     body,
@@ -304,7 +306,7 @@ class DeadLetterMover:
             await asyncio.sleep(progress.pause_s)
             progress.pause_s = next_pause_s(progress.pause_s, progress.rejection_status)
         if not leader.ended:
-            await leader.store_note(REDRIVE_NOTE + queue, b"")
+            await leader.store_note(REDRIVE_NOTE + queue, b"")  # An empty value deletes the note.
             self.redriving.discard(queue)
         if finished is not None and not finished.done():
             finished.set_result(None)
@@ -356,7 +358,7 @@ class DeadLetterMover:
             await self._send_back(source, letters, progress)
             for source, letters in by_source.items()
         ]
-        return any(stored) or not stored
+        return any(stored) or not stored  # A batch that was skipped entirely is progress too.
 
     async def _send_back(
         self,

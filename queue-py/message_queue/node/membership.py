@@ -116,8 +116,11 @@ class ClusterMembership:
     def urls(self) -> dict[int, str]:
         """Return the base URLs of the other members, by position."""
         config = self._node.config
-        urls = {p: f"{config.scheme}://{m.addr}" for p, m in nodes(self._assignment.ring).items()}
-        urls |= {p: self._preferred_url(p, url) for p, url in urls.items()}
+        urls = {
+            position: f"{config.scheme}://{member.addr}"
+            for position, member in nodes(self._assignment.ring).items()
+        }
+        urls |= {position: self._preferred_url(position, url) for position, url in urls.items()}
         urls.pop(self._assignment.position, None)
         return urls
 
@@ -378,7 +381,7 @@ class ClusterMembership:
             addr = str(parse_address(request.addr))
         except ValueError as e:
             return error_response(400, str(e), field="addr")
-        if request.position >= 0:
+        if request.position >= 0:  # Only an existing member sends a position.
             return self._handle_address_update(request)
         for position, member in self.ring.members:
             if member.addr == addr and member.id == request.id:

@@ -410,7 +410,11 @@ class QueueNode:
         leader = PartitionLeader(machine, self.store, self, self.metrics)
         self.leaders[partition] = leader
         self.schedule_ticks(leader)
-        notes = {k: s.value for k, s in state.records.settings.items() if k.startswith(NOTE_PREFIX)}
+        notes = {
+            key: setting.value
+            for key, setting in state.records.settings.items()
+            if key.startswith(NOTE_PREFIX)
+        }
         leader.mover.resume(notes)
         leader.process_output()
         self.notify_change()
@@ -471,7 +475,7 @@ class QueueNode:
             return
         now_ms = self.cluster_ms()
         drafts, batched = machine.take_batch(MAX_BATCH_BYTES)
-        if not drafts:
+        if not drafts:  # There are no records to replicate, as in a batch of duplicates.
             machine.on_proposed(batched, 0, now_ms)
             leader.process_output()
             return
