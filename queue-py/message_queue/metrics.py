@@ -67,8 +67,12 @@ class Metrics:
         """
         values = self.as_json() | {
             "queues_led": queues_led,
-            "depth": {q["queue"]: {state: q[state] for state in _STATES} for q in queues},
-            "oldest_age_seconds": {q["queue"]: (q["oldest_age_ms"] or 0) / 1000 for q in queues},
+            "depth": {
+                stats["queue"]: {state: stats[state] for state in _STATES} for stats in queues
+            },
+            "oldest_age_seconds": {
+                stats["queue"]: (stats["oldest_age_ms"] or 0) / 1000 for stats in queues
+            },
         }
         return format_prometheus(PREFIX, values, gauges=_GAUGES, labels=_LABELS)
 

@@ -110,9 +110,9 @@ async def start_node(
             if not (await asyncio.wait({opening}, timeout=SLOW_START_S))[0]:
                 await report_unavailable("reading its log")
             node = await opening
-        except OSError as e:
+        except OSError as error:
             await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
-            raise ConfigError(f"{config.data_dir}: {e.strerror or e}") from e
+            raise ConfigError(f"{config.data_dir}: {error.strerror or error}") from error
         return await serve(node, assignment.cluster, http_server, listener, tls, tokens)
 
 

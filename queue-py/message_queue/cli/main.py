@@ -66,14 +66,14 @@ def _run_client(coroutine: Coroutine[Any, Any, int]) -> int:
     """Run `coroutine` and return its exit code. On a client error, print it and exit."""
     try:
         return asyncio.run(coroutine)
-    except Unavailable as e:
-        commands.fail(f"the cluster is unavailable: {e}", commands.EXIT_UNAVAILABLE)
-    except OutcomeUnknown as e:
-        commands.fail(f"the outcome is unknown: {e}", commands.EXIT_UNAVAILABLE)
-    except Refused as e:
-        commands.fail(f"the request was rejected: {e}", 1)
-    except ValueError as e:  # The message names the invalid argument.
-        commands.fail(str(e), 2)
+    except Unavailable as error:
+        commands.fail(f"the cluster is unavailable: {error}", commands.EXIT_UNAVAILABLE)
+    except OutcomeUnknown as error:
+        commands.fail(f"the outcome is unknown: {error}", commands.EXIT_UNAVAILABLE)
+    except Refused as error:
+        commands.fail(f"the request was rejected: {error}", 1)
+    except ValueError as error:  # The message names the invalid argument.
+        commands.fail(str(error), 2)
 
 
 @main.command(short_help="Send a message to a queue.")
@@ -169,14 +169,14 @@ def send(
                 print_ids([await client.produce(queue, bodies[0], dedupe_id=dedupe_id, **options)])
             else:
                 # Print the IDs per batch, so that the progress is known if a later batch fails.
-                for batch in _batches(bodies):
+                for batch in _split_into_batches(bodies):
                     print_ids(await client.produce_many(queue, batch, **options))
         return 0
 
     sys.exit(_run_client(produce()))
 
 
-def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
+def _split_into_batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
     """Split `bodies` into batches that fit in one request."""
     batch: list[Any] = []
     batch_bytes = 0
@@ -337,14 +337,14 @@ def work(
         return 0
 
     errors: list[BaseException] = []
-    code = 1
+    exit_code = 1
     try:
-        code = subprocesses.run(serve)
+        exit_code = subprocesses.run(serve)
     except* QueueError as group:
         errors += group.exceptions
     for error in errors:
         commands.fail(str(_first_leaf(error)), 1)
-    sys.exit(code)
+    sys.exit(exit_code)
 
 
 def _first_leaf(error: BaseException) -> BaseException:
@@ -382,22 +382,26 @@ class _Worker:
             start_task(self._process(message))
 
     async def _process(self, message: Message) -> None:
-        variables = {
+        environment = {
             "MESSAGE_ID": message.id,
             "MESSAGE_QUEUE": message.queue,
             "MESSAGE_ATTEMPT": str(message.attempt),
             "MESSAGE_HEADERS": terminal.as_json(message.headers),
         }
         async with message:
-            code = await self._runner.run(self._argv, variables, _body_text(message).encode())
-            if not code:
+            exit_code = await self._runner.run(
+                self._argv, environment, _body_text(message).encode()
+            )
+            if not exit_code:
                 return
             # A failure after a stop signal is an interruption, so it does not count as an attempt.
             if self._runner.last_signal:
                 await message.give_back()
                 return
             retry_delay_s = min(self._retry_s * 2 ** (message.attempt - 1), MAX_RETRY_DELAY_S)
-            terminal.echo(f"{message.id}: exit code {code}, attempt {message.attempt}", error=True)
+            terminal.echo(
+                f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
+            )
             await message.nack(round(retry_delay_s * 1000))
 
 
@@ -444,8 +448,11 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
             update_progress(total - remaining, total)
             time.sleep(POLL_INTERVAL_S)
             stats = request("GET", response["queue"])
-            before, remaining = remaining, stats["ready"] + stats["in_flight"] + stats["delayed"]
-            if remaining < before:
+            previous_remaining, remaining = (
+                remaining,
+                stats["ready"] + stats["in_flight"] + stats["delayed"],
+            )
+            if remaining < previous_remaining:
                 last_progress_s = time.monotonic()
     row = {"queue": response["queue"], "remaining": remaining}
     terminal.print_table(tuple(row), [row], always_json=as_json)

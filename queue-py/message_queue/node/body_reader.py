@@ -134,32 +134,32 @@ class BodyReader:
         # Also read the messages that will be delivered next, because a larger read costs little
         # more than a small one.
         queues = self.machine.queues
-        ahead = {entry.lsn: entry for entry in queues.entries_to_read_ahead(leased[0].queue)}
-        needed = set(lsns)
-        puts = await self.read(needed.union(ahead))
-        for lsn in ahead.keys() & puts.keys():
+        upcoming = {entry.lsn: entry for entry in queues.entries_to_read_ahead(leased[0].queue)}
+        needed_lsns = set(lsns)
+        puts = await self.read(needed_lsns.union(upcoming))
+        for lsn in upcoming.keys() & puts.keys():
             meta, body = puts[lsn]
-            complete_entry(ahead[lsn], meta)
-            queues.attach_body(ahead[lsn], body)
-        return puts if needed.issubset(puts) else None
+            complete_entry(upcoming[lsn], meta)
+            queues.attach_body(upcoming[lsn], body)
+        return puts if needed_lsns.issubset(puts) else None
 
     async def read(self, packed_lsns: Collection[int]) -> StoredPuts:
         """Read the given LSNs from disk, and report any unreadable records as damaged."""
         lsns = [unpack_lsn(lsn) for lsn in packed_lsns]
         store, partition = self._store, self.machine.partition
         try:
-            found, damaged = await store.read(partition, lsns)
-            if len(found) + len(damaged) < len(lsns):
+            records, damaged = await store.read(partition, lsns)
+            if len(records) + len(damaged) < len(lsns):
                 # The other replicas committed these records before they reached the local disk, so
                 # wait for the pending writes and read again.
                 await store.flush()
-                found, damaged = await store.read(partition, lsns)
-        except OSError as e:
-            log.error("cannot read the log: %s", e)
+                records, damaged = await store.read(partition, lsns)
+        except OSError as error:
+            log.error("cannot read the log: %s", error)
             return {}
         if damaged:
             self._report_damage(partition, tuple((epoch, seq, seq) for epoch, seq in damaged))
-        return {pack_lsn(epoch, seq): (meta, body) for epoch, seq, meta, body in found}
+        return {pack_lsn(epoch, seq): (meta, body) for epoch, seq, meta, body in records}
 
 
 class ReadAhead:
@@ -197,32 +197,35 @@ class ReadAhead:
             return
         priority, lsn, mean_bytes = head
         window = min(READ_AHEAD_MESSAGES, READ_AHEAD_BYTES // max(1, mean_bytes))
-        upto = max(self._fetched_upto.get((queue, priority), 0), lsn - 1)
+        last_fetched_lsn = max(self._fetched_upto.get((queue, priority), 0), lsn - 1)
         # The LSN distance approximates a message count. Acks also take LSNs, so the effective
         # window is slightly smaller.
-        if upto - lsn > window // 2 or window < 2:
+        if last_fetched_lsn - lsn > window // 2 or window < 2:
             return
         lsns: list[int] = []
         size = 0
         for first, last in queues.backlog_spans_after(
-            queue, priority, upto, min(FETCH_BATCH_SIZE, window // 2)
+            queue, priority, last_fetched_lsn, min(FETCH_BATCH_SIZE, window // 2)
         ):
             if queues.waiting_batches.find(first) is None:
                 sizes = accumulate(queues.index_view.sizes(first, last - first + 1), initial=size)
                 # Apply the byte limit to the actual sizes, because they can be far above the mean.
                 # The first message is always included.
                 count = sum(
-                    [before < READ_AHEAD_BYTES for before in islice(sizes, last - first + 1)]
+                    [
+                        preceding_bytes < READ_AHEAD_BYTES
+                        for preceding_bytes in islice(sizes, last - first + 1)
+                    ]
                 )
                 lsns += range(first, first + count)
                 size += sum(queues.index_view.sizes(first, count)) if count else 0
                 if count < last - first + 1:
-                    upto = first + count - 1
+                    last_fetched_lsn = first + count - 1
                     break
-            upto = last
+            last_fetched_lsn = last
         if len(self._fetched_upto) >= MAX_TRACKED_QUEUES:
             self._fetched_upto.clear()
-        self._fetched_upto[queue, priority] = upto
+        self._fetched_upto[queue, priority] = last_fetched_lsn
         if lsns:
             self._idle.clear()
             self._spawn(self._fetch(queue, lsns))

@@ -128,8 +128,8 @@ def read_ring(data_dir: Path) -> Membership | None:
         ring = msgspec.json.decode(path.read_bytes(), type=Membership)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    except (msgspec.MsgspecError, OSError) as e:
-        raise ConfigError(f"cannot read {path}: {e}") from e
+    except (msgspec.MsgspecError, OSError) as error:
+        raise ConfigError(f"cannot read {path}: {error}") from error
     if not is_valid_ring(ring):
         raise ConfigError(f"{path} does not contain a valid ring")
     return ring
@@ -205,8 +205,8 @@ async def send_join_request(
                 if is_valid_ring(assignment.ring)
                 else "the response contains an invalid ring"
             )
-    except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as e:
-        return str(e) or type(e).__name__
+    except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as error:
+        return str(error) or type(error).__name__
 
 
 # --- The admitting member -------------------------------------------------------------------------
@@ -226,8 +226,8 @@ def route(
             raise ApiError(403, "Cluster secret required")
         try:
             join_request = _request_decoder.decode(request.body)
-        except msgspec.MsgspecError as e:
-            raise ApiError(400, str(e)) from None
+        except msgspec.MsgspecError as error:
+            raise ApiError(400, str(error)) from None
         result = await admit(join_request)
         if isinstance(result, RingAssignment):
             request.respond(msgspec.json.encode(result))

@@ -158,7 +158,7 @@ class DeadLetterMover:
 
     async def _move_all(self, queue: str, waiting: deque[MessageEntry]) -> None:
         while waiting and not self._leader.ended:
-            batch = _next_batch(waiting, queue)
+            batch = _select_batch(waiting, queue)
             for _ in batch:
                 waiting.popleft()
             await self._move_batch(queue, batch)
@@ -282,9 +282,12 @@ class DeadLetterMover:
                     task = _redrive_decoder.decode(value)
                     self.redriving.add(queue)
                     self._node.spawn(self._redrive(queue, task, _RedriveProgress(), None))
-            except msgspec.MsgspecError as e:
+            except msgspec.MsgspecError as error:
                 log.error(
-                    "partition %d: cannot decode the note %s: %s", self._leader.partition, key, e
+                    "partition %d: cannot decode the note %s: %s",
+                    self._leader.partition,
+                    key,
+                    error,
                 )
 
     async def _redrive(
@@ -297,10 +300,10 @@ class DeadLetterMover:
         leader = self._leader
         skipped: set[int] = set()
         while not leader.ended and (task.limit is None or progress.moved < task.limit):
-            moved = await self._redrive_batch(queue, task, progress, skipped)
-            if moved is None:
+            made_progress = await self._redrive_batch(queue, task, progress, skipped)
+            if made_progress is None:
                 break
-            if moved:
+            if made_progress:
                 progress.pause_s = _RETRY_RANGE_S[0]
                 continue
             await asyncio.sleep(progress.pause_s)
@@ -332,7 +335,7 @@ class DeadLetterMover:
             entry for entry in ready if entry.lsn not in skipped and entry.lsn <= task.upto
         ]
         skipped.update(entry.lsn for entry in ready if entry.lsn > task.upto)
-        batch = _next_batch(candidates, queue)
+        batch = _select_batch(candidates, queue)
         if not batch or len(skipped) > _MAX_SKIPPED:
             return None
         bodies = await leader.reader.bodies(batch)
@@ -415,7 +418,7 @@ def next_pause_s(pause_s: float, status: int) -> float:
     return _RETRY_RANGE_S[0] if status == 503 else min(pause_s * 2, _RETRY_RANGE_S[1])
 
 
-def _next_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEntry]:
+def _select_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEntry]:
     """Return the leading entries that belong to `queue`, up to the batch limits."""
     batch: list[MessageEntry] = []
     size = 0

@@ -127,11 +127,11 @@ class ClusterMembership:
     def _preferred_url(self, position: int, url: str) -> str:
         """Return the URL from `--peers` if that flag lists the initial members, else `url`."""
         config = self._node.config
-        founders = self._assignment.ring.founders
+        initial_member_count = self._assignment.ring.founders
         if (
-            len(config.peers) == founders
-            and position < founders
-            and self._assignment.position < founders
+            len(config.peers) == initial_member_count
+            and position < initial_member_count
+            and self._assignment.position < initial_member_count
             and config.peers[self._assignment.position] in (config.public_addr, config.addr)
         ):
             return f"{config.scheme}://{config.peers[position]}"
@@ -163,9 +163,11 @@ class ClusterMembership:
                 members, connected = nodes(self.ring), node.links.connected
                 if len(connected) >= len(members) - 1:
                     continue
-                known = {str(addr) for addr in (*config.peers, *config.join)}
-                known |= {node.addresses[position] for position in connected & members.keys()}
-                for addr in sorted(known - {str(config.public_addr), str(config.addr)}):
+                known_addresses = {str(addr) for addr in (*config.peers, *config.join)}
+                known_addresses |= {
+                    node.addresses[position] for position in connected & members.keys()
+                }
+                for addr in sorted(known_addresses - {str(config.public_addr), str(config.addr)}):
                     result = await send_join_request(session, config, addr, request)
                     if (
                         isinstance(result, RingAssignment)
@@ -236,8 +238,10 @@ class ClusterMembership:
             while (ring := with_announced(self.ring, self._announced)) != self._saved_ring:
                 await asyncio.to_thread(save_ring, self._data_dir, ring)
                 self._saved_ring = ring
-        except OSError as e:
-            log.error("cannot save version %d of the ring: %s", ring.version, e.strerror or e)
+        except OSError as error:
+            log.error(
+                "cannot save version %d of the ring: %s", ring.version, error.strerror or error
+            )
         finally:
             self._saving = False
 
@@ -335,7 +339,7 @@ class ClusterMembership:
                 node.apply(effects)
                 if not await self._wait_for_version(version):
                     return unknown_outcome("No quorum")
-                return self._accepted_response(op)
+                return self._build_accepted_response(op)
             case _:
                 assert_never(result)
 
@@ -359,21 +363,21 @@ class ClusterMembership:
             await self._node.wait_for_change(_POLL_INTERVAL_S)
         return True
 
-    def _accepted_response(self, op: ChangeRing) -> Response:
+    def _build_accepted_response(self, op: ChangeRing) -> Response:
         """Build the response to an accepted change from the node's state in the current ring."""
         ring = self.ring
-        status, code, position = "left", 200, None
+        status, http_status, position = "left", 200, None
         for member_position, member in nodes(ring).items():
             if member.addr == op.addr:
                 position = member_position
                 if ring.leaving is not None and ring.leaving[0] == member_position:
-                    status, code = "leaving", 202
+                    status, http_status = "leaving", 202
                 elif member_position == ring.joining:
-                    status, code = "joining", 202
+                    status, http_status = "joining", 202
                 else:
                     status = "member"
         body = {"status": status, "addr": op.addr, "position": position, "version": ring.version}
-        return Response(code, _json.encode(body))
+        return Response(http_status, _json.encode(body))
 
     async def admit(self, request: JoinRequest) -> RingAssignment | Response:
         """Handle `POST /peer/join`: admit a new node, or record a member's new address."""

@@ -158,8 +158,10 @@ class QueueNode:
             config.position,
             lambda position: self.ids.get(position, f"node {position}"),
             lambda: self.links.connected,
-            lambda p: (
-                self.leaders[p].queue_names() if p in self.leaders else self.router.recent_queues(p)
+            lambda partition: (
+                self.leaders[partition].queue_names()
+                if partition in self.leaders
+                else self.router.recent_queues(partition)
             ),
         )
         self._tasks: set[asyncio.Task[None]] = set()
@@ -381,26 +383,26 @@ class QueueNode:
         }
         unreadable = machine.restore_settings(settings, self.cluster_ms())
         # Restore in chunks. Blocking the event loop for long would let the new leader lease expire.
-        missing: list[tuple[int, int, int]] = []
+        missing_spans: list[tuple[int, int, int]] = []
         flushed = False
         for chunk in list(state.held.iter_chunks()):
             await asyncio.sleep(0)
-            part = index_view.describe_chunk(*chunk)
-            if part.missing and not flushed:
+            chunk_description = index_view.describe_chunk(*chunk)
+            if chunk_description.missing and not flushed:
                 await self.store.flush()
                 flushed = True
-                part = index_view.describe_chunk(*chunk)
+                chunk_description = index_view.describe_chunk(*chunk)
             if state.sealed != epoch or not self.leads(partition):
                 return
-            missing += runs_in(*unpack_lsn(part.base), part.missing)
-            unreadable += machine.restore_chunk(part, self.cluster_ms())
-        if missing:
+            missing_spans += runs_in(*unpack_lsn(chunk_description.base), chunk_description.missing)
+            unreadable += machine.restore_chunk(chunk_description, self.cluster_ms())
+        if missing_spans:
             log.error(
                 "partition %d: message bodies are missing from the local disk: %s",
                 partition,
-                missing[:9],
+                missing_spans[:9],
             )
-            self.report_damage(partition, join_spans(missing))
+            self.report_damage(partition, join_spans(missing_spans))
             return
         if state.sealed != epoch or not self.leads(partition):
             return  # Leadership was lost. The check above does not run for an empty partition.
@@ -426,8 +428,8 @@ class QueueNode:
     async def _read_for_peer(self, read: ReadRequest) -> None:
         try:
             copies, unreadable = await read_page(self.store, read)
-        except OSError as e:
-            log.error("cannot read the log: %s", e)
+        except OSError as error:
+            log.error("cannot read the log: %s", error)
             return  # The peer will repeat its request.
         self.apply(self.replicator.on_bodies_read(read, copies, unreadable, monotonic_ms()))
 
@@ -449,10 +451,10 @@ class QueueNode:
 
     def _schedule_proposal(self, leader: PartitionLeader) -> None:
         if not self._proposing:
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self._propose_scheduled)
         self._proposing.append(leader)
 
-    def _flush(self) -> None:
+    def _propose_scheduled(self) -> None:
         # Submit the acks that streams have collected, so that they join this batch.
         self.scheduler.end()
         leaders, self._proposing = self._proposing, []
@@ -474,19 +476,19 @@ class QueueNode:
         if leader.ended or not machine.batched:
             return
         now_ms = self.cluster_ms()
-        drafts, batched = machine.take_batch(MAX_BATCH_BYTES)
+        drafts, proposals = machine.take_batch(MAX_BATCH_BYTES)
         if not drafts:  # There are no records to replicate, as in a batch of duplicates.
-            machine.on_proposed(batched, 0, now_ms)
+            machine.on_proposed(proposals, 0, now_ms)
             leader.process_output()
             return
         accepted = self.replicator.propose(leader.partition, drafts, monotonic_ms())
         if not isinstance(accepted, Accepted):
-            machine.on_rejected(batched, now_ms)
+            machine.on_rejected(proposals, now_ms)
             leader.process_output()
             return
         if accepted.epoch != machine.epoch:
             raise AssertionError("a leader outlived its epoch")
-        machine.on_proposed(batched, accepted.first, now_ms)
+        machine.on_proposed(proposals, accepted.first, now_ms)
         leader.batches.append(machine.last_seq)
         self.apply(accepted.effects)
 

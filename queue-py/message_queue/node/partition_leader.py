@@ -247,20 +247,20 @@ class PartitionLeader:
 
     def _consume(self, poll: PendingConsume) -> Cancel:
         if poll.op.limit > 1 and not self.machine.queues.is_next_body_cached(poll.op.queue):
-            self.node.spawn(self._take_after_read_ahead(poll))
+            self.node.spawn(self._lease_after_read_ahead(poll))
         else:
-            self._take(poll)
+            self._lease_or_wait(poll)
         return partial(self._cancel, poll)
 
-    async def _take_after_read_ahead(self, poll: PendingConsume) -> None:
+    async def _lease_after_read_ahead(self, poll: PendingConsume) -> None:
         """Wait until the next bodies have been loaded from disk, then lease messages."""
         await self._read_ahead.wait(poll.op.queue)
         if self.ended or not self.node.may_serve(self.partition):
             self._reply(poll, None)
         elif poll.done is not None:
-            self._take(poll)
+            self._lease_or_wait(poll)
 
-    def _take(self, poll: PendingConsume) -> None:
+    def _lease_or_wait(self, poll: PendingConsume) -> None:
         """Lease the messages that are ready, or register the request as a long poll."""
         queues, op = self.machine.queues, poll.op
         leased = queues.take(
@@ -337,10 +337,10 @@ class PartitionLeader:
 
     def _render_delivery(self, op: Consume, slices: list[Slice]) -> Response:
         count, receipt = 0, ""
-        for item in slices:
-            count += len(item.bodies)
-            if item.attempt > 1:
-                self.metrics.redelivered += len(item.bodies)
+        for message_slice in slices:
+            count += len(message_slice.bodies)
+            if message_slice.attempt > 1:
+                self.metrics.redelivered += len(message_slice.bodies)
         self.metrics.delivered += count
         if count > 1:
             self._read_ahead.schedule(op.queue)
@@ -453,9 +453,9 @@ class PartitionLeader:
         Returns:
             The number of seconds until the next deadline, or None if no timer is pending.
         """
-        while (overdue := self._pop_overdue(loop_s)) is not None:
+        while (overdue_callback := self._pop_overdue(loop_s)) is not None:
             self.metrics.stored_ms.observe(COMMIT_TIMEOUT_S * 1000)
-            overdue(unknown_outcome("No quorum"))
+            overdue_callback(unknown_outcome("No quorum"))
         queues = self.machine.queues
         # Without the leader lease, another node may already be delivering, so timers must not cause
         # deliveries here.

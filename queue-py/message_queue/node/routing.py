@@ -370,10 +370,10 @@ class Router:
         reason, now_s = self._node.rejection_reason(), self._loop.time()
         while waiting and (reason or waiting[0].leader_deadline_s <= now_s):
             pending = self._pop(waiting)
-            no_leader = "No quorum" if pending.forward else "No owner elected"
-            missing = [] if reason else self._node.unreachable_members()
-            detail = f"No link to {', '.join(missing)}" if missing else ""
-            pending.reply(definite_failure(reason or no_leader, detail))
+            no_leader_error = "No quorum" if pending.forward else "No owner elected"
+            unreachable = [] if reason else self._node.unreachable_members()
+            detail = f"No link to {', '.join(unreachable)}" if unreachable else ""
+            pending.reply(definite_failure(reason or no_leader_error, detail))
 
     def _retry_all(self, waiting: list[PendingOperation]) -> None:
         """Retry the queued operations in order, and stop as soon as one is queued again."""

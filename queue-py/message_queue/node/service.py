@@ -125,15 +125,17 @@ class NodeService:
         dead_stats = (
             msgspec.json.decode(dead_response.body, type=dict[str, Any]) if dead_response else {}
         )
-        stats["dead"] = _depth(dead_stats)
-        stats |= self._placement(stats["partition"])
+        stats["dead"] = _count_messages(dead_stats)
+        stats |= self._describe_placement(stats["partition"])
         return Response(200, msgspec.json.encode(stats))
 
     async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
         """Collect the queues from all nodes, and return one page of them, sorted by name."""
         node = self._node
         peer_requests = [
-            node.router.execute_on(p, ListQueues()) for p in node.addresses if p != node.position
+            node.router.execute_on(position, ListQueues())
+            for position in node.addresses
+            if position != node.position
         ]
         responses = await asyncio.gather(node.list_queues(), *peer_requests)
         stats_by_name: dict[str, dict[str, Any]] = {}
@@ -141,13 +143,18 @@ class NodeService:
             async for texts in iter_chunks(
                 _queue_list_decoder.decode(response.body) if response.status == 200 else ()
             ):
-                stats_by_name.update((q["queue"], q) for q in map(msgspec.json.decode, texts))
+                stats_by_name.update(
+                    (queue_stats["queue"], queue_stats)
+                    for queue_stats in map(msgspec.json.decode, texts)
+                )
         names = sorted([name for name in stats_by_name if name > after])
         page = [stats_by_name[name] for name in names[:limit]]
-        placements = [self._placement(partition) for partition in range(PARTITIONS)]
+        placements = [self._describe_placement(partition) for partition in range(PARTITIONS)]
         async for chunk in iter_chunks(page):
             for stats in chunk:
-                stats["dead"] = _depth(stats_by_name.get(stats["settings"]["dead_letter"], {}))
+                stats["dead"] = _count_messages(
+                    stats_by_name.get(stats["settings"]["dead_letter"], {})
+                )
                 stats.update(placements[stats["partition"]])
         all_responded = all(response.status == 200 for response in responses)
         complete = all_responded and all(placement["owner"] for placement in placements)
@@ -156,13 +163,15 @@ class NodeService:
 
     # --- Node status ------------------------------------------------------------------------------
 
-    def _placement(self, partition: int) -> dict[str, object]:
+    def _describe_placement(self, partition: int) -> dict[str, object]:
         node = self._node
         position = node.replicator.leader(partition)
         return {
             "owner": node.addresses.get(position) if position is not None else None,
             "replicas": [
-                node.addresses[p] for p in node.replicator.nodes(partition) if p in node.addresses
+                node.addresses[replica]
+                for replica in node.replicator.nodes(partition)
+                if replica in node.addresses
             ],
             "epoch": node.replicator.epoch(partition),
         }
@@ -171,7 +180,7 @@ class NodeService:
         """Describe the ring and its partitions, or only the partition of `queue`."""
         node = self._node
         ring = node.replicator.ring
-        owners = (node.replicator.leader(p) for p in range(PARTITIONS))
+        owners = (node.replicator.leader(partition) for partition in range(PARTITIONS))
         owned = Counter(position for position in owners if position is not None)
         partitions = [partition_of(queue)] if queue is not None else range(PARTITIONS)
         description: dict[str, object] = {
@@ -180,7 +189,10 @@ class NodeService:
             "replication_factor": ring.copies,
             "change": node.membership.progress(),
             "nodes": node.membership.describe_nodes(owned),
-            "partitions": [{"partition": p, **self._placement(p)} for p in partitions],
+            "partitions": [
+                {"partition": partition, **self._describe_placement(partition)}
+                for partition in partitions
+            ],
         }
         if queue is not None:
             description["queue"] = queue
@@ -241,9 +253,9 @@ class NodeService:
         if not leaderless:
             return None
         reason = f"{leaderless} of {PARTITIONS} partitions have no owner"
-        if missing := self._node.unreachable_members():
+        if unreachable := self._node.unreachable_members():
             prefix = "a new cluster waits for" if self._is_new_cluster() else "no link to"
-            reason += f"; {prefix} {', '.join(missing)}"
+            reason += f"; {prefix} {', '.join(unreachable)}"
         return reason
 
     def _is_new_cluster(self) -> bool:
@@ -261,5 +273,5 @@ class NodeService:
         return response
 
 
-def _depth(stats: dict[str, Any]) -> int:
+def _count_messages(stats: dict[str, Any]) -> int:
     return sum(int(stats.get(key, 0)) for key in ("ready", "in_flight", "delayed"))

@@ -152,36 +152,36 @@ def parse_redrive_policy(policy: str) -> RedrivePolicy | None:
     if not policy.strip() or policy.strip() == "{}":
         return None
     try:
-        result = _redrive_decoder.decode(policy)
-    except msgspec.MsgspecError as e:
-        raise invalid_value(policy, "RedrivePolicy", str(e)) from None
-    if not 1 <= result.maxReceiveCount <= MAX_RECEIVE_COUNT:
+        parsed_policy = _redrive_decoder.decode(policy)
+    except msgspec.MsgspecError as error:
+        raise invalid_value(policy, "RedrivePolicy", str(error)) from None
+    if not 1 <= parsed_policy.maxReceiveCount <= MAX_RECEIVE_COUNT:
         reason = (
-            f"Invalid value for maxReceiveCount: {result.maxReceiveCount}, valid values are from 1 "
+            f"Invalid value for maxReceiveCount: {parsed_policy.maxReceiveCount}, valid values are from 1 "
             f"to {MAX_RECEIVE_COUNT} both inclusive."
         )
         raise invalid_value(policy, "RedrivePolicy", reason)
-    return result
+    return parsed_policy
 
 
 def parse_redrive_allow_policy(policy: str) -> RedriveAllowPolicy:
     """Parse a `RedriveAllowPolicy`. Raise `SqsError` if it is invalid."""
     try:
-        result = _allow_decoder.decode(policy) if policy.strip() else RedriveAllowPolicy()
-    except msgspec.MsgspecError as e:
-        raise invalid_value(policy, "RedriveAllowPolicy", str(e)) from None
-    if result.redrivePermission not in ("allowAll", "denyAll", "byQueue"):
+        parsed_policy = _allow_decoder.decode(policy) if policy.strip() else RedriveAllowPolicy()
+    except msgspec.MsgspecError as error:
+        raise invalid_value(policy, "RedriveAllowPolicy", str(error)) from None
+    if parsed_policy.redrivePermission not in ("allowAll", "denyAll", "byQueue"):
         raise invalid_value(policy, "RedriveAllowPolicy", "Unknown redrivePermission.")
-    if bool(result.sourceQueueArns) != (result.redrivePermission == "byQueue"):
+    if bool(parsed_policy.sourceQueueArns) != (parsed_policy.redrivePermission == "byQueue"):
         reason = "sourceQueueArns must be given if and only if redrivePermission is byQueue."
         raise invalid_value(policy, "RedriveAllowPolicy", reason)
-    return result
+    return parsed_policy
 
 
 def to_settings_changes(attributes: Mapping[str, str], now_s: int) -> dict[str, Any]:
     """Convert validated attributes into the changes for a `Configure` operation."""
-    stored: dict[str, str | None] = {MODIFIED_KEY: str(now_s)}
-    changes: dict[str, Any] = {"sqs": stored}
+    sqs_settings: dict[str, str | None] = {MODIFIED_KEY: str(now_s)}
+    changes: dict[str, Any] = {"sqs": sqs_settings}
     for name, value in attributes.items():
         if name == "VisibilityTimeout":
             changes["visibility_ms"] = int(value) * 1000
@@ -193,7 +193,7 @@ def to_settings_changes(attributes: Mapping[str, str], now_s: int) -> dict[str, 
             changes["dead_letter"] = target
             changes["max_deliveries"] = policy.maxReceiveCount if policy is not None else None
         elif name != "FifoQueue":  # The `.fifo` suffix of the name already implies it.
-            stored[name] = value or None  # None removes the attribute.
+            sqs_settings[name] = value or None  # None removes the attribute.
     return changes
 
 
@@ -252,10 +252,10 @@ def find_conflict(attributes: Mapping[str, str], existing: Mapping[str, str]) ->
 
 def tags_of(settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the tags that are stored in a queue's settings."""
-    stored: Mapping[str, str] = settings.get("sqs") or {}
+    sqs_settings: Mapping[str, str] = settings.get("sqs") or {}
     return {
         name.removeprefix(TAG_PREFIX): value
-        for name, value in stored.items()
+        for name, value in sqs_settings.items()
         if name.startswith(TAG_PREFIX)
     }
 

@@ -54,7 +54,7 @@ class SqsDispatcher:
     def __init__(self, service: Service, scheme: str, tokens: Tokens | None) -> None:
         self._scheme = scheme
         self._tokens = tokens
-        self._actions = _actions(service)
+        self._actions = _build_action_table(service)
         self._decoders = {
             _TARGET_PREFIX + name: (action, msgspec.json.Decoder(action.params_type, strict=False))
             for name, action in self._actions.items()
@@ -74,10 +74,10 @@ class SqsDispatcher:
             if self._tokens is not None:
                 signatures.authorize(self._tokens, http_request, action.permission)
             pending = action.handler(request, _decode_params(decoder, http_request.body))
-        except SqsError as e:
-            request.reject(e)
+        except SqsError as error:
+            request.reject(error)
             return None
-        return None if pending is None else _finish(request, pending)
+        return None if pending is None else _await_action(request, pending)
 
     def _handle_form(self, request: SqsRequest) -> PendingAction | None:
         """Handle a request in the older query protocol.
@@ -101,30 +101,30 @@ class SqsDispatcher:
                 params = msgspec.convert(
                     query_protocol.to_json_parameters(form), action.params_type, strict=False
                 )
-            except msgspec.ValidationError as e:
-                raise validation_error(e) from None
+            except msgspec.ValidationError as error:
+                raise validation_error(error) from None
             pending = action.handler(request, params)
-        except SqsError as e:
-            request.reject(e)
+        except SqsError as error:
+            request.reject(error)
             return None
-        return None if pending is None else _finish(request, pending)
+        return None if pending is None else _await_action(request, pending)
 
 
-async def _finish(request: SqsRequest, pending: PendingAction) -> None:
+async def _await_action(request: SqsRequest, pending: PendingAction) -> None:
     """Wait for an action to complete, and send an error response if it raises `SqsError`."""
     try:
         await pending
-    except SqsError as e:
-        request.reject(e)
+    except SqsError as error:
+        request.reject(error)
 
 
 def _decode_params(decoder: msgspec.json.Decoder[msgspec.Struct], body: bytes) -> msgspec.Struct:
     try:
         return decoder.decode(body or b"{}")
-    except msgspec.ValidationError as e:
-        raise validation_error(e) from None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as e:
-        raise SqsError("SerializationException", str(e)) from None
+    except msgspec.ValidationError as error:
+        raise validation_error(error) from None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise SqsError("SerializationException", str(error)) from None
 
 
 def validation_error(e: msgspec.ValidationError) -> SqsError:
@@ -135,7 +135,7 @@ def validation_error(e: msgspec.ValidationError) -> SqsError:
     return invalid_parameter(message)
 
 
-def _actions(service: Service) -> Mapping[str, Action]:
+def _build_action_table(service: Service) -> Mapping[str, Action]:
     cache = QueueCache(service)
     sending, receiving = SendActions(service, cache), ReceiveActions(service, cache)
     queues, move_tasks = QueueActions(service, cache), MoveTaskActions(service, cache)

@@ -69,14 +69,14 @@ class QueueOptions(Struct, frozen=True):
 
 def queue_options(queue: str, settings: Settings) -> QueueOptions:
     """Extract a queue's SQS options from its settings."""
-    delivered = settings.sqs or {}
+    sqs_settings = settings.sqs or {}
     return QueueOptions(
         queue.endswith(".fifo"),
-        int(delivered.get("DelaySeconds", 0)) * 1000,
-        int(delivered.get("ReceiveMessageWaitTimeSeconds", 0)) * 1000,
-        int(delivered.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
-        delivered.get("ContentBasedDeduplication") == "true",
-        delivered.get("DeduplicationScope") == "messageGroup",
+        int(sqs_settings.get("DelaySeconds", 0)) * 1000,
+        int(sqs_settings.get("ReceiveMessageWaitTimeSeconds", 0)) * 1000,
+        int(sqs_settings.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
+        sqs_settings.get("ContentBasedDeduplication") == "true",
+        sqs_settings.get("DeduplicationScope") == "messageGroup",
         settings.visibility_ms,
     )
 
@@ -102,7 +102,7 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
     _check_characters(body)
     size, delay_ms = len(body), options.delay_ms
     if params.DelaySeconds is not None:
-        delay_ms = _delay_ms(params.DelaySeconds, options)
+        delay_ms = _resolve_delay_ms(params.DelaySeconds, options)
     headers: dict[str, Scalar] = {}
     attributes_md5: str | UnsetType = UNSET
     system_md5: str | UnsetType = UNSET
@@ -118,9 +118,9 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
             "One or more parameters are invalid. Reason: Message must be shorter than "
             f"{options.max_bytes} bytes."
         )
-    group = dedupe = None
+    group_id = dedupe_id = None
     if options.is_fifo:
-        group, dedupe = _fifo_ids(params, body, options, headers)
+        group_id, dedupe_id = _fifo_ids(params, body, options, headers)
     elif params.MessageDeduplicationId is not None:
         raise invalid_value(
             params.MessageDeduplicationId, "MessageDeduplicationId", _WRONG_QUEUE_TYPE
@@ -129,7 +129,7 @@ def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessa
         # On a standard queue, the group ID only names a tenant and does not affect order.
         headers[_GROUP_HEADER] = _check_token(params.MessageGroupId, "MessageGroupId")
     message = NewMessage(
-        _encode(text), _encode(headers) if headers else None, delay_ms, 0, 0, dedupe, group
+        _encode(text), _encode(headers) if headers else None, delay_ms, 0, 0, dedupe_id, group_id
     )
     body_md5 = md5(body, usedforsecurity=False).hexdigest()
     return PreparedMessage(message, body_md5, attributes_md5, system_md5)
@@ -152,20 +152,20 @@ def _fifo_ids(
     An explicit deduplication ID is also added to `headers`, so that consumers receive it.
     """
     check_fifo(params, options)
-    group = _check_token(params.MessageGroupId or "", "MessageGroupId")
+    group_id = _check_token(params.MessageGroupId or "", "MessageGroupId")
     if params.MessageDeduplicationId:
-        dedupe = _check_token(params.MessageDeduplicationId, "MessageDeduplicationId")
-        headers[_DEDUPE_HEADER] = dedupe
+        dedupe_id = _check_token(params.MessageDeduplicationId, "MessageDeduplicationId")
+        headers[_DEDUPE_HEADER] = dedupe_id
     else:
-        dedupe = sha256(body).hexdigest()
+        dedupe_id = sha256(body).hexdigest()
     if options.dedupe_per_group:
-        dedupe = sha256(f"{group}\n{dedupe}".encode()).hexdigest()
-    return group, dedupe
+        dedupe_id = sha256(f"{group_id}\n{dedupe_id}".encode()).hexdigest()
+    return group_id, dedupe_id
 
 
 def _check_characters(body: bytes) -> None:
     if body.translate(_WITHOUT_CONTROLS) != body or (
-        not body.isascii() and any(c in body for c in _NONCHARACTERS)
+        not body.isascii() and any(noncharacter in body for noncharacter in _NONCHARACTERS)
     ):
         raise SqsError(
             "InvalidMessageContents",
@@ -174,7 +174,7 @@ def _check_characters(body: bytes) -> None:
         )
 
 
-def _delay_ms(seconds: int, options: QueueOptions) -> int:
+def _resolve_delay_ms(seconds: int, options: QueueOptions) -> int:
     """Validate a message's `DelaySeconds`, and return the effective delay in milliseconds."""
     if options.is_fifo and seconds:
         raise invalid_value(seconds, "DelaySeconds", _WRONG_QUEUE_TYPE)
@@ -389,9 +389,9 @@ def to_sqs_message(
         text,
     )
     if selection.system and (
-        result := _system_attributes(delivered, body, options, selection.system, region)
+        system_attributes := _system_attributes(delivered, body, options, selection.system, region)
     ):
-        message.Attributes = result
+        message.Attributes = system_attributes
     if (
         selection
         and delivered.headers
@@ -462,7 +462,11 @@ def _system_attributes(
         result["AWSTraceHeader"] = str(headers[_TRACE_HEADER])
     if delivered.source:
         result["DeadLetterQueueSourceArn"] = arn(delivered.source, region)
-    return result if "All" in names else {k: v for k, v in result.items() if k in names}
+    return (
+        result
+        if "All" in names
+        else {name: value for name, value in result.items() if name in names}
+    )
 
 
 def sequence_number(message_id: str) -> str:

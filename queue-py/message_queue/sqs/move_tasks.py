@@ -122,9 +122,9 @@ class MoveTaskActions:
             token_hex(16), now_ms, int(stats["ready"]), target, rate or 0, updated_ms=now_ms
         )
         await self._save_tasks(queue, [task, *tasks])
-        running = asyncio.create_task(self._run(queue, task), name=f"move task of {queue}")
-        self._running.add(running)
-        running.add_done_callback(self._running.discard)
+        runner = asyncio.create_task(self._run(queue, task), name=f"move task of {queue}")
+        self._running.add(runner)
+        runner.add_done_callback(self._running.discard)
         request.respond({"TaskHandle": _encode_handle(queue, task)})
 
     async def list_tasks(self, request: SqsRequest, params: ListMessageMoveTasks) -> None:
@@ -160,38 +160,38 @@ class MoveTaskActions:
         again return to the dead-letter queue, and would otherwise circulate forever.
         """
         saved_s = time()
-        steps_left = MAX_STALLED_STEPS
+        stalled_steps_left = MAX_STALLED_STEPS
         try:
             while task.status == "RUNNING":
                 limit = min(task.rate or BATCH_SIZE, task.to_move - task.moved)
-                moved, reason = await self._move(queue, task, limit) if limit else (0, "")
+                moved, stall_reason = await self._move(queue, task, limit) if limit else (0, "")
                 task.moved += moved
-                steps_left = MAX_STALLED_STEPS if moved else steps_left - 1
+                stalled_steps_left = MAX_STALLED_STEPS if moved else stalled_steps_left - 1
                 stats = await self._cache.stats(queue)
                 sqs_settings = stats["settings"].get("sqs") or {}
                 if sqs_settings.get(attributes.CANCELED_TASK_KEY) == task.id:
                     task.status = "CANCELLED"
                 elif task.moved >= task.to_move:
                     task.status = "COMPLETED"
-                elif not moved and not reason and stats["ready"]:
+                elif not moved and not stall_reason and stats["ready"]:
                     # The remaining messages have no source, because a client sent them here
                     # directly.
                     task.status, task.reason = "FAILED", "CouldNotDetermineMessageSource"
-                elif not moved and not reason:
+                elif not moved and not stall_reason:
                     task.status = "COMPLETED"
-                elif not steps_left:
-                    task.status, task.reason = "FAILED", reason
+                elif not stalled_steps_left:
+                    task.status, task.reason = "FAILED", stall_reason
                 elif time() - saved_s > SAVE_INTERVAL_S:
                     saved_s = time()
                     await self._save_progress(queue, task)
                 if task.status == "RUNNING" and (task.rate or not moved):
                     await asyncio.sleep(STEP_INTERVAL_S)
-        except SqsError as e:
-            task.status, task.reason = "FAILED", e.message
+        except SqsError as error:
+            task.status, task.reason = "FAILED", error.message
         try:
             await self._save_progress(queue, task)
-        except SqsError as e:
-            log.warning("queue %s: cannot save the final state of its move task: %s", queue, e)
+        except SqsError as error:
+            log.warning("queue %s: cannot save the final state of its move task: %s", queue, error)
 
     async def _move(self, queue: str, task: MoveTask, limit: int) -> tuple[int, str]:
         """Move up to `limit` messages.
@@ -251,7 +251,9 @@ class MoveTaskActions:
     async def _save_progress(self, queue: str, task: MoveTask) -> None:
         task.updated_ms = int(time() * 1000)
         tasks = _load_tasks(await self._cache.stats(queue))
-        await self._save_tasks(queue, [task if other.id == task.id else other for other in tasks])
+        await self._save_tasks(
+            queue, [task if stored_task.id == task.id else stored_task for stored_task in tasks]
+        )
 
     async def _save_tasks(self, queue: str, tasks: list[MoveTask]) -> None:
         await self._update_settings(
@@ -266,8 +268,8 @@ class MoveTaskActions:
     async def _require_queue(self, queue: str, parameter: str) -> dict[str, Any]:
         try:
             return await self._cache.stats(queue)
-        except SqsError as e:
-            if e.shape != "QueueDoesNotExist":
+        except SqsError as error:
+            if error.shape != "QueueDoesNotExist":
                 raise
             message = (
                 f"The resource that you specified for the {parameter} parameter doesn't exist."

@@ -59,16 +59,16 @@ def read_form(body: bytes) -> dict[str, Any]:
         fields = parse_qsl(
             body.decode(), keep_blank_values=True, errors="strict", max_num_fields=MAX_FIELDS
         )
-    except ValueError as e:
-        raise SqsError("MalformedQueryString", f"The body is not a valid form: {e}") from None
+    except ValueError as error:
+        raise SqsError("MalformedQueryString", f"The body is not a valid form: {error}") from None
     for name, value in fields:
-        *parents, last = name.split(".", 6)
-        inner = result
+        *parents, leaf_name = name.split(".", 6)
+        parent = result
         for part in parents:
-            inner = inner.setdefault(part, {})
-            if not isinstance(inner, dict):
+            parent = parent.setdefault(part, {})
+            if not isinstance(parent, dict):
                 raise invalid_parameter(f"{name} conflicts with another parameter.")
-        inner[last] = value
+        parent[leaf_name] = value
     return result
 
 
@@ -82,18 +82,18 @@ def to_json_parameters(form: Mapping[str, Any]) -> dict[str, Any]:
         elif name in _LISTS:
             result[_LISTS[name]] = [
                 to_json_parameters(item) if isinstance(item, dict) else item
-                for item in _numbered(value)
+                for item in _sort_numbered_fields(value)
             ]
         elif name in _MAPS:
             field, key = _MAPS[name]
-            pairs = [item for item in _numbered(value) if isinstance(item, dict)]
+            pairs = [item for item in _sort_numbered_fields(value) if isinstance(item, dict)]
             result[field] = {str(item.get(key, "")): item.get("Value", "") for item in pairs}
     if "Tags" in result:
         result["tags"] = result["Tags"]  # CreateQueue spells this parameter in lowercase.
     return result
 
 
-def _numbered(fields: Mapping[str, Any]) -> list[Any]:
+def _sort_numbered_fields(fields: Mapping[str, Any]) -> list[Any]:
     """Return the values of the fields `1`, `2`, … in numeric order."""
     if not all(name.isascii() and name.isdecimal() and len(name) < 10 for name in fields):
         raise invalid_parameter("List elements must be numbered, starting from 1.")
@@ -112,7 +112,7 @@ class QueryRequest(SqsRequest):
     def respond(self, result: object) -> None:
         """Send a successful response."""
         action = self._action
-        content = "".join(_elements(msgspec.to_builtins(result), f"{action}ResultEntry"))
+        content = "".join(_render_elements(msgspec.to_builtins(result), f"{action}ResultEntry"))
         # boto3 1.26 requires this element even when it is empty.
         content = f"<{action}Result>{content}</{action}Result>"
         metadata = f"<RequestId>{_escape_text(self.http_request.request_id)}</RequestId>"
@@ -140,23 +140,23 @@ class QueryRequest(SqsRequest):
         self.http_request.respond(f'<?xml version="1.0"?>{text}'.encode(), status, headers, _XML)
 
 
-def _elements(fields: Mapping[str, Any], success_element: str) -> Iterator[str]:
+def _render_elements(fields: Mapping[str, Any], success_element: str) -> Iterator[str]:
     """Yield the XML elements for `fields`. `success_element` names a batch's successful entries."""
     for name, value in fields.items():
         element, key = _REPEATED.get(name, (success_element if name == "Successful" else name, ""))
         if isinstance(value, dict) and key:
             for map_key, item in value.items():
-                yield f"<{element}><{key}>{_escape_text(map_key)}</{key}>{_element('Value', item)}"
+                yield f"<{element}><{key}>{_escape_text(map_key)}</{key}>{_render_element('Value', item)}"
                 yield f"</{element}>"
         elif isinstance(value, list):
-            yield from (_element(element, item) for item in value)
+            yield from (_render_element(element, item) for item in value)
         else:
-            yield _element(element, value)
+            yield _render_element(element, value)
 
 
-def _element(name: str, value: Any) -> str:
+def _render_element(name: str, value: Any) -> str:
     if isinstance(value, dict):
-        return f"<{name}>{''.join(_elements(value, ''))}</{name}>"
+        return f"<{name}>{''.join(_render_elements(value, ''))}</{name}>"
     if isinstance(value, bool):
         value = "true" if value else "false"
     return f"<{name}>{_escape_text(str(value))}</{name}>"

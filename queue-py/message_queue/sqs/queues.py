@@ -57,8 +57,8 @@ class QueueActions:
         defaults = dict(attributes.NEW_QUEUE_SETTINGS)
         try:
             stats = await self._cache.stats(name)
-        except SqsError as e:
-            if e.shape != "QueueDoesNotExist":
+        except SqsError as error:
+            if error.shape != "QueueDoesNotExist":
                 raise
         else:
             settings = msgspec.convert(stats["settings"], Settings)
@@ -80,7 +80,7 @@ class QueueActions:
             del defaults["retention_ms"]
         now_s = int(time())
         changes = {**defaults, **attributes.to_settings_changes(requested, now_s)}
-        changes["sqs"] |= {attributes.CREATED_KEY: str(now_s), **_stored_tags(name, params.tags)}
+        changes["sqs"] |= {attributes.CREATED_KEY: str(now_s), **_prepare_tags(name, params.tags)}
         await self._apply_changes(request, name, requested, changes)
         request.respond({"QueueUrl": request.queue_url(name)})
 
@@ -93,7 +93,9 @@ class QueueActions:
         """Handle `ListQueues`."""
         targets = await self._cache.dead_letter_queues()
         names = [name for name in targets if name.startswith(params.QueueNamePrefix)]
-        request.respond(_page(request, "QueueUrls", names, params.MaxResults, params.NextToken))
+        request.respond(
+            _build_page(request, "QueueUrls", names, params.MaxResults, params.NextToken)
+        )
 
     async def list_sources(self, request: SqsRequest, params: ListDeadLetterSourceQueues) -> None:
         """Handle `ListDeadLetterSourceQueues`."""
@@ -101,7 +103,7 @@ class QueueActions:
         await self._cache.stats(queue)
         targets = await self._cache.dead_letter_queues()
         names = [name for name, target in targets.items() if target == queue]
-        page = _page(request, "queueUrls", names, params.MaxResults, params.NextToken)
+        page = _build_page(request, "queueUrls", names, params.MaxResults, params.NextToken)
         request.respond({"queueUrls": [], **page})
 
     async def get_attributes(self, request: SqsRequest, params: GetQueueAttributes) -> None:
@@ -147,8 +149,8 @@ class QueueActions:
         """Raise `SqsError` unless `queue` may use `target` as its dead-letter queue."""
         try:
             stats = await self._cache.stats(target)
-        except SqsError as e:
-            if e.shape != "QueueDoesNotExist":
+        except SqsError as error:
+            if error.shape != "QueueDoesNotExist":
                 raise
             raise invalid_value(
                 target, "RedrivePolicy", "Dead letter target does not exist."
@@ -156,10 +158,14 @@ class QueueActions:
         if queue.endswith(".fifo") != target.endswith(".fifo"):
             reason = "Dead-letter queue must be same type of queue as the source."
             raise invalid_value(target, "RedrivePolicy", reason)
-        stored = stats["settings"].get("sqs") or {}
-        allowed = attributes.parse_redrive_allow_policy(stored.get("RedriveAllowPolicy", ""))
-        sources = {attributes.queue_from_arn(source_arn) for source_arn in allowed.sourceQueueArns}
-        if allowed.redrivePermission != "allowAll" and queue not in sources:
+        sqs_settings = stats["settings"].get("sqs") or {}
+        allow_policy = attributes.parse_redrive_allow_policy(
+            sqs_settings.get("RedriveAllowPolicy", "")
+        )
+        sources = {
+            attributes.queue_from_arn(source_arn) for source_arn in allow_policy.sourceQueueArns
+        }
+        if allow_policy.redrivePermission != "allowAll" and queue not in sources:
             reason = f"Queue {arn(target, request.region)} does not allow {queue} to redrive to it."
             raise invalid_value(target, "RedrivePolicy", reason)
 
@@ -178,8 +184,8 @@ class QueueActions:
         if not params.Tags:
             raise missing_parameter("Tags")
         existing = attributes.tags_of(stats["settings"])
-        _stored_tags(queue, {**existing, **params.Tags})  # Check the limits for the combined tags.
-        await self._apply_changes(request, queue, {}, {"sqs": _stored_tags(queue, params.Tags)})
+        _prepare_tags(queue, {**existing, **params.Tags})  # Check the limits for the combined tags.
+        await self._apply_changes(request, queue, {}, {"sqs": _prepare_tags(queue, params.Tags)})
         request.respond({})
 
     async def untag(self, request: SqsRequest, params: UntagQueue) -> None:
@@ -212,7 +218,7 @@ class QueueActions:
         request.respond({})
 
 
-def _stored_tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
+def _prepare_tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
     """Validate tags, and return them with the keys under which they are stored."""
     if len(tags) > attributes.MAX_TAGS:
         raise invalid_parameter(f"Too many tags added for queue {queue}.")
@@ -224,7 +230,7 @@ def _stored_tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
     return {attributes.TAG_PREFIX + key: value for key, value in tags.items()}
 
 
-def _page(
+def _build_page(
     request: SqsRequest, field: str, names: list[str], limit: int | None, token: str
 ) -> dict[str, object]:
     """Return one page of queue URLs, sorted by name and starting after the name in `token`."""

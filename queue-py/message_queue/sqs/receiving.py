@@ -93,7 +93,7 @@ class ReceiveActions:
         options = self._cache.get(queue)
         if options is None:
             return self._receive_uncached(request, queue, params)
-        operation = _consume_operation(queue, params, options)
+        operation = _build_consume(queue, params, options)
         if not request.http_request.is_open:
             return None
         delivered = (
@@ -111,7 +111,7 @@ class ReceiveActions:
     ) -> None:
         options = await self._cache.fetch(queue)
         await self._wait_and_deliver(
-            request, _consume_operation(queue, params, options), params, options
+            request, _build_consume(queue, params, options), params, options
         )
 
     async def _wait_and_deliver(
@@ -137,16 +137,14 @@ class ReceiveActions:
         queue = request.queue_name(params.QueueUrl)
         if self._cache.get(queue) is None:
             return self._delete_uncached(request, queue, params)
-        self._service.begin(
-            _ack_operation(queue, params), partial(request.complete, _delete_result)
-        )
+        self._service.begin(_build_ack(queue, params), partial(request.complete, _delete_result))
         return None
 
     async def _delete_uncached(
         self, request: SqsRequest, queue: str, params: DeleteMessage
     ) -> None:
         await self._cache.fetch(queue)
-        request.complete(_delete_result, await self._service.execute(_ack_operation(queue, params)))
+        request.complete(_delete_result, await self._service.execute(_build_ack(queue, params)))
 
     async def delete_batch(self, request: SqsRequest, params: DeleteMessageBatch) -> None:
         """Handle `DeleteMessageBatch`."""
@@ -159,7 +157,7 @@ class ReceiveActions:
             try:
                 handle = parse_handle(entry.ReceiptHandle, queue)
             except SqsError:
-                outcomes[entry.Id] = _bad_handle(entry.Id, entry.ReceiptHandle)
+                outcomes[entry.Id] = _bad_handle_entry(entry.Id, entry.ReceiptHandle)
             else:
                 by_partition.setdefault(handle.partition, []).append((entry.Id, handle))
         operations = [
@@ -202,7 +200,10 @@ class ReceiveActions:
         queue = await self._require_queue(request.queue_name(params.QueueUrl))
         check_entries(params.Entries, "ChangeMessageVisibility")
         errors = await asyncio.gather(
-            *(self._extend(queue, e.ReceiptHandle, e.VisibilityTimeout) for e in params.Entries),
+            *(
+                self._extend(queue, entry.ReceiptHandle, entry.VisibilityTimeout)
+                for entry in params.Entries
+            ),
             return_exceptions=True,
         )
         outcomes: dict[str, ErrorEntry | None] = {}
@@ -240,7 +241,7 @@ class ReceiveActions:
         return queue
 
 
-def _consume_operation(queue: str, params: ReceiveMessage, options: QueueOptions) -> Consume:
+def _build_consume(queue: str, params: ReceiveMessage, options: QueueOptions) -> Consume:
     if not 1 <= params.MaxNumberOfMessages <= MAX_MESSAGES:
         reason = f"Must be between 1 and {MAX_MESSAGES}, if provided."
         raise invalid_value(params.MaxNumberOfMessages, "MaxNumberOfMessages", reason)
@@ -290,7 +291,7 @@ def _receive_result(
     }
 
 
-def _ack_operation(queue: str, params: DeleteMessage) -> Settle:
+def _build_ack(queue: str, params: DeleteMessage) -> Settle:
     partition, lsn, receipt = parse_handle(params.ReceiptHandle, queue)
     return Settle(partition, (lsn,), (receipt,))
 
@@ -305,7 +306,7 @@ def _delete_result(response: Response) -> Mapping[str, object]:
     return {}
 
 
-def _bad_handle(entry_id: str, handle: str) -> ErrorEntry:
+def _bad_handle_entry(entry_id: str, handle: str) -> ErrorEntry:
     message = f'The input receipt handle "{handle}" is not a valid receipt handle.'
     return ErrorEntry(entry_id, bad_receipt().code, message)
 

@@ -61,8 +61,8 @@ class SqsRequest:
             if response.status >= 400:
                 raise to_sqs_error(response)
             self.respond(make_result(response))
-        except SqsError as e:
-            self.reject(e)
+        except SqsError as error:
+            self.reject(error)
         except Exception:
             log.exception("unexpected error (request %s)", self.http_request.request_id)
             self.reject(SqsError("InternalFailure", "Internal error", 500))
@@ -76,8 +76,8 @@ class SqsRequest:
 
     def queue_url(self, queue: str) -> str:
         """Return a queue's URL, based on the address to which the client sent this request."""
-        forwarded = self.http_request.headers.get("X-Forwarded-Proto")
-        scheme = forwarded if forwarded in ("http", "https") else self.scheme
+        forwarded_scheme = self.http_request.headers.get("X-Forwarded-Proto")
+        scheme = forwarded_scheme if forwarded_scheme in ("http", "https") else self.scheme
         host = self.http_request.headers.get("Host", "")
         return f"{scheme}://{host}/{ACCOUNT}/{quote(queue, safe='')}"
 

@@ -85,21 +85,21 @@ class SendActions:
                 f"Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. You have sent "
                 f"{size} bytes.",
             )
-        valid: list[tuple[str, PreparedMessage]] = []
+        valid_entries: list[tuple[str, PreparedMessage]] = []
         errors: list[ErrorEntry] = []
         for entry in params.Entries:
             check_fifo(entry, options)  # A missing FIFO parameter fails the whole batch.
         for entry in params.Entries:
             try:
-                valid.append((entry.Id, prepare_message(entry, options)))
-            except SqsError as e:
-                errors.append(error_entry(entry.Id, e))
-        if not valid:
+                valid_entries.append((entry.Id, prepare_message(entry, options)))
+            except SqsError as error:
+                errors.append(error_entry(entry.Id, error))
+        if not valid_entries:
             request.respond(BatchResult([], errors))
             return
-        messages = tuple(prepared.message for _, prepared in valid)
+        messages = tuple(prepared.message for _, prepared in valid_entries)
         response = await self._service.execute(Produce(queue, messages, batch=True))
-        request.complete(partial(_batch_result, valid, errors, options.is_fifo), response)
+        request.complete(partial(_batch_result, valid_entries, errors, options.is_fifo), response)
 
 
 def _single_result(prepared: PreparedMessage, is_fifo: bool, response: Response) -> SendResult:
@@ -110,13 +110,15 @@ def _single_result(prepared: PreparedMessage, is_fifo: bool, response: Response)
 
 
 def _batch_result(
-    valid: Sequence[tuple[str, PreparedMessage]],
+    valid_entries: Sequence[tuple[str, PreparedMessage]],
     errors: Sequence[ErrorEntry],
     is_fifo: bool,
     response: Response,
 ) -> BatchResult:
     results = []
-    for (entry_id, prepared), message_id in zip(valid, _decode_ids(response.body).ids, strict=True):
+    for (entry_id, prepared), message_id in zip(
+        valid_entries, _decode_ids(response.body).ids, strict=True
+    ):
         result = _send_result(prepared, message_id, is_fifo)
         result.Id = entry_id
         results.append(result)

@@ -56,7 +56,7 @@ def authorize(tokens: Tokens, request: Request, permission: Permission) -> None:
     canonical_text = canonical_request(request, match["names"].split(";"))
     request_hash = sha256(canonical_text.encode("utf-8", "surrogateescape")).hexdigest()
     string_to_sign = "\n".join((_ALGORITHM, timestamp, match["scope"], request_hash))
-    mac = _signer(access_key.secret_key, match["date"], match["region"]).copy()
+    mac = _create_signer(access_key.secret_key, match["date"], match["region"]).copy()
     mac.update(string_to_sign.encode())
     if not compare_digest(mac.hexdigest(), match["signature"]):
         raise SqsError(
@@ -113,7 +113,7 @@ def _canonical_target(target: str) -> str:
 
 
 @lru_cache(maxsize=256)
-def _signer(secret: str, date: str, region: str) -> HMAC:
+def _create_signer(secret: str, date: str, region: str) -> HMAC:
     """Return an HMAC initialized with the signing key, which is valid for a whole day."""
     key = f"AWS4{secret}".encode()
     for part in (date, region, "sqs", "aws4_request"):
