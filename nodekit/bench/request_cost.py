@@ -133,11 +133,15 @@ def run_server(name: str, listener: socket.socket) -> None:
 def read_cpu_time_s(pid: int) -> float:
     """Return the user and system CPU time that a process has used, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    # These are utime and stime, in clock ticks. See proc(5).
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 async def generate_load(port: int, kind: str, seconds: float) -> int:
-    """Send requests for `seconds` and return how many completed."""
+    """Send requests for `seconds` and return how many completed.
+
+    `kind` is "GET" or "POST". Any other value sends a POST whose body is in a separate packet.
+    """
     deadline_s = time.monotonic() + seconds
     completed = 0
 
@@ -181,7 +185,7 @@ def main() -> None:
             server.start()
             port = listener.getsockname()[1]
             for kind in kinds:
-                uvloop.run(generate_load(port, kind, 0.2))
+                uvloop.run(generate_load(port, kind, 0.2))  # Warm up before measuring.
                 before_s = read_cpu_time_s(server.pid or 0)
                 completed = uvloop.run(generate_load(port, kind, options.seconds))
                 cost_us = (read_cpu_time_s(server.pid or 0) - before_s) / completed * 1e6

@@ -21,7 +21,7 @@ from . import process_trees
 from .terminal import echo
 
 GRACE_S = 5.0  # Time between SIGTERM and SIGKILL.
-EXIT_CANNOT_RUN = 126  # These exit codes follow the conventions of shells.
+EXIT_CANNOT_RUN = 126  # 126 and 127 are the exit codes that shells use.
 EXIT_NOT_FOUND = 127
 EXIT_SIGNAL_BASE = 128  # Added to the signal number.
 
@@ -51,6 +51,7 @@ class _Child:
                 self._job = process_trees.Job(process.pid)
 
     def send_signal(self, signum: int) -> None:
+        """Send a signal to the command and its descendants. On Windows, kill them instead."""
         if sys.platform == "win32":
             if self._job is not None:
                 self._job.kill()
@@ -66,6 +67,7 @@ class _Child:
                 os.killpg(self.process.pid, signum)
 
     async def terminate(self) -> None:
+        """Send SIGTERM, and then SIGKILL once the command has exited or `GRACE_S` has passed."""
         self.send_signal(signal.SIGTERM)
         with suppress(TimeoutError):
             async with asyncio.timeout(GRACE_S):
@@ -75,6 +77,7 @@ class _Child:
         await self.process.wait()
 
     def release(self) -> None:
+        """Stop tracking the descendants, so that on Windows they can outlive this process."""
         if sys.platform == "win32" and self._job is not None:
             self._job.release()
 
@@ -83,7 +86,7 @@ class CommandRunner:
     """A helper that runs commands and forwards signals to them.
 
     Attributes:
-        last_signal: The number of the last signal received, or 0.
+        last_signal: The number of the last signal received, or 0 if none has been received.
         signaled: An event that is set by the first signal.
     """
 
@@ -93,8 +96,8 @@ class CommandRunner:
         self._task = task
         self._running: set[_Child] = set()
         # On a terminal, a command stays in this process group, so that it can read input and
-        # receives Ctrl-C directly. Otherwise it gets its own group, which also contains its
-        # descendants.
+        # receives Ctrl-C directly. Without a terminal, the command gets its own process group, so
+        # that one signal reaches all its descendants.
         self._in_foreground = _owns_terminal()
 
     async def run(
@@ -148,6 +151,7 @@ class CommandRunner:
             self._running.discard(child)
             child.release()
         code = process.returncode or 0
+        # A negative return code is the negated number of the signal that killed the process.
         return code if code >= 0 else EXIT_SIGNAL_BASE - code
 
     def handle_signal(self, signum: int) -> None:
@@ -156,7 +160,8 @@ class CommandRunner:
         self.signaled.set()
         if not self._running:
             self._task.cancel()
-        # The terminal has already sent keyboard signals to the group.
+        # The terminal sends keyboard signals to the whole foreground process group, so forwarding
+        # them would deliver them twice.
         if not (self._in_foreground and signum in _KEYBOARD_SIGNALS):
             for child in self._running:
                 child.send_signal(signum)
@@ -208,6 +213,7 @@ def parent_death_prefix() -> tuple[str, ...]:
 
 
 def _owns_terminal() -> bool:
+    """Return whether standard input is a terminal and this process is in its foreground."""
     if sys.platform == "win32":
         return sys.stdin.isatty()
     try:

@@ -23,9 +23,11 @@ T = TypeVar("T")
 
 RETRY_TIMEOUT_S = 2.0
 POSIX_RETRY_TIMEOUT_S = 0.05  # Outside Windows, permission errors are rarely transient.
-# Access denied, sharing violation and lock violation. Another process has the file open briefly.
+# The Windows error codes for access denied, sharing violation and lock violation. They usually mean
+# that another process has the file open briefly, so a retry can succeed.
 _WINDOWS_BUSY_ERRORS = frozenset({5, 32, 33})
-# Errors from file systems without F_FULLFSYNC, such as network drives and some external disks.
+# Errors that mean that a file system does not support an operation, such as F_FULLFSYNC or hard
+# links. Network drives and some external disks report them.
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EINVAL, errno.ENOTTY, errno.ENOSYS})
 _CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0)
 _FULL_SYNC: int | None = None if sys.platform == "win32" else getattr(fcntl, "F_FULLFSYNC", None)
@@ -99,7 +101,8 @@ def sync(descriptor: int) -> None:
     if sys.platform == "win32":
         os.fsync(descriptor)
         return
-    if _FULL_SYNC is not None:  # On macOS, fsync only reaches the drive's cache.
+    # macOS needs F_FULLFSYNC, because its fsync only reaches the drive's cache.
+    if _FULL_SYNC is not None:
         try:
             fcntl.fcntl(descriptor, _FULL_SYNC)
         except OSError as e:
@@ -231,6 +234,8 @@ if sys.platform == "win32":
         advapi32 = ctypes.WinDLL("advapi32", use_last_error=True)
         local_free = ctypes.WinDLL("kernel32").LocalFree
         local_free.argtypes = [ctypes.c_void_p]
+        # In SDDL, "D:P" blocks inherited entries and "A;...;FA" allows full access. "OICI"
+        # passes an entry on to a directory's contents.
         inherit = "OICI" if path.is_dir() else ""
         sddl = "D:P" + "".join(f"(A;{inherit};FA;;;{sid})" for sid in ("OW", "BA", "SY"))
         descriptor = ctypes.c_void_p()

@@ -24,7 +24,9 @@ from .process import tune_garbage_collector
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-MIN_OFFLOAD_TOKENS = 4096  # Parsing takes at most a microsecond per token.
+# Smaller documents are parsed in the node's own process. Each JSON token takes at most a
+# microsecond.
+MIN_OFFLOAD_TOKENS = 4096
 _WORKER_SCRIPT = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve; serve()"
 
 
@@ -43,7 +45,8 @@ def is_expensive_to_parse(text: bytes) -> bool:
     """Return whether parsing `text` might block the event loop for more than a few milliseconds."""
     if len(text) < MIN_OFFLOAD_TOKENS:
         return False
-    # replace() skips from match to match and stops at the limit, whereas count() reads every byte.
+    # Estimate the number of JSON tokens by removing delimiters. replace() skips from match to match
+    # and stops at the limit, whereas count() reads every byte.
     delimiters = (b",", b"[", b"{", b"\\")
     token_count = sum(
         len(text) - len(text.replace(delimiter, b"", MIN_OFFLOAD_TOKENS))

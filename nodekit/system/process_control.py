@@ -111,8 +111,10 @@ if sys.platform == "win32":
         """Send Ctrl-C to the console of each process.
 
         A process can be attached to only one console at a time, so this function runs in a helper
-        process that can give up its own. Wine delivers the event to the caller's process group
-        instead of the console, so there it reaches only processes of the same `wine` command.
+        process that can detach from its own console.
+
+        Wine delivers the event to the caller's process group instead of the console. Under Wine,
+        the event therefore reaches only processes that the same `wine` command started.
         """
         _kernel32.FreeConsole()
         for pid in pids:
@@ -120,7 +122,7 @@ if sys.platform == "win32":
             if _kernel32.AttachConsole(pid):
                 # The event reaches every process on the console, so this one must ignore it.
                 _kernel32.SetConsoleCtrlHandler(None, True)
-                _kernel32.GenerateConsoleCtrlEvent(0, 0)
+                _kernel32.GenerateConsoleCtrlEvent(0, 0)  # CTRL_C_EVENT, to all processes.
                 _kernel32.FreeConsole()
 
 else:
@@ -139,6 +141,7 @@ else:
                 return None
             # The command name may contain spaces and parentheses, so split after the last ")".
             fields = stat.rpartition(")")[2].split()
+            # Field 0 is the state (Z is zombie, X is dead), and field 19 is the start time.
             return None if fields[0] in "ZX" else fields[19]
         columns = command_output(["ps", "-o", "stat=,lstart=", "-p", str(pid)]).split(None, 1)
         if len(columns) < 2 or columns[0].startswith("Z"):

@@ -59,9 +59,10 @@ class FakeNode:
             raise KeyError(request.target)
 
         async def coroutine_handler(request: Request) -> None:
-            """Block if the request has no query, and otherwise respond.
+            """Block until canceled if the request has no query string, and otherwise respond.
 
-            The query `fail` raises an error instead, and `forget` returns without a response.
+            With the query parameter `fail`, raise an error instead. With `forget`, return without a
+            response.
             """
             self.pending.append(request)
             try:
@@ -117,7 +118,10 @@ async def serving(
 
 
 async def send_raw(port: int, *packets: bytes, end: bytes = b"") -> bytes:
-    """Send each packet separately, and read until `end` or until the server closes."""
+    """Send each packet separately, and return the response.
+
+    Read until `end` arrives or, if `end` is empty, until the server closes the connection.
+    """
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     for packet in packets:
         writer.write(packet)

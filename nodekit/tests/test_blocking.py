@@ -36,7 +36,10 @@ class LostError(Exception):
 
 
 class Client:
-    """A fake asynchronous client that records its lifecycle in `log`."""
+    """A fake asynchronous client that records its lifecycle in `log`.
+
+    If `port` is not 0, the client also opens a TCP connection to that port.
+    """
 
     def __init__(self, name: str, *, port: int = 0) -> None:
         self.name = name
@@ -70,7 +73,10 @@ class Client:
 
     @asynccontextmanager
     async def hold(self, name: str, *, lost: bool = False) -> AsyncIterator[tuple[str, ...]]:
-        """Yield the names held by this block and all enclosing blocks."""
+        """Yield the names held by this block and all enclosing blocks.
+
+        With `lost`, cancel the block after a moment and raise `LostError`, as a lost lock would.
+        """
         _held_names.set((*_held_names.get(), name))
         task = asyncio.current_task()
         assert task is not None
@@ -215,7 +221,7 @@ def test_child_forked_inside_block_does_not_exit_context_manager(
             for _ in client.count(2):
                 pid = os.fork()
                 break
-        code = 7
+        code = 7  # An arbitrary exit code, which shows that the blocks raised no error.
     finally:
         if not pid:
             os._exit(code)

@@ -97,7 +97,7 @@ class Peer:
 
 @asynccontextmanager
 async def pair(one: Peer, two: Peer) -> AsyncIterator[None]:
-    """Serve both nodes and connect `one` to `two`."""
+    """Serve both nodes and connect `one` to `two`, whose node ID must be "two"."""
     async with one.serving(), two.serving():
         one.links.connect({"two": two.url})
         yield
@@ -194,6 +194,7 @@ async def test_handshake_failure_is_logged_on_both_sides(
 
 
 async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The initiator must check the acceptor's proof, even if the acceptor checks nothing."""
     one, two = Peer("one"), Peer("two", secret=b"none")
     verify = two.links._verify_handshake
 
@@ -316,6 +317,7 @@ async def test_silent_peer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> N
 
 async def test_drained_applies_backpressure_and_reports_closure() -> None:
     one, two = Peer("one"), Peer("two")
+    # Send more 1 MiB messages than the outbox can hold.
     count = (connections.OUTBOX_BYTES >> 20) + 16
     async with pair(one, two):
         await wait_until(lambda: one.up)

@@ -82,7 +82,7 @@ def test_large_invalid_body_is_rejected_without_full_decode(end: bytes, message:
     tracemalloc.start()
     try:
         assert message in str(decode_error(body))
-        # A full decode needs 25 times the size.
+        # Decoding the whole body would allocate 25 times its size.
         assert tracemalloc.get_traced_memory()[1] < 5 * len(body)
     finally:
         tracemalloc.stop()

@@ -29,6 +29,7 @@ def parse_with_llhttp(head: bytes) -> dict[str, str]:
     "replacement", [b"7", b"x", b" ", b"\t", b"\r", b"\n", b"\0", b"\xe9", b"\r\n:"]
 )
 def test_modified_head_is_parsed_correctly_or_rejected(replacement: bytes) -> None:
+    """Overwrite each position in the headers, while the original's layout is in the cache."""
     accepted = 0
     for offset in range(SIGNED.index(b"Host"), len(SIGNED) - 4 - len(replacement) + 1):
         assert parse_head(SIGNED, len(SIGNED)) is not None
@@ -41,4 +42,5 @@ def test_modified_head_is_parsed_correctly_or_rejected(replacement: bytes) -> No
             assert fields.length == int(expected["content-length"])
             assert fields.request_id == expected["x-request-id"]
             assert (fields.authorization or "").strip(" \t") == expected["authorization"]
+    # Only replacements that are legal in a header value can produce a valid head.
     assert bool(accepted) == (replacement in (b"7", b"x", b" ", b"\t", b"\xe9"))

@@ -76,9 +76,9 @@ def test_config_error_prints_one_line_and_exits_with_2(capsys: pytest.CaptureFix
     ("soft", "hard", "requested", "max_connections"),
     [
         (1024, 1 << 20, 1 << 16, 49152),
-        (1024, 1024, None, 768),
+        (1024, 1024, None, 768),  # None means that the limit is left unchanged.
         (1 << 17, 1 << 17, None, 98304),
-        (256, -1, 1 << 16, 49152),
+        (256, -1, 1 << 16, 49152),  # -1 is RLIM_INFINITY on Linux.
     ],
 )
 def test_descriptor_limit_is_raised_with_a_reserve(

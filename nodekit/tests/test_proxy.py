@@ -61,7 +61,7 @@ async def test_proxy_queries_and_forwards_with_client_token() -> None:
                 return int(raw.split()[1]), json.loads(raw.partition(b"\r\n\r\n")[2])
 
             _, nodes = await send("GET /nodes")
-            # The error string is a released value that clients may match on.
+            # Clients may match on the error string, so its wording must not change.
             assert nodes["nodes"] == [
                 {"id": "a", "url": "http://a", "status": {"id": "a"}},
                 {"id": "b", "url": peer_urls["b"], "status": {"id": "b"}},

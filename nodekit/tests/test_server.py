@@ -29,6 +29,7 @@ from nodekit.http.unconfirmed_responses import UnconfirmedResponses
 from nodekit.tests.support import Counters, FakeNode, normalize, send_raw, serving, wait_until
 
 HOST = b"Host: a\r\n"
+# The server closes the connection after this request, so a test can read until EOF.
 FINAL_REQUEST = b"GET /read?key=last HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n"
 
 
@@ -310,6 +311,7 @@ async def test_expect_100_continue() -> None:
 async def test_timeouts_close_slow_idle_and_non_reading_clients() -> None:
     node = FakeNode()
     async with serving(node.api()) as (server, port):
+        # Each client is a (reader, writer) pair.
         slow, silent, not_reading, waiting = [
             await asyncio.open_connection("127.0.0.1", port) for _ in range(4)
         ]
@@ -397,6 +399,7 @@ async def test_bytearray_input_from_windows_loop_is_accepted() -> None:
         connection.data_received(bytearray(get(b"/aiohttp")))  # type: ignore[arg-type]
 
 
+# An unknown header forces the aiohttp path.
 @pytest.mark.parametrize("extra_header", [b"", b"X-Other: 1\r\n"])
 @pytest.mark.parametrize(
     ("error", "undo_count"),

@@ -124,6 +124,7 @@ def test_non_loopback_address_requires_tokens_on_new_node(tmp_path: Path) -> Non
     load(data_dir_flag, f"--tokens_file={tmp_path / 'tokens'}").check_tokens("--addr", wildcard)
     with pytest.raises(ConfigError, match="non-loopback address: set --tokens_file"):
         load(data_dir_flag, CLUSTER_SECRET="s").check_tokens("--addr", wildcard)
+    # A node with an existing data directory is exempt, so that it still starts after an upgrade.
     (tmp_path / "identity.json").write_text("{}")
     load(data_dir_flag, CLUSTER_SECRET="s").check_tokens("--addr", wildcard)
 

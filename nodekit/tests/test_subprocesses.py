@@ -15,7 +15,8 @@ import pytest
 from nodekit.cli import subprocesses
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="requires sh and POSIX signals")
-# Starts a child that ignores SIGTERM and stays connected to the port in argv[1] until it dies.
+# A script that starts a child process. The child ignores SIGTERM and stays connected to the port in
+# argv[1], so the connection closes only when the child has been killed.
 SPAWN_STUBBORN_CHILD = """
 import subprocess, sys
 child_script = '''

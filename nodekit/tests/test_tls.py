@@ -24,7 +24,10 @@ Credentials = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 
 
 def make_certificate(name: str, issuer: Credentials | None = None) -> Credentials:
-    """Create a certificate without a key usage extension, as `openssl req -x509` does."""
+    """Create a certificate and its key. Without `issuer`, the certificate is a self-signed CA.
+
+    Like a certificate from `openssl req -x509`, it has no key usage extension.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
@@ -67,6 +70,7 @@ def test_encrypted_key_is_rejected_without_prompt(tmp_path: Path) -> None:
 
 
 async def is_trusted(tls: TlsContexts) -> bool:
+    """Return whether the client context trusts the server context, by sending requests over TLS."""
     async with serving(FakeNode().api(), tls.server) as (server, port):
         try:
             reader, writer = await asyncio.open_connection(

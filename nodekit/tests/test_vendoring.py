@@ -35,7 +35,7 @@ def test_no_private_name_of_a_dependency_is_used(module: Path) -> None:
 
 
 def _private(names: set[str]) -> set[str]:
-    documented = {"_", "_exit"}  # os._exit
+    documented = {"_", "_exit"}  # os._exit is a documented API despite its underscore.
     return {n for n in names - documented if n.startswith("_") and not n.endswith("__")}
 
 
