@@ -11,9 +11,9 @@ one step produces for a client is sent as one frame.
 The numbers of connections, subscriptions and items in flight are limited, and so is credit. If a
 client does not read its output, the server stops reading the client's input.
 
-When a connection closes, deliveries that were not yet written to it are undone. Deliveries
-that were written stay leased until their leases expire, so the client can reconnect to any node and
-ack or nack them.
+When a connection closes, deliveries that were not yet written to it are undone. Deliveries that
+were written stay leased until their leases expire, so the client can reconnect to any node and ack
+or nack them.
 """
 
 from __future__ import annotations

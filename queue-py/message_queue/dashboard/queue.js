@@ -14,13 +14,13 @@ const RING_REFRESH_EVENTS = 20; // reload the ring after this many metrics event
 
 let nodes = []; // the status that each node reports
 let ring = null;
-let queues = { queues: [], matching: 0, messages: 0, at: 0 };
+let queues = { queues: [], matching: 0, messages: 0, at: 0 }; // the response of GET /overview, and the time at which it arrived
 let listQuery = { search: "", by: "depth" };
 let depths = new Map(); // queue name -> recent depth samples
 let highlighted = null; // address of the node under the mouse pointer
-let lastReplication = "";
+let lastReplication = ""; // the replication counters of the last metrics ("figures") event, as JSON
 let eventCount = 0;
-let changes = ""; // the nodes' change counters when the queues were last loaded
+let changes = ""; // the nodes' change counters when the queues were last loaded, or "" to force a reload
 
 let name = ""; // name of the open queue, or "" in the list view
 let detail = null; // statistics of the open queue
@@ -62,7 +62,7 @@ const nodesLoader = new Loader(async () => {
   changes = counters;
   const rows = name ? (detail ? [detail] : []) : queues.queues;
   depths = new Map(rows.map((queue) => [queue.queue, depthHistory(queue).slice(-HISTORY_LENGTH)]));
-  return queues.cpu_ms > 10 && !name ? 2900 : 900;
+  return queues.cpu_ms > 10 && !name ? 2900 : 900; // Poll less often when listing the queues is expensive.
 });
 
 const queuesLoader = new Loader(async (isCurrent) => {
@@ -245,7 +245,7 @@ function QueueDetail() {
   if (!detail) return html`<section>${head}${detailError && html`<p class="bad" role="alert">${detailError}</p>`}</section>`;
   const states = { ready: ["Ready", detail.ready], in_flight: ["In flight", detail.in_flight], delayed: ["Delayed", detail.delayed] };
   if (detail.settings.dead_letter) states.dead = ["Dead letters", detail.dead];
-  const choose = (each) => { [state, messages, peekLimit] = [each, [], INITIAL_PEEK_LIMIT]; detailLoader.now(); redraw(); };
+  const choose = (stateName) => { [state, messages, peekLimit] = [stateName, [], INITIAL_PEEK_LIMIT]; detailLoader.now(); redraw(); };
   return html`
     <section>${head}
       <dl class="figures">
@@ -255,8 +255,8 @@ function QueueDetail() {
         <div><dt>Depth trend</dt><dd><${Spark} values=${depthHistory(detail)} label="Messages in ${name}" /></dd></div>
       </dl>
       <div class="states" role="group" aria-label="Messages by state">
-        ${Object.entries(states).map(([each, [title, total]]) => html`
-          <button aria-pressed=${String(each === state)} onClick=${() => choose(each)}>${title} <strong>${formatNumber(total)}</strong></button>`)}
+        ${Object.entries(states).map(([stateName, [title, total]]) => html`
+          <button aria-pressed=${String(stateName === state)} onClick=${() => choose(stateName)}>${title} <strong>${formatNumber(total)}</strong></button>`)}
       </div>
       <${Messages} total=${states[state][1]} />
     </section>`;

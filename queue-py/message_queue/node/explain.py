@@ -146,7 +146,7 @@ class ReplicationExplainer:
             self._explainer.step(f"{queues}: {record} is on a majority of the replicas")
 
     def _format_queues(self, partition: int) -> str:
-        """Return the names of a partition's known queues for a log line, or "" if there are none."""
+        """Format a partition's known queue names for a log line, or return "" if it has none."""
         names = self._queues(partition)
         omitted = len(names) - MAX_QUEUE_NAMES
         return ", ".join(names[:MAX_QUEUE_NAMES]) + (f" and {omitted} more" if omitted > 0 else "")

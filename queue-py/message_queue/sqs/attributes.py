@@ -157,8 +157,8 @@ def parse_redrive_policy(policy: str) -> RedrivePolicy | None:
         raise invalid_value(policy, "RedrivePolicy", str(error)) from None
     if not 1 <= parsed_policy.maxReceiveCount <= MAX_RECEIVE_COUNT:
         reason = (
-            f"Invalid value for maxReceiveCount: {parsed_policy.maxReceiveCount}, valid values are from 1 "
-            f"to {MAX_RECEIVE_COUNT} both inclusive."
+            f"Invalid value for maxReceiveCount: {parsed_policy.maxReceiveCount}, valid values are "
+            f"from 1 to {MAX_RECEIVE_COUNT} both inclusive."
         )
         raise invalid_value(policy, "RedrivePolicy", reason)
     return parsed_policy

@@ -146,7 +146,10 @@ def _render_elements(fields: Mapping[str, Any], success_element: str) -> Iterato
         element, key = _REPEATED.get(name, (success_element if name == "Successful" else name, ""))
         if isinstance(value, dict) and key:
             for map_key, item in value.items():
-                yield f"<{element}><{key}>{_escape_text(map_key)}</{key}>{_render_element('Value', item)}"
+                yield (
+                    f"<{element}><{key}>{_escape_text(map_key)}</{key}>"
+                    f"{_render_element('Value', item)}"
+                )
                 yield f"</{element}>"
         elif isinstance(value, list):
             yield from (_render_element(element, item) for item in value)
