@@ -3,7 +3,20 @@
 Example:
     pytest_plugins = ("testkit.browser",)
     pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
-EOF_PLACEHOLDER
+
+    async def test_lock_is_listed(visitor: Visitor, cluster: Cluster) -> None:
+        page = await visitor.open(url, phone=True, dark=True)
+        await expect(page.get_by_role("row", name="orders")).to_be_visible()
+
+Each worker process runs one browser on the session's event loop, and each visitor gets fresh
+browser contexts. A test fails if its page logs a console error, throws an exception, or requests a
+non-loopback address.
+
+Playwright's own fixtures are not used, because they rely on its synchronous API, which cannot run
+alongside asyncio tests.
+
+Tests import this module before pytest loads it as a plugin, so it opts out of assertion rewriting
+with the marker PYTEST_DONT_REWRITE.
 """
 
 from __future__ import annotations
