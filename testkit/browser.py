@@ -47,6 +47,7 @@ EXECUTABLE_NAMES: Final = (
     "chromium-browser",
     "google-chrome",
 )
+# Viewport sizes, as (width, height) in CSS pixels.
 DESKTOP_VIEWPORT: Final = (1280, 860)
 PHONE_VIEWPORT: Final = (390, 844)
 TIMEOUT_MS: Final = 20_000.0
@@ -85,6 +86,7 @@ async def chromium() -> AsyncIterator[Browser]:
             f"Chromium is not installed: looked for {', '.join(EXECUTABLE_NAMES)}"
         )
     expect.set_options(timeout=TIMEOUT_MS)
+    # Chromium does not start as root unless its sandbox is disabled.
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(

@@ -1,7 +1,7 @@
 """Debugging exercises. Each one is a copy of a service that contains a single bug.
 
-`python -m testkit.exercise 7` copies a service to `.run/exercise-7` and applies a mutation without
-revealing which one. An action may follow the exercise number: `check` runs the tests that detect
+`python -m testkit.exercise 7` copies a service to `.run/exercise-7` and introduces the bug without
+revealing it. An action may follow the exercise number: `check` runs the tests that detect
 the bug, `solution` shows the bug, and `again` discards the copy and starts over. The `sheet` action
 needs no number and prints the answers to all exercises.
 
@@ -69,7 +69,7 @@ class Exercise:
         return SERVICE_DIRS[self.service]
 
     def find_mutation(self) -> mutations.Mutation:
-        """Return the mutation that this exercise applies."""
+        """Return the mutation that introduces this exercise's bug."""
         table = mutations.load(mutations.ROOT / self.directory)
         mutation = next(entry for entry in table if entry.id == self.bug)
         return replace(mutation, new=self.replacement) if self.replacement else mutation

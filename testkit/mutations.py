@@ -191,7 +191,7 @@ def run_mutation(service: Path, mutation: Mutation) -> MutationResult:
         apply(mutation, directory)
         code, output = run_tests(directory, mutation.catch, mutation.env, TIMEOUT_S)
     elapsed_s = time.monotonic() - started
-    if code == -1:
+    if code == -1:  # run_tests() timed out.
         return MutationResult(
             mutation, True, f"did not finish within {TIMEOUT_S:.0f} s", elapsed_s, output, hung=True
         )

@@ -87,6 +87,7 @@ def _read_dashboard_urls(lines: IO[str]) -> dict[str, str]:
         fields = line.split()
         if len(fields) == 2 and fields[0] in PAGE_SETUP and fields[1].startswith("http"):
             urls[fields[0]] = fields[1]
+        # The demo prints this hint once the load has started.
         if line.startswith(("Ctrl-C", "Press Ctrl-C")):
             return urls
     raise SystemExit("error: the demo exited early; run ./scripts/demo.sh to see why")

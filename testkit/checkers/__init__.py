@@ -1,4 +1,7 @@
-"""Consistency checkers for histories. Each is tested with histories that it must reject."""
+"""Consistency checkers for histories, which are records of client operations and their outcomes.
+
+Each checker is tested with invalid histories that it must reject.
+"""
 
 from testkit.checkers import linearizable, locks, sets, total_queue
 from testkit.checkers.verdict import Verdict

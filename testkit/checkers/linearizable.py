@@ -79,6 +79,13 @@ def check(
 
 @dataclass(frozen=True, slots=True)
 class _SearchResult:
+    """The result of one search.
+
+    Attributes:
+        valid: Whether a linearization exists, or None if the search used up its budget.
+        visited: Number of configurations that the search visited.
+    """
+
     valid: bool | None
     visited: int
 
@@ -98,11 +105,14 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
             entries.append((operation.completed_us, _RETURN, number))
     entries.sort()
     size = len(entries)
-    head, tail = size, size + 1  # Sentinel nodes.
+    # The list is stored as two arrays of indexes. The head and the tail are sentinel nodes whose
+    # indexes follow those of the real entries.
+    head, tail = size, size + 1
     next_entry = [*range(1, size), tail, 0 if size else tail, tail]
     previous_entry = [head, *range(size - 1), head, size - 1 if size else head]
     if size == 0:
         return _SearchResult(True, 0)
+    # For each operation number, the indexes of its call and, if it completed, of its return.
     positions_of: dict[int, list[int]] = {}
     for cursor, (_, _, number) in enumerate(entries):
         positions_of.setdefault(number, []).append(cursor)
@@ -126,6 +136,8 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
                     seen.add(configuration)
                     stack.append((cursor, state))
                     linearized, state = configuration
+                    # Unlink the operation's entries. They keep their own links, so backtracking
+                    # can reinsert them.
                     for entry in positions_of[number]:
                         next_entry[previous_entry[entry]] = next_entry[entry]
                         previous_entry[next_entry[entry]] = previous_entry[entry]
@@ -150,6 +162,7 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
 
 
 def _completion_time(operation: Operation) -> int:
+    """Return the completion time as a sort key. An incomplete operation gets -1 and sorts first."""
     return -1 if operation.completed_us is None else operation.completed_us
 
 

@@ -32,7 +32,11 @@ RELEASING_KINDS: Final = ("release", "release_all", "force_release", "downgrade"
 
 @dataclass(slots=True)
 class Hold:
-    """An interval [start_us, end_us) during which `client` certainly held `lock`."""
+    """An interval [start_us, end_us) during which `client` certainly held `lock`.
+
+    `kind` is "exclusive", "shared" or "semaphore". For a semaphore, the client holds `permits` of
+    the `limit` permits that exist. `acquire` is the operation that returned the fencing `token`.
+    """
 
     lock: str
     client: str
@@ -113,6 +117,7 @@ def _releases(operation: Operation, hold_key: tuple[str, str]) -> bool:
     lock, client = hold_key
     if operation.kind == "force_release":  # An operator releases the holds of all clients.
         return lock == operation.key
+    # An empty key, as in `release_all`, applies to all of the client's locks.
     return client == operation.process and operation.key in ("", lock)
 
 
@@ -158,6 +163,8 @@ def _check_tokens(holds: list[Hold]) -> Verdict | None:
             return Verdict(
                 False, f"fencing token {hold.token} was issued twice", (other.acquire, hold.acquire)
             )
+    # Visit the grants in the order in which they started. `highest_hold` has the highest token
+    # among the grants that completed before the current grant started.
     by_completion = sorted(holds, key=lambda hold: hold.start_us)
     highest_hold: Hold | None = None
     index = 0
@@ -190,7 +197,7 @@ def _check_overlaps(holds: list[Hold]) -> Verdict | None:
     """Check that no conflicting holds overlap and that no semaphore exceeds its limit."""
     active: dict[str, list[Hold]] = {}
     for hold in sorted(holds, key=lambda hold: hold.start_us):
-        if hold.end_us <= hold.start_us:
+        if hold.end_us <= hold.start_us:  # The hold had ended before the acquire completed.
             continue
         overlapping = [other for other in active.get(hold.lock, ()) if other.end_us > hold.start_us]
         overlapping = [other for other in overlapping if other.client != hold.client]

@@ -172,6 +172,7 @@ class VersionedRegister:
 
 
 def _observe_version(state: tuple[Any, int, int], observed: int) -> Hashable | _Illegal:
+    """Return the state after a read of version `observed`, or ILLEGAL if that is impossible."""
     value, version, max_seen = state
     if version == observed:
         return state
@@ -181,6 +182,10 @@ def _observe_version(state: tuple[Any, int, int], observed: int) -> Hashable | _
 
 
 def _after_write(value: Hashable, max_seen: int, observed: int | None) -> Hashable | _Illegal:
+    """Return the state after a write, or ILLEGAL if the write did not increase the version.
+
+    `observed` is the version that the write returned, or None if that version is unknown.
+    """
     if observed is None:
         return (value, _UNOBSERVED, max_seen)
     return (value, observed, observed) if observed > max_seen else ILLEGAL
@@ -276,7 +281,7 @@ def _observe_holders(state: Any, holders: dict[str, int]) -> Hashable | _Illegal
 
 
 def _is_compatible(mode: _LockMode, others: list[_Hold]) -> bool:
-    """Return whether the lock can be granted in `mode` while the `others` exist."""
+    """Return whether the lock can be granted in `mode` alongside `other_holds`."""
     if not others:
         return mode.permits <= mode.limit
     if mode.kind == "exclusive" or any(hold.mode.kind != mode.kind for hold in others):

@@ -3,8 +3,8 @@
 A duplicate has four legitimate causes:
 
 * `LEASE`: a full visibility timeout may have passed between the two deliveries.
-* `NACK`: a nack that did not definitely fail occurred between them.
-* `OWNER`: the receipts have different epochs. Leases are lost when a queue's owner changes.
+* `NACK`: a negative acknowledgment (nack) may have taken effect between the two deliveries.
+* `OWNER`: the queue's owner, the node that serves it, changed. Leases are lost when that happens.
 * `TWICE`: the producer retried after an unknown outcome without a dedupe ID, so the message was
   stored twice under different IDs.
 
@@ -12,7 +12,8 @@ Any other duplicate is a bug in the queue. In particular, an ack with an unknown
 cause: until the lease expires or the owner changes, the message is either acknowledged or still
 leased.
 
-A receipt has the form "EPOCH.ATTEMPT". Histories without receipts are checked by time alone.
+Each delivery has a receipt of the form "EPOCH.ATTEMPT". The epoch increases when the owner changes,
+and the attempt number counts the deliveries. Histories without receipts are checked by time alone.
 Receipts also reveal three impossible situations: two deliveries with the same receipt, a decreasing
 attempt number, and a delivery by an owner after its successor has delivered.
 """
@@ -91,6 +92,7 @@ def classify(
     if lease_may_have_expired(first_consume, second_consume, slack_ms):
         return LEASE
     if first.position is None or second.position is None:
+        # Without receipts, the order of the deliveries is uncertain, so try the reverse order too.
         return (
             LEASE
             if lease_may_have_expired(second_consume, first_consume, slack_ms)

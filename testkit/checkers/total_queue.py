@@ -211,7 +211,7 @@ def _record_deliveries(
 def _check_message(
     message: _Message, leftover_ids: set[str] | None, *, exclusive: bool, one_id: bool
 ) -> Verdict | None:
-    """Check that a message has one ID, is not lost, and does not outlive its ack."""
+    """Check that a message has one ID, is not lost, and is gone after its ack."""
     produce = message.produce
     window: tuple[Operation, ...]
     if one_id and len(message.ids) > 1 and not message.may_be_stored_twice:
@@ -322,6 +322,8 @@ def fifo(history: History | Iterable[Operation]) -> Verdict:
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
     bodies_by_producer: dict[tuple[str, str], list[Any]] = {}
+    # A producer is a (queue, process) pair. This maps each (queue, body) to its producer, its
+    # position among that producer's messages, and its produce operation.
     position_of: dict[Any, tuple[tuple[str, str], int, Operation]] = {}
     for operation in operations:
         if operation.kind == "produce" and operation.status == "ok":
@@ -333,6 +335,7 @@ def fifo(history: History | Iterable[Operation]) -> Verdict:
                     operation,
                 )
                 sequence.append(body)
+    # For each producer, the position of its last delivered message and the consume that got it.
     last_delivered: dict[tuple[str, str], tuple[int, Operation]] = {}
     delivered: set[Any] = set()
     for operation in sorted(operations, key=lambda op: op.completed_us or 0):

@@ -107,6 +107,7 @@ class Cluster:
         self._env = env
         self._ready_path = ready_path
         self._headers = dict(headers or {})
+        # Ports are keyed by (node index, channel), and links by (source, target, channel).
         self._reservations: dict[tuple[int, str], Reservation] = {}
         self._links: dict[tuple[int, int, str], LinkProxy] = {}
         self.views: list[NodeView] = []

@@ -28,7 +28,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-PR_SET_PDEATHSIG = 1
+PR_SET_PDEATHSIG = 1  # The prctl() option that sends a process a signal when its parent dies.
 FDS_PER_REQUEST = 3  # The node's stdout, its stderr, and a pipe for its PID and exit code.
 
 
@@ -59,7 +59,7 @@ def serve(control: socket.socket) -> dict[str, Any]:
     poller.register(control, select.POLLIN)
     while True:
         for ready_fd, _ in poller.poll():
-            if ready_fd != control.fileno():
+            if ready_fd != control.fileno():  # A child has exited, so report its exit code.
                 poller.unregister(ready_fd)
                 pid, status_fd = children.pop(ready_fd)
                 code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -68,6 +68,7 @@ def serve(control: socket.socket) -> dict[str, Any]:
                 os.close(status_fd)
                 os.close(ready_fd)
                 continue
+            # A request is a 4-byte length, which carries the descriptors, followed by JSON.
             length_prefix, descriptors, _, _ = socket.recv_fds(
                 control, 4, FDS_PER_REQUEST, socket.MSG_WAITALL
             )
@@ -80,7 +81,7 @@ def serve(control: socket.socket) -> dict[str, Any]:
             server_pid, pid = os.getpid(), os.fork()
             if pid == 0:
                 ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-                if os.getppid() != server_pid:
+                if os.getppid() != server_pid:  # The server died before prctl() took effect.
                     os._exit(1)
                 os.dup2(stdout_fd, 1)
                 os.dup2(stderr_fd, 2)

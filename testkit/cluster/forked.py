@@ -98,7 +98,7 @@ class _ForkServer:
             os.close(write_fd)
         pid = b""
         while not pid.endswith(b"\n"):
-            pid += os.read(read_fd, 1) or b"0\n"  # End of file is reported as PID 0.
+            pid += os.read(read_fd, 1) or b"0\n"  # At end of file, substitute the invalid PID 0.
         if int(pid) == 0:
             raise RuntimeError("the fork server exited unexpectedly")
         return ForkedProcess(int(pid), read_fd)
@@ -127,7 +127,7 @@ def start(
     Returns:
         The process, or None if the command has another form or the platform lacks support.
     """
-    # A launcher is followed by the program that it runs, and the server preloads both files.
+    # In `python LAUNCHER.py ROUTES main.py`, the server must preload both Python files.
     programs = [
         argument for argument in argv[1:4] if argument.endswith(".py") and Path(argument).is_file()
     ]

@@ -90,6 +90,8 @@ Outcome = Reply | NoReply
 
 
 class _ExchangeError(Exception):
+    """A failure that occurred after the request was sent, so the outcome is unknown."""
+
     def __init__(self, kind: FailureKind, reason: str) -> None:
         super().__init__(reason)
         self.kind: FailureKind = kind
@@ -203,6 +205,7 @@ def _parse_response(
     head = bytes(buffer[:head_end])
     if not head.startswith(b"HTTP/1."):
         raise ValueError(f"not HTTP: {head[:80]!r}")
+    # The status line has fixed offsets: in "HTTP/1.1 200", the minor version is at 7.
     status = int(head[9:12])
     lowercase_head = head.lower()
     keep_alive = b"\r\nconnection: close" not in lowercase_head and head[7:8] == b"1"
@@ -224,6 +227,7 @@ def _parse_response(
 
 
 def _decode_chunked(body: bytes) -> bytes | None:
+    """Decode a body with chunked transfer encoding, or return None if it is incomplete."""
     chunks: list[bytes] = []
     offset = 0
     while True:
@@ -340,6 +344,7 @@ class HttpClient:
         return outcome
 
     async def _exchange(self, request: bytes, expect_no_body: bool, timeout_s: float) -> Outcome:
+        """Connect if necessary, send an encoded request, and return the outcome."""
         sent = False
         try:
             connection = self._connection

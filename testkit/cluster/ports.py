@@ -47,6 +47,7 @@ class Reservation:
 
 
 def _reserve_shared_port() -> tuple[int, socket.socket]:
+    """Return a port and the bound socket that reserves it. This works only on Linux."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     sock.bind(("127.0.0.1", 0))
     # Set the option after bind(), so that the kernel picks a port that no other socket has bound.
@@ -55,6 +56,7 @@ def _reserve_shared_port() -> tuple[int, socket.socket]:
 
 
 def _reserve_with_marker() -> tuple[int, socket.socket]:
+    """Return a free even port and a socket that is bound to the next port as its marker."""
     # Use a new generator. If tests seeded the global one, they would all draw the same ports.
     rng = random.Random()
     for _ in range(MAX_ATTEMPTS):
@@ -71,6 +73,7 @@ def _reserve_with_marker() -> tuple[int, socket.socket]:
 
 
 def _try_bind(port: int) -> socket.socket | None:
+    """Return a socket that is bound to `port`, or None if the port is unavailable."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
         sock.bind(("127.0.0.1", port))
@@ -92,5 +95,6 @@ def free_port() -> int:
 
 @atexit.register
 def _release_reservations(keep: int = 0) -> None:
+    """Release the oldest reservations of `free_port()` until at most `keep` remain."""
     while len(_reservations) > keep:
         _reservations.popleft().release()

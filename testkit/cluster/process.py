@@ -63,8 +63,9 @@ class ProcessFailure(AssertionError):
 class NodeProcess:
     """A node process that can be started, killed, paused and restarted.
 
-    Every incarnation appends its output to the same log file. Use the object as a context manager,
-    or as part of a `Cluster`, so that a failing test leaves no process behind.
+    Each start creates a new *incarnation*, which appends its output to the same log file. Use the
+    object as a context manager, or as part of a `Cluster`, so that a failing test leaves no process
+    behind.
 
     If `fork` is true and the platform supports it, the node is forked from a process that has
     already imported the program, which is much faster.
@@ -87,7 +88,7 @@ class NodeProcess:
         self._env = dict(env or {})
         self._fork = fork
         self._child: subprocess.Popen[bytes] | forked.ForkedProcess | None = None
-        self._log_start = 0
+        self._log_start = 0  # The log offset at which the current incarnation's output starts.
 
     # Lifecycle
 
@@ -108,8 +109,8 @@ class NodeProcess:
         _live_children.add(self._child)
 
     def _spawn(self, log_file: IO[bytes], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
-        # The parent-death signal fires when the starting *thread* exits, and only the main thread
-        # lives as long as the process.
+        # The parent-death signal fires when the *thread* that started the child exits. Only the
+        # main thread lives as long as the process, so other threads must not request the signal.
         prefix = (
             _parent_death_prefix() if threading.current_thread() is threading.main_thread() else ()
         )
@@ -240,6 +241,7 @@ class NodeProcess:
         """Wait until the current incarnation logs a line containing `text`, and return it."""
         deadline = time.monotonic() + timeout_s * TIMEOUT_SCALE
         while True:
+            # Check before reading the log, so that a line written just before the exit is found.
             has_exited = not self.running
             for line in self.output().splitlines():
                 if text in line:

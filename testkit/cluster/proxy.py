@@ -275,7 +275,7 @@ async def _pump(
             if due > loop.time():
                 await asyncio.sleep(due - loop.time())
             await state.open.wait()
-            if not data:
+            if not data:  # An empty chunk stands for EOF.
                 with contextlib.suppress(OSError):
                     writer.write_eof()
                 return

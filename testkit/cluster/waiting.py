@@ -13,8 +13,8 @@ from testkit.cluster.http import Outcome, Reply
 from testkit.history import History, Operation
 
 T = TypeVar("T")
-# Multiplies every timeout. Increase it on an emulator or a heavily loaded machine. TEST_PATIENCE is
-# the former name of the environment variable.
+# A factor for every timeout. Increase it on an emulator or a heavily loaded machine. TEST_PATIENCE
+# is the former name of the environment variable.
 TIMEOUT_SCALE: Final = float(
     os.environ.get("TEST_TIMEOUT_SCALE", os.environ.get("TEST_PATIENCE", "1"))
 )

@@ -22,10 +22,11 @@ if sys.platform == "win32":
     def kill(pid: int) -> None:
         """Kill the whole process tree, and wait until its ports and files are released."""
         with contextlib.suppress(psutil.NoSuchProcess):
-            psutil.Process(pid).suspend()  # Keep it from starting a child after the tree is listed.
+            # Suspend the parent, so that it cannot start a child after the tree is listed.
+            psutil.Process(pid).suspend()
         processes = _process_tree(pid)
         for process in processes:
-            # Killing the parent may kill its children too.
+            # Killing the parent may kill its children too, so a child may already be gone.
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         psutil.wait_procs(processes)

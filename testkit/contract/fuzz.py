@@ -21,6 +21,7 @@ EDGE_CASES: Final[tuple[Any, ...]] = (
     *(None, True, 0, -1, 1.5, 1 << 53, 1 << 62, -(1 << 63), 1e308, "", "x" * 300, "\x00", "\ud800"),
     *("é" * 200, [], {}, [[]], {"a": {"a": {}}}, ["x"] * 2000, "../..", "<script>", "%00", "1"),
 )
+# The fuzzer skips streaming endpoints, because their responses never end.
 _STREAMING_PATH: Final = re.compile("event|watch|stream|peer|link")
 
 
@@ -85,7 +86,7 @@ class _ValueGenerator:
 async def fuzzed_requests_cause_no_server_error(target: Target) -> None:
     """Check that random requests crash no node and that every error has a JSON body.
 
-    The only acceptable 5xx statuses are 503 and 507.
+    The only acceptable 5xx statuses are 503 (Service Unavailable) and 507 (Insufficient Storage).
     """
     reply = await target.request("GET", "/openapi.json")
     document = reply.json

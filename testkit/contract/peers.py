@@ -15,6 +15,7 @@ SECRET: Final = "contract-secret-5f0c"
 
 
 def _link_url(target: Target, index: int) -> str:
+    """Return the URL of the WebSocket endpoint on which a node accepts its peers."""
     service = target.service
     address = target.cluster.views[index].bind(service.channels[-1])
     return f"{service.scheme}://{address}{service.link_path}"
@@ -37,6 +38,7 @@ async def malformed_peer_frames_are_harmless(target: Target) -> None:
         return
     rng = Random(1)
     nested = b"\x91" * 100_000  # Deeply nested MessagePack arrays.
+    # Text frames, invalid or truncated MessagePack, and random bytes.
     frames: tuple[bytes | str, ...] = (
         *("", "hello", "{}", b"", b"\xc1", nested, b"\x81" * 100_000, b"\xdd\xff\xff\xff\xff"),
         *(rng.randbytes(size) for size in (1, 100, 100_000)),
@@ -61,7 +63,7 @@ async def malformed_peer_frames_are_harmless(target: Target) -> None:
             assert node.running, (
                 f"{node.name} crashed on a malformed frame\n{node.output()[-2000:]}"
             )
-    await target.find_writer()
+    await target.find_writer()  # The cluster must still accept writes.
 
 
 async def unauthenticated_peers_are_rejected(service: Service, root: Path) -> None:

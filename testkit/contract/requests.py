@@ -25,6 +25,7 @@ def _assert_error(reply: Reply, status: int) -> dict[str, Any]:
 
 
 def _valid_body(target: Target, **changes: Any) -> dict[str, Any]:
+    """Return the body of the service's example POST request, with `changes` applied."""
     return {**target.service.post_body, **changes}
 
 
@@ -203,11 +204,12 @@ async def cross_origin_write_is_403(target: Target) -> None:
         host = origin.removeprefix("http://")
         reply = await target.post(body, {"Origin": origin, "Host": host, "X-Forwarded-Host": host})
         _assert_error(reply, 403)
+    # The writer is the node that currently accepts writes. It must accept its own origin.
     while True:
         writer = target.writer
         same_origin_reply = await target.post(body, {"Origin": target.origin})
         if target.writer == writer:
-            break  # Retry if the writer changed, because the new one has a different origin.
+            break  # Otherwise, the request went to a new writer with another origin, so repeat it.
     assert 200 <= same_origin_reply.status < 300, same_origin_reply
 
 

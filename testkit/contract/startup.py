@@ -79,7 +79,7 @@ def _run_blocking(
 
 
 def _snapshot_files(root: Path) -> dict[str, str]:
-    """Return a digest for every path under `root`."""
+    """Return the digest of every file under `root`, and "" for every directory."""
     return {
         str(path.relative_to(root)): hashlib.sha256(path.read_bytes()).hexdigest()
         if path.is_file()
@@ -135,6 +135,7 @@ async def invalid_flags_are_rejected(service: Service, root: Path) -> None:
     try:
         bind = cluster.views[0].bind(service.channels[0])
         missing_path = str(root / "no such file")
+        # Each case has the arguments and a text that the error must contain. "" matches any error.
         cases: tuple[tuple[list[str], str], ...] = (
             ([*flags, "--no_such_flag=1"], "no_such_flag"),
             ([], ""),
@@ -145,7 +146,7 @@ async def invalid_flags_are_rejected(service: Service, root: Path) -> None:
             ([flag.replace(bind, "127.0.0.1") for flag in flags], ""),
             (_with_flag(flags, service.file_flag, missing_path), service.file_flag),
         )
-        # Run two cases at a time.
+        # Run the cases in pairs, which saves time without overloading the machine.
         for pair in zip(cases[::2], cases[1::2], strict=True):
             await asyncio.gather(
                 *(
@@ -230,7 +231,9 @@ async def non_loopback_address_requires_secrets(service: Service, root: Path) ->
             await _assert_startup_fails(
                 service, [flag.replace(address, wildcard) for flag in flags], root
             )
-        if service.scheme == "http":  # The secure store authenticates differently.
+        # Even with a cluster secret, the node must require tokens. This does not apply to the
+        # secure store, which uses HTTPS and authenticates differently.
+        if service.scheme == "http":
             (root / "secret").write_text("x" * 32, "ascii")
             address = cluster.views[0].bind("http")
             flags = [
