@@ -122,20 +122,24 @@ def run(cluster: ClusterSpec, port: int, count: int, data: str, flags: Sequence[
 async def _run(
     cluster: ClusterSpec, nodes: Sequence[NodeSpec], directory: Path, flags: Sequence[str]
 ) -> int:
-    stop = this_process.create_stop_event()
-    width = max(len(node.name) for node in nodes)
+    stop_event = this_process.create_stop_event()
+    name_width = max(len(node.name) for node in nodes)
     supervisors = [
         asyncio.create_task(
             _supervise(
-                cluster.package, node, directory, flags, LogPrinter(node.name, width, COLORS[index])
+                cluster.package,
+                node,
+                directory,
+                flags,
+                LogPrinter(node.name, name_width, COLORS[index]),
             )
         )
         for index, node in enumerate(nodes)
     ]
     announcer = asyncio.create_task(_announce_when_ready(cluster, nodes, directory))
-    stopped = asyncio.create_task(stop.wait())
-    await asyncio.wait((stopped, *supervisors), return_when=asyncio.FIRST_COMPLETED)
-    for task in (stopped, announcer, *supervisors):
+    stop_task = asyncio.create_task(stop_event.wait())
+    await asyncio.wait((stop_task, *supervisors), return_when=asyncio.FIRST_COMPLETED)
+    for task in (stop_task, announcer, *supervisors):
         task.cancel()
     results = await asyncio.gather(announcer, *supervisors, return_exceptions=True)
     errors = [result for result in results if isinstance(result, Exception)]

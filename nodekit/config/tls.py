@@ -29,16 +29,16 @@ class TlsContexts:
         self.server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         try:
             self.client = client_context(files.ca or files.cert)
-        except OSError as e:
+        except OSError as exc:
             raise ConfigError(
-                f"--tls_{'ca' if files.ca else 'cert'}: {describe_load_error(e)}"
+                f"--tls_{'ca' if files.ca else 'cert'}: {describe_load_error(exc)}"
             ) from None
         for context in (self.server, self.client):
             context.minimum_version = ssl.TLSVersion.TLSv1_2  # Windows 10 does not support TLS 1.3.
             try:
                 load_certificate(context, files.cert, files.key, _reject_passphrase)
-            except OSError as e:
-                raise ConfigError(f"--tls_cert/--tls_key: {describe_load_error(e)}") from None
+            except OSError as exc:
+                raise ConfigError(f"--tls_cert/--tls_key: {describe_load_error(exc)}") from None
 
 
 def _reject_passphrase() -> str:

@@ -60,8 +60,8 @@ def read(path: Path) -> str:
     """
     try:
         return decode(path.read_bytes()).replace("\r\n", "\n")
-    except TextError as e:
-        raise TextError(f"{path} is {e}") from None
+    except TextError as exc:
+        raise TextError(f"{path} is {exc}") from None
 
 
 def read_stripped(path: Path) -> str:
@@ -76,10 +76,10 @@ def strip(text: str) -> str:
 
 def _detect_encoding(data: bytes) -> str:
     """Infer the encoding from NUL bytes, assuming that the first character is ASCII."""
-    first, second = data[:1], data[1:2]
-    if first != b"\x00" and second == b"\x00" and data[2:4] != b"\x00\x00":
+    first_byte, second_byte = data[:1], data[1:2]
+    if first_byte != b"\x00" and second_byte == b"\x00" and data[2:4] != b"\x00\x00":
         return "utf-16-le"
-    if first == b"\x00" and second not in (b"", b"\x00"):
+    if first_byte == b"\x00" and second_byte not in (b"", b"\x00"):
         return "utf-16-be"
     return "utf-8"
 
@@ -87,11 +87,11 @@ def _detect_encoding(data: bytes) -> str:
 def _decode(data: bytes, encoding: str) -> str:
     try:
         return data.decode(encoding)
-    except UnicodeDecodeError as e:
+    except UnicodeDecodeError as exc:
         if encoding != "utf-8":
-            raise TextError(f"not valid {encoding.upper()} (byte {e.start})") from None
-        line = data.count(b"\n", 0, e.start) + 1
+            raise TextError(f"not valid {encoding.upper()} (byte {exc.start})") from None
+        line = data.count(b"\n", 0, exc.start) + 1
         raise TextError(
-            f"not UTF-8 (0x{data[e.start]:02X} at byte {e.start}, line {line}): it may use a "
+            f"not UTF-8 (0x{data[exc.start]:02X} at byte {exc.start}, line {line}): it may use a "
             "legacy code page, so save it as UTF-8"
         ) from None

@@ -119,7 +119,7 @@ class RouteTable:
             route, path_params = self.find("GET", path)
             if route.is_safe:
                 return route, path_params
-            raise _not_allowed({"GET"})
+            raise _method_not_allowed_error({"GET"})
         for pattern, route in self._patterns:
             if route.method == method and (match := pattern.fullmatch(path)):
                 return route, {
@@ -132,17 +132,19 @@ class RouteTable:
                 return self.find(method, normalized_path)
         if self._fallback_error is not None:
             raise self._fallback_error()
-        matching = [route for (_, exact_path), route in self._exact.items() if exact_path == path]
-        matching += [route for pattern, route in self._patterns if pattern.fullmatch(path)]
-        if not matching:
+        matching_routes = [
+            route for (_, exact_path), route in self._exact.items() if exact_path == path
+        ]
+        matching_routes += [route for pattern, route in self._patterns if pattern.fullmatch(path)]
+        if not matching_routes:
             raise ApiError(404, "Not found")
-        allowed = {route.method for route in matching}
-        if any(route.method == "GET" and route.is_safe for route in matching):
-            allowed.add("HEAD")
-        raise _not_allowed(allowed)
+        allowed_methods = {route.method for route in matching_routes}
+        if any(route.method == "GET" and route.is_safe for route in matching_routes):
+            allowed_methods.add("HEAD")
+        raise _method_not_allowed_error(allowed_methods)
 
 
-def _not_allowed(allowed: Set[str]) -> ApiError:
+def _method_not_allowed_error(allowed: Set[str]) -> ApiError:
     return ApiError(405, "Method not allowed", headers={"Allow": ",".join(sorted(allowed))})
 
 
@@ -169,8 +171,8 @@ def openapi_document(
     """
     structs = [error] if problem is None else [error, problem]
     error_content = {
-        "application/json": {"schema": _reference(error)},
-        PROBLEM: {"schema": {"type": "object"} if problem is None else _reference(problem)},
+        "application/json": {"schema": _schema_reference(error)},
+        PROBLEM: {"schema": {"type": "object"} if problem is None else _schema_reference(problem)},
     }
     for route in routes:
         structs += route.response_types
@@ -180,7 +182,7 @@ def openapi_document(
     for route in routes:
         if route.body is not None and route.body_variants:
             components[route.body.__name__]["oneOf"] = route.body_variants
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(
+        paths.setdefault(route.path, {})[route.method.lower()] = _build_operation(
             route, components, error_content
         )
     return {
@@ -194,23 +196,23 @@ def openapi_document(
     }
 
 
-def _operation(
+def _build_operation(
     route: Route, components: Mapping[str, Any], error_content: object
 ) -> dict[str, object]:
     operation: dict[str, object] = {
         "summary": route.summary,
         "operationId": route.handler.__name__,
         "responses": {
-            str(status): _response(route, status, description, error_content)
+            str(status): _build_response(route, status, description, error_content)
             for status, description in route.responses.items()
         },
     }
     if route.description:
         operation["description"] = route.description
-    if parameters := _parameters(route, components):
+    if parameters := _build_parameters(route, components):
         operation["parameters"] = parameters
     if route.body is not None:
-        schema: dict[str, object] = _reference(route.body)
+        schema: dict[str, object] = _schema_reference(route.body)
         if route.body_is_optional:
             schema = {"anyOf": [schema, {"type": "null"}]}
         operation["requestBody"] = {
@@ -220,7 +222,7 @@ def _operation(
     return operation
 
 
-def _response(
+def _build_response(
     route: Route, status: int, description: str, error_content: object
 ) -> dict[str, object]:
     headers: dict[str, dict[str, object]] = {"X-Request-Id": {"schema": {"type": "string"}}}
@@ -232,7 +234,7 @@ def _response(
     if status >= 400:
         response["content"] = error_content
     elif status not in (101, 204, 304):
-        references = [_reference(struct) for struct in route.response_types]
+        references = [_schema_reference(struct) for struct in route.response_types]
         schema = (
             {"schema": {"anyOf": references} if len(references) > 1 else references[0]}
             if references
@@ -244,7 +246,7 @@ def _response(
     return response
 
 
-def _parameters(route: Route, components: Mapping[str, Any]) -> list[object]:
+def _build_parameters(route: Route, components: Mapping[str, Any]) -> list[object]:
     path_schema = route.path_param_schema or {"type": "string", "minLength": 1, "maxLength": 256}
     parameters: list[object] = [
         {"name": name, "in": "path", "required": True, "schema": path_schema}
@@ -265,5 +267,5 @@ def _parameters(route: Route, components: Mapping[str, Any]) -> list[object]:
     return parameters
 
 
-def _reference(struct: StructType) -> dict[str, object]:
+def _schema_reference(struct: StructType) -> dict[str, object]:
     return {"$ref": _REF_TEMPLATE.format(name=struct.__name__)}

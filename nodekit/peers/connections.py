@@ -168,7 +168,7 @@ class Link(Generic[K, H, M]):
             self._queued_bytes -= size
             self._links.frames_sent += 1
             self._links.messages_sent += len(batch)
-            self.stream.send(_array_header(len(batch)), *batch)
+            self.stream.send(_encode_array_header(len(batch)), *batch)
         if self._is_closing and not self._messages:
             self.stream.close()
 
@@ -329,20 +329,20 @@ class PeerLinks(Generic[K, H, M]):
         that are tried in rotation. An open link to any of the candidates stays open. The key None
         accepts whichever node is at the URL, provided that `admit` accepts it.
         """
-        requested = {
+        requested_urls = {
             key: (value,) if isinstance(value, str) else tuple(value) for key, value in urls.items()
         }
-        obsolete = [
-            key for key, url in self.current_urls.items() if url not in requested.get(key, ())
+        obsolete_keys = [
+            key for key, url in self.current_urls.items() if url not in requested_urls.get(key, ())
         ]
-        for key in obsolete:
+        for key in obsolete_keys:
             self._dial_tasks.pop(key).cancel()
             del self._redial_events[key], self.current_urls[key]
             self.missing.pop(key, None)
             if key in self.outgoing:
                 self.outgoing[key].close()
-        self._urls = requested
-        for key, candidates in requested.items():
+        self._urls = requested_urls
+        for key, candidates in requested_urls.items():
             if key not in self.current_urls:
                 self.current_urls[key] = candidates[0]
                 self._redial_events[key] = asyncio.Event()
@@ -354,21 +354,21 @@ class PeerLinks(Generic[K, H, M]):
         # The empty reason counts as already logged, so errors without a message are not logged.
         logged_reasons = {""}
         down_since_s, backoff_s = self._loop.time(), RECONNECT_BACKOFF_S[0]
-        redial = self._redial_events[key]
+        redial_event = self._redial_events[key]
         while True:
-            redial.clear()
+            redial_event.clear()
             url = self.current_urls[key]
             try:
                 await self._run_outgoing_link(key, url)
                 logged_reasons = {""}
                 down_since_s, backoff_s = self._loop.time(), RECONNECT_BACKOFF_S[0]
-            except (HandshakeError, OSError, TimeoutError, *_DECODE_ERRORS) as e:
-                reason = _describe_error(e)
-                is_misconfigured = isinstance(e, HandshakeError | ssl.SSLError)
-                if isinstance(e, HandshakeError):
+            except (HandshakeError, OSError, TimeoutError, *_DECODE_ERRORS) as exc:
+                reason = _describe_error(exc)
+                is_misconfigured = isinstance(exc, HandshakeError | ssl.SSLError)
+                if isinstance(exc, HandshakeError):
                     self._on_rejected(key, reason)
                 if self._diagnose is not None:
-                    await self._diagnose(url, e)
+                    await self._diagnose(url, exc)
             else:
                 reason, is_misconfigured = "connection lost", False
                 self._log(logging.INFO, f"link to {url} is down")
@@ -381,7 +381,7 @@ class PeerLinks(Generic[K, H, M]):
                 self._log(logging.WARNING, f"no link to {url}: {reason}")
             with suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s * random.uniform(0.5, 1.0)):  # noqa: S311 - jitter
-                    await redial.wait()
+                    await redial_event.wait()
             backoff_s = min(backoff_s * 2, RECONNECT_BACKOFF_S[1])
             # After a failed attempt, move on to the next candidate URL. A link that had been
             # open is retried at the same URL.
@@ -436,12 +436,14 @@ class PeerLinks(Generic[K, H, M]):
             f"GET {self._path} HTTP/1.1\r\nHost: {host}\r\nConnection: Upgrade\r\n"
             f"Upgrade: {UPGRADE}\r\n{NONCE_HEADER}: {nonce}\r\n\r\n".encode()
         )
-        status, *lines = (await stream.response_head).split("\r\n")
-        if status.split(" ")[1:2] == ["503"]:
+        status_line, *header_lines = (await stream.response_head).split("\r\n")
+        if status_line.split(" ")[1:2] == ["503"]:
             raise ConnectionError("the peer is not ready")
-        if status.split(" ")[1:2] != ["101"]:
-            raise UpgradeError(status, self._service)
-        headers = {name: value for name, _, value in (line.partition(": ") for line in lines)}
+        if status_line.split(" ")[1:2] != ["101"]:
+            raise UpgradeError(status_line, self._service)
+        headers = {
+            name: value for name, _, value in (line.partition(": ") for line in header_lines)
+        }
         nonces = nonce + headers.get(NONCE_HEADER, "")
         stream.send(self._encode_handshake(self._compute_proof("dials", nonces)))
         await asyncio.wait((stream.first_frame, stream.closed), return_when="FIRST_COMPLETED")
@@ -499,16 +501,16 @@ class PeerLinks(Generic[K, H, M]):
             link = self._verify_handshake(
                 stream, self._compute_proof("dials", nonces), is_outgoing=False
             )
-        except (HandshakeError, *_DECODE_ERRORS) as e:
-            self._log_rejection(remote, str(e))
-            stream.send(self._encoder.encode(Rejection(str(e))))
+        except (HandshakeError, *_DECODE_ERRORS) as exc:
+            self._log_rejection(remote, str(exc))
+            stream.send(self._encoder.encode(Rejection(str(exc))))
             return None
         stream.send(self._encode_handshake(self._compute_proof("accepts", nonces)))
-        previous = self.incoming.get(link.key)
+        previous_link = self.incoming.get(link.key)
         self.incoming[link.key] = link
         # The peer has reconnected, so its previous connection is obsolete.
-        if previous is not None:
-            previous.stream.close()
+        if previous_link is not None:
+            previous_link.stream.close()
         # The peer is up, so skip the backoff of the outgoing link.
         if link.key in self._redial_events:
             self._redial_events[link.key].set()
@@ -533,8 +535,8 @@ class PeerLinks(Generic[K, H, M]):
         def on_frame(payload: bytes) -> None:
             try:
                 messages = self._decoder.decode(payload)
-            except _DECODE_ERRORS as e:
-                log.error("malformed frame from %r, link closed: %s", link.key, e)
+            except _DECODE_ERRORS as exc:
+                log.error("malformed frame from %r, link closed: %s", link.key, exc)
                 stream.abort()
                 return
             if self._slow_motion is None:
@@ -623,20 +625,20 @@ class PeerLinks(Generic[K, H, M]):
             link.stream.abort()
 
 
-def _describe_error(e: Exception) -> str:
+def _describe_error(exc: Exception) -> str:
     """Describe a connection error for the log and the node's status."""
-    if isinstance(e, ssl.SSLCertVerificationError):
-        return f"the peer's certificate is not trusted: {e.verify_message} (check --tls_ca)"
-    if isinstance(e, ssl.SSLError):
-        return f"TLS handshake failed ({e.reason}): check that both nodes have --tls_cert"
-    if isinstance(e, TimeoutError):
+    if isinstance(exc, ssl.SSLCertVerificationError):
+        return f"the peer's certificate is not trusted: {exc.verify_message} (check --tls_ca)"
+    if isinstance(exc, ssl.SSLError):
+        return f"TLS handshake failed ({exc.reason}): check that both nodes have --tls_cert"
+    if isinstance(exc, TimeoutError):
         return "timed out"
-    if isinstance(e, ConnectionRefusedError):
+    if isinstance(exc, ConnectionRefusedError):
         return "connection refused"
-    return str(getattr(e, "strerror", None) or e)
+    return str(getattr(exc, "strerror", None) or exc)
 
 
-def _array_header(count: int) -> bytes:
+def _encode_array_header(count: int) -> bytes:
     """Return the MessagePack header of an array with `count` elements."""
     # 0x90 marks the "fixarray" format, and 0xDC marks "array 16".
     return bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")

@@ -52,8 +52,8 @@ class FrameStream(asyncio.Protocol):
     def listen(self, on_frame: Callable[[bytes], None]) -> None:
         """Pass every frame after the first to `on_frame`, starting with those already received."""
         self._on_frame = on_frame
-        early, self._early_frames = self._early_frames, []
-        for payload in early:
+        early_frames, self._early_frames = self._early_frames, []
+        for payload in early_frames:
             on_frame(payload)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -158,8 +158,8 @@ class OutgoingStream(FrameStream):
             super().data_received(data)
             return
         self._head += data
-        head, end, rest = self._head.partition(b"\r\n\r\n")
-        if end:
+        head, separator, rest = self._head.partition(b"\r\n\r\n")
+        if separator:
             self.response_head.set_result(head.decode("latin-1"))
             if rest:
                 super().data_received(rest)

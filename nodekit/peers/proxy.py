@@ -88,8 +88,8 @@ class PeerProxy:
         try:
             status, body, _ = await self._send("GET", url, request, timeout_s)
             result = msgspec.json.decode(body)
-        except (aiohttp.ClientError, OSError, msgspec.MsgspecError) as e:
-            return PeerQueryError(_describe_error(e))
+        except (aiohttp.ClientError, OSError, msgspec.MsgspecError) as exc:
+            return PeerQueryError(_describe_error(exc))
         if status != 200:
             reason = result.get("error") if isinstance(result, dict) else None
             # Clients may match on the fallback string, so it must not change. See
@@ -109,13 +109,13 @@ class PeerProxy:
             status, body, content_type = await self._send(
                 request.method, url, request, FORWARD_TIMEOUT_S
             )
-        except (aiohttp.ClientError, OSError) as e:
+        except (aiohttp.ClientError, OSError) as exc:
             raise ApiError(
                 503,
                 "The node that decides does not answer",
                 headers={"Retry-After": "1"},
-                reason=_describe_error(e),
-                definite=isinstance(e, aiohttp.ClientConnectorError),
+                reason=_describe_error(exc),
+                definite=isinstance(exc, aiohttp.ClientConnectorError),
             ) from None
         if 300 <= status < 400:
             raise ApiError(503, "Another node decides now", headers={"Retry-After": "1"})

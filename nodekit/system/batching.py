@@ -33,7 +33,7 @@ class BatchScheduler:
         self._pending_count = pending_count
         self._release = release
         self._last_batch_size = 0
-        self._last_count = 0
+        self._last_pending_count = 0
         # The number of loop iterations for which the batch has been delayed, or 0 while none is
         # being collected.
         self._iterations = 0
@@ -52,7 +52,7 @@ class BatchScheduler:
         if self._is_released or self._last_batch_size <= 1:
             return True
         if not self._iterations:
-            self._iterations, self._last_count = 1, self._pending_count()
+            self._iterations, self._last_pending_count = 1, self._pending_count()
             self._loop.call_soon(self._poll)
         return False
 
@@ -65,13 +65,13 @@ class BatchScheduler:
         # If the previous batch had at most one request, start at the limit, so that the first poll
         # releases this batch.
         self._iterations = 0 if self._last_batch_size > 1 else MAX_ITERATIONS
-        self._last_count = 0
+        self._last_pending_count = 0
         self._loop.call_soon(self._poll)
 
     def _poll(self) -> None:
         pending = self._pending_count()
-        if pending > self._last_count and self._iterations < MAX_ITERATIONS:
-            self._last_count = pending
+        if pending > self._last_pending_count and self._iterations < MAX_ITERATIONS:
+            self._last_pending_count = pending
             self._iterations += 1
             self._loop.call_soon(self._poll)
             return

@@ -53,11 +53,11 @@ def run_main(run: Callable[[], int]) -> int:
     """Call `run` and return its exit code, handling `--help` and configuration errors."""
     try:
         return run()
-    except HelpRequested as e:
-        print(e)  # noqa: T201
+    except HelpRequested as exc:
+        print(exc)  # noqa: T201
         return 0
-    except ConfigError as e:
-        print(f"{program}: error: {one_line(str(e))}", file=sys.stderr)  # noqa: T201
+    except ConfigError as exc:
+        print(f"{program}: error: {one_line(str(exc))}", file=sys.stderr)  # noqa: T201
         return 2
 
 
@@ -105,21 +105,25 @@ def raise_descriptor_limit() -> int:
     """
     if sys.platform == "win32":
         return 1 << 20
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for requested in DESCRIPTOR_LIMITS:
-        allowed = requested if hard == resource.RLIM_INFINITY else min(requested, hard)
-        if allowed <= soft or soft == resource.RLIM_INFINITY:
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for requested_limit in DESCRIPTOR_LIMITS:
+        new_limit = (
+            requested_limit
+            if hard_limit == resource.RLIM_INFINITY
+            else min(requested_limit, hard_limit)
+        )
+        if new_limit <= soft_limit or soft_limit == resource.RLIM_INFINITY:
             break
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard_limit))
         except (OSError, ValueError):
             continue
-        soft = allowed
+        soft_limit = new_limit
         break
     return (
         1 << 20
-        if soft == resource.RLIM_INFINITY
-        else int(soft * (1 - RESERVED_DESCRIPTOR_FRACTION))
+        if soft_limit == resource.RLIM_INFINITY
+        else int(soft_limit * (1 - RESERVED_DESCRIPTOR_FRACTION))
     )
 
 
@@ -130,8 +134,8 @@ def bind(address: Address, flag: str) -> socket.socket:
             address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
         listener = socket.socket(family, kind, proto)
-    except OSError as e:
-        raise ConfigError(f"{flag}: cannot use {address}: {e.strerror or e}") from e
+    except OSError as exc:
+        raise ConfigError(f"{flag}: cannot use {address}: {exc.strerror or exc}") from exc
     try:
         if sys.platform == "win32":
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
@@ -140,18 +144,18 @@ def bind(address: Address, flag: str) -> socket.socket:
         listener.bind(sockaddr)
         listener.listen(1024)  # Listen now, so that a second node on this port fails at startup.
         listener.setblocking(False)
-    except OSError as e:
+    except OSError as exc:
         listener.close()
-        if getattr(e, "winerror", None) == _WSAEACCES:
+        if getattr(exc, "winerror", None) == _WSAEACCES:
             raise ConfigError(
                 f"{flag}: Windows has reserved port {address.port} (see `netsh interface ipv4 "
                 "show excludedportrange protocol=tcp`): choose another port"
-            ) from e
-        if e.errno == errno.EADDRINUSE:
+            ) from exc
+        if exc.errno == errno.EADDRINUSE:
             raise PortInUseError(
                 f"{flag}: {address} is already in use{_port_owner_hint(address.port)}"
-            ) from e
-        raise ConfigError(f"{flag}: cannot bind {address}: {e.strerror}") from e
+            ) from exc
+        raise ConfigError(f"{flag}: cannot bind {address}: {exc.strerror}") from exc
     return listener
 
 

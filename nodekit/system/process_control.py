@@ -188,11 +188,11 @@ def kill(pid: int) -> None:
     after the parent has exited.
     """
     for member in reversed(_process_family(pid)):
-        started = start_time(member)
+        member_start_time = start_time(member)
         with contextlib.suppress(OSError):
             os.kill(member, _KILL_SIGNAL)
-        if member != pid and started:
-            wait_for_exit({member: started}, _CHILD_EXIT_TIMEOUT_S)
+        if member != pid and member_start_time:
+            wait_for_exit({member: member_start_time}, _CHILD_EXIT_TIMEOUT_S)
 
 
 def wait_for_exit(start_times: Mapping[int, str], timeout_s: float) -> dict[int, str]:

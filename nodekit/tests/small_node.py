@@ -95,8 +95,8 @@ class SmallNode:
         return {"id": self.config.node_id, "received": self.received, "missing": self.links.missing}
 
     def not_ready_reason(self) -> str | None:
-        missing = [f"{url} ({reason})" for url, reason in self.links.missing.items()]
-        return f"Missing: {', '.join(missing)}" if missing else None
+        missing_peers = [f"{url} ({reason})" for url, reason in self.links.missing.items()]
+        return f"Missing: {', '.join(missing_peers)}" if missing_peers else None
 
     def metrics_json(self) -> dict[str, object]:
         return {"requests": self.requests, "errors": self.errors, "received": len(self.received)}
@@ -108,8 +108,8 @@ class SmallNode:
 def service_routes(node: SmallNode) -> Sequence[Route]:
     def say(request: Request) -> None:
         word = json_body.decode(request.body, _say_decoder).word
-        reached = sum(node.links.send(url, WordMessage(word)) for url in node.config.peers)
-        request.respond(msgspec.json.encode({"reached": reached}))
+        reached_count = sum(node.links.send(url, WordMessage(word)) for url in node.config.peers)
+        request.respond(msgspec.json.encode({"reached": reached_count}))
 
     return (Route("POST", "/say", say, "Send a word to all peers", "write", body=SayRequest),)
 
@@ -139,16 +139,16 @@ def run(argv: Sequence[str]) -> int:
 
 
 async def serve(config: Config, listener: socket.socket, tls: TlsContexts | None) -> int:
-    stop, hub = process.create_stop_event(), EventHub()
+    stop_event, hub = process.create_stop_event(), EventHub()
     server = HttpServer(NAME, process.raise_descriptor_limit())
     await server.listen(listener, tls.server if tls else None)  # Responds with 503 for now.
     server.serve_not_ready("reading its log")
     node = SmallNode(config, hub, tls)
-    peer = Route("GET", "/peer/link", node.links.accept, "", None, streams=True)
+    link_route = Route("GET", "/peer/link", node.links.accept, "", None, streams=True)
     static_files = StaticFiles("nodekit.tests.page")
     routes = (
         *health.with_common_routes(node, hub, static_files, service_routes(node), NAME, "1"),
-        peer,
+        link_route,
     )
     tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
     origins = Origins(config.scheme, config.addr)
@@ -156,7 +156,7 @@ async def serve(config: Config, listener: socket.socket, tls: TlsContexts | None
     node.links.connect({url: url for url in config.peers})
     process.tune_garbage_collector()
     log.info("listening on %s://%s", config.scheme, config.addr)
-    await stop.wait()
+    await stop_event.wait()
     log.info("stopping")
     hub.close()
     await node.links.stop()  # Stop the links first, because the server waits for their handlers.

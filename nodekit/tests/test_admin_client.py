@@ -30,10 +30,13 @@ async def test_list_all_follows_redirects_and_pages_with_token():
         request.respond(pages[request.query().get("after")])
 
     async with (
-        serve_locks(leader_handler) as (_, leader),
-        serve_locks(lambda request: redirect(request, f"127.0.0.1:{leader}")) as (_, follower),
+        serve_locks(leader_handler) as (_, leader_port),
+        serve_locks(lambda request: redirect(request, f"127.0.0.1:{leader_port}")) as (
+            _,
+            follower_port,
+        ),
     ):
-        assert await admin_client.list_all([f"http://127.0.0.1:{follower}"], "locks", "t") == [
+        assert await admin_client.list_all([f"http://127.0.0.1:{follower_port}"], "locks", "t") == [
             "a&b",
             "c",
         ]

@@ -159,9 +159,9 @@ def test_cross_origin_writes_are_rejected() -> None:
     origins.check("GET", {"Origin": "http://evil"})
     origins.check("POST", {})
     for method, headers in (("POST", {}), ("GET", {"Upgrade": "websocket"})):
-        for foreign in ("http://evil", "null", "https://localhost:80"):
+        for foreign_origin in ("http://evil", "null", "https://localhost:80"):
             with pytest.raises(ApiError, match="Cross-origin"):
-                origins.check(method, {"Origin": foreign, **headers})
+                origins.check(method, {"Origin": foreign_origin, **headers})
 
 
 def test_query_parsing_is_strict() -> None:
@@ -234,12 +234,12 @@ def test_openapi_describes_path_parameters() -> None:
 
 
 async def test_periodic_and_past_events_require_explicit_subscription() -> None:
-    hub, calls = EventHub(history_kinds=("rare",)), 0
+    hub, call_count = EventHub(history_kinds=("rare",)), 0
 
     def fields() -> dict[str, object]:
-        nonlocal calls
-        calls += 1
-        return {"n": calls}
+        nonlocal call_count
+        call_count += 1
+        return {"n": call_count}
 
     hub.publish_periodically(0.001, "regular", fields)
     hub.publish("rare", n=0)
@@ -249,7 +249,7 @@ async def test_periodic_and_past_events_require_explicit_subscription() -> None:
         await wait_until(lambda: hub.has_subscribers)
         assert not hub.wants("regular")
         selected_events = asyncio.create_task(send_request(port, "/events?kinds=past,rare,regular"))
-        await wait_until(lambda: calls > 2)
+        await wait_until(lambda: call_count > 2)
         hub.publish("frequent", n=1)
         hub.close()
         default_stream = (await all_events)[2]
@@ -260,9 +260,9 @@ async def test_periodic_and_past_events_require_explicit_subscription() -> None:
         assert '"events":[{"kind":"rare","at_ms":' in stream
         assert 'event: regular\ndata: {"n":1}' in stream
         assert "frequent" not in stream
-    calls_before = calls
+    calls_before = call_count
     await asyncio.sleep(0.01)
-    assert calls == calls_before  # Without subscribers, the data is not computed.
+    assert call_count == calls_before  # Without subscribers, the data is not computed.
 
 
 async def test_event_stream_runs_until_shutdown() -> None:

@@ -86,8 +86,8 @@ class Client:
             yield _held_names.get()
         except asyncio.CancelledError:
             raise LostError(name) from None
-        except BaseException as e:
-            self.log.append(f"{name} left by {type(e).__name__}")
+        except BaseException as exc:
+            self.log.append(f"{name} left by {type(exc).__name__}")
             raise
 
 
@@ -116,25 +116,27 @@ def test_method_returns_result_or_raises(client: BlockingClient) -> None:
 
 def test_threads_share_one_client(client: BlockingClient) -> None:
     with ThreadPoolExecutor(8) as pool:
-        assert set(pool.map(client.greet, "abcdefgh")) == {f"Ann greets {x}" for x in "abcdefgh"}
+        assert set(pool.map(client.greet, "abcdefgh")) == {
+            f"Ann greets {recipient}" for recipient in "abcdefgh"
+        }
     assert client.inner().log == ["opened"]
 
 
 def test_closed_client_reopens_on_use(client: BlockingClient) -> None:
-    first = client.inner()
+    original_client = client.inner()
     client.close()
     assert client.greet("you")
-    assert first.log == ["opened", "closed"]
-    assert client.inner() is not first
+    assert original_client.log == ["opened", "closed"]
+    assert client.inner() is not original_client
 
 
 def test_last_with_block_closes_client() -> None:
     with BlockingClient("shared") as shared:
-        first = shared.inner()
+        inner_client = shared.inner()
         with shared:
-            assert shared.inner() is first
-        assert first.log == ["opened"]
-    assert first.log == ["opened", "closed"]
+            assert shared.inner() is inner_client
+        assert inner_client.log == ["opened"]
+    assert inner_client.log == ["opened", "closed"]
 
 
 def test_closing_iterator_closes_async_generator(client: BlockingClient) -> None:
@@ -162,16 +164,16 @@ def test_exception_reaches_context_manager_and_propagates(client: BlockingClient
 
 
 def test_canceled_block_raises_on_exit(client: BlockingClient) -> None:
-    ran = []
+    finished_blocks = []
 
     def work() -> None:
         with client.hold("a", lost=True):
             run(asyncio.sleep(0.01))
-            ran.append("block finished")
+            finished_blocks.append("block finished")
 
     with pytest.raises(LostError):
         work()
-    assert ran
+    assert finished_blocks
 
 
 def test_call_from_background_loop_is_rejected(client: BlockingClient) -> None:
@@ -229,8 +231,8 @@ def test_child_forked_inside_block_does_not_exit_context_manager(
 
 
 def test_background_thread_is_daemon(client: BlockingClient) -> None:
-    names = {thread.name: thread.daemon for thread in threading.enumerate()}
-    assert names["blocking clients"]
+    is_daemon_by_name = {thread.name: thread.daemon for thread in threading.enumerate()}
+    assert is_daemon_by_name["blocking clients"]
 
 
 def test_exit_with_open_client_prints_nothing() -> None:

@@ -108,11 +108,11 @@ async def test_messages_of_one_iteration_are_batched_in_order() -> None:
     async with pair(one, two):
         assert not one.links.send("two", TextMessage("too early"))
         await wait_until(lambda: one.up and two.up)
-        for n in range(100_000):
-            one.links.send("two", TextMessage(str(n)))
+        for number in range(100_000):
+            one.links.send("two", TextMessage(str(number)))
         two.up[0].send(TextMessage("back on the same link"))
         await wait_until(lambda: len(two.received) == 100_000 and one.received)
-        assert two.received == [("one", str(n)) for n in range(100_000)]
+        assert two.received == [("one", str(number)) for number in range(100_000)]
         assert one.received == [("two", "back on the same link")]
         assert one.links.frames_sent == 2  # A frame holds at most 65,535 messages.
         assert one.links.missing == {}
@@ -164,7 +164,7 @@ async def test_link_reconnects_after_abort(caplog: pytest.LogCaptureFixture) -> 
         assert one.links.send("two", TextMessage("again"))
         await wait_until(lambda: two.received)
         assert set(two.links.incoming) == {"one"}
-    assert not [r for r in caplog.records if r.levelno >= logging.WARNING]
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,9 @@ async def test_handshake_failure_is_logged_on_both_sides(
         assert reason in one.links.missing["two"]
         assert not one.up
         assert not two.up
-    warnings = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
+    warnings = [
+        record.getMessage() for record in caplog.records if record.levelno == logging.WARNING
+    ]
     assert len(warnings) == 2  # Once per node, not once per attempt.
     assert {line.partition(" link ")[0] for line in warnings} == {"no", "rejected a"}
     assert all(reason in line for line in warnings)
@@ -258,7 +260,7 @@ async def test_missing_peers_are_reported_with_reason(
             == "expected node 'three' at this address, but found 'two': check --peers"
         )
         assert "TLS handshake failed" in one.links.missing["four"]
-        assert len([r for r in caplog.records if r.levelno == logging.WARNING]) == 3
+        assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 3
 
 
 async def test_candidate_urls_are_tried_in_turn(unused_url: str) -> None:
@@ -318,13 +320,13 @@ async def test_silent_peer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> N
 async def test_drained_applies_backpressure_and_reports_closure() -> None:
     one, two = Peer("one"), Peer("two")
     # Send more 1 MiB messages than the outbox can hold.
-    count = (connections.OUTBOX_BYTES >> 20) + 16
+    message_count = (connections.OUTBOX_BYTES >> 20) + 16
     async with pair(one, two):
         await wait_until(lambda: one.up)
-        for _ in range(count):
+        for _ in range(message_count):
             assert one.up[0].send(TextMessage("x" * (1 << 20)))
             assert await one.up[0].drained()
-        await wait_until(lambda: len(two.received) == count)
+        await wait_until(lambda: len(two.received) == message_count)
         one.up[0].stream.pause_writing()
         two.up[0].stream.abort()
         assert not await one.up[0].drained()

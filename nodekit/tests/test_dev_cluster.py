@@ -18,16 +18,16 @@ def test_port_range_moves_when_one_port_is_in_use() -> None:
     cluster = dev_cluster.ClusterSpec(package="some_service", plan=_plan, example_command="")
     with socket.create_server((dev_cluster.HOST, 0)) as listener:
         port = listener.getsockname()[1]
-        first = dev_cluster.find_free_ports(cluster, port - 1, 3)
-        assert first is not None
-        assert first > port
-        assert (first - (port - 1)) % 100 == 0
+        first_port = dev_cluster.find_free_ports(cluster, port - 1, 3)
+        assert first_port is not None
+        assert first_port > port
+        assert (first_port - (port - 1)) % 100 == 0
 
 
 def test_log_line_shows_time_node_and_escaped_message(capsys: pytest.CaptureFixture[str]) -> None:
     printer = dev_cluster.LogPrinter("node1", 6, "cyan")
     printer.print_line("2026-01-02T03:04:05.678+00:00 WARNING [node1] disk\\x1b is full \x1b[2J")
     printer.print_line("Traceback (most recent call last):")
-    first, second = capsys.readouterr().out.splitlines()
-    assert first.endswith(":04:05 node1   disk\\x1b is full \\x1b[2J")
-    assert second.endswith(" node1   Traceback (most recent call last):")
+    log_line, traceback_line = capsys.readouterr().out.splitlines()
+    assert log_line.endswith(":04:05 node1   disk\\x1b is full \\x1b[2J")
+    assert traceback_line.endswith(" node1   Traceback (most recent call last):")

@@ -86,7 +86,7 @@ def test_rename_does_not_overwrite(tmp_path: Path) -> None:
         files.rename(new, old)
     assert (new.read_text(), old.read_text()) == ("new", "old")
     files.rename(new, tmp_path / "other")
-    assert sorted(p.name for p in tmp_path.iterdir()) == ["old", "other"]
+    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["old", "other"]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="rename does not use hard links on Windows")
@@ -130,7 +130,7 @@ def test_write_durably_replaces_file(tmp_path: Path) -> None:
     for content in (b"one", b"two"):
         files.write_durably(file, content)
         assert file.read_bytes() == content
-    assert [p.name for p in tmp_path.iterdir()] == ["identity.json"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["identity.json"]
 
 
 def test_private_file_is_owner_only_and_never_overwritten(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_private_file_is_owner_only_and_never_overwritten(tmp_path: Path) -> Non
     files.write_private(key, b"secret")
     with pytest.raises(FileExistsError):
         files.write_private(key, b"other")
-    assert [p.name for p in directory.iterdir()] == ["key.pem"]
+    assert [entry.name for entry in directory.iterdir()] == ["key.pem"]
     assert key.read_bytes() == b"secret"
     if sys.platform == "win32":
         result = subprocess.run(["icacls", str(key)], capture_output=True, text=True, check=True)
@@ -153,7 +153,7 @@ def test_private_file_is_owner_only_and_never_overwritten(tmp_path: Path) -> Non
 
 def test_file_lock_is_exclusive(tmp_path: Path) -> None:
     path = tmp_path / "lock"
-    with files.FileLock(path), path.open("ab") as other:
-        assert not files.try_lock(other)
-    with path.open("ab") as other:
-        assert files.try_lock(other)
+    with files.FileLock(path), path.open("ab") as second_handle:
+        assert not files.try_lock(second_handle)
+    with path.open("ab") as second_handle:
+        assert files.try_lock(second_handle)

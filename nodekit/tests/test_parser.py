@@ -30,17 +30,19 @@ def parse_with_llhttp(head: bytes) -> dict[str, str]:
 )
 def test_modified_head_is_parsed_correctly_or_rejected(replacement: bytes) -> None:
     """Overwrite each position in the headers, while the original's layout is in the cache."""
-    accepted = 0
+    accepted_count = 0
     for offset in range(SIGNED.index(b"Host"), len(SIGNED) - 4 - len(replacement) + 1):
         assert parse_head(SIGNED, len(SIGNED)) is not None
-        changed = SIGNED[:offset] + replacement + SIGNED[offset + len(replacement) :]
-        head = parse_head(changed, len(changed))
+        modified_head = SIGNED[:offset] + replacement + SIGNED[offset + len(replacement) :]
+        head = parse_head(modified_head, len(modified_head))
         if head is not None:
-            accepted += changed != SIGNED
-            fields, expected = head[2], parse_with_llhttp(changed)
-            assert {name: value.strip(" \t") for name, value in fields.headers.items()} == expected
-            assert fields.length == int(expected["content-length"])
-            assert fields.request_id == expected["x-request-id"]
-            assert (fields.authorization or "").strip(" \t") == expected["authorization"]
+            accepted_count += modified_head != SIGNED
+            parsed_headers, expected = head[2], parse_with_llhttp(modified_head)
+            assert {
+                name: value.strip(" \t") for name, value in parsed_headers.headers.items()
+            } == expected
+            assert parsed_headers.length == int(expected["content-length"])
+            assert parsed_headers.request_id == expected["x-request-id"]
+            assert (parsed_headers.authorization or "").strip(" \t") == expected["authorization"]
     # Only replacements that are legal in a header value can produce a valid head.
-    assert bool(accepted) == (replacement in (b"7", b"x", b" ", b"\t", b"\xe9"))
+    assert bool(accepted_count) == (replacement in (b"7", b"x", b" ", b"\t", b"\xe9"))

@@ -32,12 +32,12 @@ def open_as(path: Path, node_id: str) -> DataDir[Identity]:
 
 def test_data_dir_belongs_to_one_node_and_one_process(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b"
-    first = open_as(path, "n1")
-    assert first.identity is None
-    first.claim(Identity("n1"))
+    data_dir = open_as(path, "n1")
+    assert data_dir.identity is None
+    data_dir.claim(Identity("n1"))
     with pytest.raises(ConfigError, match="in use by another process"):
         open_as(path, "n1")
-    first.close()
+    data_dir.close()
     with pytest.raises(ConfigError, match="belongs to n1"):
         open_as(path, "n2")
     reopened = open_as(path, "n1")
@@ -98,13 +98,13 @@ def test_descriptor_limit_is_raised_with_a_reserve(
 @pytest.mark.parametrize("log_format", ["text", "json"])
 def test_log_record_is_a_single_line(log_format: str, capsys: pytest.CaptureFixture[str]) -> None:
     root = logging.getLogger()
-    before = root.handlers[:], root.level
+    saved_config = root.handlers[:], root.level
     try:
         logs.configure("n1", log_format, "info")
         logging.getLogger("a").info("key=%s", "x\r\ny\x1b[2J")
         logging.getLogger("a").debug("nothing")
     finally:
-        root.handlers[:], root.level = before
+        root.handlers[:], root.level = saved_config
     (line,) = capsys.readouterr().err.splitlines()
     if log_format == "json":
         assert json.loads(line)["node"] == "n1"

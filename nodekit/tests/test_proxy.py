@@ -53,12 +53,16 @@ async def test_proxy_queries_and_forwards_with_client_token() -> None:
         ]
         async with serving(Api("node", routes, Counters())) as (_, port):
 
-            async def send(request: str) -> tuple[int, dict[str, object]]:
-                fields = (
+            async def send(method_and_path: str) -> tuple[int, dict[str, object]]:
+                headers = (
                     "Host: a\r\nAuthorization: Bearer x\r\nContent-Length: 2\r\nConnection: close"
                 )
-                raw = await send_raw(port, f"{request} HTTP/1.1\r\n{fields}\r\n\r\n{{}}".encode())
-                return int(raw.split()[1]), json.loads(raw.partition(b"\r\n\r\n")[2])
+                raw_response = await send_raw(
+                    port, f"{method_and_path} HTTP/1.1\r\n{headers}\r\n\r\n{{}}".encode()
+                )
+                return int(raw_response.split()[1]), json.loads(
+                    raw_response.partition(b"\r\n\r\n")[2]
+                )
 
             _, nodes = await send("GET /nodes")
             # Clients may match on the error string, so its wording must not change.

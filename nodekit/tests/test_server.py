@@ -171,21 +171,21 @@ async def test_pipelined_responses_keep_request_order() -> None:
             await wait_until(lambda: node.pending)
             assert len(node.pending) == 1  # The next request starts only after this response.
             node.pending.pop().respond(number)
-        order = [
+        bodies = [
             part.partition(b"\r\n\r\n")[2] for part in (await response).split(b"HTTP/1.1 200 OK")
         ]
-        assert order == [b"", b"1", b'"quick"', b"2", b'"last"']
+        assert bodies == [b"", b"1", b'"quick"', b"2", b'"last"']
 
 
 async def test_large_response_completes_before_next_one() -> None:
-    node, large = FakeNode(), b'"%b"' % (b"x" * 3 * LARGE_BYTES)
+    node, large_body = FakeNode(), b'"%b"' % (b"x" * 3 * LARGE_BYTES)
     async with serving(node.api()) as (_, port):
         response_task = asyncio.ensure_future(send_raw(port, get(b"/slow") + FINAL_REQUEST))
         await wait_until(lambda: node.pending)
-        node.pending[0].respond(large)
+        node.pending[0].respond(large_body)
         head, _, rest = (await response_task).partition(b"\r\n\r\n")
-    assert b"Content-Length: %d\r\n" % len(large) in head
-    assert rest.startswith(large + b"HTTP/1.1 200 OK")
+    assert b"Content-Length: %d\r\n" % len(large_body) in head
+    assert rest.startswith(large_body + b"HTTP/1.1 200 OK")
     assert rest.endswith(b'"last"')
 
 
@@ -220,23 +220,23 @@ async def test_disconnect_cancels_coroutine_handler() -> None:
 async def test_stop_finishes_requests_in_flight_and_closes_idle_connections() -> None:
     node = FakeNode()
     async with serving(node.api()) as (server, port):
-        idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
-        idle[1][1].write(get(b"/aiohttp"))
-        await idle[1][0].readuntil(b'"aiohttp"')
+        idle_clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
+        idle_clients[1][1].write(get(b"/aiohttp"))
+        await idle_clients[1][0].readuntil(b'"aiohttp"')
         raw_requests = [get(b"/slow"), get(b"/slow", b"Cookie: a=b")]
         responses = [
             asyncio.create_task(send_raw(port, raw_request)) for raw_request in raw_requests
         ]
         await wait_until(lambda: len(node.pending) == 2)
-        stopping = asyncio.create_task(server.stop(60))
-        assert [await reader.read() for reader, _ in idle] == [b"", b""]
+        stop_task = asyncio.create_task(server.stop(60))
+        assert [await reader.read() for reader, _ in idle_clients] == [b"", b""]
         for request in node.pending:
             request.respond(b"completed")
         for response in responses:
             assert (await response).endswith(b"completed")
             assert b"\r\nConnection: close\r\n" in await response
-        await stopping
-        for _, writer in idle:
+        await stop_task
+        for _, writer in idle_clients:
             writer.close()
         with pytest.raises(OSError, match=r"refused|Connect"):
             await asyncio.open_connection("127.0.0.1", port)
@@ -320,7 +320,10 @@ async def test_timeouts_close_slow_idle_and_non_reading_clients() -> None:
         await wait_until(lambda: node.pending)
         waiting[1].write(get(b"/slow?waiting"))
         await wait_until(
-            lambda: len(node.pending) == 2 and sum(c.is_idle for c in server.connections) == 1
+            lambda: (
+                len(node.pending) == 2
+                and sum(connection.is_idle for connection in server.connections) == 1
+            )
         )
         node.pending[0].respond(bytes(50_000_000))
 
@@ -384,7 +387,9 @@ def test_pipelined_requests_can_be_split_anywhere(names: list[str], offsets: lis
 
     raw_request = b"".join(CORPUS[name] for name in names)
     cuts = sorted(offset % (len(raw_request) + 1) for offset in offsets)
-    pieces = [raw_request[a:b] for a, b in itertools.pairwise((0, *cuts, len(raw_request)))]
+    pieces = [
+        raw_request[start:end] for start, end in itertools.pairwise((0, *cuts, len(raw_request)))
+    ]
     one_by_one = asyncio.run(feed(*(CORPUS[name] for name in names)))
     assert one_by_one.count(b"HTTP/1.1 200 OK") == len(names)
     assert asyncio.run(feed(*pieces)) == one_by_one

@@ -132,12 +132,12 @@ def test_non_loopback_address_requires_tokens_on_new_node(tmp_path: Path) -> Non
 def test_certificate_and_key_are_required_together(tmp_path: Path) -> None:
     pem = tmp_path / "pem"
     pem.touch()
-    both = load(f"--tls_cert={pem}", f"--tls_key={pem}")
-    assert both.scheme == "https"
-    assert both.tls == settings.TlsFiles(pem, pem, None)
-    for single in ("cert", "key", "ca"):
+    config = load(f"--tls_cert={pem}", f"--tls_key={pem}")
+    assert config.scheme == "https"
+    assert config.tls == settings.TlsFiles(pem, pem, None)
+    for flag_suffix in ("cert", "key", "ca"):
         with pytest.raises(ConfigError, match="must be given together"):
-            load(f"--tls_{single}={pem}")
+            load(f"--tls_{flag_suffix}={pem}")
 
 
 def test_help_and_table_list_every_flag() -> None:

@@ -64,8 +64,8 @@ def test_unrunnable_and_missing_commands_exit_with_126_and_127(
 
 @posix_only
 def test_signal_reaches_command_and_descendants(tmp_path: Path) -> None:
-    inner = f"trap 'echo got > {tmp_path}/inner; exit' TERM; echo up > {tmp_path}/up"
-    script = f"({inner}; for i in $(seq 500); do sleep 0.01; done) & wait"
+    subshell_setup = f"trap 'echo got > {tmp_path}/inner; exit' TERM; echo up > {tmp_path}/up"
+    script = f"({subshell_setup}; for i in $(seq 500); do sleep 0.01; done) & wait"
 
     async def main(runner: subprocesses.CommandRunner) -> int:
         run_task = asyncio.create_task(runner.run(["sh", "-c", script], {}, b""))

@@ -99,19 +99,21 @@ async def test_private_ca_and_pinned_certificates_are_trusted(tmp_path: Path) ->
 
 
 def test_mismatched_key_is_rejected(tmp_path: Path) -> None:
-    one, other = (save_pem(tmp_path, name, make_certificate(name)) for name in ("one", "other"))
+    cert_pem, unrelated_pem = (
+        save_pem(tmp_path, name, make_certificate(name)) for name in ("one", "other")
+    )
     key = tmp_path / "key.pem"
-    key.write_bytes(other.read_bytes().partition(b"-----BEGIN PRIVATE")[2])
+    key.write_bytes(unrelated_pem.read_bytes().partition(b"-----BEGIN PRIVATE")[2])
     key.write_bytes(b"-----BEGIN PRIVATE" + key.read_bytes())
     with pytest.raises(ConfigError, match="--tls_cert/--tls_key: key values mismatch"):
-        TlsContexts(TlsFiles(one, key, None))
+        TlsContexts(TlsFiles(cert_pem, key, None))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 async def test_pem_files_in_windows_encodings_are_loaded(tmp_path: Path, encoding: str) -> None:
     pem = save_pem(tmp_path, "node", make_certificate("node"))
-    joined = pem.read_text().replace("-----BEGIN PRIVATE", "\ufeff-----BEGIN PRIVATE")
-    pem.write_text(joined, encoding, newline="\r\n")
+    text_with_inner_bom = pem.read_text().replace("-----BEGIN PRIVATE", "\ufeff-----BEGIN PRIVATE")
+    pem.write_text(text_with_inner_bom, encoding, newline="\r\n")
     assert await is_trusted(TlsContexts(TlsFiles(pem, pem, pem)))
 
 

@@ -21,7 +21,7 @@ def test_vendored_copies_match_the_original() -> None:
 @pytest.mark.parametrize("module", MODULES, ids=lambda path: path.stem)
 def test_imports_within_the_package_are_relative(module: Path) -> None:
     for node in ast.walk(ast.parse(module.read_text("utf-8"))):
-        names = [a.name for a in node.names] if isinstance(node, ast.Import) else []
+        names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
         if isinstance(node, ast.ImportFrom) and not node.level:
             names = [str(node.module)]
         assert not [name for name in names if name.split(".")[0] == "nodekit"]
@@ -31,12 +31,14 @@ def test_imports_within_the_package_are_relative(module: Path) -> None:
 def test_no_private_name_of_a_dependency_is_used(module: Path) -> None:
     """A module may use a name with a leading underscore only if it also defines that name."""
     tree = ast.parse(module.read_text("utf-8"))
-    assert sorted(_private(used_names(tree)) - _private(defined_names(tree))) == []
+    assert sorted(_private_names(used_names(tree)) - _private_names(defined_names(tree))) == []
 
 
-def _private(names: set[str]) -> set[str]:
-    documented = {"_", "_exit"}  # os._exit is a documented API despite its underscore.
-    return {n for n in names - documented if n.startswith("_") and not n.endswith("__")}
+def _private_names(names: set[str]) -> set[str]:
+    public_names = {"_", "_exit"}  # os._exit is a documented API despite its underscore.
+    return {
+        name for name in names - public_names if name.startswith("_") and not name.endswith("__")
+    }
 
 
 def used_names(tree: ast.AST) -> set[str]:
