@@ -104,16 +104,16 @@ async def wait_until_idle(page: Page, list_prefix: str, poll_path: str) -> None:
     The page counts as idle once it has requested `poll_path` three times in a row without
     requesting a path that starts with `list_prefix`.
     """
-    polls = 0
+    consecutive_polls = 0
     requested_paths: asyncio.Queue[str] = asyncio.Queue()
     page.on("request", lambda request: requested_paths.put_nowait(urlsplit(request.url).path))
     async with asyncio.timeout(3 * TIMEOUT_MS / 1000):
-        while polls < 3:
+        while consecutive_polls < 3:
             path = await requested_paths.get()
             if path.startswith(list_prefix):
-                polls = 0
+                consecutive_polls = 0
             elif path == poll_path:
-                polls += 1
+                consecutive_polls += 1
 
 
 def tokens_file(directory: Path, **permissions: str) -> str:
@@ -170,10 +170,13 @@ class Visitor:
         )
         self._contexts.append(context)
         context.set_default_timeout(TIMEOUT_MS)
-        context.on("console", lambda message: self._record(message.type == "error", message.text))
-        context.on("weberror", lambda web_error: self._record(True, str(web_error.error)))
         context.on(
-            "request", lambda request: self._record(not is_local_url(request.url), request.url)
+            "console", lambda message: self._record_if_error(message.type == "error", message.text)
+        )
+        context.on("weberror", lambda web_error: self._record_if_error(True, str(web_error.error)))
+        context.on(
+            "request",
+            lambda request: self._record_if_error(not is_local_url(request.url), request.url),
         )
         page = await context.new_page()
         await page.goto(url, wait_until="domcontentloaded")
@@ -193,7 +196,7 @@ class Visitor:
         """
         self._expected_errors.append(substring)
 
-    def _record(self, is_error: bool, text: str) -> None:
+    def _record_if_error(self, is_error: bool, text: str) -> None:
         if is_error:
             self._errors.append(text)
 

@@ -140,9 +140,9 @@ def check(number: int, exercise: Exercise, command: str = DEFAULT_COMMAND) -> in
     if not service_dir.is_dir():
         raise SystemExit(f"exercise {number} has not been started. Run: {command} {number}")
     mutation = exercise.find_mutation()
-    code, output = mutations.run_tests(service_dir, mutation.catch, mutation.env, TIMEOUT_S)
-    _print(output if code else f"Fixed. Follow-up question: {exercise.question.strip()}")
-    return 1 if code else 0
+    exit_code, output = mutations.run_tests(service_dir, mutation.catch, mutation.env, TIMEOUT_S)
+    _print(output if exit_code else f"Fixed. Follow-up question: {exercise.question.strip()}")
+    return 1 if exit_code else 0
 
 
 def format_solution(exercise: Exercise) -> str:
@@ -200,22 +200,22 @@ def main(argv: list[str] | None = None) -> int:
                 f"unknown argument {argument!r}: expected a number or one of {', '.join(ACTIONS)}"
             )
     actions_from_flags = [action for action in ACTIONS if getattr(args, action)]
-    requested = {*args.arguments, *actions_from_flags}
+    requested_arguments = {*args.arguments, *actions_from_flags}
     exercises = load()
-    if "sheet" in requested:
+    if "sheet" in requested_arguments:
         _print(format_sheet())
         return 0
-    numbers = [int(argument) for argument in requested if argument.isdecimal()]
+    numbers = [int(argument) for argument in requested_arguments if argument.isdecimal()]
     if len(numbers) != 1 or not 1 <= numbers[0] <= len(exercises):
         raise SystemExit(f"usage: {args.called} N, where N is 1 to {len(exercises)} (easy to hard)")
     (number,) = numbers
     exercise = exercises[number - 1]
-    if "solution" in requested:
+    if "solution" in requested_arguments:
         _print(format_solution(exercise))
         return 0
-    if "check" in requested:
+    if "check" in requested_arguments:
         return check(number, exercise, args.called)
-    if "again" in requested:
+    if "again" in requested_arguments:
         shutil.rmtree(workspace_dir(number), ignore_errors=True)
     create(number, exercise, args.called)
     return 0

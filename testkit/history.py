@@ -119,10 +119,10 @@ class History:
 
     def by_key(self) -> dict[str, list[Operation]]:
         """Group the operations by key, in order of invocation."""
-        keys: dict[str, list[Operation]] = {}
+        operations_by_key: dict[str, list[Operation]] = {}
         for operation in self.operations:
-            keys.setdefault(operation.key, []).append(operation)
-        return keys
+            operations_by_key.setdefault(operation.key, []).append(operation)
+        return operations_by_key
 
     def save(self, path: Path | str) -> None:
         """Write the history to a file in JSON Lines format."""

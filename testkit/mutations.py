@@ -147,7 +147,9 @@ def run_tests(
     command = [sys.executable, "-m", "pytest", "-q", "-x", "--tb=line", "--no-header"]
     command += [f"{directory.name}/{test}" for test in tests]
     inherited_env = {
-        k: v for k, v in os.environ.items() if not k.startswith(("PYTEST_", "PYTHONPATH"))
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("PYTEST_", "PYTHONPATH"))
     }
     with tempfile.TemporaryFile() as output_file:
         child = subprocess.Popen(
@@ -160,13 +162,13 @@ def run_tests(
             start_new_session=True,
         )
         try:
-            code = child.wait(timeout_s)
+            exit_code = child.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            code = -1
+            exit_code = -1
         finally:
             _kill_process_group(child)
         output_file.seek(0)
-        return code, output_file.read().decode(errors="replace")
+        return exit_code, output_file.read().decode(errors="replace")
 
 
 def _kill_process_group(child: subprocess.Popen[bytes]) -> None:
@@ -189,9 +191,9 @@ def run_mutation(service: Path, mutation: Mutation) -> MutationResult:
     with tempfile.TemporaryDirectory(prefix="mutation-") as temp_dir:
         directory = copy_service(service, Path(temp_dir))
         apply(mutation, directory)
-        code, output = run_tests(directory, mutation.catch, mutation.env, TIMEOUT_S)
+        exit_code, output = run_tests(directory, mutation.catch, mutation.env, TIMEOUT_S)
     elapsed_s = time.monotonic() - started
-    if code == -1:  # run_tests() timed out.
+    if exit_code == -1:  # run_tests() timed out.
         return MutationResult(
             mutation, True, f"did not finish within {TIMEOUT_S:.0f} s", elapsed_s, output, hung=True
         )
@@ -209,19 +211,19 @@ def run_mutation(service: Path, mutation: Mutation) -> MutationResult:
     hung = was_aborted or "from pytest-timeout" in output
     # Exit code 1 means that a test failed. Higher codes are errors in pytest itself, such as an
     # unknown test or a broken import.
-    return MutationResult(mutation, code == 1, caught_by, elapsed_s, output, hung=hung)
+    return MutationResult(mutation, exit_code == 1, caught_by, elapsed_s, output, hung=hung)
 
 
 def run_baseline(service: Path, mutations: Sequence[Mutation]) -> str:
     """Run the mutations' tests on unmodified code. Return the output if one fails, else ""."""
-    groups: dict[tuple[tuple[str, str], ...], set[str]] = {}
+    tests_by_env: dict[tuple[tuple[str, str], ...], set[str]] = {}
     for mutation in mutations:
-        groups.setdefault(tuple(sorted(mutation.env.items())), set()).update(mutation.catch)
+        tests_by_env.setdefault(tuple(sorted(mutation.env.items())), set()).update(mutation.catch)
     with tempfile.TemporaryDirectory(prefix="mutation-") as temp_dir:
         directory = copy_service(service, Path(temp_dir))
-        for env, tests in groups.items():
-            code, output = run_tests(directory, sorted(tests), dict(env), BASELINE_TIMEOUT_S)
-            if code != 0:
+        for env, tests in tests_by_env.items():
+            exit_code, output = run_tests(directory, sorted(tests), dict(env), BASELINE_TIMEOUT_S)
+            if exit_code != 0:
                 return output
     return ""
 
@@ -236,9 +238,9 @@ def run(service: Path, only: Sequence[str] = (), workers: int = 2, *, baseline: 
         baseline: Whether to verify first that the tests pass without any mutation.
     """
     mutations = load(service)
-    unknown = set(only) - {mutation.id for mutation in mutations}
-    if unknown:
-        raise MutationError(f"no such mutation: {', '.join(sorted(unknown))}")
+    unknown_ids = set(only) - {mutation.id for mutation in mutations}
+    if unknown_ids:
+        raise MutationError(f"no such mutation: {', '.join(sorted(unknown_ids))}")
     mutations = [mutation for mutation in mutations if not only or mutation.id in only]
     for mutation in mutations:  # Report a stale mutation before any slow test runs.
         mutated_source(mutation, service)
@@ -265,10 +267,10 @@ def _print_summary(results: Sequence[MutationResult]) -> int:
     for result in survivors:
         print(f"\n{result.mutation.id} survived: {result.mutation.why}\n{result.output[-2000:]}")
     print(f"\n{len(results) - len(survivors)} of {len(results)} mutations caught")
-    if hung := [result.mutation.id for result in results if result.caught and result.hung]:
-        print(f"{len(hung)} of these only by a timeout: {', '.join(hung)}")
-    if slow := [result.mutation.id for result in results if result.seconds > SLOW_THRESHOLD_S]:
-        print(f"slower than {SLOW_THRESHOLD_S:.0f} s: {', '.join(slow)}")
+    if hung_ids := [result.mutation.id for result in results if result.caught and result.hung]:
+        print(f"{len(hung_ids)} of these only by a timeout: {', '.join(hung_ids)}")
+    if slow_ids := [result.mutation.id for result in results if result.seconds > SLOW_THRESHOLD_S]:
+        print(f"slower than {SLOW_THRESHOLD_S:.0f} s: {', '.join(slow_ids)}")
     return 1 if survivors else 0
 
 

@@ -37,18 +37,24 @@ def interleave_files(tests: list[T]) -> list[T]:
     The tests of one file stay together and keep their order. Simulations come first among the
     CPU-bound files.
     """
-    files: dict[str, list[T]] = {}
+    tests_by_file: dict[str, list[T]] = {}
     for test in tests:
-        files.setdefault(test.nodeid.partition("::")[0], []).append(test)
-    cluster_files = [file for file in files.values() if _has_marker(file, "cluster")]
-    cpu_files = [file for file in files.values() if not _has_marker(file, "cluster")]
-    cpu_files.sort(key=lambda file: not _has_marker(file, "sim"))
+        tests_by_file.setdefault(test.nodeid.partition("::")[0], []).append(test)
+    cluster_files = [
+        file_tests for file_tests in tests_by_file.values() if _has_marker(file_tests, "cluster")
+    ]
+    cpu_files = [
+        file_tests
+        for file_tests in tests_by_file.values()
+        if not _has_marker(file_tests, "cluster")
+    ]
+    cpu_files.sort(key=lambda file_tests: not _has_marker(file_tests, "sim"))
     pairs = zip_longest(cluster_files, cpu_files, fillvalue=list[T]())
     return list(chain.from_iterable(chain.from_iterable(pairs)))
 
 
-def _has_marker(file: list[T], name: str) -> bool:
-    return any(test.get_closest_marker(name) is not None for test in file)
+def _has_marker(file_tests: list[T], name: str) -> bool:
+    return any(test.get_closest_marker(name) is not None for test in file_tests)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -95,9 +95,9 @@ def _read_dashboard_urls(lines: IO[str]) -> dict[str, str]:
 
 def main(services: Sequence[str]) -> int:
     """Take the screenshots of `services`, or of all services, and return the exit code."""
-    requested = services or ["all"]
+    requested_services = services or ["all"]
     OUTPUT_DIR.mkdir(parents=True, exist_ok=True)
-    for service in requested:
+    for service in requested_services:
         demo = subprocess.Popen(
             [ROOT / "scripts" / "demo.sh", service, "--stay"],
             stdout=subprocess.PIPE,

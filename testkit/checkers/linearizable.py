@@ -117,23 +117,23 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
     for cursor, (_, _, number) in enumerate(entries):
         positions_of.setdefault(number, []).append(cursor)
     # Only completed operations, which have both a call and a return, must be linearized.
-    remaining = sum(1 for positions in positions_of.values() if len(positions) == 2)
+    remaining_count = sum(1 for positions in positions_of.values() if len(positions) == 2)
 
     state: Any = model.initial()
     linearized = 0  # A bit set of operation numbers.
-    seen = {(0, state)}
+    seen_configurations = {(0, state)}
     stack: list[tuple[int, Any]] = []  # (position of the call, state before it)
     cursor = next_entry[head]
-    while remaining:
+    while remaining_count:
         if cursor != tail and entries[cursor][1] == _CALL:
             number = entries[cursor][2]
             next_state = model.step(state, operations[number])
             if next_state is not ILLEGAL:
                 configuration = (linearized | 1 << number, next_state)
-                if configuration not in seen:
-                    if len(seen) > budget:
-                        return _SearchResult(None, len(seen))
-                    seen.add(configuration)
+                if configuration not in seen_configurations:
+                    if len(seen_configurations) > budget:
+                        return _SearchResult(None, len(seen_configurations))
+                    seen_configurations.add(configuration)
                     stack.append((cursor, state))
                     linearized, state = configuration
                     # Unlink the operation's entries. They keep their own links, so backtracking
@@ -141,7 +141,7 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
                     for entry in positions_of[number]:
                         next_entry[previous_entry[entry]] = next_entry[entry]
                         previous_entry[next_entry[entry]] = previous_entry[entry]
-                    remaining -= len(positions_of[number]) == 2
+                    remaining_count -= len(positions_of[number]) == 2
                     cursor = next_entry[head]
                     continue
             cursor = next_entry[cursor]
@@ -149,16 +149,16 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Sear
         # This is the end of the list or the return of an operation that has not been linearized, so
         # the last choice was wrong. Backtrack.
         if not stack:
-            return _SearchResult(False, len(seen))
+            return _SearchResult(False, len(seen_configurations))
         cursor, state = stack.pop()
         number = entries[cursor][2]
         linearized &= ~(1 << number)
         for entry in reversed(positions_of[number]):
             next_entry[previous_entry[entry]] = entry
             previous_entry[next_entry[entry]] = entry
-        remaining += len(positions_of[number]) == 2
+        remaining_count += len(positions_of[number]) == 2
         cursor = next_entry[cursor]
-    return _SearchResult(True, len(seen))
+    return _SearchResult(True, len(seen_configurations))
 
 
 def _completion_time(operation: Operation) -> int:
@@ -172,7 +172,9 @@ def _minimize(operations: Sequence[Operation], model: Model, budget: int) -> lis
     Linearizability is prefix-closed, so a binary search finds the prefix. Removing a read can make
     an invalid history valid, but never the reverse, so the result still proves the violation.
     """
-    completion_times = sorted(o.completed_us for o in operations if o.completed_us is not None)
+    completion_times = sorted(
+        candidate.completed_us for candidate in operations if candidate.completed_us is not None
+    )
     low, high = 0, len(completion_times) - 1
     while low < high:
         middle = (low + high) // 2
@@ -184,8 +186,8 @@ def _minimize(operations: Sequence[Operation], model: Model, budget: int) -> lis
         else:
             low = middle + 1
     counterexample = _prefix_until(operations, completion_times[high])
-    for operation in [o for o in counterexample if model.is_read(o)]:
-        shorter = [o for o in counterexample if o is not operation]
+    for operation in [candidate for candidate in counterexample if model.is_read(candidate)]:
+        shorter = [candidate for candidate in counterexample if candidate is not operation]
         if _search(shorter, model, budget // 10).valid is False:
             counterexample = shorter
     return counterexample

@@ -77,36 +77,45 @@ def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
     for operation in operations:
         key = (operation.key, operation.process)
         if operation.kind in RELEASING_KINDS and operation.status != "fail":
-            for released_key in [k for k in active_holds if _releases(operation, k)]:
-                released = active_holds.pop(released_key)
-                released.end_us = min(released.end_us, operation.invoked_us)
-                uncertain_since_us.setdefault(released_key, released.earliest_grant_us)
+            for released_key in [
+                hold_key for hold_key in active_holds if _releases(operation, hold_key)
+            ]:
+                released_hold = active_holds.pop(released_key)
+                released_hold.end_us = min(released_hold.end_us, operation.invoked_us)
+                uncertain_since_us.setdefault(released_key, released_hold.earliest_grant_us)
         if operation.kind in RELEASING_KINDS and operation.status == "ok":
-            for ended_key in [k for k in uncertain_since_us if _releases(operation, k)]:
+            for ended_key in [
+                hold_key for hold_key in uncertain_since_us if _releases(operation, hold_key)
+            ]:
                 del uncertain_since_us[ended_key]
         if operation.kind == "keepalive" and operation.status == "ok":
-            own_holds = [hold for hold in active_holds.values() if hold.client == operation.process]
-            _extend_leases(operation, own_holds, slack_ms)
+            client_holds = [
+                hold for hold in active_holds.values() if hold.client == operation.process
+            ]
+            _extend_leases(operation, client_holds, slack_ms)
         if operation.kind != "acquire":
             continue
-        previous = active_holds.get(key)
+        previous_hold = active_holds.get(key)
         if operation.status == "unknown":
             uncertain_since_us.setdefault(key, operation.invoked_us)
-        if operation.status == "unknown" and previous is not None:
+        if operation.status == "unknown" and previous_hold is not None:
             # The lock may have been converted to another type, so the old hold is no longer
             # certain.
-            previous.end_us = min(previous.end_us, operation.invoked_us)
+            previous_hold.end_us = min(previous_hold.end_us, operation.invoked_us)
             del active_holds[key]
         if operation.status != "ok" or operation.completed_us is None:
             continue
         hold = _new_hold(operation, slack_ms)
         hold.earliest_grant_us = uncertain_since_us.pop(key, hold.earliest_grant_us)
-        if previous is not None and (previous.kind, previous.token) == (hold.kind, hold.token):
+        if previous_hold is not None and (previous_hold.kind, previous_hold.token) == (
+            hold.kind,
+            hold.token,
+        ):
             # A repeated acquire extends the same hold.
-            previous.end_us = max(previous.end_us, hold.end_us)
+            previous_hold.end_us = max(previous_hold.end_us, hold.end_us)
             continue
-        if previous is not None:
-            previous.end_us = min(previous.end_us, operation.invoked_us)
+        if previous_hold is not None:
+            previous_hold.end_us = min(previous_hold.end_us, operation.invoked_us)
         active_holds[key] = hold
         holds.append(hold)
     return holds
@@ -158,10 +167,12 @@ def _check_tokens(holds: list[Hold]) -> Verdict | None:
     """
     hold_by_token: dict[int, Hold] = {}
     for hold in holds:
-        other = hold_by_token.setdefault(hold.token, hold)
-        if other is not hold and not _is_same_grant(other, hold):
+        first_hold = hold_by_token.setdefault(hold.token, hold)
+        if first_hold is not hold and not _is_same_grant(first_hold, hold):
             return Verdict(
-                False, f"fencing token {hold.token} was issued twice", (other.acquire, hold.acquire)
+                False,
+                f"fencing token {hold.token} was issued twice",
+                (first_hold.acquire, hold.acquire),
             )
     # Visit the grants in the order in which they started. `highest_hold` has the highest token
     # among the grants that completed before the current grant started.
@@ -182,26 +193,30 @@ def _check_tokens(holds: list[Hold]) -> Verdict | None:
     return None
 
 
-def _is_same_grant(hold: Hold, other: Hold) -> bool:
+def _is_same_grant(hold: Hold, other_hold: Hold) -> bool:
     """Return whether two holds may share a token, because they come from the same grant."""
-    if hold.client != other.client:
+    if hold.client != other_hold.client:
         return False
     request_group = (hold.acquire.argument or {}).get("together")
-    return hold.lock == other.lock or (
+    return hold.lock == other_hold.lock or (
         request_group is not None
-        and request_group == (other.acquire.argument or {}).get("together")
+        and request_group == (other_hold.acquire.argument or {}).get("together")
     )
 
 
 def _check_overlaps(holds: list[Hold]) -> Verdict | None:
     """Check that no conflicting holds overlap and that no semaphore exceeds its limit."""
-    active: dict[str, list[Hold]] = {}
+    holds_by_lock: dict[str, list[Hold]] = {}
     for hold in sorted(holds, key=lambda hold: hold.start_us):
         if hold.end_us <= hold.start_us:  # The hold had ended before the acquire completed.
             continue
-        overlapping = [other for other in active.get(hold.lock, ()) if other.end_us > hold.start_us]
-        overlapping = [other for other in overlapping if other.client != hold.client]
-        conflicts = [other for other in overlapping if _conflicts(hold, other)]
+        overlapping = [
+            other_hold
+            for other_hold in holds_by_lock.get(hold.lock, ())
+            if other_hold.end_us > hold.start_us
+        ]
+        overlapping = [other_hold for other_hold in overlapping if other_hold.client != hold.client]
+        conflicts = [other_hold for other_hold in overlapping if _conflicts(hold, other_hold)]
         if conflicts:
             return Verdict(
                 False,
@@ -210,17 +225,17 @@ def _check_overlaps(holds: list[Hold]) -> Verdict | None:
                 (conflicts[0].acquire, hold.acquire),
             )
         if hold.kind == "semaphore":
-            used_permits = hold.permits + sum(other.permits for other in overlapping)
+            used_permits = hold.permits + sum(other_hold.permits for other_hold in overlapping)
             if used_permits > hold.limit:
-                window = (*(other.acquire for other in overlapping), hold.acquire)
+                window = (*(other_hold.acquire for other_hold in overlapping), hold.acquire)
                 return Verdict(
                     False,
                     f"semaphore {hold.lock!r}: {used_permits} permits of {hold.limit} held",
                     window,
                 )
-        active[hold.lock] = [*overlapping, hold]
+        holds_by_lock[hold.lock] = [*overlapping, hold]
     return None
 
 
-def _conflicts(hold: Hold, other: Hold) -> bool:
-    return "exclusive" in (hold.kind, other.kind) or hold.kind != other.kind
+def _conflicts(hold: Hold, other_hold: Hold) -> bool:
+    return "exclusive" in (hold.kind, other_hold.kind) or hold.kind != other_hold.kind

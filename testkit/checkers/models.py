@@ -90,11 +90,11 @@ class Register:
             case "delete":
                 return None
             case "cas":
-                expected, new = operation.argument
-                swapped = freeze(expected) == state
+                expected_value, new_value = operation.argument
+                swapped = freeze(expected_value) == state
                 if has_result and operation.result is not swapped:
                     return ILLEGAL
-                return freeze(new) if swapped else state
+                return freeze(new_value) if swapped else state
             case "incr":
                 total = (state or 0) + operation.argument
                 return ILLEGAL if has_result and operation.result != total else total
@@ -149,15 +149,17 @@ class VersionedRegister:
             case "delete":
                 return (None, _ABSENT, max_seen)
             case "cas":
-                requested = operation.argument["expected_version"]
-                new = freeze(operation.argument["value"])
+                expected_version = operation.argument["expected_version"]
+                new_value = freeze(operation.argument["value"])
                 if has_result and result is False:
-                    return ILLEGAL if version == requested else state
+                    return ILLEGAL if version == expected_version else state
                 # An unobserved version can equal any version above the highest one seen.
-                matches = version == requested or (version == _UNOBSERVED and requested > max_seen)
+                matches = version == expected_version or (
+                    version == _UNOBSERVED and expected_version > max_seen
+                )
                 if matches:
                     return _after_write(
-                        new, max(max_seen, requested), result if has_result else None
+                        new_value, max(max_seen, expected_version), result if has_result else None
                     )
                 return ILLEGAL if has_result else state
             case "incr":
@@ -232,8 +234,8 @@ class Lock:
         """Return the state after `operation`, or ILLEGAL if its result is impossible."""
         holds, max_seen = state
         client = operation.process
-        own = next((hold for hold in holds if hold.client == client), None)
-        others = [hold for hold in holds if hold.client != client]
+        client_hold = next((hold for hold in holds if hold.client == client), None)
+        other_holds = [hold for hold in holds if hold.client != client]
         has_result = operation.status == "ok"
         match operation.kind:
             case "acquire":
@@ -244,25 +246,25 @@ class Lock:
                     argument.get("limit", 1),
                 )
                 token = operation.result if has_result else None
-                if own is not None and own.mode == mode:
-                    if token is None or token == own.token:
+                if client_hold is not None and client_hold.mode == mode:
+                    if token is None or token == client_hold.token:
                         return state  # type: ignore[no-any-return]  # Always a tuple.
-                    if own.token != _UNOBSERVED:
+                    if client_hold.token != _UNOBSERVED:
                         return ILLEGAL
-                    new_holds = tuple(sorted([*others, _Hold(client, mode, token)]))
+                    new_holds = tuple(sorted([*other_holds, _Hold(client, mode, token)]))
                     return (new_holds, max(token, max_seen))
-                if not _is_compatible(mode, others):
+                if not _is_compatible(mode, other_holds):
                     return ILLEGAL if has_result else state
                 if token is not None and token <= max_seen:
                     return ILLEGAL
-                new_holds = tuple(sorted([*others, _Hold(client, mode, token or _UNOBSERVED)]))
+                new_holds = tuple(sorted([*other_holds, _Hold(client, mode, token or _UNOBSERVED)]))
                 return (new_holds, token or max_seen)
             case "release":
                 if has_result and operation.result is False:
-                    return state if own is None else ILLEGAL
-                if has_result and own is None:
+                    return state if client_hold is None else ILLEGAL
+                if has_result and client_hold is None:
                     return ILLEGAL
-                return (tuple(others), max_seen)
+                return (tuple(other_holds), max_seen)
             case "read":
                 return _observe_holders(state, operation.result) if has_result else state
             case kind:
@@ -280,14 +282,14 @@ def _observe_holders(state: Any, holders: dict[str, int]) -> Hashable | _Illegal
     return (observed_holds, max(max_seen, *holders.values(), 0))
 
 
-def _is_compatible(mode: _LockMode, others: list[_Hold]) -> bool:
+def _is_compatible(mode: _LockMode, other_holds: list[_Hold]) -> bool:
     """Return whether the lock can be granted in `mode` alongside `other_holds`."""
-    if not others:
+    if not other_holds:
         return mode.permits <= mode.limit
-    if mode.kind == "exclusive" or any(hold.mode.kind != mode.kind for hold in others):
+    if mode.kind == "exclusive" or any(hold.mode.kind != mode.kind for hold in other_holds):
         return False
     if mode.kind == "shared":
         return True
-    limits_agree = all(hold.mode.limit == mode.limit for hold in others)
-    used_permits = sum(hold.mode.permits for hold in others)
+    limits_agree = all(hold.mode.limit == mode.limit for hold in other_holds)
+    used_permits = sum(hold.mode.permits for hold in other_holds)
     return limits_agree and used_permits + mode.permits <= mode.limit

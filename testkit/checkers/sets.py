@@ -20,7 +20,7 @@ def check(history: History | Iterable[Operation], final: Iterable[Any]) -> Verdi
     of their `add` was unknown.
     """
     present = {freeze(element) for element in final}
-    attempted = {}
+    add_by_element = {}
     for operation in history:
         if operation.kind != "add":
             continue
@@ -28,11 +28,11 @@ def check(history: History | Iterable[Operation], final: Iterable[Any]) -> Verdi
         if operation.status == "ok" and element not in present:
             return Verdict(False, f"{operation.argument!r} was added but is missing", (operation,))
         if operation.status != "fail":
-            attempted[element] = operation
-    unexpected = [element for element in present if element not in attempted]
+            add_by_element[element] = operation
+    unexpected = [element for element in present if element not in add_by_element]
     if unexpected:
         return Verdict(
             False, f"{len(unexpected)} elements were never added, such as {unexpected[0]!r}"
         )
-    recovered = sum(attempted[element].status == "unknown" for element in present)
+    recovered = sum(add_by_element[element].status == "unknown" for element in present)
     return Verdict(True, "", (), {"present": len(present), "recovered": recovered})

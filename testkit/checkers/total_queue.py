@@ -73,8 +73,10 @@ class _Message:
     @property
     def may_be_stored_twice(self) -> bool:
         """Whether several produce attempts without a dedupe ID may each have stored a copy."""
-        possible = [produce for produce in self.produces if produce.status != "fail"]
-        return len(possible) > 1 and not all(_has_flag(produce, "dedupe") for produce in possible)
+        possible_produces = [produce for produce in self.produces if produce.status != "fail"]
+        return len(possible_produces) > 1 and not all(
+            _has_flag(produce, "dedupe") for produce in possible_produces
+        )
 
     def consumes(self) -> list[Operation]:
         """Return the consume operations that delivered the message."""
@@ -106,19 +108,19 @@ def check(
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
     messages = _collect_messages(operations)
-    by_id: dict[str, _Message] = {}
+    message_by_id: dict[str, _Message] = {}
     for message in messages.values():
         for known_id in message.ids:
-            by_id[known_id] = message
+            message_by_id[known_id] = message
     for operation in operations:
         if operation.kind == "consume" and operation.status == "ok":
-            problem = _record_deliveries(operation, messages, by_id)
-            if problem is not None:
-                return problem
+            violation = _record_deliveries(operation, messages, message_by_id)
+            if violation is not None:
+                return violation
     for operation in operations:
         if operation.kind in ("ack", "nack"):
             for message_id in _as_list(operation.argument):
-                known_message = by_id.get(message_id)
+                known_message = message_by_id.get(message_id)
                 if known_message is not None:
                     (known_message.acks if operation.kind == "ack" else known_message.nacks).append(
                         operation
@@ -127,10 +129,10 @@ def check(
     counts = {"produced": 0, "delivered": 0, "duplicates": 0, "unknown_delivered": 0, "left": 0}
     cause_counts: Counter[str] = Counter()
     for message in messages.values():
-        problem = _check_message(message, leftover_ids, exclusive=exclusive, one_id=one_id)
-        problem = problem or _check_duplicates(message, causes, slack_ms, cause_counts)
-        if problem is not None:
-            return problem
+        violation = _check_message(message, leftover_ids, exclusive=exclusive, one_id=one_id)
+        violation = violation or _check_duplicates(message, causes, slack_ms, cause_counts)
+        if violation is not None:
+            return violation
         was_produced = message.produce.status == "ok"
         counts["produced"] += was_produced
         counts["delivered"] += bool(message.deliveries)
@@ -179,7 +181,7 @@ def _collect_messages(operations: list[Operation]) -> dict[Any, _Message]:
 
 
 def _record_deliveries(
-    operation: Operation, messages: dict[Any, _Message], by_id: dict[str, _Message]
+    operation: Operation, messages: dict[Any, _Message], message_by_id: dict[str, _Message]
 ) -> Verdict | None:
     """Add the deliveries of one consume to their messages. Return a verdict if one is invalid."""
     window: tuple[Operation, ...]
@@ -201,7 +203,7 @@ def _record_deliveries(
             return Verdict(False, f"{delivery['id']} was delivered before it was produced", window)
         message.deliveries.append(Delivery(operation, delivery["id"], delivery.get("receipt")))
         message.ids.add(delivery["id"])
-        known_message = by_id.setdefault(delivery["id"], message)
+        known_message = message_by_id.setdefault(delivery["id"], message)
         if known_message is not message:
             window = (known_message.produce, message.produce, operation)
             return Verdict(False, f"ID {delivery['id']} belongs to two messages", window)
@@ -278,7 +280,7 @@ def _check_duplicates(
                 window = (message.produce, first.operation, second.operation)
                 return Verdict(False, reason, window)
     delivered_id_count = sum(
-        any(d.id == message_id for d in message.deliveries) for message_id in ids
+        any(delivery.id == message_id for delivery in message.deliveries) for message_id in ids
     )
     if delivered_id_count > 1:
         duplicate_cause = TWICE if message.may_be_stored_twice else UNEXPLAINED
@@ -338,7 +340,7 @@ def fifo(history: History | Iterable[Operation]) -> Verdict:
     # For each producer, the position of its last delivered message and the consume that got it.
     last_delivered: dict[tuple[str, str], tuple[int, Operation]] = {}
     delivered: set[Any] = set()
-    for operation in sorted(operations, key=lambda op: op.completed_us or 0):
+    for operation in sorted(operations, key=lambda operation: operation.completed_us or 0):
         if operation.kind != "consume" or operation.status != "ok":
             continue
         for delivery in operation.result or ():
@@ -347,9 +349,9 @@ def fifo(history: History | Iterable[Operation]) -> Verdict:
                 continue
             delivered.add(key)
             producer, position, produce = position_of[key]
-            last_position, last_produce = last_delivered.get(producer, (-1, produce))
+            last_position, last_consume = last_delivered.get(producer, (-1, produce))
             if position < last_position:
                 reason = f"{delivery['id']} from {producer[1]} was delivered after a later message"
-                return Verdict(False, reason, (produce, last_produce, operation))
+                return Verdict(False, reason, (produce, last_consume, operation))
             last_delivered[producer] = (position, operation)
     return Verdict(True, "", (), {"ordered": len(delivered)})

@@ -35,5 +35,7 @@ class Verdict:
         lines = [f"{label}: {self.reason}" if self.reason else label]
         lines += [f"  {operation}" for operation in self.window]
         if self.counts:
-            lines.append("  " + " ".join(f"{k}={v}" for k, v in sorted(self.counts.items())))
+            lines.append(
+                "  " + " ".join(f"{name}={count}" for name, count in sorted(self.counts.items()))
+            )
         return "\n".join(lines)

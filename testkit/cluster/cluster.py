@@ -137,11 +137,11 @@ class Cluster:
         }
         for index in range(self.size):
             proxy_addresses = {}
-            for other in range(self.size):
-                for channel in self._proxied if other != index else ():
-                    link = LinkProxy(real_addresses[other, channel])
-                    self._links[index, other, channel] = link
-                    proxy_addresses[other, channel] = link.address
+            for peer_index in range(self.size):
+                for channel in self._proxied if peer_index != index else ():
+                    link = LinkProxy(real_addresses[peer_index, channel])
+                    self._links[index, peer_index, channel] = link
+                    proxy_addresses[peer_index, channel] = link.address
             view = NodeView(
                 index, self.size, self.root / f"data{index}", real_addresses, proxy_addresses
             )
@@ -198,8 +198,8 @@ class Cluster:
 
     def client(self, index: int, headers: Mapping[str, str] | None = None) -> HttpClient:
         """Return a new HTTP client for one node. The caller must close it."""
-        merged = {**self._headers, **(headers or {})}
-        return HttpClient.from_url(self.url(index), tls=self.tls, headers=merged)
+        merged_headers = {**self._headers, **(headers or {})}
+        return HttpClient.from_url(self.url(index), tls=self.tls, headers=merged_headers)
 
     # Process faults
 
@@ -228,7 +228,11 @@ class Cluster:
     def _links_between(self, source: int, target: int, *, one_way: bool) -> list[LinkProxy]:
         assert self._proxied, "this cluster has no proxied channel"
         pairs = [(source, target)] if one_way else [(source, target), (target, source)]
-        return [self._links[a, b, channel] for a, b in pairs for channel in self._proxied]
+        return [
+            self._links[from_index, to_index, channel]
+            for from_index, to_index in pairs
+            for channel in self._proxied
+        ]
 
     def cut(self, source: int, target: int, *, one_way: bool = False) -> None:
         """Reset the connections between two nodes and refuse new ones."""
@@ -253,11 +257,11 @@ class Cluster:
         """
         disconnect = self.blackhole if silent else self.cut
         group_of = {index: number for number, group in enumerate(groups) for index in group}
-        for a in range(self.size):
-            for b in range(self.size):
-                in_same_group = a in group_of and group_of[a] == group_of.get(b)
-                if a != b and not in_same_group:
-                    disconnect(a, b, one_way=True)
+        for source in range(self.size):
+            for target in range(self.size):
+                in_same_group = source in group_of and group_of[source] == group_of.get(target)
+                if source != target and not in_same_group:
+                    disconnect(source, target, one_way=True)
 
     def heal(self) -> None:
         """Restore all links."""

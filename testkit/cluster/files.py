@@ -19,9 +19,9 @@ def cut_tail(path: Path, count: int) -> None:
 
 def flip_bit(path: Path, seed: int, start: int = 0, end: int | None = None) -> int:
     """Flip a random bit between the offsets `start` and `end`, and return its byte offset."""
-    size = path.stat().st_size if end is None else end
+    end_offset = path.stat().st_size if end is None else end
     rng = Random(seed)
-    offset = rng.randrange(start, size)
+    offset = rng.randrange(start, end_offset)
     with path.open("r+b") as file:
         file.seek(offset)
         byte = file.read(1)[0]

@@ -62,9 +62,9 @@ def serve(control: socket.socket) -> dict[str, Any]:
             if ready_fd != control.fileno():  # A child has exited, so report its exit code.
                 poller.unregister(ready_fd)
                 pid, status_fd = children.pop(ready_fd)
-                code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+                exit_code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
                 with suppress(BrokenPipeError):
-                    os.write(status_fd, b"%d\n" % code)
+                    os.write(status_fd, b"%d\n" % exit_code)
                 os.close(status_fd)
                 os.close(ready_fd)
                 continue

@@ -46,11 +46,11 @@ class ForkedProcess:
         """Send SIGTERM if the process is still running."""
         self._signal(signal.SIGTERM)
 
-    def _signal(self, number: signal.Signals) -> None:
+    def _signal(self, signal_number: signal.Signals) -> None:
         if self.poll() is None:
             # The process may have exited even though its exit code has not arrived yet.
             with suppress(ProcessLookupError):
-                os.kill(self.pid, number)
+                os.kill(self.pid, signal_number)
 
     def _read_exit_code(self, timeout: float) -> int | None:
         if self.returncode is None:
@@ -91,17 +91,21 @@ class _ForkServer:
         request = json.dumps({"argv": argv, "cwd": cwd, "env": env}).encode()
         read_fd, write_fd = os.pipe()
         try:
-            size = len(request).to_bytes(4, "big")
-            socket.send_fds(self._control, [size], [output.fileno(), errors.fileno(), write_fd])
+            length_prefix = len(request).to_bytes(4, "big")
+            socket.send_fds(
+                self._control, [length_prefix], [output.fileno(), errors.fileno(), write_fd]
+            )
             self._control.sendall(request)
         finally:
             os.close(write_fd)
-        pid = b""
-        while not pid.endswith(b"\n"):
-            pid += os.read(read_fd, 1) or b"0\n"  # At end of file, substitute the invalid PID 0.
-        if int(pid) == 0:
+        pid_line = b""
+        while not pid_line.endswith(b"\n"):
+            pid_line += (
+                os.read(read_fd, 1) or b"0\n"
+            )  # At end of file, substitute the invalid PID 0.
+        if int(pid_line) == 0:
             raise RuntimeError("the fork server exited unexpectedly")
-        return ForkedProcess(int(pid), read_fd)
+        return ForkedProcess(int(pid_line), read_fd)
 
     def close(self) -> None:
         self._control.close()

@@ -345,13 +345,13 @@ class HttpClient:
 
     async def _exchange(self, request: bytes, expect_no_body: bool, timeout_s: float) -> Outcome:
         """Connect if necessary, send an encoded request, and return the outcome."""
-        sent = False
+        was_sent = False
         try:
             connection = self._connection
             if connection is None or connection.closed:
                 async with asyncio.timeout(timeout_s):
                     connection = await self._connect()
-            sent = True
+            was_sent = True
             return await connection.send(
                 request, expect_no_body=expect_no_body, timeout_s=timeout_s
             )
@@ -364,7 +364,7 @@ class HttpClient:
         except OSError as error:
             self.close()
             kind: FailureKind = "refused" if isinstance(error, ConnectionRefusedError) else "reset"
-            return NoReply(kind, not sent, str(error))
+            return NoReply(kind, not was_sent, str(error))
         except asyncio.CancelledError:
             self.close()
             raise

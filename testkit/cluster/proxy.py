@@ -54,14 +54,14 @@ class _LoopThread:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._users = 0
+        self._proxy_count = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
 
     def acquire(self) -> None:
         """Register a proxy, and start the thread if it is the first."""
         with self._lock:
-            self._users += 1
+            self._proxy_count += 1
             if self._loop is None:
                 # The default loop on Windows sends FIN even on abort, so it cannot cause a reset.
                 self._loop = asyncio.SelectorEventLoop()
@@ -73,8 +73,8 @@ class _LoopThread:
     def release(self) -> None:
         """Unregister a proxy, and stop the thread if it was the last."""
         with self._lock:
-            self._users -= 1
-            if self._users or self._loop is None or self._thread is None:
+            self._proxy_count -= 1
+            if self._proxy_count or self._loop is None or self._thread is None:
                 return
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(_CALL_TIMEOUT_S)
@@ -271,9 +271,9 @@ async def _pump(
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(read())
         while True:
-            due, data = await chunks.get()
-            if due > loop.time():
-                await asyncio.sleep(due - loop.time())
+            due_time, data = await chunks.get()
+            if due_time > loop.time():
+                await asyncio.sleep(due_time - loop.time())
             await state.open.wait()
             if not data:  # An empty chunk stands for EOF.
                 with contextlib.suppress(OSError):

@@ -12,7 +12,7 @@ import sys
 if sys.platform == "win32":
     import psutil
 
-    def _process_tree(pid: int) -> list[psutil.Process]:
+    def _list_process_tree(pid: int) -> list[psutil.Process]:
         try:
             parent = psutil.Process(pid)
             return [parent, *parent.children(recursive=True)]
@@ -24,7 +24,7 @@ if sys.platform == "win32":
         with contextlib.suppress(psutil.NoSuchProcess):
             # Suspend the parent, so that it cannot start a child after the tree is listed.
             psutil.Process(pid).suspend()
-        processes = _process_tree(pid)
+        processes = _list_process_tree(pid)
         for process in processes:
             # Killing the parent may kill its children too, so a child may already be gone.
             with contextlib.suppress(psutil.NoSuchProcess):

@@ -37,10 +37,19 @@ async def malformed_peer_frames_are_harmless(target: Target) -> None:
     if target.service.link_path is None:
         return
     rng = Random(1)
-    nested = b"\x91" * 100_000  # Deeply nested MessagePack arrays.
+    nested_arrays = b"\x91" * 100_000  # Deeply nested MessagePack arrays.
     # Text frames, invalid or truncated MessagePack, and random bytes.
     frames: tuple[bytes | str, ...] = (
-        *("", "hello", "{}", b"", b"\xc1", nested, b"\x81" * 100_000, b"\xdd\xff\xff\xff\xff"),
+        *(
+            "",
+            "hello",
+            "{}",
+            b"",
+            b"\xc1",
+            nested_arrays,
+            b"\x81" * 100_000,
+            b"\xdd\xff\xff\xff\xff",
+        ),
         *(rng.randbytes(size) for size in (1, 100, 100_000)),
         b"\x91\x92\xa6append\xff",
     )
@@ -83,9 +92,12 @@ async def unauthenticated_peers_are_rejected(service: Service, root: Path) -> No
         url, tls = _link_url(target, 0), cluster.tls or True
         async with ClientSession(timeout=ClientTimeout(total=20)) as session:
             for headers in ({}, {"X-Cluster-Secret": "wrong"}, {"Authorization": "Bearer wrong"}):
-                upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", **headers}
-                upgrade |= {"Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": "x" * 22 + "=="}
-                async with session.get(url, headers=upgrade, ssl=tls) as response:
+                upgrade_headers = {"Upgrade": "websocket", "Connection": "Upgrade", **headers}
+                upgrade_headers |= {
+                    "Sec-WebSocket-Version": "13",
+                    "Sec-WebSocket-Key": "x" * 22 + "==",
+                }
+                async with session.get(url, headers=upgrade_headers, ssl=tls) as response:
                     assert response.status in (401, 403), f"{headers}: {response.status}"
         for node in cluster.nodes:
             assert SECRET not in node.output(), f"{node.name} logged the secret"

@@ -31,11 +31,11 @@ def _valid_body(target: Target, **changes: Any) -> dict[str, Any]:
 
 async def invalid_json_is_400(target: Target) -> None:
     """Check that a body that is not valid JSON is rejected with "Invalid JSON"."""
-    valid = json.dumps(_valid_body(target)).encode()
+    valid_json = json.dumps(_valid_body(target)).encode()
     field = target.service.string_fields[0].encode()
     for text in (
         *(b"", b"{", b"not json", b"\xff\xfe\x00", b"{'a':1}", b'{"a":1,}'),
-        *(valid + b"}", valid[:-1], valid + valid),
+        *(valid_json + b"}", valid_json[:-1], valid_json + valid_json),
         # These bodies are also invalid against the schema, but the syntax error must be reported
         # first.
         *(b'{"%s":1' % UNKNOWN_FIELD.encode(), b'{"%s":5,' % field),
@@ -141,7 +141,7 @@ async def oversized_body_is_413(target: Target) -> None:
         path = target.service.post_path
         all_headers = {**target.service.headers, "Host": "127.0.0.1", **headers}
         head = f"POST {path} HTTP/1.1\r\n" + "".join(
-            f"{k}: {v}\r\n" for k, v in all_headers.items()
+            f"{name}: {value}\r\n" for name, value in all_headers.items()
         )
         outcome = await client.raw(head.encode() + b"\r\n" + chunked, timeout_s=20.0)
     assert isinstance(outcome, Reply), outcome

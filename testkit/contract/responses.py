@@ -98,7 +98,7 @@ async def documented_paths_exist(target: Target) -> None:
     paths = document["paths"]
     service_paths = target.service.post_path, target.service.get.partition("?")[0]
     for path in (*service_paths, "/status", "/healthz", "/readyz", "/metrics", "/events"):
-        assert path in paths or any(_matches(template, path) for template in paths), (
+        assert path in paths or any(_matches_template(template, path) for template in paths), (
             f"{path} is missing from the OpenAPI document"
         )
     for path, methods in paths.items():
@@ -108,7 +108,7 @@ async def documented_paths_exist(target: Target) -> None:
                 await _assert_routed(target, method.upper(), path)
 
 
-def _matches(template: str, path: str) -> bool:
+def _matches_template(template: str, path: str) -> bool:
     """Return whether `path` matches an OpenAPI path template such as `/queues/{name}`."""
     return re.fullmatch(re.sub(r"\\\{\w+\\\}", "[^/]+", re.escape(template)), path) is not None
 
@@ -163,13 +163,16 @@ async def request_id_is_echoed_or_generated(target: Target) -> None:
         headers = {"X-Request-Id": "contract-check.1"}
         reply = await target.request(method, path, body=data, headers=headers)
         assert reply.headers.get("x-request-id") == "contract-check.1", f"{method} {path}: {reply}"
-        first = await target.request(method, path, body=data)
-        second = await target.request(method, path, body=data)
-        generated = first.headers.get("x-request-id"), second.headers.get("x-request-id")
-        assert all(generated), f"{method} {path}: no X-Request-Id"
-        assert generated[0] != generated[1], f"{method} {path}: {generated}"
-    oversized = await target.request("GET", "/status", headers={"X-Request-Id": "x" * 5000})
-    assert len(oversized.headers.get("x-request-id", "")) < 1000, "an oversized ID was echoed"
+        first_reply = await target.request(method, path, body=data)
+        second_reply = await target.request(method, path, body=data)
+        generated_ids = (
+            first_reply.headers.get("x-request-id"),
+            second_reply.headers.get("x-request-id"),
+        )
+        assert all(generated_ids), f"{method} {path}: no X-Request-Id"
+        assert generated_ids[0] != generated_ids[1], f"{method} {path}: {generated_ids}"
+    oversized_reply = await target.request("GET", "/status", headers={"X-Request-Id": "x" * 5000})
+    assert len(oversized_reply.headers.get("x-request-id", "")) < 1000, "an oversized ID was echoed"
 
 
 async def responses_keep_alive_and_hide_version(target: Target) -> None:

@@ -38,7 +38,7 @@ class _ProcessResult:
     stderr: str
 
 
-async def _run(
+async def _run_until_exit(
     service: Service, arguments: Sequence[str], root: Path, *, fork: bool
 ) -> _ProcessResult:
     """Start a node that is expected to exit immediately, and return its result."""
@@ -95,8 +95,8 @@ async def _assert_startup_fails(
 
     The error line must contain each string in `expected`.
     """
-    before = _snapshot_files(root)
-    result = await _run(service, arguments, root, fork=fork)
+    files_before = _snapshot_files(root)
+    result = await _run_until_exit(service, arguments, root, fork=fork)
     summary = f"{' '.join(arguments)}\n{result}"
     assert result.code == 2, summary
     assert len(result.stderr.strip().splitlines()) == 1, (
@@ -105,7 +105,7 @@ async def _assert_startup_fails(
     assert result.stdout == "", summary
     for substring in expected:
         assert substring in result.stderr, f"the error does not mention {substring!r}: {summary}"
-    assert _snapshot_files(root) == before, f"the node modified files: {summary}"
+    assert _snapshot_files(root) == files_before, f"the node modified files: {summary}"
 
 
 def _prepare_cluster(service: Service, root: Path) -> tuple[Cluster, list[str]]:
@@ -160,7 +160,7 @@ async def invalid_flags_are_rejected(service: Service, root: Path) -> None:
 
 async def help_lists_flags(service: Service, root: Path) -> None:
     """Check that --help mentions the common flags and every flag that the tests use."""
-    result = await _run(service, ["--help"], root, fork=False)
+    result = await _run_until_exit(service, ["--help"], root, fork=False)
     assert result.code == 0, result
     cluster, flags = _prepare_cluster(service, root)
     cluster.close()
@@ -177,10 +177,12 @@ async def peer_list_without_self_is_rejected(service: Service, root: Path) -> No
     try:
         view = cluster.views[0]
         own_addresses = {view.bind(channel) for channel in service.channels}
-        index = next(
-            i for i, flag in enumerate(flags) if flag.partition("=")[0] == service.peers_flag
+        flag_index = next(
+            position
+            for position, flag in enumerate(flags)
+            if flag.partition("=")[0] == service.peers_flag
         )
-        peer_addresses = (flags[index].partition("=")[2] or flags[index + 1]).split(",")
+        peer_addresses = (flags[flag_index].partition("=")[2] or flags[flag_index + 1]).split(",")
         other_addresses = ",".join(
             address for address in peer_addresses if address not in own_addresses
         )
@@ -254,11 +256,13 @@ async def shutdown_is_clean_and_fast(service: Service, root: Path) -> None:
         async with target.stream("/events") as (status, _):
             assert status == 200
             started = time.monotonic()
-            codes = await asyncio.gather(*(node.terminate() for node in cluster.nodes))
+            exit_codes = await asyncio.gather(*(node.terminate() for node in cluster.nodes))
             elapsed_s = time.monotonic() - started
-        assert codes == [0] * service.size, f"exit codes {codes}\n{_log_tails(cluster)}"
+        assert exit_codes == [0] * service.size, (
+            f"exit codes {exit_codes}\n{_format_log_tails(cluster)}"
+        )
         assert elapsed_s < MAX_SHUTDOWN_S + EXIT_MARGIN_S, (
-            f"shutdown took {elapsed_s:.1f} s\n{_log_tails(cluster)}"
+            f"shutdown took {elapsed_s:.1f} s\n{_format_log_tails(cluster)}"
         )
         await cluster.start_all()
         await target.find_writer()
@@ -267,15 +271,15 @@ async def shutdown_is_clean_and_fast(service: Service, root: Path) -> None:
                 node.kill()
             os.kill(cluster.nodes[0].pid, signal.SIGINT)
             started = time.monotonic()
-            code = await cluster.nodes[0].wait()
-            assert code == 0, f"SIGINT: exit code {code}\n{_log_tails(cluster)}"
+            exit_code = await cluster.nodes[0].wait()
+            assert exit_code == 0, f"SIGINT: exit code {exit_code}\n{_format_log_tails(cluster)}"
             elapsed_s = time.monotonic() - started
             assert elapsed_s < MAX_SHUTDOWN_S + EXIT_MARGIN_S, (
-                f"SIGINT took {elapsed_s:.1f} s\n{_log_tails(cluster)}"
+                f"SIGINT took {elapsed_s:.1f} s\n{_format_log_tails(cluster)}"
             )
 
 
-def _log_tails(cluster: Cluster) -> str:
+def _format_log_tails(cluster: Cluster) -> str:
     return "\n".join(
         f"--- {node.name}\n" + "\n".join(node.output().splitlines()[-10:]) for node in cluster.nodes
     )
