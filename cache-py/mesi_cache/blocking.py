@@ -14,7 +14,7 @@ The classes are thread-safe. Each process gets its own node, which starts on fir
 can import the program before it forks its workers.
 
 Call `cache.close()` before the process exits. Otherwise the other nodes treat the exit as a crash
-and wait 2 s for its leases.
+and wait up to 2 s for the leases on its cached copies to expire.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class CacheNode(Blocking[embedded.CacheNode]):
         return self
 
     def stop(self) -> None:
-        """Evict all lines, save logged writes and release the port, within 5 s."""
+        """Evict all cached values, save logged writes and release the port, within 5 s."""
         self.close()
 
     home = wrap_method(embedded.CacheNode.home)
@@ -196,6 +196,7 @@ class Memoized(Generic[P, T]):
         return run(self._memoized().invalidate(*args, **kwargs))
 
     def _memoized(self) -> AsyncMemoized[P, T]:
+        """Return the asynchronous memoized function, and recreate it if the node has changed."""
         node = self._cache.inner()
         if self._bound_node is not node:
             self._inner = node.memoize(**self._options)(self._async_wrapper)
@@ -204,7 +205,10 @@ class Memoized(Generic[P, T]):
 
 
 class _Caller:
-    """A calling thread that waits for a result and runs the function when requested."""
+    """A calling thread that waits for a result and runs the function when requested.
+
+    The background event loop puts jobs in a queue, and None in the queue ends the wait.
+    """
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -238,6 +242,7 @@ class _Caller:
                     job()
 
     def _compute(self, function: Callable[[], T], result: Future[T]) -> None:
+        """Run `function`, and store its return value or exception in `result`."""
         if not result.set_running_or_notify_cancel():
             return
         try:

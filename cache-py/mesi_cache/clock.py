@@ -1,6 +1,9 @@
 """The clock for leases, which is monotonic and keeps running while the machine is suspended.
 
-A lease must expire even if a laptop sleeps. Linux provides CLOCK_BOOTTIME, which is read without a
+A lease is the time for which a node may serve a cached copy, and it must expire even if a laptop
+sleeps.
+
+Linux provides CLOCK_BOOTTIME, which is read without a
 system call. On macOS, CLOCK_MONOTONIC includes sleep, but `time.monotonic` uses mach_absolute_time,
 which does not. On Windows, `time.monotonic` includes sleep.
 """

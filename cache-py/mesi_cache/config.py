@@ -44,6 +44,7 @@ _INVALID_STORE = "expected memory, sqlite:PATH, redis://… or http(s)://…, go
 
 
 def _parse_dial(text: str) -> tuple[str, str]:
+    """Parse a `--dial` value, MEMBER=PROXY, into the member's URL and the proxy's URL."""
     member, _, target = text.partition("=")
     return parse_url(member), parse_url(target)
 
@@ -69,7 +70,7 @@ def _check_store_url(store: str) -> None:
     try:
         port = parts.port
     except ValueError:
-        port = 0
+        port = 0  # Not a valid port number, so the check below rejects the URL.
     if not parts.hostname or port == 0 or parts.fragment:
         raise ValueError(f"expected {parts.scheme}://host, optionally with a port and a path")
     if parts.scheme in ("redis", "rediss"):
@@ -165,7 +166,8 @@ class Config(settings.NodeConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        # The walkthrough lists a node among its own peers, so ignore that entry.
+        # Ignore this node's own URL, so that all nodes can be given the same list. The dataclass is
+        # frozen, so the fields are assigned through `vars`.
         vars(self)["peers"] = tuple(peer for peer in self.peers if peer != self.url)
         vars(self)["join"] = tuple(member for member in self.join if member != self.url)
         if self.join and self.peers:

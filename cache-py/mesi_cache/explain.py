@@ -1,4 +1,7 @@
-"""Explanations of line transitions and messages in textbook MESI terms, for classroom logs."""
+"""Explanations of line transitions and messages in textbook MESI terms, for classroom logs.
+
+A *line* is a node's copy of a key, and the key's *home* is the member that grants those copies.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.step import Transition
 
-NameLookup = Callable[[str], str]
+NameLookup = Callable[[str], str]  # Maps a member name to its node ID.
 
 # The stable state that clients see for each transient state.
 _STABLE_STATE = {"IS_D": "I", "IS_D_I": "I", "IM_D": "I", "SM_D": "S", "MI_A": "I", "EI_A": "I",
@@ -69,7 +72,7 @@ def describe_message(recipient: str, message: Message, node_id_of: NameLookup) -
             return f"{key}: requests a readable copy from its home {peer} (GetS)"
         case GetM(key):
             return f"{key}: sends a write to its home {peer} (GetM)"
-        case Inv(key, _, ""):
+        case Inv(key, _, ""):  # The writer's ID is empty after a lease expiry.
             return (
                 f"{key}: the lease of {peer} expired without a response, so its copy is "
                 "invalid (Inv)"

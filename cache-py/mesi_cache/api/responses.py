@@ -1,4 +1,7 @@
-"""Conversion of the core's responses into HTTP bodies and errors."""
+"""Conversion of the protocol core's responses into HTTP bodies and errors.
+
+In the bodies, `state` is the MESI state (M, E, S or I) of this node's copy of the key.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +74,7 @@ def response_body(key: str, operation: Operation | None, response: Response) -> 
 
 
 def _write_body(key: str, operation: Operation, response: WriteResult) -> ResponseBody:
+    """Return the body for a write, or raise `ApiError` if the key's state prevented the write."""
     outcome = response.outcome
     if outcome.status == "mismatch":
         raise ApiError(409, "Version mismatch", key=key, version=outcome.version)

@@ -30,7 +30,8 @@ from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_
 
 CLUSTER_SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - a header name
 MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may exceed it.
-# Keys per chunk of a /mread. Value sizes are not known in advance.
+# Number of keys per chunk of a /mread. The first chunk is small, because the sizes of the values
+# are not known until they have been read.
 FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256
 PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
 _SIMPLE_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
@@ -102,6 +103,7 @@ class Handlers:
     def _handle_write(
         self, request: Request, decode: Callable[[bytes], schemas.KeyOperation]
     ) -> MaybeCoroutine:
+        """Start a write. Return a coroutine only if the body is large or has an idempotency key."""
         if self._offload_parsing and is_expensive_to_parse(request.body):
             return self._handle_large_write(request, decode)
         key, operation = decode(request.body)
@@ -387,7 +389,7 @@ def _as_handler(handler: Callable[[Request], MaybeCoroutine]) -> Handler:
 
 
 class _ResponseWriter:
-    """A `Listener` that sends the result as the HTTP response."""
+    """A `service.Listener` that records the latency and sends the result as the HTTP response."""
 
     __slots__ = ("_key", "_metrics", "_operation", "_request", "_started_ms")
 

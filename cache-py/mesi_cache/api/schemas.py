@@ -34,8 +34,10 @@ KeyOperation = tuple[str, records.Operation]
 T = TypeVar("T")
 _VISIBLE_ASCII = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
-# Searching for a long run of digits first lets most values skip the slower regex.
+# Searching for a long run of digits first lets most values skip the slower regex. Every digit is
+# translated to "0" beforehand, so a substring search finds any such run.
 _LONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
+# Matches an integer with too many digits, but not the integer part of a float.
 _LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_DIGIT_RUN))
 
 
@@ -50,8 +52,8 @@ class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Cas(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /cas`.
 
-    The write is applied if the key is at `expected_version`, where 0 means absent. The expiry time
-    is kept unless `ttl_ms` sets a new one or removes it (0).
+    The write is applied if the key is at `expected_version`, where 0 means absent. Without
+    `ttl_ms`, the current expiry time is kept. A `ttl_ms` of 0 removes the expiry time.
     """
 
     key: Key

@@ -1,4 +1,7 @@
-"""The interface through which the HTTP handlers use the node without importing it."""
+"""The interface through which the HTTP handlers use the node without importing it.
+
+A key's *home* is the cluster member that stores the key and tracks its cached copies.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ class Listener(Protocol):
         """Return whether the response is no longer needed."""
 
     def set_result(self, response: Response, /) -> None:
-        """Deliver the response. This is called at most once, and only if `done` is false."""
+        """Deliver the response. The node calls this at most once, and only if `done()` is false."""
 
 
 class Service(MonitoredNode, Protocol):

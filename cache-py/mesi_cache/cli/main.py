@@ -56,7 +56,7 @@ main = commands.create_program(
 def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> None:
     """Print the value of KEY. Exit with status 1 if the key does not exist."""
     row = _run_with_client(url, token, lambda cache: cache.rows((key,)))[key]
-    if row.definite is not None:
+    if row.definite is not None:  # The key is unavailable.
         commands.fail(f"{key}: {row.reason}", commands.EXIT_UNAVAILABLE)
     if not row.value:
         sys.exit(1)
@@ -121,6 +121,7 @@ def watch(
     async def poll(cache: CacheClient) -> None:
         while True:
             for key, row in (await cache.rows(keys)).items():
+                # `definite` is set only for an unavailable key, which the next poll retries.
                 if row.version != versions.get(key) and row.definite is None:
                     versions[key] = row.version
                     line = f"{key}\t{row.version or '-'}\t{_as_text(row)}"
@@ -131,7 +132,7 @@ def watch(
     try:
         _run_with_client(url, token, poll)
     except KeyboardInterrupt:
-        sys.exit(130)
+        sys.exit(130)  # The conventional status after Ctrl-C: 128 + SIGINT.
 
 
 def _run_with_client(

@@ -1,7 +1,7 @@
 """An HTTP client with the same methods and exceptions as `CacheNode`.
 
-The client does not add idempotency keys automatically. A home retains up to 100,000 of them for an
-hour, so sending one with every write would fill its table at only 28 writes per second.
+The client does not add idempotency keys automatically. A node retains up to 100,000 of them for an
+hour, so sending one with every write would fill that table at only 28 writes per second.
 """
 
 from __future__ import annotations
@@ -199,6 +199,7 @@ class CacheClient:
                     failures.append(f"{url}: {result.reason}")
                     break
                 for row in result.results:
+                    # Keys that did not fit in the response stay in `to_request`.
                     if row.error != "Answer is full":
                         rows[row.key] = row
                         del to_request[row.key]
@@ -262,7 +263,7 @@ class CacheClient:
         """
         fields = _value_fields(value, None if isinstance(ttl, EllipsisType) else ttl)
         if ttl is None:
-            fields["ttl_ms"] = 0
+            fields["ttl_ms"] = 0  # Removes the current expiry time.
         result = await self._send_write(
             "/cas", key, once, expected_version=expected_version, **fields
         )
@@ -343,6 +344,7 @@ class CacheClient:
         return versions
 
     async def _send_write(self, path: str, key: str, once: str | None, **fields: object) -> Row:
+        """Send a write to each node in turn until one serves it or a retry would be unsafe."""
         body = {"key": check_key(key), **fields}
         definite, failures = True, []
         for url in self._urls:
@@ -353,6 +355,7 @@ class CacheClient:
             definite &= result.definite
             failures.append(f"{url}: {result.reason}")
             if once is None and not definite:
+                # A retry could apply the write twice. Later requests try this node last.
                 self._urls = [*(other for other in self._urls if other != url), url]
                 break
         raise CacheUnavailable(Unavailable(definite, "; ".join(failures)), key)
@@ -405,6 +408,7 @@ class CacheClient:
         )
 
     def _prefer(self, url: str) -> None:
+        """Move `url` to the front of the list, so that later requests start there."""
         if url != self._urls[0]:  # Build a new list, because other calls may be iterating.
             self._urls = [url, *(other for other in self._urls if other != url)]
 
@@ -420,6 +424,7 @@ def _raise_if_unavailable(row: Row) -> Row:
 
 
 def _batches(items: Mapping[str, bytes]) -> Iterator[list[str]]:
+    """Group the keys of `items` into batches of at most `MAX_BATCH` keys and `BATCH_BYTES`."""
     keys: list[str] = []
     size = 0
     for key, item in items.items():

@@ -30,8 +30,8 @@ class Counters:
         self.writebacks = 0  # Modified lines that were evicted or downgraded.
         self.invalidations_sent = 0
         self.invalidations_received = 0
-        self.use_once = 0  # Dead grants that were served to waiting readers but not cached.
+        self.use_once = 0  # Values that arrived too late to cache, and were only served to readers.
         self.refetches = 0  # Pending writes that were resubmitted because the line was lost.
-        # Times that the home waited for an unresponsive node's lease to expire.
+        # Times that this node's directory waited for an unresponsive node's lease to expire.
         self.lease_waits = 0
         self.ignored = 0  # Events that have no entry in the transition tables.

@@ -3,6 +3,8 @@
 `check_machine` checks one node, and `check_cluster` checks all nodes at the same instant.
 `VersionChecker` checks properties over time. The simulation and the model checker run all of them
 after every step.
+
+A *line* is one node's copy of a key. The key's *home* is the member that tracks those copies.
 """
 
 from collections.abc import Iterable, Sequence
@@ -123,6 +125,7 @@ def check_cluster(views: Sequence[View]) -> None:
 
 
 def _check_tracked_by_home(home: Machine, home_ms: float, machine: Machine, line: Line) -> None:
+    """Assert that the directory of `home` tracks the valid `line` that `machine` holds."""
     label = f"{line.key} on {machine.settings.me} ({line.state}, {line.sequence})"
     if epoch_of(line.sequence) != home.epoch:
         # A copy from an earlier epoch is valid only while the home is not granting yet.

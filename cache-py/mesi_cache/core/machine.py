@@ -1,6 +1,9 @@
 """The state machine of one node: a cache for its clients and a directory for its keys.
 
-Both `node/node.py` and the simulation drive it like this:
+Each key has one *home*, the member whose directory stores the key and grants copies of it. An
+*epoch* is a member's durable start counter, which other members call its *incarnation*.
+
+Both `node/node.py` and the simulation drive the machine like this:
 
     step = Step(now_ms, wall_ms)
     machine.receive(step, source, incarnation, message)  # Any number of inputs.
@@ -219,6 +222,7 @@ class Machine:
         match message:
             case OutcomesResponse() if self.membership.on_outcomes(step, source, message):
                 # Log the outcomes, so that they are as durable as the records that they belong to.
+                # These log entries change no record, so their key is empty.
                 for member, floor, operation_id, outcome in message.applied:
                     self.directory.applied.restore(member, floor, operation_id, outcome)
                     step.log.append(LogEntry("", None, member, operation_id, floor, outcome))
@@ -284,6 +288,7 @@ class Machine:
         self.placement = Placement(list(members.names))
         self.epoch = self.incarnations[self.settings.me] = epoch
         was_home = self.settings.me in old_members.names
+        # Copies that this node or a lost member granted may stay valid for one more lease.
         until_ms = max(
             self.directory.grants_from_ms,
             step.now_ms + self.settings.lease_ms if was_home or members.lost else 0.0,

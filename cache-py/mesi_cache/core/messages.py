@@ -1,5 +1,8 @@
 """The messages of the coherence and membership protocols.
 
+A key's *home* is the member that stores the key and grants copies of it. A cache that holds a copy
+is a *sharer* (state S) or the *owner* (state E or M).
+
 The network may lose, duplicate, delay and reorder any message. Three identifiers make that safe:
 
 * `sequence` is a sequence number that orders the decisions of one home (see `sequence.py`).
@@ -212,7 +215,9 @@ class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="Head")
     """
 
     version: int
+    # Rows of (member, floor, operation ID, outcome).
     applied: tuple[tuple[str, int, int, Outcome | None], ...]
+    # Rows of (idempotency key, fingerprint, wall-clock expiry, outcome).
     idempotency_rows: tuple[tuple[str, str, int, Outcome], ...]
 
 

@@ -1,7 +1,7 @@
 """Assignment of keys to homes by rendezvous hashing (Thaler and Ravishankar, 1998).
 
-Every node computes the same home from the same member list, without communication. Adding or
-removing a member moves only that member's keys.
+A key's *home* is the member that stores it. Every node computes the same home from the same member
+list, without communication. Adding or removing a member moves only that member's keys.
 """
 
 from hashlib import blake2b
@@ -28,7 +28,7 @@ class Placement:
         self.members = sorted(set(members))
         self.member_set = frozenset(members)
         self._seeds = [(_digest(member), member) for member in self.members]
-        self._recent: dict[str, str] = {}  # A transaction looks up the same key several times.
+        self._recent: dict[str, str] = {}  # Cached results, because a key is often looked up again.
 
     def home(self, key: str) -> str:
         """Return the member that stores `key` and serializes its transactions."""

@@ -1,7 +1,8 @@
 """Records, and the operations that modify them.
 
-`evaluate` is the only function that computes a new value. The home calls it for the operation in a
-GetM, and an owner calls it for writes to its own line. Both must get the same result.
+`evaluate` is the only function that computes a new value. It has two callers, which must get the
+same result: the key's *home* (the member that stores the key), and its *owner* (the node that holds
+the only cached copy).
 """
 
 import re
@@ -12,7 +13,7 @@ import msgspec
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """The state of one key in main memory.
+    """The stored state of one key.
 
     `version` increases by exactly one with each write, including a delete. A deleted key keeps its
     version in a tombstone, so that a version never refers to two different values.
@@ -41,7 +42,7 @@ def compact(text: bytes | msgspec.Raw) -> bytes:
         msgspec.DecodeError: The text is invalid, or an integer is too long for Python.
     """
     value = _decode(text)
-    if _MINUS_ZERO.search(text):  # -0 is the only integer that decoding would change.
+    if _MINUS_ZERO.search(text):  # Decoding would turn -0 into 0, so only strip whitespace.
         return msgspec.json.format(bytes(text), indent=-1)
     return _encode(value)
 
@@ -161,6 +162,10 @@ def _expiry_ms(ttl_ms: int, record: Record, wall_ms: float) -> int:
 
 
 def _parse_integer(value: bytes | None) -> int | None:
+    """Return the integer in `value`, 0 for an absent key, or None if it is not an integer.
+
+    A number with more digits than `MAX_INTEGER` (19) also returns None.
+    """
     if value is None:
         return 0
     digits = value.removeprefix(b"-")

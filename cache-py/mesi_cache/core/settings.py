@@ -9,13 +9,13 @@ class Settings(msgspec.Struct, frozen=True):
     """The immutable parameters of one `Machine`. Durations are in milliseconds."""
 
     me: str  # This member's name.
-    capacity: int  # Number of slots, at least 1.
+    capacity: int  # Maximum number of cached keys, at least 1.
     lease_ms: int = 2_000  # How long a copy stays valid without a renewal.
     resend_ms: int = 200  # Interval between retries of an unacknowledged message.
     call_timeout_ms: int = 4_000  # Time after which a client call fails as unavailable.
-    store_timeout_ms: int = 800  # How long a call is retried while main memory is failing.
+    store_timeout_ms: int = 800  # How long a call is retried while the store is failing.
     policy: Policy = "lru"
-    # Limit on the total size of values. A larger value is cached alone.
+    # Limit on the total size of values. A larger value is cached alone. The default is unlimited.
     capacity_bytes: int = 1 << 62
-    max_pending: int = 1_000  # Maximum number of revocations in one RenewAck.
+    max_pending: int = 1_000  # Maximum number of revocations in one lease renewal response.
     max_deferred: int = 100_000  # Maximum number of requests that a restarted home defers.

@@ -1,4 +1,7 @@
-"""The output of the core: log entries, messages, responses and other effects."""
+"""The output of the core: log entries, messages, responses and other effects.
+
+A key's *home* is the member that stores it, and *main memory* is the home's durable storage.
+"""
 
 import msgspec
 
@@ -18,7 +21,7 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     record: Record | None
     source: str = ""  # The member that sent the operation. Empty for an expiry.
     operation_id: int = 0
-    floor: int = 0
+    floor: int = 0  # `source` is no longer waiting for any operation below this ID.
     outcome: Outcome | None = None
     idempotency_key: IdempotencyKey | None = None
     idempotency_expires_ms: int = 0  # On the wall clock.
@@ -29,7 +32,7 @@ class Found(msgspec.Struct, frozen=True):
 
     value: bytes
     version: int
-    state: str
+    state: str  # The MESI state of this node's copy.
     hit: bool
     expires_ms: int = 0  # 0 if the value does not expire.
 
@@ -102,8 +105,8 @@ class Step:
         self.now_ms = now_ms  # A monotonic clock that includes time spent suspended.
         self.wall_ms = wall_ms  # Used only for expiry times.
         self.log: list[LogEntry] = []
-        self.send: list[tuple[str, Message]] = []
-        self.responses: list[tuple[int, Response]] = []
+        self.send: list[tuple[str, Message]] = []  # (recipient, message)
+        self.responses: list[tuple[int, Response]] = []  # (token of the client call, response)
         self.load: list[str] = []
         self.hand_over: list[tuple[str, RecordRequest | PageRequest]] = []
         self.take_over: list[tuple[str, PageResponse]] = []

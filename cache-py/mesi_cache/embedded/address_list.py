@@ -1,8 +1,9 @@
 """Handling of an address list that has changed since the program last ran.
 
-Cluster membership changes only through joins and leaves. An address that was added to the list must
-therefore join the cluster. An address that was removed must hand over its keys, so a stand-in
-serves it until it has left.
+The worker processes of a program share a list of addresses, each of which is a *slot* for one
+cluster member (see `address_slots.py`). Cluster membership changes only through joins and leaves.
+An address that was added to the list must therefore join the cluster. An address that was removed
+must hand over its keys, so another worker serves it until it has left.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def archive_data_dir(slot: Config) -> None:
 
 
 def _stored_addresses(slot: Config) -> set[str]:
-    """Return the member URLs that are stored in the data directory of `slot`."""
+    """Return the member URLs in the data directory of `slot`, or none if it has not joined."""
     try:
         state = msgspec.json.decode(
             (slot.data_dir / MEMBERS_FILE).read_bytes(), type=StoredMembership

@@ -1,7 +1,7 @@
 """Assignment of addresses to the worker processes that share a list of them.
 
 Each address in the list is a *slot*. Every worker gets the whole list and claims the first free
-slot. Each slot is a member and the home of some keys, so all slots must be served at all times,
+slot. Each slot is a cluster member that stores some keys, so all slots must be served at all times,
 regardless of the number of workers:
 
 * If there are fewer workers than slots, or a worker has died, a running worker serves the vacant
@@ -60,6 +60,7 @@ async def claim_slot(slots: Sequence[Config], timeout_s: float) -> MemberResourc
 
 
 async def _open(slot: Config) -> MemberResources:
+    """Open `slot` in a thread. If the caller is canceled, close the slot once it has opened."""
     opening = asyncio.ensure_future(asyncio.to_thread(open_member, slot))
     try:
         return await asyncio.shield(opening)
@@ -221,6 +222,7 @@ def _member_urls(member: Member) -> tuple[set[str], bool]:
 
 
 def _is_free(slot: Config) -> bool:
+    """Return whether the port of `slot` can be bound."""
     try:
         bind(slot.addr, "--addr").close()
     except ConfigError:

@@ -4,6 +4,8 @@ This is the same node that `main.py` runs. It uses the program's event loop, and
 port for other members and HTTP clients. It does not install signal handlers, configure logging or
 set an event loop policy.
 
+Each key has a *home*, the member that stores it. A *line* is this node's cached copy of a key.
+
 The node runs on the event loop that started it, and calls from other threads' loops are forwarded
 there. A program that forks must start the node after the fork. In a child of a process with a
 running node, calls raise `NotRunning`.
@@ -56,7 +58,8 @@ HIT_SAMPLE_INTERVAL_MS = 10  # Timing every hit would double its cost.
 P = ParamSpec("P")
 T = TypeVar("T")
 # Everything that a hit needs, in one tuple for speed: the lines, their `touch` method, the
-# counters, the node's conflicts, the ID of its thread, and the JSON decoder.
+# counters, the configuration conflicts that stop the node from serving, the ID of the node's
+# thread, and the JSON decoder.
 _HitPath = tuple[
     Slots | dict[str, Line],
     Callable[[str], None],
@@ -66,6 +69,7 @@ _HitPath = tuple[
     Callable[[bytes], Any],
 ]
 _decode = msgspec.json.Decoder().decode
+# Used while the node is not serving. It has no lines, so every lookup misses.
 _NO_HIT_PATH: _HitPath = ({}, lambda _: None, Counters(), {}, 0, _decode)
 
 
@@ -532,6 +536,7 @@ _TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})
 
 
 def _argv(flags: Mapping[str, object]) -> list[str]:
+    """Convert keyword arguments to command-line flags. Omit those that are None or False."""
     argv: list[str] = []
     for name, value in flags.items():
         if isinstance(value, list | tuple):  # A repeatable flag, such as `dial`.

@@ -1,8 +1,8 @@
 """Access to a node's event loop from other threads, and detection of forks.
 
 A node runs entirely on the event loop that started it. A call from another thread's loop is
-forwarded to that loop. If the loop has ended, or the process is a fork of the one that owns it,
-calls fail immediately.
+forwarded to the node's loop. Calls fail immediately if that loop has ended, and in a process that
+was forked after the node had started.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Startup and shutdown of a member inside another program.
+"""Startup and shutdown of a cluster member inside another program.
 
-The member belongs to the event loop that starts it (see `host_loop.py`) and claims one of the
-configured addresses (see `address_slots.py`). If no address is free, it keeps trying in the
-background, and calls wait for it.
+The member belongs to the event loop that starts it (see `host_loop.py`). It claims one of the
+configured addresses, which are called *slots* (see `address_slots.py`). If no slot is free, the
+member keeps trying in the background, and calls wait until it has one. A running member may also
+serve vacant slots through *stand-ins*.
 """
 
 from __future__ import annotations
@@ -198,7 +199,7 @@ class EmbeddedMember:
     # --- Shutdown ---
 
     async def stop(self) -> None:
-        """Evict all lines, save logged writes and release the port, within 5 s."""
+        """Evict all cached values, save logged writes and release the port, within 5 s."""
         host = self.host
         if host is None:
             return
@@ -247,7 +248,7 @@ class EmbeddedMember:
 
 
 async def _wait_until_joined(member: Member) -> None:
-    """Wait for a new address to join the cluster, which requires all other members."""
+    """Wait up to `JOIN_TIMEOUT_S` for `member` to join, which requires all other members."""
     for _ in range(100):
         if member.node.membership.rejection_reason() is None:
             return

@@ -1,9 +1,12 @@
 """The cache controller, which serves clients from local lines and sends misses to the home.
 
+A *line* is this node's state for one key. The key's *home* is the member that stores the key and
+grants copies of it. A copy can be served only until its *lease* expires.
+
 Every client call joins the queue of its line. `_process_waiting` responds to the calls that the
 line's state allows, and starts at most one request to the home for the rest. Each incoming message
 is classified into an event, mainly by comparing its sequence number with the line's. The transition
-table then determines the new state and the actions.
+table in `table.py` then determines the new state and the actions.
 
 Nothing in this module blocks. Anything that happens later arrives as a message or a tick.
 """
@@ -71,7 +74,7 @@ class CacheController(Requester):
         """
         token = self._next_token
         self._next_token += 1
-        operation_id = 0
+        operation_id = 0  # Reads have no operation ID.
         if operation is not None:
             operation_id = self._next_operation_id
             self._next_operation_id += 1
@@ -137,6 +140,7 @@ class CacheController(Requester):
         self._trim(step)
 
     def _classify_grant(self, step: Step, line: Line, request: HomeRequest, grant: Grant) -> Event:
+        """Return the event for `grant`. A grant is *dead* if it is already revoked or expired."""
         if grant.state == "I":
             # If a write took effect without granting a copy, any local copy is now stale.
             took_effect = grant.outcome is not None and grant.outcome.status == "done"
@@ -218,6 +222,7 @@ class CacheController(Requester):
             self._process_waiting(step, line)
 
     def _commit(self, step: Step, line: Line) -> None:
+        """Apply the oldest pending write to the line, and respond to the calls that wait for it."""
         write = line.pending_writes[0]
         erased = write.record.value is None
         self._fire(step, line, Event.COMMIT, None)
@@ -337,6 +342,7 @@ class CacheController(Requester):
         return at_ms
 
     def _expire(self, step: Step, call: ClientCall, reason: str = HOME_UNRESPONSIVE) -> None:
+        """Fail `call` as unavailable, and abandon the line's request if no other call needs it."""
         if call.done:
             return
         call.done = True
@@ -358,7 +364,12 @@ class CacheController(Requester):
         self._process_waiting(step, line)
 
     def _resend(self, step: Step, line: Line, event: Event, message_id: int) -> None:
-        """Resend the message identified by `message_id` if it is still unacknowledged."""
+        """Resend the message identified by `message_id` if it is still unacknowledged.
+
+        `event` identifies the kind of message. With LOAD, `message_id` is the request ID of a GetS
+        or GetM. With EVICT, it is the sequence number of a Put. With COMMIT, it is the operation ID
+        of a Backup.
+        """
         match event:
             case Event.LOAD if line.request is not None and line.request.id == message_id:
                 self._send_request(step, line)
@@ -383,6 +394,7 @@ class CacheController(Requester):
                 pass
 
     def _renew_at_ms(self, session: Session) -> float:
+        """Return when the next renewal is due, or `NEVER` if no line depends on the lease."""
         if session.waiting:
             return session.renew_sent_ms + self._settings.resend_ms
         return session.renew_sent_ms + self._settings.lease_ms / 3 if session.line_count else NEVER
@@ -452,6 +464,7 @@ class CacheController(Requester):
             call.missed = True
 
     def _drops_line(self, step: Step, write: PendingWrite) -> bool:
+        """Return whether committing `write` drops the line, because it deletes or has expired."""
         return write.record.value is None or step.now_ms >= write.ttl_deadline_ms
 
     def _write_as_owner(self, step: Step, line: Line, call: ClientCall) -> None:

@@ -1,4 +1,8 @@
-"""Per-key, per-call and per-home state of the cache controller."""
+"""Per-key, per-call and per-home state of the cache controller.
+
+A key's *home* is the member that stores the key and grants copies of it. A copy can be served only
+until its *lease* expires. The *owner* is the node that holds the only copy, in state E or M.
+"""
 
 from mesi_cache.core.cache.table import State
 from mesi_cache.core.records import ABSENT, IdempotencyKey, Operation, Outcome, Record
@@ -45,7 +49,7 @@ class ClientCall:
 
 
 class HomeRequest:
-    """A GetS or GetM that is in flight. A line has at most one."""
+    """A request to the home for a read (GetS) or a write (GetM). A line has at most one."""
 
     __slots__ = (
         "call",
@@ -63,7 +67,7 @@ class HomeRequest:
         self.call = call  # The write that a GetM carries.
         self.first_sent_ms = first_sent_ms  # The lease starts here, even if the request is resent.
         self.first_token = first_token  # Calls with lower tokens predate the request.
-        self.invalidated_sequence = 0  # Grants at or below this sequence number are dead.
+        self.invalidated_sequence = 0  # Grants up to this sequence number are revoked.
         self.cutoff_token: float = NEVER  # Calls from this token on arrived after an Inv.
 
 
@@ -140,7 +144,7 @@ class Line:
         self.record = ABSENT  # Logged by the home, and therefore safe to serve.
         self.sequence = 0  # From the grant, or from the fetch that downgraded the line.
         self.until_ms = 0.0  # End of the grant's lease. The session may extend it.
-        self.ttl_deadline_ms = NEVER  # Stop serving here, just before the value expires.
+        self.ttl_deadline_ms = NEVER  # Reads stop at this time, just before the TTL ends.
         self.put_until_ms = 0.0  # An evicted line resends its Put until this time.
         self.last_used = 0  # Value of `slots.next_use()` at the last access.
         self.frequency = 0  # Access count for S3-FIFO.

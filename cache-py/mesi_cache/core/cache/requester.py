@@ -1,6 +1,8 @@
 """The actions of the cache's transition table, and the state that they modify.
 
-`controller.py` decides which event has occurred. This module applies the event.
+`controller.py` decides which event has occurred. This module applies the event to a *line*, which
+is this node's state for one key. The key's *home* is the member that stores the key and grants
+copies of it. `table.py` describes the states and actions.
 """
 
 from collections import OrderedDict, deque
@@ -74,6 +76,7 @@ class Requester:
         self._next_operation_id = first_sequence(epoch) + 1
         # All entries use the same interval, so appending keeps these queues sorted by time.
         self._deadlines: deque[ClientCall] = deque()
+        # Each entry is (due time, key, kind of message, message ID).
         self._resends: deque[tuple[float, str, Event, int]] = deque()
 
     def _schedule_resend(self, step: Step, line: Line, event: Event, message_id: int) -> None:
@@ -93,7 +96,7 @@ class Requester:
         if not call.done:
             call.done = True
             call.operation = None  # Free the value, since `_deadlines` still references the call.
-            if outcome.status == "full" and outcome.value:
+            if outcome.status == "full" and outcome.value:  # The home rejected it with a reason.
                 step.responses.append((call.token, Unavailable(True, outcome.value.decode())))
             else:
                 step.responses.append((call.token, WriteResult(outcome)))
@@ -188,6 +191,7 @@ class Requester:
     def _do_record_invalidation(
         self, step: Step, line: Line, before: State, message: Message | None
     ) -> None:
+        """Record a revocation that arrived during a request, so that no older grant is cached."""
         if line.request is not None and isinstance(message, Inv | Fetch):
             line.request.invalidated_sequence = max(
                 line.request.invalidated_sequence, message.sequence
@@ -233,6 +237,7 @@ class Requester:
             step.send.append((line.home, FetchAck(line.key, message.sequence, True)))
 
     def _do_install(self, step: Step, line: Line, before: State, message: Message | None) -> None:
+        """Store a granted copy in the line, after evicting other lines to free a slot for it."""
         # `_classify_grant` checked the grant against earlier invalidations in this same step, so no
         # invalidation can have arrived since.
         request = line.request
@@ -261,9 +266,9 @@ class Requester:
     ) -> None:
         """Serve a dead grant's value to the readers for which it is still correct.
 
-        The value was current while these readers were waiting, but it must not be cached. A reader
-        that arrived after the grant was known to be dead could see a stale value, so it waits for a
-        new request.
+        A grant is *dead* if it was revoked or had expired before it arrived. Its value was current
+        while these readers were waiting, but it must not be cached. A reader that arrived after the
+        grant was known to be dead could see a stale value, so that reader waits for a new request.
         """
         request = line.request
         if request is None or not isinstance(message, Grant) or message.value is None:
@@ -323,6 +328,7 @@ class Requester:
         self._fire(step, victim, Event.EVICT, None)
 
     def _session(self, home: str) -> Session:
+        """Return the lease state that all lines from `home` share, and create it if necessary."""
         session = self.sessions.get(home)
         if session is None:
             session = self.sessions[home] = Session(self._incarnations.get(home, 0))

@@ -1,5 +1,7 @@
 """Eviction policies: containers for the cached lines that choose which line to evict.
 
+A *line* is this node's cached copy of one key, and each line occupies one *slot*.
+
 Both policies are dicts from key to line, so a hit is a single lookup. Every operation takes O(1)
 time. For S3-FIFO this is amortized, because skipping a line during eviction consumes one of its
 recorded accesses. Only `touch` raises a line's priority, and only client calls use it.
@@ -54,7 +56,7 @@ class Lru(OrderedDict[str, Line]):
         """
         lines = list(dict.values(self))
         lines_by_last_use: dict[int, Line] = {}
-        runs: list[list[int]] = []
+        runs: list[list[int]] = []  # The sorted `last_used` values of each chunk.
         while lines:
             chunk = {line.last_used: line for line in lines[-SORT_CHUNK_SIZE:]}
             del lines[-SORT_CHUNK_SIZE:]

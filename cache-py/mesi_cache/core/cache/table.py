@@ -1,5 +1,9 @@
 """The transition table of a cache line.
 
+A *line* is this node's state for one key. The key's *home* is the member that stores the key and
+grants copies of it. A grant is *dead* if it was revoked or had expired before it arrived.
+`core/messages.py` describes the messages.
+
 The state names follow gem5's directory protocols:
 
     I S E M          Stable states: invalid, shared, exclusive (clean) and modified.
@@ -8,7 +12,7 @@ The state names follow gem5's directory protocols:
     IM_D             Sent GetM and is waiting for data.
     SM_D             Like IM_D, but still holds a shared copy that can serve reads.
     MI_A EI_A SI_A   Evicted (holds no slot) and is waiting for the home's PutAck.
-    II_A             Like the above, but an Inv or Fetch has arrived in the meantime.
+    II_A             Like SI_A, but an Inv or Fetch has revoked the copy since the eviction.
 
 A (state, event) pair that is missing from the table cannot occur between correct nodes. It is
 counted and ignored, so that a faulty peer cannot crash a node.
@@ -78,7 +82,7 @@ class Action(StrEnum):
 
 
 S, E, A = State, Event, Action  # Abbreviations that keep each row on one line.
-Row = tuple[State, tuple[Action, ...]]
+Row = tuple[State, tuple[Action, ...]]  # The next state, and the actions to run.
 
 _WAITING_FOR_READ: dict[Event, Row] = {
     E.INV: (S.IS_D_I, (A.MARK_DEAD, A.ACK_INV)),

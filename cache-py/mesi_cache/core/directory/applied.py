@@ -49,7 +49,10 @@ class AppliedOperations:
             self._size_after_sweep[source] = len(retained)
 
     def rows(self) -> Iterator[tuple[str, int, int, Outcome | None]]:
-        """Yield the state to persist, as (member, floor, operation ID, outcome) rows."""
+        """Yield the state to persist, as (member, floor, operation ID, outcome) rows.
+
+        A row with operation ID 0 and no outcome carries only the member's floor.
+        """
         for source, floor in self._floors.items():
             yield source, floor, 0, None
         for source, outcomes in self._outcomes.items():

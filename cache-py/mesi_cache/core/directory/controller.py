@@ -1,5 +1,9 @@
 """The directory controller, which serializes all transactions on the keys of one home.
 
+A key's *home* is the member that stores the key and grants copies of it. A copy can be served only
+until its *lease* expires. Each restart or membership change starts a new *epoch* of the home, which
+other members see as its new *incarnation*. `core/messages.py` describes the messages.
+
 This is a blocking directory: while a key's transaction is in progress, further requests for that
 key are queued. Acknowledgments, puts, backups and renewals are never queued. Otherwise the home
 could deadlock by waiting for an owner whose messages are stuck in the queue.
@@ -139,7 +143,7 @@ class Directory:
     def _enqueue(self, step: Step, request: QueuedRequest) -> None:
         source, message = request.source, request.message
         if request.incarnation != self._incarnations.get(source):
-            return
+            return  # The sender has restarted since it sent the request.
         if isinstance(message, GetM):
             self.applied.raise_floor(source, message.floor)
         entry = self.entries.get(message.key)
@@ -155,7 +159,7 @@ class Directory:
         for other in (entry.current, entry.queue.get(source)):
             same_source = other is not None and other.source == source
             if other is not None and same_source and other.message.request_id >= message.request_id:
-                return
+                return  # This request or a newer one is already queued or in progress.
         entry.queue[source] = request
         self._advance(step, entry)
 
@@ -180,7 +184,7 @@ class Directory:
                 self._respond_without_copy(step, entry, request)
                 return
             if self.applied.is_below_floor(request.source, message.operation_id):
-                return
+                return  # The sender is no longer waiting, and the write may be a duplicate.
             if message.idempotency_key is not None:
                 outcome = self.idempotency.outcome(
                     message.idempotency_key, step.now_ms, step.wall_ms
@@ -203,6 +207,7 @@ class Directory:
         self._fire(step, entry, self._classify(step, entry, request))
 
     def _classify(self, step: Step, entry: DirectoryEntry, request: QueuedRequest) -> Event:
+        """Return the event for `request`. For a write, store its evaluation in `request.result`."""
         message = request.message
         if entry.state is State.N:
             return Event.REQUEST
@@ -512,6 +517,7 @@ class Directory:
     def _respond_without_copy(
         self, step: Step, entry: DirectoryEntry, request: QueuedRequest
     ) -> None:
+        """Send a `Grant` in state I, which carries no value, version or lease."""
         outcome = request.result[0] if request.result else None
         step.send.append(
             (
@@ -568,11 +574,13 @@ class Directory:
         self._schedule_timer(step, entry)
 
     def _wait_for(self, step: Step, entry: DirectoryEntry, source: str, copy: Copy) -> None:
+        """Wait for `source` to acknowledge, at most until the lease on `copy` expires."""
         entry.awaiting_ack[source] = max(copy.until_ms, self._session_until.get(source, 0.0))
 
     def _send_revocation(
         self, step: Step, entry: DirectoryEntry, source: str, message: Inv | Fetch
     ) -> None:
+        """Send `message`, and keep it for resending until `source` acknowledges it."""
         self.unacked.setdefault(source, {})[entry.key] = message
         step.send.append((source, message))
 
@@ -585,7 +593,10 @@ class Directory:
     def _stop_waiting_for(
         self, step: Step, entry: DirectoryEntry, source: str, *, kept: bool
     ) -> None:
-        """Record that `source` has released its copy, and resume the transaction if it was last."""
+        """Record that `source` has released its copy. After the last holder, resume the request.
+
+        `kept` is true if `source` was the owner and still holds a shared copy.
+        """
         if source not in entry.awaiting_ack:
             return
         del entry.awaiting_ack[source]

@@ -1,4 +1,7 @@
-"""The home's state for a key that is cached or being requested."""
+"""The directory's state for a key that is cached or being requested.
+
+The directory runs on the key's *home*, the member that stores the key and grants copies of it.
+"""
 
 from mesi_cache.core.directory.table import State
 from mesi_cache.core.messages import GetM, GetS
@@ -15,13 +18,13 @@ class Copy:
     ) -> None:
         self.sequence = sequence
         self.until_ms = until_ms  # End of the grant's lease. A renewal may extend it.
-        self.incarnation = incarnation  # The holder's incarnation. It loses the copy on restart.
+        self.incarnation = incarnation  # The holder's start counter. A restart drops the copy.
         self.request_id = request_id  # The request that was granted.
         self.state = state  # The granted state: S, E or M.
 
 
 class QueuedRequest:
-    """A GetS or GetM that is queued or in progress."""
+    """A request for a read (GetS) or a write (GetM) that is queued or in progress."""
 
     __slots__ = ("incarnation", "message", "result", "source")
 
@@ -29,7 +32,8 @@ class QueuedRequest:
         self.source = source
         self.incarnation = incarnation
         self.message = message
-        self.result: tuple[Outcome, Record | None] | None = None  # Set when a GetM is evaluated.
+        # Set when a GetM is evaluated: the outcome, and the new record (None if unchanged).
+        self.result: tuple[Outcome, Record | None] | None = None
 
 
 class DirectoryEntry:

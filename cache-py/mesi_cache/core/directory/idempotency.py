@@ -1,8 +1,9 @@
 """Outcomes of writes that carry a client's idempotency key.
 
 A client can retry through any node. Unlike the operation IDs in `applied.py`, an idempotency key
-therefore belongs to no member and has no floor. It is retained for a fixed time instead. When the
-table is full, new idempotency keys are rejected, so that old ones are never dropped early.
+therefore belongs to no member, and no member can report when it is obsolete. It is retained for a
+fixed time instead. When the table is full, new idempotency keys are rejected, so that old ones are
+never dropped early.
 """
 
 from collections import OrderedDict
@@ -19,7 +20,7 @@ IdempotencyRow = tuple[str, str, int, Outcome]  # Name, fingerprint, wall-clock 
 
 
 class IdempotencyTable:
-    """The idempotency keys that one home has recorded.
+    """The idempotency keys of the writes that this node has applied as the home (storing member).
 
     Entries added by this process expire by the monotonic clock, so a jump of the wall clock cannot
     drop them. Only entries restored from disk or from another home depend on the wall clock.
@@ -60,7 +61,7 @@ class IdempotencyTable:
         while self._entries:  # Entries are approximately sorted by time.
             name, (_, until_ms, _, written_ms) = next(iter(self._entries.items()))
             if written_ms is None and until_ms > wall_ms:
-                written_ms = self._restored_ms  # An upper bound that ignores the wall clock.
+                written_ms = self._restored_ms  # The write happened no later than this.
             if written_ms is not None and now_ms < written_ms + RETENTION_MS:
                 break
             del self._entries[name]

@@ -1,11 +1,14 @@
 """The transition table of a directory entry.
 
+The directory runs on a key's *home*, the member that stores the key in its *main memory* and grants
+copies of it. GetS requests a copy for reading, and GetM requests a write.
+
 The states are:
 
     N           Not loaded. The value, if any, is in main memory.
     U           Loaded, and no cache holds a copy.
     S           One or more caches hold shared copies.
-    EM          One cache owns the line. The home does not distinguish E from M.
+    EM          One cache owns the only copy. The home does not distinguish E from M.
     BUSY_LOAD   Waiting for main memory.
     BUSY_INV    Waiting until every sharer has acknowledged or its lease has expired.
     BUSY_FETCH  Waiting until the owner has acknowledged or its lease has expired.
@@ -48,7 +51,7 @@ class Event(StrEnum):
     SHARED = "shared"  # The revocation is complete, and a shared copy remains.
     FREE = "free"  # The revocation is complete, and no copy remains.
     GONE = "gone"  # The last copy was evicted.
-    BACKUP = "backup"
+    BACKUP = "backup"  # The owner sends a write for the home to log.
 
 
 class Action(StrEnum):
@@ -69,7 +72,7 @@ class Action(StrEnum):
 
 
 S, E, A = State, Event, Action  # Abbreviations that keep each row on one line.
-Row = tuple[State, tuple[Action, ...]]
+Row = tuple[State, tuple[Action, ...]]  # The next state, and the actions to run.
 
 _ROWS: dict[State, dict[Event, Row]] = {
     S.N: {E.REQUEST: (S.BUSY_LOAD, (A.LOAD,))},

@@ -1,6 +1,7 @@
 """One node's part in a membership change.
 
-A change has these steps:
+A key's *home* is the member that stores it. The *coordinator* is the member that decides the next
+member list. A change has these steps:
 
 1. The coordinator decides the next member list and sends it to every node.
 2. Each node stores the list durably and resets itself as if it had restarted (see `machine.py`).
@@ -62,8 +63,8 @@ class Membership:
     def _set_members(self, members: Members, received_from: Iterable[str]) -> None:
         self.members = members
         self._old_placement = Placement(list(members.previous)) if members.previous else None
-        # Old homes that still have keys for this node, each with the cursor of its next page. None
-        # means that its outcomes have not arrived yet.
+        # Old homes that still have keys for this node, each with the cursor of its next page. The
+        # cursor is None until the old home's outcomes have arrived, and "" for the first page.
         self._cursors: dict[str, str | None] = {
             name: None for name in members.sources(self.me) if name not in {*received_from}
         }
@@ -176,6 +177,7 @@ class Membership:
             self._request_next(step, source)
             return
         del self._cursors[source]
+        # Keys that were requested from `source` on demand can now be loaded locally.
         local_keys = [key for key in self._fetching if self.old_home_of(key) is None]
         for key in local_keys:
             del self._fetching[key]
@@ -197,7 +199,7 @@ class Membership:
     # --- Timers ---
 
     def tick(self, step: Step, timeout_ms: float) -> list[str]:
-        """Retry unanswered requests. Return the keys whose fetch has exceeded `timeout_ms`."""
+        """Retry pending requests. Return the keys whose fetch has exceeded `timeout_ms`."""
         members = self.members
         if not members.previous or step.now_ms < self._retry_at_ms:
             return []
@@ -229,11 +231,13 @@ class Membership:
         return self._retry_at_ms if self.members.previous else NEVER
 
     def _request_next(self, step: Step, source: str) -> None:
+        """Request the outcomes from `source` if they have not arrived yet, or else the next page."""
         after, version = self._cursors[source], self.members.version
         request = OutcomesRequest(version) if after is None else PageRequest(version, after)
         step.send.append((source, request))
 
     def _report_complete(self, step: Step) -> None:
+        """Report this node's completed handover to the coordinator, or to all if it is leaving."""
         members = self.members
         coordinator_stays = members.coordinator in members.names
         for name in (members.coordinator,) if coordinator_stays else members.participants:
