@@ -50,6 +50,7 @@ class Clock:
 
     def __init__(self) -> None:
         self.now_us = 0
+        # Entries are (due time, sequence number, timer). The sequence number breaks ties.
         self._heap: list[tuple[int, int, Timer]] = []
         self._sequence = 0
 

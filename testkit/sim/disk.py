@@ -105,12 +105,12 @@ class Disk:
         self._rng = rng
         self._on_sync = on_sync
         self._durable = _Image()
-        self._visible = _Image()
+        self._visible = _Image()  # What reads return: the durable state plus the pending writes.
         self._pending: list[tuple[Any, ...]] = []
         self._flushed_count = 0  # Number of pending operations that survive a process crash.
         self._sync_positions: list[int] = []  # Positions in _pending at which a sync was requested.
         self._busy_until_us = 0
-        self._incarnation = 0
+        self._incarnation = 0  # Incremented by every crash or wipe.
         self._next_sync_fails = False
 
     # Interface for the node
@@ -230,7 +230,7 @@ class Disk:
         self._pending.append(operation)
 
     def _complete_sync(self, incarnation: int, token: Any) -> None:
-        if incarnation != self._incarnation:
+        if incarnation != self._incarnation:  # The sync was started before a crash or wipe.
             return
         position = self._sync_positions.pop(0)
         synced_operations = self._pending[:position]
@@ -239,7 +239,8 @@ class Disk:
         self._sync_positions = [boundary - position for boundary in self._sync_positions]
         if self._next_sync_fails:
             # After a failed fsync, Linux marks the pages clean even if they never reached the disk
-            # ("fsyncgate"). Any of the writes may be lost. A random prefix approximates that.
+            # ("fsyncgate"), so any of the writes may be lost. The simulation approximates this by
+            # keeping only a random prefix of the writes.
             self._next_sync_fails = False
             surviving_count = (
                 0 if self.settings.atomic else self._rng.randint(0, len(synced_operations))

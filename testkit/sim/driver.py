@@ -202,7 +202,8 @@ def run(
 def _defining_file(scenario: Scenario[Any]) -> str:
     """Return the path of the file that defines `scenario`, for use in a replay command.
 
-    Test modules rank last, because they usually only import the scenario.
+    Test modules rank last, because they usually only import the scenario. If no module contains the
+    scenario, the result is the placeholder "SERVICE".
     """
     root = Path(__file__).resolve().parents[2]
     candidates = [
@@ -219,6 +220,7 @@ def _defining_file(scenario: Scenario[Any]) -> str:
 
 
 def _advance(world: World[Any], until_ms: float, max_events: int, watcher: Watcher | None) -> None:
+    """Run the simulation until the virtual time `until_ms`, and fail if it is in a livelock."""
     until_us = round(until_ms * 1000)
     step = world.clock.step if watcher is None else _step_with_watcher(world, watcher)
     while step(until_us):
@@ -230,6 +232,8 @@ def _advance(world: World[Any], until_ms: float, max_events: int, watcher: Watch
 
 
 def _step_with_watcher(world: World[Any], watcher: Watcher) -> Callable[[int], bool]:
+    """Return a replacement for `Clock.step()` that calls the watcher after every step."""
+
     def step(until_us: int) -> bool:
         try:
             return world.clock.step(until_us)

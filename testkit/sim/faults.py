@@ -195,8 +195,8 @@ class FaultPlan:
         victim = self._pick_victim()
         if victim is not None:
             self._world.disks[victim].fail_next_sync()
-            # The node halts at its next sync, whose time is unknown, so restart it after a long
-            # delay.
+            # The node halts at its next sync, whose time is unknown. Delay the restart for longer
+            # than usual, because starting a node that is still running has no effect.
             self._schedule_recovery(
                 (self._faults.down_ms[1], 2 * self._faults.down_ms[1]), self._world.start, victim
             )

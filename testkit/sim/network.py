@@ -59,7 +59,11 @@ class _Link:
 
 
 class DropRule:
-    """A rule that drops the messages matching `predicate`, at most `times` times."""
+    """A rule that drops the messages that match `predicate`.
+
+    The rule drops at most `times` messages, or any number if `times` is None. `hits` counts the
+    messages that it has dropped so far.
+    """
 
     __slots__ = ("hits", "predicate", "times")
 

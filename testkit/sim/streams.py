@@ -114,6 +114,7 @@ class Network:
             await self._blackhole_ended.wait()
         server = self.listening.get(address) or self.listening.get((ANY_HOST, address[1]))
         if server is None or address in self.refusing:
+            # 111 is ECONNREFUSED on Linux.
             raise ConnectionRefusedError(111, f"Connect call failed {address}")
         return server
 
@@ -143,13 +144,14 @@ class Connection:
         if self in self._loop.net.connections:
             self._loop.net.connections.remove(self)
         for endpoint in (self.client, self.server):
+            # 104 is ECONNRESET on Linux.
             endpoint.mark_lost(ConnectionResetError(104, "Connection reset by peer"))
 
     def _reset_if_idle(self, limit_s: float) -> None:
         if self not in self._loop.net.connections:
             return
         idle_s = self._loop.time() - self.last_activity_s
-        if idle_s >= limit_s - 1e-9:
+        if idle_s >= limit_s - 1e-9:  # Allow for floating-point rounding.
             self.reset()
         else:
             self._loop.call_later(limit_s - idle_s, self._reset_if_idle, limit_s)
@@ -443,7 +445,7 @@ class StreamLoop(VirtualLoop):
         else:
             address = (str(host), int(port or 0))
         server = await self.net.reach_server(address)
-        if (server.tls is None) != (not ssl):
+        if (server.tls is None) != (not ssl):  # Only one of the two sides uses TLS.
             raise _tls_error()
         connection = Connection(self, address, server, copy_context())
         client_info = {
@@ -481,6 +483,7 @@ class StreamLoop(VirtualLoop):
         else:
             address = (str(host or ANY_HOST), port or self.net.free_port())
         if address in self.net.listening:
+            # 98 is EADDRINUSE on Linux.
             raise OSError(98, f"error while attempting to bind on address {address}: in use")
         return Server(self, address, protocol_factory, ssl)
 

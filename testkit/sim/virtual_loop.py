@@ -34,7 +34,10 @@ _current_process: ContextVar[Process | None] = ContextVar("process", default=Non
 
 
 class Process:
-    """One incarnation of a simulated process. Create it with `VirtualLoop.process()`."""
+    """A simulated process, from its start until it is killed.
+
+    Create it with `VirtualLoop.process()`. To simulate a restart, create a new process.
+    """
 
     def __init__(self, loop: VirtualLoop, name: str, rate: float, offset_ms: int) -> None:
         self.name = name
@@ -239,7 +242,8 @@ def run_virtually(
 
     An unhandled exception in any callback is raised from this function.
     """
-    random.setstate(rng.getstate())  # The clients use the global generator for their jitter.
+    # The services' clients use the global generator for their retry jitter, so seed it too.
+    random.setstate(rng.getstate())
     loop = loop_factory(rng)
     try:
         return loop.run_until_complete(main(loop))

@@ -49,7 +49,11 @@ N = TypeVar("N", bound=Node)
 
 
 class Host:
-    """A node's interface to the simulated world. Each incarnation gets a new one."""
+    """A node's interface to the simulated world.
+
+    An *incarnation* is one run of a node, from a start to the next crash or stop. Each incarnation
+    gets a new `Host`.
+    """
 
     __slots__ = (
         "_clock_offset_us",
@@ -185,6 +189,7 @@ class World(Generic[N]):
         self._check = check
         self._notify_peers_on_crash = reset_hints
         self._hosts: dict[str, Host] = {}
+        # For each paused node, its deferred events as (trace label, action) pairs.
         self._paused: dict[str, list[tuple[str, Callable[[N], None]]]] = {}
         self._incarnations = dict.fromkeys(names, 0)
 
@@ -368,6 +373,7 @@ class World(Generic[N]):
         self._check(name)
 
     def _take_down(self, name: str) -> None:
+        """End a node's incarnation, and let its reachable peers see a connection reset if enabled."""
         self._hosts[name].retire()
         self.nodes.pop(name, None)
         self._paused.pop(name, None)

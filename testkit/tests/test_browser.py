@@ -64,8 +64,8 @@ async def test_page_opens_with_options_and_errors_are_recorded(
 
 
 async def test_other_hosts_are_unreachable(visitor: Visitor, site: Site) -> None:
-    # 127.0.0.2 stands in for a remote host: the server listens there, but it is not on the allow
-    # list.
+    # 127.0.0.2 stands in for a remote host. The server listens there, but the browser may resolve
+    # only localhost, 127.0.0.1 and [::1].
     site.script = (
         b"fetch(`http://127.0.0.2:${location.port}/`, {mode: 'no-cors'}).catch("
         b"e => { document.title = 'refused' })"

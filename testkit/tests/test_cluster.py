@@ -186,7 +186,11 @@ async def test_http_client_parses_responses_and_returns_errors(tmp_path: Path) -
 
 @pytest.mark.parametrize("use_marker_port", [False, True] if CAN_SHARE_PORTS else [True])
 async def test_reserved_port_can_be_bound_repeatedly(use_marker_port: bool) -> None:
-    """The marker port is the method used on Windows and macOS, but it also works on Linux."""
+    """Test both reservation methods where possible.
+
+    Windows and macOS reserve a port by binding the next port as a marker. That method also works on
+    Linux.
+    """
     reservations = [Reservation(use_marker_port=use_marker_port) for _ in range(50)]
     assert len({reservation.port for reservation in reservations}) == 50
     for _ in range(2):
@@ -265,7 +269,7 @@ async def test_link_proxy_delays_blackholes_and_cuts() -> None:
         writer.close()
     finally:
         link.close()
-        link.close()
+        link.close()  # Closing twice must be harmless.
         server.close()
     assert not [t for t in threading.enumerate() if t.name == "link-proxies"]
 

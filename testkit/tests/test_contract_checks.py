@@ -33,7 +33,7 @@ EXCLUDED_CHECKS: Final = (
     "unauthenticated_peers_are_rejected",
     "missing_token_is_401",
     "peer_list_without_self_is_rejected",
-    # These wait for /healthz, which the echo node lacks, so they would only time out.
+    # The next two checks wait for /healthz, which the echo node lacks, so they would only time out.
     "data_dir_of_other_node_is_rejected",
     "service_runs_standalone",
 )

@@ -52,7 +52,7 @@ def test_exercise_can_be_created_fixed_and_explained(
 
 def test_sheet_lists_every_exercise(capsys: pytest.CaptureFixture[str]) -> None:
     assert exercise.main(["sheet"]) == 0
-    assert len(capsys.readouterr().out.splitlines()) == 32
+    assert len(capsys.readouterr().out.splitlines()) == 32  # 2 header lines and 30 exercises.
 
 
 def test_closed_pipe_and_ascii_output_cause_no_traceback() -> None:

@@ -116,7 +116,8 @@ def test_leader_raises_for_a_leaderless_service(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["client", "blocking"])
-@pytest.mark.parametrize("service", ["lock", "queue", "cache"])  # The store needs a certificate.
+# The secure store is omitted, because its client needs a certificate.
+@pytest.mark.parametrize("service", ["lock", "queue", "cache"])
 def test_layout_creates_async_and_blocking_clients(service: str, kind: str, tmp_path: Path) -> None:
     layout = LAYOUTS[service]
     client = layout.client(import_module(f"{layout.package}.{kind}"), ["http://node:1"], tmp_path)

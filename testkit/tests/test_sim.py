@@ -137,6 +137,11 @@ def test_missing_coverage_fails() -> None:
 
 
 class DiskFixture:
+    """A disk with its own clock.
+
+    `events` holds a (token, succeeded) pair for each finished sync.
+    """
+
     def __init__(self, seed: int = 0, **settings: Any) -> None:
         self.clock = Clock()
         self.events: list[tuple[Any, bool]] = []
@@ -259,6 +264,8 @@ def test_corrupt_truncate_and_wipe() -> None:
 
 
 class NetworkFixture:
+    """A network of the nodes a, b and c. `delivered` holds (source, target, message) tuples."""
+
     def __init__(self, settings: LinkSettings = PERFECT) -> None:
         self.clock = Clock()
         self.delivered: list[tuple[str, str, Any]] = []

@@ -1,4 +1,7 @@
-"""Tests for the stories and for recording and stepping through a run in the terminal."""
+"""Tests for recording a run and stepping through it in the terminal, and for the stories.
+
+A story is a scripted scenario with captions, which `python -m testkit.story` plays.
+"""
 
 from __future__ import annotations
 

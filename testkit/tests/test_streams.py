@@ -19,6 +19,7 @@ URL = "http://10.0.0.1:8000"
 
 
 async def echo(request: web.Request) -> web.StreamResponse:
+    """Echo the request body. `/slow` first waits an hour, and `/ws` doubles each message."""
     if request.path == "/slow":
         await asyncio.sleep(3600)
     if request.path == "/ws":

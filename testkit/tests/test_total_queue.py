@@ -144,7 +144,11 @@ def test_overlapping_leases_fail_only_in_exclusive_mode() -> None:
 
 
 def delivery_with_receipt(message_id: str, body: Any, receipt: str) -> list[dict[str, Any]]:
-    """Return the result of a consume. A receipt has the form "EPOCH.ATTEMPT"."""
+    """Return the result of a consume that delivered one message with a receipt.
+
+    A receipt has the form "EPOCH.ATTEMPT". The epoch increases when another node takes over the
+    queue, and the attempt number counts the deliveries.
+    """
     return [{"id": message_id, "body": body, "receipt": receipt}]
 
 

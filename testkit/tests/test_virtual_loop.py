@@ -10,7 +10,7 @@ import pytest
 
 from testkit.sim.virtual_loop import DeadlockError, VirtualLoop, current_process, run_virtually
 
-FINALLY_RAN = -1
+FINALLY_RAN = -1  # A marker in the list of ticks that cannot be mistaken for a time.
 
 
 async def record_ticks(ticks: list[float]) -> None:
@@ -52,7 +52,7 @@ def test_pause_defers_callbacks_and_kill_drops_them() -> None:
         await asyncio.sleep(2.5)
         assert calling_processes == [process]
         assert ticks == [1, 2]
-        assert process.now_ms() == 500 + 3_750
+        assert process.now_ms() == 500 + 3_750  # The offset, plus 2.5 s on a clock 50% fast.
         process.pause()
         await asyncio.sleep(5)
         assert ticks == [1, 2]

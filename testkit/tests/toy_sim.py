@@ -23,6 +23,8 @@ from testkit.sim import (
 
 
 class ToyNode:
+    """A node with a durable counter. Unless `wait_for_sync` is true, it replies too early."""
+
     def __init__(self, host: Host, wait_for_sync: bool) -> None:
         self.host = host
         self.wait_for_sync = wait_for_sync
@@ -43,6 +45,7 @@ class ToyNode:
         self.host.set_timer("broadcast", 20 + self.host.rng.random())
 
     def on_sync_done(self, token: Any) -> None:
+        # The token is the total that is now durable, so reply to every increment up to that total.
         while self.pending_replies and self.pending_replies[0][0] <= token:
             total, reply = self.pending_replies.pop(0)
             reply.resolve(total)
@@ -59,6 +62,8 @@ class ToyNode:
 
 
 class ToyHarness(Harness[ToyNode]):
+    """A harness that runs one client per node and checks that no acknowledged increment is lost."""
+
     def __init__(self, world: World[ToyNode], *, wait_for_sync: bool) -> None:
         super().__init__(world)
         self.wait_for_sync = wait_for_sync

@@ -26,7 +26,7 @@ class Box:
     solid: bool = True
 
 
-Cell = str | tuple[Box, ...]
+Cell = str | tuple[Box, ...]  # A table cell contains either plain text or a row of boxes.
 Row = Mapping[str, Cell]
 """The state of one node, by column. The first column also labels the node's lane in the diagram."""
 
@@ -112,7 +112,7 @@ class Recording:
     _in_flight_arrows: dict[Hashable, Arrow] = field(default_factory=dict)
     _notes: list[str] = field(default_factory=list)
     _caption: str = ""
-    _had_traffic: bool = False
+    _had_traffic: bool = False  # Whether an arrow started or ended since the last frame.
 
     def sent(self, key: Hashable, message: Message) -> None:
         """Record that a message was sent, unless it is already known to be in flight."""
@@ -136,7 +136,11 @@ class Recording:
         self._end_arrow(key, lost=True)
 
     def in_flight(self, messages: Mapping[Any, Message]) -> None:
-        """Set the messages in flight. New ones count as sent, and missing ones as lost."""
+        """Update the set of messages in flight.
+
+        A message that was not in flight before is recorded as sent. A message that was in flight
+        but is absent from `messages` is recorded as lost.
+        """
         for key in [key for key in self._in_flight_arrows if key not in messages]:
             self._end_arrow(key, lost=True)
         for key, message in messages.items():

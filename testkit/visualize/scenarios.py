@@ -1,7 +1,8 @@
-"""Visualize scenario files. This implements `--step` and `--html` for each service's `run.py`.
+"""Visualize scenario files, which are JSON scripts of steps to run on a service's protocol code.
 
-The `show.py` next to that runner must define `record(scenario, recording)`, which plays one
-scenario and returns the reason for its failure, if any.
+This module implements `--step` and `--html` for each service's scenario runner,
+tests/scenarios/run.py. The `show.py` next to the runner must define `record(scenario, recording)`,
+which plays one scenario and returns the reason for its failure, if any.
 """
 
 from __future__ import annotations

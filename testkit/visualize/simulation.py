@@ -87,11 +87,11 @@ class _Recorder:
     def _on_trace_event(self, event: Event) -> None:
         _, kind, details = event
         if not self._is_recording or kind == "send" or (kind == "deliver" and len(details) > 1):
-            return  # These are recorded by _on_network_event().
+            return  # _on_network_event() records sent and delivered messages.
         text = " ".join(map(str, details))
         if kind == "log":
             self._recording.note(text)
-        elif kind.isupper():
+        elif kind.isupper():  # The trace uses uppercase kinds for faults, such as CRASH.
             self._had_fault = True
             self._events.append(f"{kind} {text}".rstrip())
         else:

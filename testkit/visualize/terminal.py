@@ -33,7 +33,7 @@ def _format_frame(recording: Recording, index: int, columns: Sequence[str]) -> l
     frame = recording.frames[index]
     prefix = f"[{index + 1}/{len(recording.frames)}{', ' if frame.clock else ''}{frame.clock}]"
     lines = [f"{prefix} {frame.event}"]
-    if not frame.event:
+    if not frame.event:  # A frame without an event introduces a new caption.
         lines = ["=" * WIDTH, *textwrap.wrap(f"{prefix} {frame.caption}", WIDTH), "=" * WIDTH]
     lines += [f"    {note}" for note in frame.notes]
     for arrow in recording.arrows:
