@@ -170,7 +170,7 @@ class Memoized(Generic[P, T]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result, or compute and cache it."""
-        memoized = self._memoized()
+        memoized = self._get_async_memoized()
         caller = _Caller()
         _caller.set(caller)
         return caller.wait(submit(memoized(*args, **kwargs)))
@@ -189,13 +189,13 @@ class Memoized(Generic[P, T]):
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Return the cache key for a call with these arguments."""
-        return self._memoized().key(*args, **kwargs)
+        return self._get_async_memoized().key(*args, **kwargs)
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the result for these arguments on all nodes. Return whether there was one."""
-        return run(self._memoized().invalidate(*args, **kwargs))
+        return run(self._get_async_memoized().invalidate(*args, **kwargs))
 
-    def _memoized(self) -> AsyncMemoized[P, T]:
+    def _get_async_memoized(self) -> AsyncMemoized[P, T]:
         """Return the asynchronous memoized function, and recreate it if the node has changed."""
         node = self._cache.inner()
         if self._bound_node is not node:

@@ -64,7 +64,7 @@ def response_body(key: str, operation: Operation | None, response: Response) -> 
         case WriteResult():
             if operation is None:
                 raise TypeError("received a write result for a read")
-            return _write_body(key, operation, response)
+            return _build_write_body(key, operation, response)
         case Missing():
             raise ApiError(404, "Key not found")
         case Unavailable():
@@ -73,7 +73,7 @@ def response_body(key: str, operation: Operation | None, response: Response) -> 
             assert_never(response)
 
 
-def _write_body(key: str, operation: Operation, response: WriteResult) -> ResponseBody:
+def _build_write_body(key: str, operation: Operation, response: WriteResult) -> ResponseBody:
     """Return the body for a write, or raise `ApiError` if the key's state prevented the write."""
     outcome = response.outcome
     if outcome.status == "mismatch":
@@ -112,5 +112,5 @@ def batch_item(
     """Return one key's result in a batch. An error is returned instead of being raised."""
     try:
         return response_body(key, operation, response)
-    except ApiError as e:
-        return {"key": key, "error": e.error, **e.details}
+    except ApiError as error:
+        return {"key": key, "error": error.error, **error.details}

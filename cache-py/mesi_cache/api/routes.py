@@ -78,9 +78,9 @@ class Handlers:
             key = simple_read[1]
         else:
             key = check_key(convert(request.query(), schemas.KeyQuery).key)
-        found = self._service.lookup(key)
-        if found is not None:
-            request.respond(_encode(read_body(key, found)))
+        hit = self._service.lookup(key)
+        if hit is not None:
+            request.respond(_encode(read_body(key, hit)))
         else:
             self._service.begin(key, None, _ResponseWriter(request, key, None, self._metrics))
 
@@ -411,8 +411,8 @@ class _ResponseWriter:
         latency.observe(now_ms() - self._started_ms)
         try:
             self._request.respond(_encode(response_body(self._key, operation, response)))
-        except ApiError as e:
-            self._request.reject(e)
+        except ApiError as error:
+            self._request.reject(error)
 
 
 _COMMON_ERRORS = {

@@ -32,7 +32,7 @@ Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 KeyOperation = tuple[str, records.Operation]
 T = TypeVar("T")
-_VISIBLE_ASCII = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
+_VALID_IDEMPOTENCY_KEY = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
 # Searching for a long run of digits first lets most values skip the slower regex. Every digit is
 # translated to "0" beforehand, so a substring search finds any such run.
@@ -223,7 +223,7 @@ def idempotency_key(headers: Mapping[str, str]) -> str | None:
         if isinstance(headers, MultiMapping)
         else [headers[IDEMPOTENCY_KEY]]
     )
-    if len(values) != 1 or not _VISIBLE_ASCII.fullmatch(values[0]):
+    if len(values) != 1 or not _VALID_IDEMPOTENCY_KEY.fullmatch(values[0]):
         detail = "Expected a single header with 1 to 256 visible ASCII characters"
         raise ApiError(400, "Invalid field", field=IDEMPOTENCY_KEY, detail=detail)
     return values[0]

@@ -87,9 +87,9 @@ def set_(
     mesi-cache set limits --json '{"requests": 100}' --ttl 60
     """  # noqa: D301 - click's \b marker needs a regular string
     parsed = commands.parse_value(commands.argument_or_stdin(value, "VALUE"), as_json)
-    once = secrets.token_hex(16)
+    idempotency_key = secrets.token_hex(16)
     version = _run_with_client(
-        url, token, lambda cache: cache.set(key, parsed, ttl=ttl_s, once=once)
+        url, token, lambda cache: cache.set(key, parsed, ttl=ttl_s, once=idempotency_key)
     )
     if as_json:
         terminal.print_value({"key": key, "version": version}, always_json=True)

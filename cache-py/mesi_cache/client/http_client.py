@@ -321,10 +321,11 @@ class CacheClient:
             CacheUnavailable: At least one write failed. The others may have been applied.
         """
         items = {
-            k: _encode({"key": check_key(k), **_value_fields(v, ttl)}) for k, v in values.items()
+            key: _encode({"key": check_key(key), **_value_fields(value, ttl)})
+            for key, value in values.items()
         }
         versions: dict[str, int] = {}
-        for keys in _batches(items):
+        for keys in _split_into_batches(items):
             for url in self._urls:
                 body = {"items": [msgspec.Raw(items[key]) for key in keys]}
                 result = await self._post(url, "/mwrite", body)
@@ -356,7 +357,7 @@ class CacheClient:
             failures.append(f"{url}: {result.reason}")
             if once is None and not definite:
                 # A retry could apply the write twice. Later requests try this node last.
-                self._urls = [*(other for other in self._urls if other != url), url]
+                self._urls = [*(other_url for other_url in self._urls if other_url != url), url]
                 break
         raise CacheUnavailable(Unavailable(definite, "; ".join(failures)), key)
 
@@ -410,7 +411,7 @@ class CacheClient:
     def _prefer(self, url: str) -> None:
         """Move `url` to the front of the list, so that later requests start there."""
         if url != self._urls[0]:  # Build a new list, because other calls may be iterating.
-            self._urls = [url, *(other for other in self._urls if other != url)]
+            self._urls = [url, *(other_url for other_url in self._urls if other_url != url)]
 
 
 def _value_fields(value: Any, ttl: float | None) -> dict[str, object]:
@@ -423,7 +424,7 @@ def _raise_if_unavailable(row: Row) -> Row:
     return row
 
 
-def _batches(items: Mapping[str, bytes]) -> Iterator[list[str]]:
+def _split_into_batches(items: Mapping[str, bytes]) -> Iterator[list[str]]:
     """Group the keys of `items` into batches of at most `MAX_BATCH` keys and `BATCH_BYTES`."""
     keys: list[str] = []
     size = 0

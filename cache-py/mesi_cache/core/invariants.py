@@ -74,15 +74,15 @@ def _check_line(line: Line) -> None:
 
 def _check_entry(entry: DirectoryEntry) -> None:
     label = f"{entry.key} in {entry.state} at home"
-    copies = len(entry.copies)
+    copy_count = len(entry.copies)
     match entry.state:
         case EntryState.U | EntryState.N | EntryState.BUSY_LOAD:
-            assert copies == 0, f"{label}: {copies} copies"
+            assert copy_count == 0, f"{label}: {copy_count} copies"
         case EntryState.EM | EntryState.BUSY_FETCH:
-            assert copies == 1, f"{label}: {copies} copies"
+            assert copy_count == 1, f"{label}: {copy_count} copies"
         case EntryState.S | EntryState.BUSY_INV:
-            assert copies >= 1, f"{label}: no copy"
-            assert all(c.state == "S" for c in entry.copies.values()), (
+            assert copy_count >= 1, f"{label}: no copy"
+            assert all(copy.state == "S" for copy in entry.copies.values()), (
                 f"{label}: a copy is not shared"
             )
     # The home waits only for members that hold a copy, and is busy only while it has a request.
@@ -95,7 +95,7 @@ def _check_entry(entry: DirectoryEntry) -> None:
         f"{label}: current request does not match the state"
     )
     # Only an existing value can be shared.
-    if copies and entry.state in (EntryState.S, EntryState.BUSY_INV):
+    if copy_count and entry.state in (EntryState.S, EntryState.BUSY_INV):
         assert entry.record.value is not None, f"{label}: copies of an absent value"
     # Requests are queued only behind a transaction in progress.
     assert not entry.queue or entry.state in BUSY, f"{label}: queued requests on an idle entry"
@@ -104,16 +104,16 @@ def _check_entry(entry: DirectoryEntry) -> None:
 def check_cluster(views: Sequence[View]) -> None:
     """Assert the invariants that involve several nodes at the same instant."""
     machines = {machine.settings.me: (machine, now_ms) for machine, now_ms in views}
-    live: dict[str, list[tuple[Machine, Line]]] = {}
+    valid_copies: dict[str, list[tuple[Machine, Line]]] = {}
     for machine, now_ms in views:
         for line in machine.cache.lines.values():
             if line.is_valid(now_ms):
-                live.setdefault(line.key, []).append((machine, line))
-    for key, copies in live.items():
+                valid_copies.setdefault(line.key, []).append((machine, line))
+    for key, copies in valid_copies.items():
         # Single writer or multiple readers: if there is an owner, it has the only valid copy.
         owners = [machine for machine, line in copies if line.state in OWNING]
         assert not owners or len(copies) == 1, (
-            f"{key}: {[(m.settings.me, str(line.state), line.sequence) for m, line in copies]}"
+            f"{key}: {[(holder.settings.me, str(line.state), line.sequence) for holder, line in copies]}"
         )
         # All valid copies have the same version and value.
         records = {(line.record.version, line.record.value) for _, line in copies}
@@ -181,8 +181,8 @@ class VersionChecker:
         Unacknowledged writes may be lost, in which case their versions can be used again.
         """
         for key, record in records:
-            floor = self._acknowledged.get(key, 0)
-            assert record.version >= floor, (
-                f"{key}: acknowledged {floor}, recovered {record.version}"
+            acknowledged_version = self._acknowledged.get(key, 0)
+            assert record.version >= acknowledged_version, (
+                f"{key}: acknowledged {acknowledged_version}, recovered {record.version}"
             )
             self._logged[key] = record

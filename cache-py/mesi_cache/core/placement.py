@@ -10,11 +10,11 @@ _MAX_CACHED_KEYS = 4096
 _MASK = (1 << 64) - 1
 
 
-def _mix(x: int) -> int:
+def _mix(bits: int) -> int:
     # The splitmix64 finalizer. The key is hashed once, and this cheap bijection runs per member.
-    x = (x ^ (x >> 30)) * 0xBF58476D1CE4E5B9 & _MASK
-    x = (x ^ (x >> 27)) * 0x94D049BB133111EB & _MASK
-    return x ^ (x >> 31)
+    bits = (bits ^ (bits >> 30)) * 0xBF58476D1CE4E5B9 & _MASK
+    bits = (bits ^ (bits >> 27)) * 0x94D049BB133111EB & _MASK
+    return bits ^ (bits >> 31)
 
 
 def _digest(text: str) -> int:

@@ -131,9 +131,9 @@ def evaluate(operation: Operation, record: Record, wall_ms: float) -> tuple[Outc
             expires_ms = int(wall_ms) + ttl_ms if ttl_ms else 0
             return Outcome("done", version), Record(value, version, expires_ms)
         case Cas(expected_version, value, ttl_ms):
-            current = record.version if record.value is not None else 0
-            if current != expected_version:
-                return Outcome("mismatch", current), None
+            current_version = record.version if record.value is not None else 0
+            if current_version != expected_version:
+                return Outcome("mismatch", current_version), None
             return Outcome("done", version), Record(
                 value, version, _expiry_ms(ttl_ms, record, wall_ms)
             )
@@ -142,10 +142,10 @@ def evaluate(operation: Operation, record: Record, wall_ms: float) -> tuple[Outc
                 return Outcome("absent", 0), None
             return Outcome("done", 0), Record(None, version)
         case Incr(by, ttl_ms):
-            total = _parse_integer(record.value)
-            if total is None or abs(total + by) > MAX_INTEGER:
+            current_number = _parse_integer(record.value)
+            if current_number is None or abs(current_number + by) > MAX_INTEGER:
                 return Outcome("not_integer", record.version), None
-            value = b"%d" % (total + by)
+            value = b"%d" % (current_number + by)
             ttl_ms = ttl_ms if record.value is None else KEEP_TTL
             expires_ms = _expiry_ms(ttl_ms, record, wall_ms)
             return Outcome("done", version, value), Record(value, version, expires_ms)

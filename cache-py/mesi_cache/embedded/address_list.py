@@ -21,7 +21,7 @@ from mesi_cache.vendor.nodekit.system import files
 
 def startup_configs(slots: Sequence[Config]) -> list[Config]:
     """Return the configuration for each slot: existing members first, then joining ones."""
-    member_urls = {url for slot in slots for url in _stored_addresses(slot)}
+    member_urls = {url for slot in slots for url in _read_member_urls(slot)}
     if not member_urls or len(slots) == 1:
         return list(slots)  # Either the first start, or a single member that may have moved.
     configs = [
@@ -35,7 +35,7 @@ def startup_configs(slots: Sequence[Config]) -> list[Config]:
 
 def has_local_data(slot: Config) -> bool:
     """Return whether a member at this address has a data directory on this machine."""
-    return bool(_stored_addresses(slot))
+    return bool(_read_member_urls(slot))
 
 
 def archive_data_dir(slot: Config) -> None:
@@ -44,7 +44,7 @@ def archive_data_dir(slot: Config) -> None:
     files.replace(slot.data_dir, slot.data_dir.with_name(archive_name))
 
 
-def _stored_addresses(slot: Config) -> set[str]:
+def _read_member_urls(slot: Config) -> set[str]:
     """Return the member URLs in the data directory of `slot`, or none if it has not joined."""
     try:
         state = msgspec.json.decode(

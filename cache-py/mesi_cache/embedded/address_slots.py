@@ -173,7 +173,7 @@ class StandIns:
         """Return whether no process is serving `slot` or holding its port."""
         if slot.url == self._member.url or slot.url in self._member.connected:
             return False
-        return await asyncio.to_thread(_is_free, slot)
+        return await asyncio.to_thread(_is_port_free, slot)
 
     def _removed_slots(self, member_urls: set[str]) -> list[Config]:
         """Return the slots that were removed from the list but still have data on this machine."""
@@ -221,7 +221,7 @@ def _member_urls(member: Member) -> tuple[set[str], bool]:
     return urls.union(change["leaving"] if change else ()), change is not None
 
 
-def _is_free(slot: Config) -> bool:
+def _is_port_free(slot: Config) -> bool:
     """Return whether the port of `slot` can be bound."""
     try:
         bind(slot.addr, "--addr").close()

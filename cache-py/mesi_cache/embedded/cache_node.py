@@ -120,7 +120,7 @@ class CacheNode:
 
         def config_for(addr: str) -> Config:
             return parse(
-                _argv(
+                _to_argv(
                     {
                         "addr": addr,
                         "peers": ",".join(dict.fromkeys((*urls, *peer_urls))),
@@ -442,7 +442,8 @@ class CacheNode:
         """
         ttl_ms = ttl_to_ms(ttl)
         changes: list[tuple[str, Operation]] = [
-            (check_key(key), Write(self._encode_value(v), ttl_ms)) for key, v in values.items()
+            (check_key(key), Write(self._encode_value(value), ttl_ms))
+            for key, value in values.items()
         ]
         if not self._member.is_current():
             return await self._member.call(self._set_many, changes)
@@ -535,7 +536,7 @@ class CacheNode:
 _TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})
 
 
-def _argv(flags: Mapping[str, object]) -> list[str]:
+def _to_argv(flags: Mapping[str, object]) -> list[str]:
     """Convert keyword arguments to command-line flags. Omit those that are None or False."""
     argv: list[str] = []
     for name, value in flags.items():

@@ -328,18 +328,18 @@ class CacheController(Requester):
 
     def next_tick_ms(self) -> float:
         """Return the latest time at which `tick` must be called next."""
-        deadlines, at_ms = self._deadlines, NEVER
+        deadlines, earliest_ms = self._deadlines, NEVER
         while deadlines and deadlines[0].done:
             deadlines.popleft()
         if deadlines:
-            at_ms = deadlines[0].deadline_ms
-        if self._resends and self._resends[0][0] < at_ms:
-            at_ms = self._resends[0][0]
+            earliest_ms = deadlines[0].deadline_ms
+        if self._resends and self._resends[0][0] < earliest_ms:
+            earliest_ms = self._resends[0][0]
         for session in self.sessions.values():
             if session.line_count or session.waiting:
                 renew_ms = self._renew_at_ms(session)
-                at_ms = renew_ms if renew_ms < at_ms else at_ms
-        return at_ms
+                earliest_ms = renew_ms if renew_ms < earliest_ms else earliest_ms
+        return earliest_ms
 
     def _expire(self, step: Step, call: ClientCall, reason: str = HOME_UNRESPONSIVE) -> None:
         """Fail `call` as unavailable, and abandon the line's request if no other call needs it."""
@@ -474,12 +474,12 @@ class CacheController(Requester):
         it.
         """
         assert call.operation is not None  # noqa: S101 - checked by the caller
-        last = line.pending_writes[-1] if line.pending_writes else None
-        base = last.record if last else line.record
-        outcome, record = evaluate(call.operation, base, step.wall_ms)
+        previous_write = line.pending_writes[-1] if line.pending_writes else None
+        base_record = previous_write.record if previous_write else line.record
+        outcome, record = evaluate(call.operation, base_record, step.wall_ms)
         if record is None:
-            if last:
-                last.dependents.append((call, outcome))
+            if previous_write:
+                previous_write.dependents.append((call, outcome))
             else:
                 self._resolve(step, call, outcome)
             return
@@ -488,14 +488,16 @@ class CacheController(Requester):
             case Write(ttl_ms=ttl_ms) | Cas(ttl_ms=ttl_ms) if ttl_ms > 0:
                 ttl_deadline_ms = step.now_ms + usable_ms(ttl_ms)
             case Incr() | Cas(ttl_ms=records.KEEP_TTL):
-                ttl_deadline_ms = last.ttl_deadline_ms if last else line.ttl_deadline_ms
+                ttl_deadline_ms = (
+                    previous_write.ttl_deadline_ms if previous_write else line.ttl_deadline_ms
+                )
             case _:
                 pass
         write = PendingWrite(call, outcome, record, ttl_deadline_ms)
         call.sent = True
         line.pending_writes.append(write)
         self._send_backup(step, line, write)
-        if last is None:
+        if previous_write is None:
             self._schedule_resend(step, line, Event.COMMIT, call.operation_id)
 
     def _serve_read(self, step: Step, call: ClientCall, line: Line) -> None:

@@ -174,5 +174,5 @@ class Line:
 
     def lease_left_ms(self, now_ms: float) -> float:
         """Return how long the copy can be served without a renewal, or 0 if it has expired."""
-        until = min(self.ttl_deadline_ms, max(self.until_ms, self.session.until_ms))
-        return max(0.0, until - now_ms)
+        until_ms = min(self.ttl_deadline_ms, max(self.until_ms, self.session.until_ms))
+        return max(0.0, until_ms - now_ms)

@@ -156,9 +156,13 @@ class Directory:
             if message.request_id == copy.request_id:
                 self._resend_grant(step, entry, request, copy)
                 return
-        for other in (entry.current, entry.queue.get(source)):
-            same_source = other is not None and other.source == source
-            if other is not None and same_source and other.message.request_id >= message.request_id:
+        for earlier in (entry.current, entry.queue.get(source)):
+            same_source = earlier is not None and earlier.source == source
+            if (
+                earlier is not None
+                and same_source
+                and earlier.message.request_id >= message.request_id
+            ):
                 return  # This request or a newer one is already queued or in progress.
         entry.queue[source] = request
         self._advance(step, entry)
@@ -270,10 +274,10 @@ class Directory:
             return
         entry = self.entries.get(key)
         copy = entry.copies.get(source) if entry is not None else None
-        owns = entry is not None and (entry.state, Event.BACKUP) in TABLE
+        accepts_backup = entry is not None and (entry.state, Event.BACKUP) in TABLE
         if (
             entry is None
-            or not owns
+            or not accepts_backup
             or copy is None
             or copy.sequence != sequence
             or self.applied.is_below_floor(source, operation_id)
@@ -543,11 +547,11 @@ class Directory:
         A delete or an expiry leaves no copy, so it invalidates the requester too.
         """
         entry.sequence = self._next_sequence()
-        deletes = (
+        leaves_no_copy = (
             request.result is None or request.result[1] is None or request.result[1].value is None
         )
         for source, copy in entry.copies.items():
-            if source != request.source or deletes:
+            if source != request.source or leaves_no_copy:
                 self._counts.invalidations_sent += 1
                 self._wait_for(step, entry, source, copy)
                 self._send_revocation(
