@@ -40,8 +40,8 @@ def main(argv: list[str] | None = None) -> int:
             "".join(f"{name:<22} {scenario['title']}\n" for name, (_, scenario) in stories.items())
         )
         return 0
-    selected = [stories[args.name]] if args.name in stories else stories.values()
-    return options.present(args, [scenarios.record(*story, args) for story in selected])
+    selected_stories = [stories[args.name]] if args.name in stories else stories.values()
+    return options.present(args, [scenarios.record(*story, args) for story in selected_stories])
 
 
 if __name__ == "__main__":

@@ -42,28 +42,32 @@ def main() -> int:
     arguments = parser.parse_args()
     target, name = split_target(arguments.target)
     try:
-        available = scenarios(target)
-        selected = list(available.values())
+        available_scenarios = scenarios(target)
+        selected_scenarios = list(available_scenarios.values())
         if name:
-            scenario = available.get(name) or getattr(load(target), name, None)
+            scenario = available_scenarios.get(name) or getattr(load(target), name, None)
             if not isinstance(scenario, Scenario):
-                parser.error(f"no scenario {name!r} in {target}; available: {', '.join(available)}")
-            selected = [scenario]
+                parser.error(
+                    f"no scenario {name!r} in {target}; available: {', '.join(available_scenarios)}"
+                )
+            selected_scenarios = [scenario]
     except (FileNotFoundError, ImportError) as error:
         parser.error(str(error))
-    if not selected:
+    if not selected_scenarios:
         parser.error(f"{target} defines no scenarios")
     if arguments.step or arguments.html:
         if arguments.seeds != 1:
             parser.error("--step and --html show a single seed; use --seed N instead of --seeds")
-        title = f"Simulation {target}:{selected[0].name}"
+        title = f"Simulation {target}:{selected_scenarios[0].name}"
         recording = options.new_recording(arguments, title, f"seed {arguments.seed}")
         view = simulation.load_view(target)
-        simulation.record(selected[0], arguments.seed, recording, view, arguments.from_ms)
+        simulation.record(selected_scenarios[0], arguments.seed, recording, view, arguments.from_ms)
         if not recording.frames and not recording.failure:
             parser.error(f"the run ends before --from_ms={arguments.from_ms:g}")
         return options.present(arguments, [recording])
-    return run_and_report(selected, arguments.seed, arguments.seeds, verbose=arguments.verbose)
+    return run_and_report(
+        selected_scenarios, arguments.seed, arguments.seeds, verbose=arguments.verbose
+    )
 
 
 if __name__ == "__main__":

@@ -62,10 +62,10 @@ class _Image:
         self.logs: dict[str, list[Any]] = {}
 
     def copy(self) -> _Image:
-        other = _Image()
-        other.values = dict(self.values)
-        other.logs = {name: list(records) for name, records in self.logs.items()}
-        return other
+        image = _Image()
+        image.values = dict(self.values)
+        image.logs = {name: list(records) for name, records in self.logs.items()}
+        return image
 
     def apply(self, operation: tuple[Any, ...]) -> None:
         match operation:
@@ -208,7 +208,7 @@ class Disk:
         for operation in self._pending[:surviving_count]:
             self._durable.apply(operation)
         if not self.settings.atomic and guaranteed_count <= surviving_count < len(self._pending):
-            self._tear(self._pending[surviving_count])
+            self._maybe_tear_append(self._pending[surviving_count])
         self._restart_from_durable()
 
     def wipe(self) -> None:
@@ -253,7 +253,7 @@ class Disk:
             self._durable.apply(operation)
         self._on_sync(token, True)
 
-    def _tear(self, operation: tuple[Any, ...]) -> None:
+    def _maybe_tear_append(self, operation: tuple[Any, ...]) -> None:
         """Possibly store a partial version of an append that a crash interrupted."""
         if operation[0] != "append" or self._rng.random() >= self.settings.torn:
             return

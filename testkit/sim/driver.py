@@ -181,25 +181,27 @@ def run(
             world.start(name)
         harness.begin()
         plan.begin()
-        _advance(world, scenario.duration_ms, scenario.max_events, watcher)
+        _run_until(world, scenario.duration_ms, scenario.max_events, watcher)
         plan.stop()
         world.network.configure(LinkSettings(slow=0.0))
         world.heal_everything()
-        _advance(world, scenario.duration_ms + scenario.settle_ms, scenario.max_events, watcher)
+        _run_until(world, scenario.duration_ms + scenario.settle_ms, scenario.max_events, watcher)
         harness.finish()
     except Exception as error:
         stack = traceback.format_exc(limit=-4) if not _is_self_explanatory(error) else ""
         reason = str(error) or type(error).__name__
         summary = f"at {world.clock.now_ms:.3f} ms, event {world.events}: {reason}"
         report = f"{trace.tail()}\n{stack}"
-        raise SimFailure(scenario.name, seed, summary, report, _defining_file(scenario)) from error
-    world.coverage.update({f"net_{key}": n for key, n in world.network.counters.items()})
+        raise SimFailure(
+            scenario.name, seed, summary, report, _find_defining_file(scenario)
+        ) from error
+    world.coverage.update({f"net_{key}": count for key, count in world.network.counters.items()})
     world.coverage.hit("runs")
     world.coverage.hit("events", world.events)
     return Result(seed, world.events, world.coverage, trace.fingerprint)
 
 
-def _defining_file(scenario: Scenario[Any]) -> str:
+def _find_defining_file(scenario: Scenario[Any]) -> str:
     """Return the path of the file that defines `scenario`, for use in a replay command.
 
     Test modules rank last, because they usually only import the scenario. If no module contains the
@@ -219,7 +221,9 @@ def _defining_file(scenario: Scenario[Any]) -> str:
     return file.relative_to(root).as_posix() if file.is_relative_to(root) else file.as_posix()
 
 
-def _advance(world: World[Any], until_ms: float, max_events: int, watcher: Watcher | None) -> None:
+def _run_until(
+    world: World[Any], until_ms: float, max_events: int, watcher: Watcher | None
+) -> None:
     """Run the simulation until the virtual time `until_ms`, and fail if it is in a livelock."""
     until_us = round(until_ms * 1000)
     step = world.clock.step if watcher is None else _step_with_watcher(world, watcher)
@@ -254,8 +258,8 @@ def seeds(default: int) -> range:
 
     The range starts at `SIM_SEED_FROM`, or 0. Its length is `SIM_SEEDS`, or `default`.
     """
-    first = int(os.environ.get("SIM_SEED_FROM", "0"))
-    return range(first, first + int(os.environ.get("SIM_SEEDS", str(default))))
+    first_seed = int(os.environ.get("SIM_SEED_FROM", "0"))
+    return range(first_seed, first_seed + int(os.environ.get("SIM_SEEDS", str(default))))
 
 
 def run_many(scenario: Scenario[Any], numbers: Iterable[int], workers: int = 2) -> Coverage:

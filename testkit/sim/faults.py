@@ -131,10 +131,12 @@ class FaultPlan:
     def _pick_victim(self) -> str | None:
         """Return a random running node, or None if no further node may go down."""
         world = self._world
-        running = [n for n in world.names if world.is_up(n) and not world.is_paused(n)]
-        if len(world.names) - len(running) >= self._max_down or not running:
+        running_nodes = [
+            name for name in world.names if world.is_up(name) and not world.is_paused(name)
+        ]
+        if len(world.names) - len(running_nodes) >= self._max_down or not running_nodes:
             return None
-        return self._rng.choice(running)
+        return self._rng.choice(running_nodes)
 
     # One method per kind, looked up by name in _inject(). Each returns whether it had an effect.
 
@@ -207,11 +209,14 @@ class FaultPlan:
         if len(names) < 2:
             return False
         self._rng.shuffle(names)
-        split = self._rng.randint(1, len(names) - 1)
+        split_index = self._rng.randint(1, len(names) - 1)
         self._world.trace.add(
-            self._world.clock.now_us, "PARTITION", sorted(names[:split]), sorted(names[split:])
+            self._world.clock.now_us,
+            "PARTITION",
+            sorted(names[:split_index]),
+            sorted(names[split_index:]),
         )
-        self._world.network.partition(names[:split], names[split:])
+        self._world.network.partition(names[:split_index], names[split_index:])
         self._schedule_recovery(self._faults.cut_ms, self._heal)
         return True
 

@@ -111,8 +111,12 @@ class Network:
         self._rng = rng
         self._deliver = deliver
         self._wire = wire
-        default = settings or LinkSettings()
-        self._links = {(a, b): _Link(default) for a in self.names for b in self.names}
+        default_settings = settings or LinkSettings()
+        self._links = {
+            (source, target): _Link(default_settings)
+            for source in self.names
+            for target in self.names
+        }
         self._rules: list[DropRule] = []
 
     # Traffic
@@ -136,10 +140,10 @@ class Network:
             self.tap("sent", source, target, link.sent, message)
         if self._wire is not None:
             message = self._wire(message)
-        self._schedule(source, target, link, message)
+        self._schedule_arrival(source, target, link, message)
         if settings.duplicate and rng.random() < settings.duplicate:
             counters["duplicated"] += 1
-            self._schedule(source, target, link, message)
+            self._schedule_arrival(source, target, link, message)
 
     def _record_loss(
         self, reason: str, source: str, target: str, sequence_number: int, message: Any
@@ -148,7 +152,7 @@ class Network:
         if self.tap is not None:
             self.tap("lost", source, target, sequence_number, message)
 
-    def _schedule(self, source: str, target: str, link: _Link, message: Any) -> None:
+    def _schedule_arrival(self, source: str, target: str, link: _Link, message: Any) -> None:
         settings, rng = link.settings, self._rng
         low, high = settings.delay_ms
         if settings.slow and rng.random() < settings.slow:
@@ -208,12 +212,14 @@ class Network:
     def partition(self, *groups: Iterable[str]) -> None:
         """Allow traffic only within each group. A node that is in no group is isolated."""
         group_of = {name: number for number, group in enumerate(groups) for name in group}
-        for a in self.names:
-            for b in self.names:
-                connected = a == b or (
-                    a in group_of and b in group_of and group_of[a] == group_of[b]
+        for source in self.names:
+            for target in self.names:
+                connected = source == target or (
+                    source in group_of
+                    and target in group_of
+                    and group_of[source] == group_of[target]
                 )
-                self._links[a, b].cut = not connected
+                self._links[source, target].cut = not connected
 
     def heal_all(self) -> None:
         """Restore all links. Link settings and drop rules remain in effect."""

@@ -401,11 +401,11 @@ class Server(asyncio.AbstractServer):
 class _FakeSslObject:
     """A stand-in for the `ssl_object` of a TLS connection."""
 
-    def __init__(self, der: bytes) -> None:
-        self._der = der
+    def __init__(self, der_certificate: bytes) -> None:
+        self._der_certificate = der_certificate
 
     def getpeercert(self, binary_form: bool = False) -> object:
-        return self._der if binary_form else {}
+        return self._der_certificate if binary_form else {}
 
     def version(self) -> str:
         return "TLSv1.3"

@@ -80,16 +80,16 @@ def spawn(clock: Clock, coroutine: Coroutine[Promise, Any, Any]) -> Promise:
 
     An exception in the coroutine propagates out of `Clock.step()` and fails the run.
     """
-    finished = Promise()
+    result_promise = Promise()
 
     def resume(value: Any) -> None:
         try:
-            awaited = coroutine.send(value)
+            awaited_promise = coroutine.send(value)
         except StopIteration as stop:
-            finished.resolve(stop.value)
+            result_promise.resolve(stop.value)
             return
         # Resume through the clock, which avoids deep recursion and preserves the event order.
-        awaited.on_done(lambda result: _discard(clock.call_later(0, resume, result)))
+        awaited_promise.on_done(lambda result: _discard(clock.call_later(0, resume, result)))
 
     clock.call_later(0, resume, None)
-    return finished
+    return result_promise

@@ -70,7 +70,7 @@ class Host:
     def __init__(self, world: World[Any], name: str, incarnation: int) -> None:
         self._world = world
         self.name = name
-        self.peers = tuple(other for other in world.names if other != name)
+        self.peers = tuple(peer for peer in world.names if peer != name)
         self.disk = world.disks[name]
         self.rng = Random(f"{world.seed}/{name}/{incarnation}")
         self.alive = True
@@ -182,7 +182,9 @@ class World(Generic[N]):
             self.clock, Random(f"{seed}/network"), names, self._deliver_message, link, wire
         )
         self.disks = {
-            name: Disk(self.clock, Random(f"{seed}/disk/{name}"), self._sync_callback(name), disk)
+            name: Disk(
+                self.clock, Random(f"{seed}/disk/{name}"), self._make_sync_callback(name), disk
+            )
             for name in names
         }
         self._build = build
@@ -241,7 +243,7 @@ class World(Generic[N]):
         if not host.alive:  # The node halted during construction, for example on a corrupt disk.
             return
         self.nodes[name] = node
-        self._dispatch(name, "", lambda started: started.start(host.disk))
+        self._dispatch(name, "", lambda new_node: new_node.start(host.disk))
 
     def crash(self, name: str, *, power: bool = False) -> None:
         """Kill a node's process, or cut the power to its machine if `power` is true.
@@ -330,9 +332,9 @@ class World(Generic[N]):
         self.nodes[target].on_message(source, message)
         self._check(target)
 
-    def _sync_callback(self, name: str) -> Callable[[Any, bool], None]:
-        def on_sync(token: Any, ok: bool) -> None:
-            if ok:
+    def _make_sync_callback(self, name: str) -> Callable[[Any, bool], None]:
+        def on_sync(token: Any, succeeded: bool) -> None:
+            if succeeded:
                 self._dispatch(name, "synced", lambda node: node.on_sync_done(token))
             else:
                 self.coverage.hit("failed_syncs")

@@ -16,15 +16,15 @@ async def main() -> None:
     parser.add_argument("--data_dir", type=Path, required=True)
     args = parser.parse_args()
     args.data_dir.mkdir(parents=True, exist_ok=True)
-    counter = args.data_dir / "counter"
+    counter_file = args.data_dir / "counter"
     session = ClientSession(timeout=ClientTimeout(total=0.5))
 
     async def ready(_: web.Request) -> web.Response:
         return web.json_response({"ready": True})
 
     async def increment(_: web.Request) -> web.Response:
-        value = int(counter.read_text()) + 1 if counter.exists() else 1
-        counter.write_text(str(value))
+        value = int(counter_file.read_text()) + 1 if counter_file.exists() else 1
+        counter_file.write_text(str(value))
         return web.json_response({"value": value})
 
     async def probe_peer(request: web.Request) -> web.Response:
@@ -37,7 +37,7 @@ async def main() -> None:
     async def echo(request: web.Request) -> web.Response:
         return web.Response(body=await request.read(), headers={"X-Kind": request.method})
 
-    async def slow(_: web.Request) -> web.Response:
+    async def respond_slowly(_: web.Request) -> web.Response:
         await asyncio.sleep(30)
         return web.Response()
 
@@ -54,7 +54,7 @@ async def main() -> None:
     app.router.add_post("/increment", increment)
     app.router.add_get("/probe", probe_peer)
     app.router.add_route("*", "/echo", echo)
-    app.router.add_get("/slow", slow)
+    app.router.add_get("/slow", respond_slowly)
     app.router.add_get("/stream", stream)
     runner = web.AppRunner(app)
     await runner.setup()

@@ -167,9 +167,9 @@ async def test_http_client_parses_responses_and_returns_errors(tmp_path: Path) -
         streamed = await client.get("/stream")
         assert isinstance(streamed, Reply)
         assert streamed.text == "one two three"
-        missing = await client.get("/none")
-        assert isinstance(missing, Reply)
-        assert missing.status == 404
+        not_found = await client.get("/none")
+        assert isinstance(not_found, Reply)
+        assert not_found.status == 404
         head = await client.request("HEAD", "/readyz")
         assert isinstance(head, Reply)
         assert head.body == b""
@@ -271,7 +271,7 @@ async def test_link_proxy_delays_blackholes_and_cuts() -> None:
         link.close()
         link.close()  # Closing twice must be harmless.
         server.close()
-    assert not [t for t in threading.enumerate() if t.name == "link-proxies"]
+    assert not [thread for thread in threading.enumerate() if thread.name == "link-proxies"]
 
 
 async def test_link_proxy_forwards_eof_and_resets_if_target_is_down() -> None:
@@ -298,10 +298,10 @@ async def test_link_proxy_forwards_eof_and_resets_if_target_is_down() -> None:
 def test_flip_bit_and_cut_tail(tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_bytes(bytes(100))
-    flipped = flip_bit(path, seed=3, start=10, end=20)
-    changed = [offset for offset, byte in enumerate(path.read_bytes()) if byte]
-    assert changed == [flipped]
-    assert 10 <= flipped < 20
+    flipped_offset = flip_bit(path, seed=3, start=10, end=20)
+    changed_offsets = [offset for offset, byte in enumerate(path.read_bytes()) if byte]
+    assert changed_offsets == [flipped_offset]
+    assert 10 <= flipped_offset < 20
     cut_tail(path, 95)
     assert path.read_bytes() == bytes(5)
     cut_tail(path, 95)

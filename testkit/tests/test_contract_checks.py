@@ -45,8 +45,8 @@ def _expected_to_fail(checks: tuple[Any, ...]) -> list[Any]:
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[contract.Target]:
-    with contract.running(SERVICE, tmp_path_factory.mktemp("contract")) as running:
-        yield running
+    with contract.running(SERVICE, tmp_path_factory.mktemp("contract")) as running_target:
+        yield running_target
 
 
 @pytest.mark.parametrize("check", _expected_to_fail(contract.CHECKS), ids=contract.name)

@@ -76,7 +76,9 @@ def test_cluster_is_reset_between_tests(request, kafka_cluster):
 def test_external_suite_gets_a_cluster_and_logs_on_failure(tmp_path: Path) -> None:
     (tmp_path / "test_shop.py").write_text(SUITE)
     import_paths = [ROOT, ROOT / "distributed-lock-py" / "src"]
-    inherited = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
+    inherited_env = {
+        name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")
+    }
     result = subprocess.run(
         [
             sys.executable,
@@ -88,7 +90,7 @@ def test_external_suite_gets_a_cluster_and_logs_on_failure(tmp_path: Path) -> No
             "asyncio_mode=auto",
         ],
         cwd=tmp_path,
-        env={**inherited, "PYTHONPATH": os.pathsep.join(map(str, import_paths))},
+        env={**inherited_env, "PYTHONPATH": os.pathsep.join(map(str, import_paths))},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

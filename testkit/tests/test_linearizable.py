@@ -235,10 +235,10 @@ def test_invalid_history_is_rejected(name: str) -> None:
 def is_linearizable_by_brute_force(operations: list[Operation], model: Model) -> bool:
     """Decide linearizability by trying every order, with and without each unknown operation."""
     candidates = [operation for operation in operations if operation.status != "fail"]
-    completed = [o for o in candidates if o.status == "ok"]
-    unknown = [o for o in candidates if o.status != "ok"]
+    completed = [operation for operation in candidates if operation.status == "ok"]
+    unknown = [operation for operation in candidates if operation.status != "ok"]
     for mask in range(1 << len(unknown)):
-        chosen = completed + [o for bit, o in enumerate(unknown) if mask >> bit & 1]
+        chosen = completed + [operation for bit, operation in enumerate(unknown) if mask >> bit & 1]
         if any(_is_valid_order(order, model) for order in permutations(chosen)):
             return True
     return False
@@ -324,7 +324,7 @@ def test_counterexample_omits_unneeded_reads() -> None:
 
 
 def test_verdict_is_inconclusive_at_the_search_limit() -> None:
-    rows: list[Row] = [(f"p{n}", "incr", 1, 0, 1000, None) for n in range(12)]
+    rows: list[Row] = [(f"p{number}", "incr", 1, 0, 1000, None) for number in range(12)]
     rows.append(("q", "read", None, 2000, 2001, 99))
     operations = make_history(*rows)
     for operation in operations[:12]:

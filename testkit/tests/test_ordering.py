@@ -15,22 +15,22 @@ class FakeItem:
 
 
 def make_items(name: str, count: int, *marks: str) -> list[FakeItem]:
-    return [FakeItem(f"{name}.py::test_{n}", frozenset(marks)) for n in range(count)]
+    return [FakeItem(f"{name}.py::test_{number}", frozenset(marks)) for number in range(count)]
 
 
 def test_cluster_and_cpu_files_alternate_with_simulations_first() -> None:
-    unit, other = make_items("unit", 3), make_items("other", 1)
+    unit, misc = make_items("unit", 3), make_items("other", 1)
     sim, chaos, api = (
         make_items("sim", 2, "sim"),
         make_items("chaos", 2, "cluster"),
         make_items("api", 1, "cluster"),
     )
-    assert interleave_files([*unit, *chaos, *other, *sim, *api]) == [
+    assert interleave_files([*unit, *chaos, *misc, *sim, *api]) == [
         *chaos,
         *sim,
         *api,
         *unit,
-        *other,
+        *misc,
     ]
 
 

@@ -32,12 +32,21 @@ from testkit.sim.__main__ import split_target
 from testkit.tests.toy_sim import BUGGY, CORRECT, ToyHarness, ToyNode
 
 ROOT = Path(__file__).resolve().parents[2]
-KINDS = ("crash", "stop", "pause", "partition", "isolate", "one_way", "power_cut", "sync_failure")
+FAULT_KINDS = (
+    "crash",
+    "stop",
+    "pause",
+    "partition",
+    "isolate",
+    "one_way",
+    "power_cut",
+    "sync_failure",
+)
 
 
 def test_correct_node_survives_every_kind_of_fault() -> None:
     coverage = run_many(CORRECT, seeds(60))
-    for kind in (*KINDS, "wall_jump"):
+    for kind in (*FAULT_KINDS, "wall_jump"):
         coverage.require("fault_" + kind, 5)
     for name in ("starts", "timeouts", "messages", "halts", "net_cut", "net_dropped"):
         coverage.require(name, 5)
@@ -46,14 +55,14 @@ def test_correct_node_survives_every_kind_of_fault() -> None:
 
 
 def test_reply_before_sync_is_caught_and_replayable() -> None:
-    with pytest.raises(SimFailure, match="lost an acknowledged increment") as caught:
+    with pytest.raises(SimFailure, match="lost an acknowledged increment") as first_run:
         run_many(BUGGY, range(60))
-    failure = caught.value
+    failure = first_run.value
     assert f"seed {failure.seed}" in str(failure)
     assert "CRASH" in failure.report
-    with pytest.raises(SimFailure) as replayed:
+    with pytest.raises(SimFailure) as replay:
         run(BUGGY, failure.seed)
-    assert str(replayed.value) == str(failure)
+    assert str(replay.value) == str(failure)
 
 
 def test_run_is_independent_of_process_and_hash_seed() -> None:
@@ -187,16 +196,16 @@ def test_pending_sync_does_not_complete_after_crash() -> None:
 
 
 def test_flushed_data_survives_crash_but_not_power_cut() -> None:
-    survived = {False: 0, True: 0}
+    survivals_by_power_cut = {False: 0, True: 0}
     for seed in range(40):
         for power in (False, True):
             fixture = DiskFixture(seed)
             fixture.disk.put("k", 1)
             fixture.disk.flush()
             fixture.disk.crash(power=power)
-            survived[power] += fixture.disk.get("k", 0)
-    assert survived[False] == 40
-    assert 0 < survived[True] < 40
+            survivals_by_power_cut[power] += fixture.disk.get("k", 0)
+    assert survivals_by_power_cut[False] == 40
+    assert 0 < survivals_by_power_cut[True] < 40
 
 
 def test_first_lost_append_may_be_torn() -> None:

@@ -49,10 +49,10 @@ def test_http_and_websockets_work_in_virtual_time() -> None:
     async def main(loop: StreamLoop) -> float:
         start_server(loop)
         await asyncio.sleep(0.1)
-        large = b"x" * 3_000_000
+        large_body = b"x" * 3_000_000
         async with aiohttp.ClientSession() as session:
-            async with session.post(URL, data=large) as response:
-                assert await response.read() == large
+            async with session.post(URL, data=large_body) as response:
+                assert await response.read() == large_body
             async with session.ws_connect(f"{URL}/ws") as socket:
                 await socket.send_str("ab")
                 assert await socket.receive_str(timeout=5) == "abab"

@@ -256,8 +256,8 @@ CONTRADICTIONS = {
 def test_duplicate_is_counted_by_cause(cause: str) -> None:
     verdict = total_queue.check(EXPLAINED[cause], causes=total_queue.CAUSES).require()
     assert verdict.counts[cause] == 1
-    others = total_queue.CAUSES - {cause}
-    assert cause in total_queue.check(EXPLAINED[cause], causes=others).reason
+    other_causes = total_queue.CAUSES - {cause}
+    assert cause in total_queue.check(EXPLAINED[cause], causes=other_causes).reason
 
 
 @pytest.mark.parametrize("name", UNEXPLAINED)

@@ -12,7 +12,7 @@ from testkit.visualize import page, terminal
 from testkit.visualize.recording import MAX_FRAMES, Recording
 
 
-def _positive_int(text: str) -> int:
+def _parse_positive_int(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"expected a positive integer, got {text!r}")
     return int(text)
@@ -26,7 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_option("--heartbeats", action="store_true", help="include heartbeats and lease renewals")
     add_option(
         "--frames",
-        type=_positive_int,
+        type=_parse_positive_int,
         default=MAX_FRAMES,
         help="maximum number of steps (default: %(default)s)",
     )
@@ -57,7 +57,7 @@ def present(args: argparse.Namespace, recordings: Sequence[Recording]) -> int:
             sys.stdout.flush()
         except BrokenPipeError:  # For example `| head`. Avoid a second error when Python exits.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    failed = [recording for recording in recordings if recording.failure]
-    for recording in failed:
+    failed_recordings = [recording for recording in recordings if recording.failure]
+    for recording in failed_recordings:
         print(f"{recording.title} FAILED {recording.failure}", file=sys.stderr)
-    return 1 if failed else 0
+    return 1 if failed_recordings else 0

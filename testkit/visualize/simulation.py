@@ -99,13 +99,13 @@ class _Recorder:
 
     def after_step(self) -> None:
         if self._is_recording:
-            rows = {name: self._row(name) for name in self._world.names}
+            rows = {name: self._build_row(name) for name in self._world.names}
             event = "; ".join(self._events) or "time passes"
             clock = f"{self._world.clock.now_ms:.1f} ms"
             self._recording.frame(event, rows, clock, minor=not self._had_fault)
             self._events, self._had_fault = [], False
 
-    def _row(self, name: str) -> Row:
+    def _build_row(self, name: str) -> Row:
         world = self._world
         node = world.node(name)
         if node is None:
@@ -113,7 +113,7 @@ class _Recorder:
         row = {"state": "up", **self._view.node_row(node)}
         if world.is_paused(name):
             row["state"] = "paused"
-        if unreachable := [other for other in world.names if world.network.is_cut(name, other)]:
+        if unreachable := [peer for peer in world.names if world.network.is_cut(name, peer)]:
             row["cannot reach"] = " ".join(unreachable)
         return row
 

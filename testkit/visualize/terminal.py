@@ -48,7 +48,7 @@ def _print_escaped(*lines: str) -> None:
     """Print lines, escaping control characters and those that the terminal cannot encode."""
     encoding = sys.stdout.encoding or "utf-8"
     for line in lines:
-        escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in line)
+        escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in line)
         print(escaped.encode(encoding, "backslashreplace").decode(encoding))
 
 
