@@ -44,7 +44,7 @@ MODULES = {
     "testkit.sim": None,
 }
 # Only the library creates these objects, so their constructors are not public.
-INTERNAL_CONSTRUCTORS = ("Message", "LiveCluster", "NodeView")
+INTERNAL_CONSTRUCTORS = ("Message", "Memoized", "LiveCluster", "NodeView")
 PROJECT = ("lock_manager", "message_queue", "mesi_cache", "secure_store", "testkit")
 
 
