@@ -375,7 +375,7 @@ class World(Generic[N]):
         self._check(name)
 
     def _take_down(self, name: str) -> None:
-        """End a node's incarnation, and let its reachable peers see a connection reset if enabled."""
+        """End a node's incarnation. With `reset_hints`, reachable peers see a connection reset."""
         self._hosts[name].retire()
         self.nodes.pop(name, None)
         self._paused.pop(name, None)
