@@ -90,8 +90,8 @@ class LockClient(Blocking[client.LockClient]):
 
     @signature_of(client.LockClient)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        # Reuse one async client, which changes its ID after a fork. A new one in the child would
-        # use the given `client_id` again and share the parent's locks.
+        # Create the async client once, because it switches to a new ID after a fork. A client newly
+        # created in the child would use the given `client_id` again and share the parent's locks.
         inner = self._inner = client.LockClient(*args, **kwargs)
         super().__init__(lambda: inner)
 

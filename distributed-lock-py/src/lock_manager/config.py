@@ -89,7 +89,8 @@ class Config(settings.NodeConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        vars(self)["position"] = self._find_position()  # The dataclass is frozen.
+        # The dataclass is frozen, so bypass setattr.
+        vars(self)["position"] = self._find_position()
         for flag, address in (("--raft_addr", self.raft_addr), ("--http_addr", self.http_addr)):
             self.require_cluster_secret(flag, address)
         if self.heartbeat_ms * 2 > self.election_timeout_ms:
@@ -132,6 +133,7 @@ class Config(settings.NodeConfig):
         return index + 1
 
     def _flag_name(self, kind: str) -> str:
+        """Return the flag that sets the public address of `kind`, either "raft" or "http"."""
         advertised = getattr(self, f"advertise_{kind}_addr")
         return f"--{kind}_addr" if advertised is None else f"--advertise_{kind}_addr"
 

@@ -1,5 +1,7 @@
 """Administrative operations: leadership transfer, membership changes and recovery.
 
+A node's position is its place in `--peers`, starting at 1. Raft uses the position as the node's ID.
+
 Clients may compare the `error` strings of these responses, so their wording must not change.
 """
 
@@ -91,9 +93,10 @@ class AdminOperations:
         return self._directory.name(chosen) or str(chosen)
 
     async def add(self, name: str, raft_addr: str, http_addr: str) -> int:
-        """Add a node as a learner, and return its position once the change is committed.
+        """Add a node as a learner (a non-voting member), and return its position.
 
-        The node is promoted to a voter when it has caught up.
+        The method returns once the change is committed. The node is promoted to a voter when it has
+        caught up with the log.
         """
         self._require_leader()
         configuration = self._core.configuration
@@ -162,7 +165,8 @@ class AdminOperations:
             self._wake()
             if result.reason not in TRANSIENT_REASONS or loop.time() > deadline:
                 raise ApiError(409, "Not possible now", reason=result.reason.value)
-            await asyncio.sleep(0.02)  # Wait for another change or the no-op to commit.
+            # Wait for the previous change, or a new leader's first entry, to commit.
+            await asyncio.sleep(0.02)
             self._require_leader()
         future: asyncio.Future[None] = loop.create_future()
         self._changes[result.last_index] = _PendingChange(result.term, future)

@@ -24,7 +24,10 @@ class NotLeaderError(Exception):
 
 
 def redirect_to_leader(target: str, error: NotLeaderError) -> ApiError:
-    """Build a 307 redirect to `target` on the leader, or a 503 if there is no leader."""
+    """Build a 307 redirect to the leader, or a 503 if there is no leader.
+
+    `target` is the path and query string of the original request.
+    """
     if error.leader is None:
         reason = {"reason": error.reason} if error.reason else {}
         return ApiError(503, "No leader", headers={"Retry-After": "1"}, **reason)

@@ -32,7 +32,7 @@ from lock_manager.core.raft import (
     WonElection,
 )
 
-NameLookup = Callable[[int], str]
+NameLookup = Callable[[int], str]  # Maps a Raft node ID to the node's name.
 
 
 def describe_notification(event: Notification, name_of: NameLookup) -> str | None:
@@ -156,7 +156,7 @@ def describe_reply(command: Command | None, reply: Reply | Queued) -> str | None
 
 
 def describe_expiry(expiry: Expired) -> str:
-    """Describe an expired hold."""
+    """Describe why a client lost a lock without releasing it."""
     reason = "the grant was never delivered" if expiry.reaped else "the lease expired"
     return f"{expiry.lock_name}: revoked from {expiry.client_id}: {reason}"
 

@@ -27,6 +27,7 @@ _encode = msgspec.json.Encoder().encode
 
 def encode_locks(machine: LockMachine, now_ms: int, limit: int, after: str) -> Iterator[bytes]:
     """Encode up to `limit` held or awaited locks, sorted by name and starting after `after`."""
+    # Look up one extra name to find out whether another page follows.
     page = yield from _find_names(machine, limit + 1, after)
     count = 0
     yield b'{"locks":['
@@ -43,7 +44,10 @@ def encode_locks(machine: LockMachine, now_ms: int, limit: int, after: str) -> I
 
 
 def _find_names(machine: LockMachine, limit: int, after: str) -> Generator[bytes, None, list[str]]:
-    """Return the first `limit` names after `after`, yielding an empty chunk after each step."""
+    """Return the first `limit` lock names that sort after `after`.
+
+    Yield an empty chunk after each step of the scan, so that the event loop can run.
+    """
     names = list(machine.table.locks)
     smallest: list[str] = []
     for start in range(0, len(names), NAMES_PER_STEP):
@@ -98,7 +102,9 @@ def _iter_edges(machine: LockMachine) -> Iterator[Edge]:
 def _iter_lock_edges(lock: Lock) -> Iterator[Edge]:
     """Yield an edge from each blocked waiter to each holder or earlier waiter that blocks it.
 
-    On a plain lock, shared holders and waiters block only exclusive requests.
+    A weight is the share of the lock's capacity that a holder or a waiter needs. An exclusive
+    request has `FULL_WEIGHT`. Unless the lock is a semaphore, shared holders and waiters block only
+    exclusive requests.
     """
     # The (client ID, weight) of each holder and of each waiter that was already visited.
     ahead = [(hold.client_id, hold.weight) for hold in lock.iter_holds()]

@@ -2,10 +2,10 @@
 
 A member is identified by its position, which is its index in `--peers`, starting at 1.
 
-There are three sources for an address: the peer's handshake, the configuration and this node's
-flags. The flags may point to a proxy and may differ between nodes. The first two sources are
-normally more recent, but only the flags are correct after all nodes have moved at once. Peer
-connections therefore try all three.
+There are three sources for an address: the peer's handshake, the replicated Raft configuration and
+this node's flags. The flags may point to a proxy and may differ between nodes. The handshake and
+the configuration are normally more recent, but only the flags are correct after all nodes have
+moved at once. Peer connections therefore try all three sources.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class MemberDirectory:
     def leader(
         self, configuration: Configuration, position: int | None
     ) -> tuple[str | None, str | None]:
-        """Return the name and URL of the leader at `position`. Either may be unknown."""
+        """Return the name and URL of the leader at `position`. Each is `None` if it is unknown."""
         if position is None:
             return None, None
         address = self.http_addr(configuration.get(position) or Member(node_id=position))
@@ -88,4 +88,5 @@ class MemberDirectory:
 
     @staticmethod
     def _from_flags(addresses: tuple[Address, ...], position: int) -> str:
+        """Return the address listed at `position`, or an empty string if there is none."""
         return str(addresses[position - 1]) if position <= len(addresses) else ""

@@ -36,7 +36,11 @@ class HolderSummary(msgspec.Struct, omit_defaults=True):
 
 
 class LockSummary(msgspec.Struct, omit_defaults=True):
-    """A lock with its first few holders and waiters, and the total number of each."""
+    """A lock with its first few holders and waiters.
+
+    `held_by` and `waited_for_by` count all holders and all waiters. `limit` is a semaphore's total
+    number of permits, and is omitted for other locks.
+    """
 
     lock_name: str
     holders: list[HolderSummary]
@@ -54,7 +58,10 @@ class Overview(msgspec.Struct):
 
 
 def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) -> Iterator[bytes]:
-    """Encode up to `limit` locks whose name, holder or waiter contains `search`."""
+    """Encode up to `limit` locks whose name, holder or waiter contains `search`.
+
+    While scanning, yield empty chunks so that the event loop can run.
+    """
     table, search = machine.table, search.casefold()
     waiter_counts: Counter[str] = Counter()
     for waiters in _chunks(list(table.waiters.values())):

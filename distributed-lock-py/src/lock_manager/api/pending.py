@@ -1,11 +1,15 @@
 """Tracking of write requests from their arrival until their response.
 
-A request waits in the inbox, is proposed as part of a batch, and may then wait in a lock's queue.
+A request first waits in the inbox, the queue of requests that have not been proposed to Raft. It is
+then proposed as part of a batch. If it has to wait for a lock, the state machine issues a ticket, a
+number that identifies the wait.
+
 If its client disconnects, the request is abandoned:
 
 * If it has not been proposed, it is dropped.
 * If it is waiting for a lock, the wait is canceled with a `Cancel` command.
-* If it has been granted, the lost grant is reported with an `Undelivered` command (guarantee 9).
+* If it has been granted, the lost grant is reported with an `Undelivered` command (guarantee 9 in
+  docs/guarantees.md).
 
 The methods of `Proposals` return these follow-up commands for the node to propose.
 """
@@ -64,7 +68,7 @@ class PendingRequest:
         self.command = command
         self.listener = listener  # None for commands that the leader proposes itself.
         self.abandoned = False
-        self.ticket = 0  # Identifies the request in the state machine while it waits for a lock.
+        self.ticket = 0  # Nonzero once the request has been queued for a lock.
         self.notification: GrantNotification | None = None
 
     def fail(self, error: Exception) -> None:
@@ -189,9 +193,10 @@ class Proposals:
         return follow_up
 
     def _deliver(self, requests: list[PendingRequest], reply: Reply) -> list[Command]:
-        """Send a reply to the connected clients.
+        """Send a reply to the requests whose clients are still connected.
 
-        Report a grant as undelivered if there are none.
+        If the reply is a grant and all its clients have disconnected, return an `Undelivered`
+        command.
         """
         connected_requests = [
             request

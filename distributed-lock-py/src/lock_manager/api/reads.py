@@ -9,7 +9,8 @@ from collections.abc import Callable
 class PendingReads:
     """The reads that are waiting for this node's leadership to be confirmed.
 
-    All reads that arrive in one event loop iteration share one ReadIndex request.
+    All reads that arrive in one event loop iteration share one ReadIndex request, in which Raft has
+    a majority confirm that this node is still the leader.
     """
 
     def __init__(self) -> None:
@@ -55,6 +56,7 @@ class PendingReads:
 
     def reject_all(self, error: Exception) -> None:
         """Fail all reads."""
+        # Read IDs start at 1, so ID 0 is free for the reads that have not been flushed yet.
         self._in_flight[0], self._new = self._new, []
         for read_id in list(self._in_flight):
             self.reject(read_id, error)

@@ -67,7 +67,8 @@ class Reporter:
         text = explain.describe_notification(notification, self.name) or ""
         match notification:
             case ElectionStarted():
-                # Without a majority, this repeats several times per second for the same term.
+                # Without a majority, an election for the same term starts several times per second,
+                # so log it through the explainer, which limits repeated messages.
                 self.explainer.event(text)
             case VoteDecided() | VoteCounted():
                 self.explainer.event(text)
@@ -145,6 +146,7 @@ class Reporter:
                     self._publish(None, resolution.reply)
 
     def _explain(self, batch: Batch, outcomes: Outcomes) -> None:
+        """Log an explanation of each expiry and each reply in the batch."""
         results = zip(batch.commands, outcomes.replies, strict=True)
         for text in (
             *map(explain.describe_expiry, outcomes.expired),
@@ -158,7 +160,7 @@ class Reporter:
                 self.explainer.step(text)
 
     def _count(self, reply: Reply | Queued) -> None:
-        """Update the counters. This is a hot path that runs for every command on every node."""
+        """Count a reply in the metrics. This hot path runs for every command on every node."""
         kind = type(reply)
         if kind is Acquired:
             self._metrics.grants += 1
@@ -176,6 +178,7 @@ class Reporter:
             self._has_retained_event = True
 
     def _publish(self, command: Command | None, reply: Reply | Queued) -> None:
+        """Publish the events for one reply. `command` is `None` if the request had been waiting."""
         publish = self._events.publish
         match reply:
             case Queued():

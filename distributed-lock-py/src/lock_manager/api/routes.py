@@ -105,7 +105,7 @@ class LockService(Protocol):
         """Return whether a lock has so many clients that it must be encoded in steps."""
 
     def validate(self, lock_name: str, fencing_token: int) -> bool:
-        """Return whether the token belongs to a current hold on the lock."""
+        """Return whether a current holder of the lock was granted this fencing token."""
 
 
 class CommandResponder:
@@ -153,8 +153,9 @@ class CommandResponder:
             request.reject(error)
             return
         if pending is not None and pending.ticket and isinstance(reply, Acquired):
-            # The client's host may have died while the request was waiting, so check that the grant
-            # is delivered. A client that did not wait was alive a moment ago.
+            # A request with a ticket has waited for the lock. The client's host may have died in
+            # the meantime, so check that the grant is delivered. A client that did not wait was
+            # alive a moment ago, and needs no check.
             request.on_undelivered = self._abandon
         request.respond(body)
 
@@ -384,6 +385,7 @@ def _parse_query(request: Request, struct: type[Q]) -> Q:
 
 
 def _parse_field(field: str, parse: Callable[[str], T], value: str | None) -> T:
+    """Parse a field of the body. Raise `ApiError` (400) if it is missing or invalid."""
     if value is None:
         raise ApiError(400, "Missing field", field=field)
     try:

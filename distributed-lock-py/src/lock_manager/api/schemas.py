@@ -1,4 +1,7 @@
-"""Request schemas, and their conversion to state machine commands."""
+"""Request schemas, and their conversion to state machine commands.
+
+Commands represent an omitted optional field as 0 or as an empty string.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +120,10 @@ class ConsistencyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LocksQuery(ConsistencyQuery, frozen=True, forbid_unknown_fields=True):
-    """The query of `GET /locks`. Set `after` to the `next` value of the previous page."""
+    """The query of `GET /locks`.
+
+    `most` is the page size. Set `after` to the `next` value of the previous page.
+    """
 
     after: Annotated[str, Meta(max_length=MAX_NAME_BYTES)] = ""
     most: Annotated[int, Meta(ge=1, le=100_000)] = 10_000
@@ -199,6 +205,7 @@ def acquire_command(body: AcquireBody) -> Acquire:
 def _lock_request(
     name: str, lock_type: LockType, permits: int | None, limit: int | None, field_prefix: str
 ) -> LockRequest:
+    """Validate and convert one lock. `field_prefix` locates the lock's fields in errors."""
     check_name(name, f"{field_prefix}lock_name")
     if lock_type is not LockType.SEMAPHORE:
         if permits is not None or limit is not None:

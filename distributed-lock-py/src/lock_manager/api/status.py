@@ -23,7 +23,10 @@ def raft_status(core: RaftCore) -> dict[str, object]:
 def peer_status(
     core: RaftCore, directory: MemberDirectory, connected: frozenset[int]
 ) -> list[dict[str, object]]:
-    """Return one row per member. On the leader, rows include the replication progress."""
+    """Return one row per member. On the leader, rows include the replication progress.
+
+    `connected` holds the Raft IDs (positions in `--peers`) of the reachable members.
+    """
     progress = {peer.node_id: peer for peer in core.progress()}
     rows: list[dict[str, object]] = []
     for member in core.configuration.members:

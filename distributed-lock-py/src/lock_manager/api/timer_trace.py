@@ -34,8 +34,9 @@ class TimerTrace:
         if core.is_bootstrapping:
             return
         deadline_ms = core.next_deadline_ms
-        remaining_s = max(0, deadline_ms - now_ms + 999) // 1000
+        remaining_s = max(0, deadline_ms - now_ms + 999) // 1000  # Round up to whole seconds.
         leader = None if core.leader_id is None else self._name_of(core.leader_id)
+        # The deadline moves whenever a heartbeat is sent or the election timer is restarted.
         if deadline_ms != self._deadline_ms:
             self._deadline_ms = deadline_ms
             self._timer_set_ms = now_ms

@@ -22,7 +22,7 @@ Tasks that share a `LockClient` acquire an exclusive lock one after another. For
 semaphore, each task gets its own hold.
 
 A request passes through `locks` (the public API), `session` (leases and releases), `cluster`
-(leader discovery and retries) and `pool` (HTTP). All but the first run in the thread that
+(leader discovery and retries) and `pool` (HTTP). All except `locks` run in the thread that
 `background` provides.
 """
 

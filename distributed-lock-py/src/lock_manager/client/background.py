@@ -113,7 +113,8 @@ class BackgroundLoop:
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     if hasattr(os, "fork"):
-        # Avoid epoll. A forked child would share it and unregister the parent's sockets.
+        # Avoid epoll. A forked child would share the epoll instance, and could unregister the
+        # parent's sockets from it.
         return asyncio.SelectorEventLoop(selectors.PollSelector())
     return asyncio.new_event_loop()
 

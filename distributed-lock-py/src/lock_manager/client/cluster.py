@@ -1,8 +1,9 @@
 """Leader discovery and request retries.
 
-A request is sent to one node after another until it gets an authoritative reply. Resending is safe
-because of the request ID: a request takes effect at most once, and all copies of a waiting request
-share one position in the queue.
+A request is sent to one node after another until it gets an authoritative reply, which is a lock
+node's final decision rather than a redirect or a temporary error. Resending is safe because of the
+request ID: a request takes effect at most once, and all copies of a waiting request share one
+position in the queue.
 
 If there is no response for a while, the request is sent again on another connection before the old
 one is closed. A waiting request therefore survives proxies that close idle connections, as well as
@@ -50,7 +51,7 @@ class Reply(NamedTuple):
 
     status: int
     body: dict[str, Any]
-    sent_s: float  # When the corresponding request was sent.
+    sent_s: float  # When the request was sent, on the clock that measures leases.
 
 
 class _Request:
@@ -90,7 +91,7 @@ class Cluster:
 
     Args:
         urls: The HTTP addresses of one or more nodes. The others are discovered.
-        clock: The lease clock.
+        clock: Returns the time in seconds on the clock that measures leases.
         ssl: The TLS context for `https` URLs.
         token: The bearer token to send.
     """
@@ -251,7 +252,7 @@ class Cluster:
                 tried_urls.difference_update(redirecting_urls)
                 candidates.extend(redirecting_urls)
                 redirecting_urls.clear()
-            elif rounds == 1:
+            elif rounds == 1:  # No node redirected the request, so try the discovered members.
                 candidates.extend(url for url in self._discovered_urls if self._may_try(url))
             else:
                 return None
@@ -317,7 +318,7 @@ class Cluster:
             self._discovery_task = asyncio.create_task(self._discover_members(url))
 
     def _rotate_leader(self, url: str) -> None:
-        """Start future requests at the next URL, unless a new leader was found meanwhile."""
+        """Make future requests start at the URL after `url`, unless a new leader was found."""
         if self._leader == url:
             urls = [*self._configured_urls, *filter(self._may_try, self._discovered_urls)]
             index = urls.index(url) if url in urls else -1

@@ -86,7 +86,7 @@ def raise_for_response(status: int, body: dict[str, Any]) -> Never:
             raise LockTimeout("timed out waiting for the lock")
         case "deadlock":
             raise DeadlockDetected(body.get("cycle", []))
-        # A keepalive response has "locks", and is handled by the caller.
+        # A keepalive response, which has "locks", is handled by the caller instead.
         case "lost" if "locks" not in body:
             raise LeaseLost(f"lost the lease on {', '.join(body.get('lost', ()))}")
         case _:

@@ -26,7 +26,7 @@ class LocalMutexes:
     """A first-come, first-served mutex for each lock name."""
 
     def __init__(self) -> None:
-        # A mutex exists exactly as long as some task holds it or waits for it.
+        # The references are weak, so a mutex exists only while a task holds or awaits it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def are_free(self, names: Sequence[str]) -> bool:

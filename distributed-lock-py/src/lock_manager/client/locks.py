@@ -67,7 +67,10 @@ Held = LockHandle
 
 
 class _Block:
-    """A running `async with` block, whose task is canceled if the lock is lost."""
+    """A running `async with` block, whose task is canceled if the lock is lost.
+
+    `claim` is the block's request for locks, which `session` carries out in the background.
+    """
 
     def __init__(self, session: Session, claim: Claim) -> None:
         self.session = session
@@ -152,7 +155,8 @@ class LockClient:
         self._open_count = 0
         self._reopen_on_use = False  # Set in a forked child if the client was open in the parent.
         self._session: Session | None = None
-        self._previous_session: Session | None = None  # It may still be releasing locks.
+        # Closed, but it may still have requests in flight.
+        self._previous_session: Session | None = None
 
     def _reset_after_fork(self) -> None:
         """Discard the parent's session in a forked child."""
@@ -299,6 +303,8 @@ class LockClient:
         if session is None:
             raise RuntimeError("this LockClient is not open: open it with `async with`")
         enclosing = [block for block in _enclosing_blocks.get() if block.is_running]
+        # A nested block uses the client ID of the outermost block, so that the cluster can detect
+        # deadlocks that involve both.
         identities = [block.claim.identity for block in enclosing if block.session is session]
         # Normalize the names as JSON encoding will, so that a UUID and its string are one lock.
         names = tuple(sorted([msgspec.to_builtins(request["lock_name"]) for request in requests]))
@@ -345,7 +351,10 @@ class LockClient:
 
     @staticmethod
     async def _release(session: Session, claim: Claim) -> None:
-        """End a claim and wait for the release, which continues in the background if it is slow."""
+        """Release the locks of a claim, or abort its acquire, and wait for the result.
+
+        After `RELEASE_TIMEOUT_S`, stop waiting and let the release continue in the background.
+        """
         session.end(claim)
         await claim.wait_settled(timeout_s=RELEASE_TIMEOUT_S)
 

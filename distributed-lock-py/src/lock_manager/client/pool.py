@@ -44,7 +44,7 @@ class Exchange:
 
     def __init__(self, url: str, sent_s: float, connection: _Connection) -> None:
         self.url = url
-        self.sent_s = sent_s  # On the lease clock.
+        self.sent_s = sent_s  # Measured with the pool's clock.
         self._connection: _Connection | None = connection
         self._outcome: Response | OSError | None = None
         self._waiter: asyncio.Future[None] | None = None
@@ -91,7 +91,7 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 class ConnectionPool:
-    """A pool of connections to one URL. `clock` is the lease clock."""
+    """A pool of connections to one URL. `clock` provides the timestamps in `Exchange.sent_s`."""
 
     def __init__(
         self,
@@ -174,6 +174,7 @@ class ConnectionPool:
         )
 
     def _close_idle(self, idle_s: float) -> None:
+        """Close the connections that have been idle for at least `idle_s`."""
         if self._idle:
             cutoff_s = asyncio.get_running_loop().time() - idle_s
             while self._idle and self._idle[0].idle_since_s <= cutoff_s:
@@ -198,7 +199,7 @@ class _Connection(asyncio.Protocol):
         self._parser = httptools.HttpResponseParser(self)
         self._exchange: Exchange | None = None
         # The part of the response received so far.
-        self._status = 0
+        self._status = 0  # 0 until the headers of the final (non-1xx) response have arrived.
         self._from_lock_node = False
         self._has_length = False  # Without a length, the body ends when the connection closes.
         self._body = b""
@@ -245,7 +246,8 @@ class _Connection(asyncio.Protocol):
     # HttpResponseParser callbacks
 
     def on_message_begin(self) -> None:
-        # An unsolicited response could be mistaken for the response to the next request.
+        # Close the connection on an unsolicited response, which could otherwise be mistaken for the
+        # response to the next request.
         if self._exchange is None:
             self.close()
 

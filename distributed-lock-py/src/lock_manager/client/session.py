@@ -1,8 +1,9 @@
 """The locks and leases of one open client.
 
-Each `async with client.lock(...)` creates a claim. A task in the background thread handles the
-claim from start to finish: it takes the local mutex, acquires the lock, waits for the block to end
-and releases the lock.
+Each `async with client.lock(...)` creates a claim, which represents that block's request for locks.
+A task in the background thread handles the claim from start to finish: it takes the local mutex,
+acquires the lock, waits for the block to end and releases the lock. The local mutex keeps tasks
+that share a client ID from holding the same lock together.
 
 A claim is settled once none of its requests can still take effect and its locks are released. The
 caller may be canceled at any time. The task still settles the claim, and only then releases the
@@ -41,7 +42,7 @@ KEEPALIVES_PER_LEASE = 3
 # granted in the meantime are not renewed until the next keepalive.
 MIN_KEEPALIVE_TIMEOUT_S = 0.05
 MAX_KEEPALIVE_TIMEOUT_S = 1.0
-# Even holds without a lease are checked this often, because an operator may release them.
+# Even locks without a lease are checked this often, because an operator may release them.
 MAX_KEEPALIVE_INTERVAL_S = 10.0
 RELEASE_TIMEOUT_S = 5.0
 # How long `close` waits for releases if all remaining locks are already lost.
@@ -79,7 +80,7 @@ class Lease:
         self.duration_s = math.inf if ttl_ms is None else ttl_ms / 1000
         self.expires_s = math.inf
         self.renew_at_s = 0.0
-        self.block_ended = False  # Once the block has ended, expiry no longer counts as a loss.
+        self.block_ended = False  # Once the caller's block has ended, expiry is no longer a loss.
         self._clock = clock
         self._lost = False
 
@@ -96,7 +97,7 @@ class Lease:
             self._lost = True
 
     def mark_not_held(self) -> None:
-        """Record that the release found no hold.
+        """Record that the cluster rejected the release because the lock was not held.
 
         If the lease had not expired, an operator must have released the lock without the block
         noticing, so this counts as a loss.
@@ -387,9 +388,10 @@ class Session:
     # Releasing
 
     async def _release_tokens(self, owner: str, tokens: Mapping[str, int]) -> bool:
-        """Release the given holds, and return whether all of them still existed.
+        """Release the locks in `tokens`, and return whether all of them were still held.
 
-        Each release includes its fencing token, so a delayed one cannot release a newer hold.
+        Each release includes its fencing token, so a delayed release cannot affect a later grant of
+        the same lock.
         """
         all_held = True
         for name, token in tokens.items():
@@ -408,10 +410,12 @@ class Session:
     async def _abort_acquire(self, names: tuple[str, ...], acquire_body: dict[str, Any]) -> None:
         """Abort an acquire whose outcome is unknown.
 
-        A release with the acquire's own request ID consumes that ID, so any copy of the acquire
-        that arrives later has no effect. If the acquire arrived first, the release fails with 422.
-        The acquire is then either still waiting, until the leader notices that its connections are
-        closed, or it has a result. Resend it to get that result, and release whatever was granted.
+        First send a release with the acquire's own request ID. This consumes the ID, so any copy of
+        the acquire that arrives later has no effect.
+
+        If the acquire arrived first, the release fails with 422 (request ID reused). The acquire
+        then either has a result, or keeps waiting until the leader notices that its connections are
+        closed. Resend the acquire to get its result, and release whatever was granted.
         """
         owner, request_id = acquire_body["client_id"], acquire_body["request_id"]
         timeout_s = MIN_BACKOFF_S
@@ -445,6 +449,7 @@ class Session:
             except Unavailable as error:
                 log.warning("could not release %s, retrying: %s", name, error)
                 continue
+            # The callers handle 409 (lock not held) and 422 (request ID reused).
             if reply.status not in (200, 409, 422):
                 log.warning("could not release %s: %s", name, reply.body.get("error"))
             return reply
@@ -514,7 +519,7 @@ class Session:
         reply = await self._cluster.request(
             "/keepalive", {**keepalive, "fencing_tokens": tokens}, retry_timeout_s=retry_timeout_s
         )
-        if reply.status == 400:  # Nodes of the first release reject fencing_tokens.
+        if reply.status == 400:  # Nodes of the first release reject fencing_tokens, so omit it.
             reply = await self._cluster.request(
                 "/keepalive", keepalive, retry_timeout_s=retry_timeout_s
             )
@@ -537,7 +542,8 @@ class Session:
             if claim.is_acquiring:
                 claim.fail(RuntimeError("this LockClient was closed"))
                 self._end(claim)
-            if claim.lease is not None:  # The lease will no longer be renewed.
+            # The lease will no longer be renewed, so report it as lost.
+            if claim.lease is not None:
                 claim.lease.mark_lost()
                 self._check_lease(claim, claim.lease)
         tasks = [claim.task for claim in self._claims if claim.task is not None]
@@ -591,5 +597,6 @@ def _keepalive_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:
 
 def derive_client_id(client_id: str) -> str:
     """Return a new client ID with `client_id` as its prefix, within the length limit."""
+    # IDs are limited to 256 bytes, so leave space for the suffix.
     name = client_id.encode()[:200].decode(errors="ignore")
     return f"{name}.{secrets.token_hex(4)}"

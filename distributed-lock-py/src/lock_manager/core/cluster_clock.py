@@ -1,7 +1,8 @@
-"""Cluster time, a millisecond clock that advances only while there is a leader (guarantee 8).
+"""Cluster time, a millisecond clock that advances only while there is a leader.
 
 The leader's monotonic clock drives cluster time. A new leader continues from the latest timestamp
-that it received from its predecessor, so an election does not shorten any lease.
+that it received from its predecessor, so an election does not shorten any lease (guarantee 8 in
+docs/guarantees.md).
 
 A single step advances the clock by at most `MAX_STEP_MS`. A leader whose process was stopped or
 whose host was suspended therefore does not expire every lease when it resumes.
@@ -22,7 +23,7 @@ class ClusterClock:
 
     def __init__(self) -> None:
         self.now_ms = 0
-        self._last_monotonic_ms: int | None = None
+        self._last_monotonic_ms: int | None = None  # None unless this node is the leader.
 
     def start_leading(self, from_ms: int, monotonic_ms: int) -> None:
         """Start advancing the clock from `from_ms`, because this node became the leader.

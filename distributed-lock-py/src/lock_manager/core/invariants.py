@@ -1,4 +1,4 @@
-"""Executable Raft invariants: figure 3 of the paper, plus durability rules.
+"""Executable Raft invariants: figure 3 of the Raft paper, plus durability rules.
 
 The simulation and the scenario runner report every call of `RaftCore.drain` and every completed
 write to a `RaftChecker`. It raises `InvariantError` at the first step that violates an invariant,
@@ -154,7 +154,7 @@ class RaftChecker:
         self.committed_by_term = 0
         self.committed_configuration = Configuration()
         self._lost_disks: dict[int, DiskImage] = {}  # The last disk image of each wiped node.
-        # Node -> (term, commit index) last seen in the node's current incarnation.
+        # Node -> (term, commit index) last seen since the node started.
         self._last_seen: dict[int, tuple[int, int]] = {}
         # (node, read ID) -> commit index when the read began.
         self._read_start_indexes: dict[tuple[int, int], int] = {}

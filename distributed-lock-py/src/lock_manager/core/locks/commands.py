@@ -54,7 +54,10 @@ class Acquire(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A command to release a lock. A nonzero `fencing_token` must match the hold's token."""
+    """A command to release a lock. A nonzero `fencing_token` must match the holder's token.
+
+    `request_id` and `fingerprint` deduplicate retries, as in `Acquire`.
+    """
 
     client_id: str
     lock_name: str
@@ -75,9 +78,9 @@ class Keepalive(msgspec.Struct, frozen=True, array_like=True, tag=4):
     Attributes:
         client_id: The client whose leases are renewed.
         ttl_ms: The new duration. With 0, each lease keeps its own duration.
-        fencing_tokens: The holds that the client expects to have, by lock name. If given, only
-            these are renewed. Any that no longer exist are reported as lost, however long ago they
-            ended.
+        fencing_tokens: The tokens of the locks that the client expects to hold, by lock name. If
+            given, only these locks are renewed. Any that the client no longer holds are reported as
+            lost, however long ago that happened.
     """
 
     client_id: str
@@ -88,7 +91,7 @@ class Keepalive(msgspec.Struct, frozen=True, array_like=True, tag=4):
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """A command to cancel a waiting request whose client has disconnected."""
 
-    ticket: int
+    ticket: int  # The number that the request received in its `Queued` reply.
 
 
 class Undelivered(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -135,7 +138,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
 
     at_ms: int  # The leader's cluster time. An earlier value does not move time backward.
     commands: list[Command] = []
-    lock_delay_ms: int = 0  # Applies to leases that expire during this batch.
+    lock_delay_ms: int = 0  # How long a lock is unavailable if its lease expires in this batch.
     rules: int = 0  # See RULES_VERSION. Batches from the first release have 0.
 
 

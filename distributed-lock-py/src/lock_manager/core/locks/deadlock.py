@@ -1,5 +1,8 @@
 """Deadlock detection by resource graph reduction (guarantee 7; Holt 1972).
 
+The requester is the client whose new wait is being checked. A hold is one client's ownership of one
+lock. Each hold or request has a weight, which is the share of the lock's capacity that it needs.
+
 A client can make progress if each of its waiting requests fits alongside the remaining holders and
 the remaining waiters ahead of it. The algorithm repeatedly removes such a client from the graph,
 with all its holds and waits. If the requester is never removed, it is deadlocked. A plain cycle
@@ -162,6 +165,7 @@ class _ResourceGraph:
                 self._advance(queue, ready)
 
     def _advance(self, queue: _QueueState, ready: deque[str]) -> None:
+        """Advance a queue, and append to `ready` each client that has no unsatisfied wait left."""
         for client in queue.advance():
             self._unsatisfied[client] -= 1
             if not self._unsatisfied[client]:

@@ -1,4 +1,4 @@
-"""The reply cache, which makes retries idempotent (guarantee 5).
+"""The reply cache, which makes retries idempotent (guarantee 5 in docs/guarantees.md).
 
 Only requests with a `request_id` are cached. A reply is kept for `RETAIN_MS` of cluster time. A
 request that is waiting for a lock is kept for as long as it waits.
@@ -22,15 +22,16 @@ MAX_CACHED_REPLIES = 4_000_000
 class CachedReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state of one request: either its reply, or its ticket while it waits for a lock."""
 
-    fingerprint: bytes
-    ticket: int = 0  # Nonzero while the request is waiting.
+    fingerprint: bytes  # A hash of the request, used to detect a reused request ID.
+    ticket: int = 0  # Identifies the wait in the state machine. 0 once the request has a reply.
     reply: Reply | None = None
 
 
 def request_key(client_id: str, request_id: str) -> str:
     """Return the cache key of a request, or an empty string if it has no ID.
 
-    A single string takes half the memory of a tuple.
+    A single string takes half the memory of a tuple. The length prefix keeps the boundary between
+    the two IDs unambiguous.
     """
     return f"{len(client_id)}:{client_id}{request_id}" if request_id else ""
 

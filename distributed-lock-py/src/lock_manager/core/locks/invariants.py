@@ -1,6 +1,9 @@
 """Executable invariants of the lock state machine, which must hold after every batch.
 
 `check` inspects the entire state, so only tests and simulations call it.
+
+Holds, waiters, tickets and weights are defined in `state`. Guarantee numbers refer to
+docs/guarantees.md.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ def _check_exclusion(lock: Lock) -> None:
 
 
 def _check_queue(machine: LockMachine, lock: Lock) -> None:
-    """Check that the client of a conversion holds the lock and that other waiters do not."""
+    """Check that a waiter is queued as a conversion exactly if it already holds the lock."""
     for entry in (lock.conversions or {}).values():
         assert lock.hold_of(entry.waiter.client_id) is not None, (
             f"{lock.name}: conversion without a hold"

@@ -11,7 +11,8 @@ Each waiting request has a ticket. A leader change breaks the connections of all
 it starts a new epoch. A client that retries moves its ticket to the new epoch, and the remaining
 tickets are canceled after a grace period.
 
-Holds, waiters and tickets are defined in `state`. Guarantee numbers refer to docs/guarantees.md.
+A hold is one client's ownership of one lock, and a waiter is a client's place in the queues. Both
+are defined in `state`. Guarantee numbers refer to docs/guarantees.md.
 """
 
 from __future__ import annotations
@@ -173,7 +174,8 @@ class LockMachine:
             self._cancel_tickets_before(self.sweeps.popleft()[1])
         for hold in table.expirations.take_due(now, MAX_EXPIRATIONS_PER_BATCH):
             self._expire(hold)
-        # The first release also limited how many lock delays end in one batch.
+        # The first release (rules version 0) also limited how many lock delays end in one batch.
+        # Its log entries must replay with that limit.
         max_delays = NO_LIMIT if self._rules_version >= 1 else MAX_EXPIRATIONS_PER_BATCH
         for lock in table.delays.take_due(now, max_delays):
             table.end_delay(lock)
@@ -264,6 +266,7 @@ class LockMachine:
             return Malformed(problem)
         client = self.table.clients.get(command.client_id)
         if client is not None and client.lost:
+            # Keepalives report only the losses since the client's last acquire.
             client.lost = None
             self.table.remove_client_if_idle(command.client_id)
         result = self._grant_or_wait(command, key)
@@ -325,6 +328,7 @@ class LockMachine:
             {},
         )
         table.enqueue(waiter)
+        # A cycle may depend on overdue holds. If so, expire them and search again.
         while cycle := find_cycle(table, command.client_id):
             if not (self._has_overdue_holds and self._expire_overdue(cycle)):
                 table.dequeue(waiter)
@@ -366,6 +370,8 @@ class LockMachine:
         if cached.fingerprint != command.fingerprint:
             return RequestReused(command.request_id)
         if cached.reply is None:
+            # The request is still waiting. The retry shows that its client is connected, so move
+            # the ticket to the current epoch.
             ticket = self.tickets[cached.ticket]
             ticket.epoch = self.epoch
             self.tickets.move_to_end(cached.ticket)
@@ -439,7 +445,7 @@ class LockMachine:
         self.deadlines.cancel(ticket)
 
     def _drop_hold(self, hold: Hold, delay_ms: int = 0) -> None:
-        """Remove a hold, and fail any pending conversion of it with `LeaseLost`."""
+        """Remove a hold, and fail any waiting upgrade or downgrade of it with `LeaseLost`."""
         waiter = self.table.waiter_of(hold.client_id, hold.lock_name)
         if waiter is not None:
             self.table.dequeue(waiter)
@@ -525,12 +531,14 @@ class LockMachine:
     def _force_release(self, command: ForceRelease) -> Reply:
         lock = self.table.locks.get(command.lock_name)
         holds = list(lock.iter_holds()) if lock is not None else []
+        # An empty client ID selects all holders.
         revoked_holds = [hold for hold in holds if command.client_id in ("", hold.client_id)]
         for hold in revoked_holds:
             self._revoke(hold)
         return ReleasedMany(len(revoked_holds))
 
     def _leader_started(self) -> Reply:
+        """Start a new epoch, and schedule the cancellation of tickets that do not move to it."""
         self.epoch += 1
         if self.tickets:
             self.sweeps.append((self.now_ms + GRACE_MS, self.epoch))

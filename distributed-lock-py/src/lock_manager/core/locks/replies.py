@@ -1,6 +1,9 @@
 """The results of applying commands.
 
 The API converts replies to HTTP responses. Cached replies are also stored in snapshots.
+
+A hold is one client's ownership of one lock. A conversion changes the mode of an existing hold, for
+example from shared to exclusive. `permits` and `limit` are 0 unless the lock is a semaphore.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class Acquired(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 class LockBusy(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """The lock is unavailable and the request chose not to wait.
 
-    `holders` may be empty, for example during a lock delay.
+    `holders` may be empty, for example during the lock delay that follows an expired lease.
     """
 
     lock_name: str

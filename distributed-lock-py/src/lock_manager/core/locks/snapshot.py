@@ -47,7 +47,7 @@ class _LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     limit: int
     free_from_ms: int
     holds: list[_HoldRow]
-    conversions: list[int]  # Waiter IDs, as in `queue`.
+    conversions: list[int]  # This list and `queue` both contain waiter IDs.
     queue: list[int]
 
 
@@ -72,15 +72,15 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     format: int
     applied_index: int
     now_ms: int
-    token: int
+    token: int  # The last fencing token that was issued.
     next_ticket: int
     epoch: int
     locks: list[memoryview]  # Each chunk is an encoded list of _LockRow.
     waiters: list[_WaiterRow]
     tickets: list[_TicketRow]
     requests: list[memoryview]  # Each chunk is an encoded list of CacheRow.
-    sweeps: list[tuple[int, int]]
-    lost: list[tuple[int, str, str]]
+    sweeps: list[tuple[int, int]]  # (time, epoch), as in LockMachine.sweeps.
+    lost: list[tuple[int, str, str]]  # (expiry time, client, lock), as in LockMachine.lost_holds.
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -174,7 +174,8 @@ class SnapshotWriter:
             ]
             self._lock_chunks.append(_encoder.encode(rows))
             return True
-        # The cached replies follow the last step of locks, which may be a partial one.
+        # The cached replies come after the locks. The last step of locks may be partial, so
+        # subtract whole steps to get the offset into the replies.
         lock_steps = (len(self._locks) + ROWS_PER_STEP - 1) // ROWS_PER_STEP
         start -= lock_steps * ROWS_PER_STEP
         if start < len(self._expiry_queue):

@@ -1,5 +1,8 @@
 """The records of the lock state machine: locks, holds, waiters, tickets and clients.
 
+A hold is one client's ownership of one lock. A lock delay is a period after a lease expires during
+which the lock is not granted again.
+
 All lock types use one model. A lock has a capacity, and each hold or request has a weight:
 
 * A plain lock has the capacity `FULL_WEIGHT`. An exclusive request weighs `FULL_WEIGHT`, and a
@@ -31,9 +34,9 @@ FULL_WEIGHT = 1 << 40
 
 
 class Hold(msgspec.Struct, gc=False, eq=False):
-    """One client's hold on one lock.
+    """One client's ownership of one lock.
 
-    `due_ms` is the earlier of `expires_ms` and `reap_ms`, ignoring zeros.
+    `due_ms` is the earlier of `expires_ms` and `reap_ms`. In all three, 0 means no deadline.
     """
 
     lock_name: str
@@ -77,7 +80,7 @@ class Ticket(msgspec.Struct, gc=False, eq=False):
     waiter_id: int
     request_key: str  # Empty if the request has no ID.
     due_ms: int
-    epoch: int  # The last epoch in which its client was known to be connected.
+    epoch: int  # The last epoch (period under one leader) in which its client was connected.
     timer_ms: int = 0
 
     @property
@@ -110,7 +113,7 @@ class Lock(msgspec.Struct, gc=False, eq=False):
     # Both queues are keyed by waiter ID. Conversions are served first.
     conversions: OrderedDict[int, WaitQueueEntry] | None = None
     queue: OrderedDict[int, WaitQueueEntry] | None = None
-    free_from_ms: int = 0  # The end of the lock delay. Nothing new is granted before then.
+    free_from_ms: int = 0  # When the lock delay ends, or 0 if there is none.
     # The fields that TimerHeap uses for the lock delay.
     due_ms: int = 0
     timer_ms: int = 0

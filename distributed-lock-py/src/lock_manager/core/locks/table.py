@@ -1,6 +1,7 @@
 """The lock table, which tracks holders and wait queues.
 
-Commands, replies and request IDs are handled one level up, in `machine`.
+Commands, replies and request IDs are handled one level up, in `machine`. Holds, weights,
+conversions and lock delays are defined in `state`.
 
 Every operation that frees capacity marks the lock as dirty. `next_grantable` later scans the dirty
 locks for waiters that fit. The cost of an operation depends only on the locks, clients and waiters
@@ -170,7 +171,10 @@ class LockTable:
         """Grant all the requested locks to a client.
 
         New holds and upgrades share one new fencing token. Unchanged and downgraded holds keep
-        theirs.
+        their tokens.
+
+        `deliveries` is the number of responses that will carry the grant. With 0, a new hold is
+        removed after `GRACE_MS`, unless a retry claims it first.
         """
         client = self.get_or_create_client(client_id)
         needs_new_token = False
@@ -234,7 +238,7 @@ class LockTable:
         )
 
     def claim(self, hold: Hold, count: int = 1) -> None:
-        """Record `count` more responses that deliver this hold, and cancel its reaping."""
+        """Record `count` more responses that deliver this hold, and cancel its pending removal."""
         self._notify_before_change(self.locks[hold.lock_name])
         hold.deliveries += count
         if hold.deliveries and hold.reap_ms:
@@ -242,9 +246,9 @@ class LockTable:
             self.schedule(hold)
 
     def mark_undelivered(self, hold: Hold) -> None:
-        """Record that one response was lost.
+        """Record that one response with this grant did not reach the client.
 
-        If no delivery remains, schedule the hold for reaping.
+        If all such responses were lost, schedule the hold for removal after `GRACE_MS`.
         """
         if hold.deliveries:
             self._notify_before_change(self.locks[hold.lock_name])

@@ -38,7 +38,8 @@ class TimerHeap(Generic[T]):
     __slots__ = ("_heap", "_push_count", "_stale_count")
 
     def __init__(self) -> None:
-        # Entries are (due, *order, push count, item). The count prevents comparisons of items.
+        # Entries are (due time, *order, push count, item). The push count is unique, so sorting
+        # never has to compare two items.
         self._heap: list[tuple[int, int, str, int, T]] = []
         self._push_count = 0
         self._stale_count = 0  # An upper bound on the number of stale entries.

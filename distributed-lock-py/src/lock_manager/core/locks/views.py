@@ -54,7 +54,7 @@ def lock_view(machine: LockMachine, lock_name: str, now_ms: int) -> LockView:
 
 
 def validate(machine: LockMachine, lock_name: str, fencing_token: int) -> bool:
-    """Return whether the token belongs to a current hold on the lock."""
+    """Return whether a current holder of the lock has this fencing token."""
     table = machine.table
     lock = table.locks.get(lock_name)
     return lock is not None and any(
