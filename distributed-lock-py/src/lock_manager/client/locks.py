@@ -254,7 +254,11 @@ class LockClient:
             RuntimeError: The client is not open.
         """
         fields: dict[str, Any] = {"lock_name": name, "lock_type": lock_type}
-        fields |= {k: v for k, v in (("permits", permits), ("limit", limit)) if v is not None}
+        fields |= {
+            key: value
+            for key, value in (("permits", permits), ("limit", limit))
+            if value is not None
+        }
         return self._hold([fields], fields, wait_ms, ttl_ms)
 
     def locks(
