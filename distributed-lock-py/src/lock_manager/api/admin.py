@@ -79,8 +79,8 @@ class AdminOperations:
             ]
         if not candidates:
             raise ApiError(409, "No such voter to hand leadership to", target=target)
-        chosen = max(candidates, key=lambda peer: (peer.match_index, -peer.silent_ms)).node_id
-        rejection = self._core.transfer(chosen, self._now_ms())
+        successor_id = max(candidates, key=lambda peer: (peer.match_index, -peer.silent_ms)).node_id
+        rejection = self._core.transfer(successor_id, self._now_ms())
         self._wake()
         if rejection is not None:
             raise ApiError(409, "Not possible now", reason=rejection.reason.value)
@@ -88,9 +88,9 @@ class AdminOperations:
             lambda: self._core.role is not Role.LEADER and self._core.leader_id is not None,
             TRANSFER_TIMEOUT_S,
         )
-        if self._core.leader_id != chosen:
+        if self._core.leader_id != successor_id:
             raise ApiError(503, "Leadership was not handed over in time", definite=False)
-        return self._directory.name(chosen) or str(chosen)
+        return self._directory.name(successor_id) or str(successor_id)
 
     async def add(self, name: str, raft_addr: str, http_addr: str) -> int:
         """Add a node as a learner (a non-voting member), and return its position.

@@ -75,18 +75,20 @@ def _describe_election(event: ElectionStarted, name_of: NameLookup) -> str:
 
 def _describe_vote(event: VoteDecided, name_of: NameLookup) -> str:
     """Describe this node's decision on a vote or pre-vote request."""
-    candidate, log = name_of(event.candidate), event.candidate_log
+    candidate, candidate_log = name_of(event.candidate), event.candidate_log
     if event.reason is VoteReason.GRANTED:
         verb = "would vote" if event.pre_vote else "voted"
-        same = log == event.own_log
-        comparison = "as up to date as mine" if same else f"newer than mine {event.own_log}"
-        return f"term {event.term}: {verb} for {candidate}, its log {log} is {comparison}"
-    other = "no node" if event.other_node is None else name_of(event.other_node)
+        logs_are_equal = candidate_log == event.own_log
+        comparison = (
+            "as up to date as mine" if logs_are_equal else f"newer than mine {event.own_log}"
+        )
+        return f"term {event.term}: {verb} for {candidate}, its log {candidate_log} is {comparison}"
+    other_name = "no node" if event.other_node is None else name_of(event.other_node)
     reason = {
-        VoteReason.LEADER_ACTIVE: f"{other} is an active leader",
+        VoteReason.LEADER_ACTIVE: f"{other_name} is an active leader",
         VoteReason.STALE_TERM: "its term is out of date",
-        VoteReason.ALREADY_VOTED: f"already voted for {other}",
-        VoteReason.LOG_IS_BEHIND: f"its log {log} is older than mine {event.own_log}",
+        VoteReason.ALREADY_VOTED: f"already voted for {other_name}",
+        VoteReason.LOG_IS_BEHIND: f"its log {candidate_log} is older than mine {event.own_log}",
     }[event.reason]
     return f"term {event.term}: denied vote to {candidate}: {reason}"
 
@@ -109,8 +111,12 @@ def _describe_commit(event: CommitAdvanced, name_of: NameLookup) -> str:
 
 def _describe_append(event: EntriesAppended, name_of: NameLookup) -> str:
     _, prev_index = event.after
-    first, leader = prev_index + 1, name_of(event.leader_id)
-    entries = f"entry {first}" if first == event.last else f"entries {first} to {event.last}"
+    first_index, leader = prev_index + 1, name_of(event.leader_id)
+    entries = (
+        f"entry {first_index}"
+        if first_index == event.last
+        else f"entries {first_index} to {event.last}"
+    )
     text = f"log: appended {entries} from {leader} after matching entry {event.after}"
     if event.replaced is None:
         return text

@@ -49,19 +49,19 @@ def _find_names(machine: LockMachine, limit: int, after: str) -> Generator[bytes
     Yield an empty chunk after each step of the scan, so that the event loop can run.
     """
     names = list(machine.table.locks)
-    smallest: list[str] = []
+    first_names: list[str] = []
     for start in range(0, len(names), NAMES_PER_STEP):
         candidates = [name for name in names[start : start + NAMES_PER_STEP] if name > after]
-        if len(smallest) == limit:
-            last = smallest[-1]
-            candidates = [name for name in candidates if name < last]
+        if len(first_names) == limit:
+            cutoff_name = first_names[-1]
+            candidates = [name for name in candidates if name < cutoff_name]
         if candidates:
             candidates.sort()
-            smallest += candidates
-            smallest.sort()  # Fast, because it merges two sorted runs.
-            del smallest[limit:]
+            first_names += candidates
+            first_names.sort()  # Fast, because it merges two sorted runs.
+            del first_names[limit:]
         yield b""
-    return smallest
+    return first_names
 
 
 def encode_lock(machine: LockMachine, now_ms: int, lock_name: str) -> Iterator[bytes]:
@@ -109,15 +109,15 @@ def _iter_lock_edges(lock: Lock) -> Iterator[Edge]:
     # The (client ID, weight) of each holder and of each waiter that was already visited.
     ahead = [(hold.client_id, hold.weight) for hold in lock.iter_holds()]
     exclusive_ahead = [(client_id, weight) for client_id, weight in ahead if weight == FULL_WEIGHT]
-    available = lock.capacity - lock.load
+    free_capacity = lock.capacity - lock.load
     for entry in list(lock.queue_entries()):
         added_weight, waiting_client = lock.added_weight(entry), entry.waiter.client_id
-        if added_weight > max(available, 0):
+        if added_weight > max(free_capacity, 0):
             blockers = ahead if lock.limit or entry.weight == FULL_WEIGHT else exclusive_ahead
             for client_id, _ in blockers:
                 if client_id != waiting_client:
                     yield Edge(waiting_client, client_id, lock.name)
-        available -= added_weight
+        free_capacity -= added_weight
         ahead.append((waiting_client, entry.weight))
         if entry.weight == FULL_WEIGHT:
             exclusive_ahead.append((waiting_client, entry.weight))

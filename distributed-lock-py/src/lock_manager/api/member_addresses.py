@@ -42,16 +42,18 @@ class MemberDirectory:
         """
         positions = range(1, len(self._config.peers) + 1)
         members = configuration.members or tuple(Member(node_id=position) for position in positions)
-        result: dict[int, tuple[str, ...]] = {}
+        addresses_by_position: dict[int, tuple[str, ...]] = {}
         for member in members:
             addresses = (
                 self._registry.announced_addresses(member.node_id)[0],
                 member.raft_addr,
-                self._from_flags(self._config.peers, member.node_id),
+                self._address_from_flags(self._config.peers, member.node_id),
             )
             if member.node_id != self._config.position and any(addresses):
-                result[member.node_id] = tuple(dict.fromkeys(filter(None, addresses)))
-        return result
+                addresses_by_position[member.node_id] = tuple(
+                    dict.fromkeys(filter(None, addresses))
+                )
+        return addresses_by_position
 
     def http_addr(self, member: Member) -> str:
         """Return the address at which clients reach a member, or an empty string."""
@@ -60,7 +62,7 @@ class MemberDirectory:
         return (
             self._registry.announced_addresses(member.node_id)[1]
             or member.http_addr
-            or self._from_flags(self._config.peer_http_addrs, member.node_id)
+            or self._address_from_flags(self._config.peer_http_addrs, member.node_id)
         )
 
     def leader(
@@ -87,6 +89,6 @@ class MemberDirectory:
         return max(len(peers), *used_positions) + 1
 
     @staticmethod
-    def _from_flags(addresses: tuple[Address, ...], position: int) -> str:
+    def _address_from_flags(addresses: tuple[Address, ...], position: int) -> str:
         """Return the address listed at `position`, or an empty string if there is none."""
         return str(addresses[position - 1]) if position <= len(addresses) else ""

@@ -64,24 +64,28 @@ def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) 
     """
     table, search = machine.table, search.casefold()
     waiter_counts: Counter[str] = Counter()
-    for waiters in _chunks(list(table.waiters.values())):
+    for waiters in _split_into_slices(list(table.waiters.values())):
         waiter_counts.update(
             request.lock_name for waiter in waiters for request in waiter.lock_requests
         )
         yield b""
-    client_matches: set[str] = set()
-    for clients in _chunks(list(table.clients.values()) if search else []):
+    locks_of_matching_clients: set[str] = set()
+    for clients in _split_into_slices(list(table.clients.values()) if search else []):
         for client in clients:
             if search in client.client_id.casefold():
-                client_matches.update(hold.lock_name for hold in client.iter_holds())
-                client_matches.update(client.waits or ())
+                locks_of_matching_clients.update(hold.lock_name for hold in client.iter_holds())
+                locks_of_matching_clients.update(client.waits or ())
         yield b""
     top_names: list[str] = []
-    matching = 0
-    for names in _chunks(list(table.locks)):
+    match_count = 0
+    for names in _split_into_slices(list(table.locks)):
         if search:
-            names = [name for name in names if search in name.casefold() or name in client_matches]
-        matching += len(names)
+            names = [
+                name
+                for name in names
+                if search in name.casefold() or name in locks_of_matching_clients
+            ]
+        match_count += len(names)
         top_names = nsmallest(
             limit, top_names + names, key=lambda name: (-waiter_counts[name], name)
         )
@@ -93,10 +97,10 @@ def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) 
         if lock is not None:  # The lock may have been deleted since the search.
             yield separator + _encode(_summarize(lock, now_ms))
             separator = b","
-    yield b'],"matching":%d}' % matching
+    yield b'],"matching":%d}' % match_count
 
 
-def _chunks(items: list[T]) -> Iterator[list[T]]:
+def _split_into_slices(items: list[T]) -> Iterator[list[T]]:
     """Split a list into slices that are small enough to scan in one step."""
     return (items[start : start + NAMES_PER_STEP] for start in range(0, len(items), NAMES_PER_STEP))
 

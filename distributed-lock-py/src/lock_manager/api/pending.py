@@ -169,15 +169,15 @@ class Proposals:
             if isinstance(request.command, Cancel):
                 # A retry may have attached to the ticket just before it was canceled. Propose that
                 # retry again as a new request.
-                for other in self._queued.pop(request.command.ticket, ()):
-                    if not other.abandoned:
-                        other.ticket = 0
-                        self._inbox.append(other)
+                for retry in self._queued.pop(request.command.ticket, ()):
+                    if not retry.abandoned:
+                        retry.ticket = 0
+                        self._inbox.append(retry)
             elif isinstance(reply, Queued):
                 request.ticket = reply.ticket
                 self._queued.setdefault(reply.ticket, []).append(request)
                 if request.abandoned:
-                    follow_up.extend(self._withdraw(request))
+                    follow_up.extend(self._cancel_wait_if_abandoned(request))
             else:
                 follow_up.extend(self._deliver([request], reply))
         return follow_up
@@ -232,12 +232,12 @@ class Proposals:
                 if request.notification.listener_count
                 else [_undelivered_command(request.notification.grant)]
             )
-        return self._withdraw(request) if request.ticket else []
+        return self._cancel_wait_if_abandoned(request) if request.ticket else []
 
-    def _withdraw(self, request: PendingRequest) -> list[Command]:
+    def _cancel_wait_if_abandoned(self, request: PendingRequest) -> list[Command]:
         """Cancel a wait, unless a retry of the request is still listening on the same ticket."""
         requests = self._queued.get(request.ticket, [])
-        if all(other.abandoned for other in requests) and requests:
+        if all(ticket_request.abandoned for ticket_request in requests) and requests:
             return [Cancel(request.ticket)]
         return []
 

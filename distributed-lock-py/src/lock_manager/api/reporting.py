@@ -130,9 +130,9 @@ class Reporter:
                 reason="unclaimed" if expired.reaped else "lease",
             )
         for reply in outcomes.replies:
-            self._count(reply)
+            self._update_counters(reply)
         for resolution in outcomes.resolutions:
-            self._count(resolution.reply)
+            self._update_counters(resolution.reply)
         if self.explainer.enabled:
             self._explain(batch, outcomes)
         if self._events.has_subscribers or self._has_retained_event:
@@ -159,21 +159,21 @@ class Reporter:
             if text is not None:
                 self.explainer.step(text)
 
-    def _count(self, reply: Reply | Queued) -> None:
+    def _update_counters(self, reply: Reply | Queued) -> None:
         """Count a reply in the metrics. This hot path runs for every command on every node."""
-        kind = type(reply)
-        if kind is Acquired:
+        reply_type = type(reply)
+        if reply_type is Acquired:
             self._metrics.grants += 1
-        elif kind is Released:
+        elif reply_type is Released:
             self._metrics.releases += 1
-        elif kind is Queued:
+        elif reply_type is Queued:
             self._metrics.waits += 1
         elif isinstance(reply, ReleasedMany):
             self._metrics.releases += reply.count
             self._has_retained_event = True
-        elif kind is TimedOut:
+        elif reply_type is TimedOut:
             self._metrics.timeouts += 1
-        elif kind is Deadlock:
+        elif reply_type is Deadlock:
             self._metrics.deadlocks += 1
             self._has_retained_event = True
 

@@ -77,17 +77,17 @@ def response_body(reply: Reply) -> dict[str, object]:
 
 
 def _acquired_body(reply: Acquired) -> dict[str, object]:
-    common = {
+    common_fields = {
         "client_id": reply.client_id,
         "fencing_token": reply.fencing_token,
         "expires_in_ms": reply.expires_in_ms,
     }
     if len(reply.locks) == 1:
-        return {"status": "acquired", **_grant_fields(reply.locks[0]), **common}
+        return {"status": "acquired", **_grant_fields(reply.locks[0]), **common_fields}
     return {
         "status": "acquired",
         "locks": [_grant_fields(grant) for grant in reply.locks],
-        **common,
+        **common_fields,
     }
 
 

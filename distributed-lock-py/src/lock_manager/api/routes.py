@@ -407,7 +407,7 @@ def _with_redirect(handler: Callable[[Request], Coroutine[Any, Any, None]]) -> H
     return handle
 
 
-def _responses(extra: dict[int, str]) -> dict[int, str]:
+def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
     """Add the responses that most routes share to a route's OpenAPI description."""
     return {
         200: "Success",
@@ -432,7 +432,7 @@ def routes(
             "Acquire one lock, or several atomically",
             "write",
             body=AcquireBody,
-            responses=_responses(
+            responses=_with_common_responses(
                 {
                     409: "The lock is held or in use as another kind, the wait timed out or "
                     "would deadlock, or the lease was lost",
@@ -447,7 +447,7 @@ def routes(
             "Release a lock",
             "write",
             body=ReleaseBody,
-            responses=_responses(
+            responses=_with_common_responses(
                 {409: "The client does not hold the lock, or not with this token"}
             ),
         ),
@@ -458,7 +458,7 @@ def routes(
             "Release all locks of a client",
             "write",
             body=ReleaseAllBody,
-            responses=_responses({}),
+            responses=_with_common_responses({}),
         ),
         Route(
             "POST",
@@ -467,7 +467,9 @@ def routes(
             "Renew a client's leases",
             "write",
             body=KeepaliveBody,
-            responses=_responses({409: "At least one lease was lost. The others were renewed."}),
+            responses=_with_common_responses(
+                {409: "At least one lease was lost. The others were renewed."}
+            ),
         ),
         Route(
             "GET",
@@ -475,7 +477,7 @@ def routes(
             handlers.validate,
             "Check whether a fencing token belongs to a current hold",
             query=ValidateQuery,
-            responses=_responses({}),
+            responses=_with_common_responses({}),
         ),
         Route(
             "GET",
@@ -483,7 +485,7 @@ def routes(
             handlers.locks,
             "List the locks in use, with pagination",
             query=LocksQuery,
-            responses=_responses({}),
+            responses=_with_common_responses({}),
         ),
         Route(
             "GET",
@@ -491,7 +493,7 @@ def routes(
             handlers.lock,
             "Get the holders and waiters of a lock",
             query=ConsistencyQuery,
-            responses=_responses({}),
+            responses=_with_common_responses({}),
         ),
         Route(
             "GET",
@@ -499,7 +501,7 @@ def routes(
             handlers.wait_graph,
             "Get the wait-for graph",
             query=WaitGraphQuery,
-            responses=_responses({}),
+            responses=_with_common_responses({}),
         ),
         Route(
             "GET",
@@ -518,7 +520,7 @@ def routes(
             "admin",
             body=ForceReleaseBody,
             query=ForwardQuery,
-            responses=_responses({}),
+            responses=_with_common_responses({}),
         ),
         Route(
             "POST",
@@ -527,7 +529,7 @@ def routes(
             "Transfer leadership",
             "admin",
             body=TransferBody,
-            responses=_responses({409: "The transfer is not possible now"}),
+            responses=_with_common_responses({409: "The transfer is not possible now"}),
         ),
         Route(
             "POST",
@@ -536,7 +538,7 @@ def routes(
             "Add or remove a node",
             "admin",
             body=MembersBody,
-            responses=_responses({409: "The change is not possible now"}),
+            responses=_with_common_responses({409: "The change is not possible now"}),
         ),
         Route(
             "POST",

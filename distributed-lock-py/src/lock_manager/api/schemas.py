@@ -162,7 +162,7 @@ def acquire_command(body: AcquireBody) -> Acquire:
         if body.lock_name is None:
             raise ApiError(400, "Missing field", field="lock_name")
         lock_requests: tuple[LockRequest, ...] = (
-            _lock_request(body.lock_name, body.lock_type, body.permits, body.limit, ""),
+            _build_lock_request(body.lock_name, body.lock_type, body.permits, body.limit, ""),
         )
     else:
         if body.lock_name is not None:
@@ -182,7 +182,7 @@ def acquire_command(body: AcquireBody) -> Acquire:
             )
         lock_requests = tuple(
             [
-                _lock_request(
+                _build_lock_request(
                     item.lock_name, item.lock_type, item.permits, item.limit, f"locks[{i}]."
                 )
                 for i, item in enumerate(body.locks)
@@ -202,7 +202,7 @@ def acquire_command(body: AcquireBody) -> Acquire:
     return msgspec.structs.replace(command, fingerprint=fingerprint(command))
 
 
-def _lock_request(
+def _build_lock_request(
     name: str, lock_type: LockType, permits: int | None, limit: int | None, field_prefix: str
 ) -> LockRequest:
     """Validate and convert one lock. `field_prefix` locates the lock's fields in errors."""

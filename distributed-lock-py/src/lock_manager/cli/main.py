@@ -128,27 +128,33 @@ def run(
     available, and 126 or 127 if COMMAND cannot be run or found.
     """  # noqa: D301 - click needs the backspace character
 
-    async def hold(runner: subprocesses.CommandRunner) -> int:
+    async def run_with_lock(runner: subprocesses.CommandRunner) -> int:
         lock_type = "shared" if shared else "exclusive"
         client_id = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
         client = LockClient(url, client_id=client_id, token=token, ssl=commands.tls_context())
         async with client, AsyncExitStack() as stack:
-            lock = partial(client.lock, name, lock_type=lock_type, ttl_ms=round(ttl_s * 1000))
+            lock_context = partial(
+                client.lock, name, lock_type=lock_type, ttl_ms=round(ttl_s * 1000)
+            )
             # Without --wait, first try once without waiting. An unreachable URL then fails quickly
             # instead of being retried for a whole day.
             try:
-                held = await stack.enter_async_context(lock(wait_ms=round((wait_s or 0) * 1000)))
+                lock_handle = await stack.enter_async_context(
+                    lock_context(wait_ms=round((wait_s or 0) * 1000))
+                )
             except LockHeld:
                 if wait_s is not None:
                     raise
-                held = await stack.enter_async_context(lock(wait_ms=MAX_WAIT_S * 1000))
-            fencing_token = str(held.fencing_token)
+                lock_handle = await stack.enter_async_context(
+                    lock_context(wait_ms=MAX_WAIT_S * 1000)
+                )
+            fencing_token = str(lock_handle.fencing_token)
             return await runner.run(
                 command, {"LOCK_NAME": name, "LOCK_FENCING_TOKEN": fencing_token}
             )
 
     try:
-        code = subprocesses.run(hold)
+        exit_code = subprocesses.run(run_with_lock)
     except LockHeld as error:
         holders = ", ".join(str(holder.get("client_id")) for holder in error.holders)
         commands.fail(f"{name} is held by {holders}", commands.EXIT_TEMPFAIL)
@@ -165,7 +171,7 @@ def run(
         commands.fail(f"cannot acquire {name!r}: {reason}", 1)
     except LockError as error:
         commands.fail(f"cannot acquire {name}: {error}", 1)
-    sys.exit(code)
+    sys.exit(exit_code)
 
 
 @main.command(short_help="List the locks with their holders and waiters.")

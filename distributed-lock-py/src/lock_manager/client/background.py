@@ -126,9 +126,9 @@ class CallerLoop(CallbackQueue):
         super().__init__(asyncio.get_running_loop(), copy_context())
 
 
-def new_socket(address: tuple[Any, ...]) -> socket.socket:
+def new_socket(address_info: tuple[Any, ...]) -> socket.socket:
     """Create a socket for a `getaddrinfo` result and add it to `SOCKETS`."""
-    sock = socket.socket(*address[:3])
+    sock = socket.socket(*address_info[:3])
     SOCKETS.add(sock)
     return sock
 

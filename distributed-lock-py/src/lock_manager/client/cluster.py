@@ -138,7 +138,7 @@ class Cluster:
         """
         started_s = asyncio.get_running_loop().time()
         request = _Request(path, body, started_s, wait_s + RESPONSE_TIMEOUT_S)
-        exchange_in_flight = self._pool(self._leader).send_now("POST", path, request.body)
+        exchange_in_flight = self._get_pool(self._leader).send_now("POST", path, request.body)
         if exchange_in_flight is not None:  # Fast path: the last known leader responds promptly.
             with suppress(OSError):
                 response = await exchange_in_flight.wait_for_response(
@@ -177,7 +177,10 @@ class Cluster:
                 if next_attempt_s <= now_s < deadline_s:
                     if not attempts:
                         interval_s = MIN_RESEND_INTERVAL_S
-                    if any(request.is_awaiting_response(later, now_s) for later in attempts[1:]):
+                    if any(
+                        request.is_awaiting_response(newer_attempt, now_s)
+                        for newer_attempt in attempts[1:]
+                    ):
                         _cancel_oldest(attempts)  # A newer attempt now keeps the queue position.
                         request.definite = False
                     attempt = self._attempt(request, is_parallel=bool(attempts))
@@ -191,17 +194,17 @@ class Cluster:
                 if not attempts:
                     await asyncio.sleep(pause_s)
                     continue
-                done, _ = await asyncio.wait(
+                finished_attempts, _ = await asyncio.wait(
                     attempts, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED
                 )
-                for finished in [attempt for attempt in attempts if attempt in done]:
+                for finished in [attempt for attempt in attempts if attempt in finished_attempts]:
                     attempts.remove(finished)
                     if (reply := finished.result()) is not None:
                         return reply
                     jitter = random.uniform(0.5, 1.0)  # noqa: S311 - jitter is not security sensitive
                     next_attempt_s = min(next_attempt_s, loop.time() + backoff_s * jitter)
                     backoff_s = min(backoff_s * 2, MAX_BACKOFF_S)
-            self._rotate_leader(self._leader)
+            self._try_next_url_first(self._leader)
             raise Unavailable(
                 f"no node responded to {request.path}{request.last_error}",
                 definite=request.definite and not attempts,
@@ -263,13 +266,13 @@ class Cluster:
         """Send a request to one node. Return its reply, a redirect URL, or `None` on failure."""
         request.attempt_started_s[asyncio.current_task()] = asyncio.get_running_loop().time()
         try:
-            exchange = exchange_in_flight or await self._pool(url).send(
+            exchange = exchange_in_flight or await self._get_pool(url).send(
                 "POST", request.path, request.body
             )
         except (OSError, ValueError) as error:
             # The request was never sent.
             request.record_failure(url, str(error) or type(error).__name__, definite=True)
-            self._rotate_leader(url)
+            self._try_next_url_first(url)
             if isinstance(error, TimeoutError):
                 self._avoid(url)
             return None
@@ -281,7 +284,7 @@ class Cluster:
         except OSError as error:
             request.record_failure(url, error, definite=False)
             request.record_disconnect(self._clock() - exchange.sent_s)
-            self._rotate_leader(url)
+            self._try_next_url_first(url)
             return None
         if (reply := self._to_reply(exchange, response)) is not None:
             return reply
@@ -317,7 +320,7 @@ class Cluster:
         if self._discovery_task is None:
             self._discovery_task = asyncio.create_task(self._discover_members(url))
 
-    def _rotate_leader(self, url: str) -> None:
+    def _try_next_url_first(self, url: str) -> None:
         """Make future requests start at the URL after `url`, unless a new leader was found."""
         if self._leader == url:
             urls = [*self._configured_urls, *filter(self._may_try, self._discovered_urls)]
@@ -346,12 +349,12 @@ class Cluster:
 
     async def _find_leader(self) -> str | None:
         """Query the other nodes for the leader's URL. Return `None` if there is no usable one."""
-        others = sorted(
+        other_urls = sorted(
             {*self._configured_urls, *filter(self._may_try, self._discovered_urls)} - {self._leader}
         )
-        random.shuffle(others)
-        for other in others:
-            leader = (await self._status(other)).get("leader")
+        random.shuffle(other_urls)
+        for other_url in other_urls:
+            leader = (await self._fetch_status(other_url)).get("leader")
             if isinstance(leader, str):
                 return leader if self._may_try(leader) else None
         return None
@@ -359,26 +362,29 @@ class Cluster:
     async def _discover_members(self, url: str) -> None:
         """Learn the addresses of all members, in case the configured nodes go down."""
         scheme = url.partition("://")[0]
-        peers = (await self._status(url)).get("peers", ())
+        peers = (await self._fetch_status(url)).get("peers", ())
         if not peers:
             self._discovery_task = None  # Try again after the next reply.
         for peer in peers:
-            other = f"{scheme}://{peer['http_addr']}"
-            if peer["http_addr"] and other not in (*self._configured_urls, *self._discovered_urls):
-                self._discovered_urls.append(other)
+            peer_url = f"{scheme}://{peer['http_addr']}"
+            if peer["http_addr"] and peer_url not in (
+                *self._configured_urls,
+                *self._discovered_urls,
+            ):
+                self._discovered_urls.append(peer_url)
 
-    async def _status(self, url: str) -> dict[str, Any]:
+    async def _fetch_status(self, url: str) -> dict[str, Any]:
         """Return a node's `/status`, or an empty dict if it does not respond."""
         with suppress(OSError, ValueError):
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                exchange = await self._pool(url).send("GET", "/status")
+                exchange = await self._get_pool(url).send("GET", "/status")
                 response = await exchange.wait_for_response(CONNECT_TIMEOUT_S)
                 return response.body if response is not None else {}
         return {}
 
     # Connections
 
-    def _pool(self, url: str) -> ConnectionPool:
+    def _get_pool(self, url: str) -> ConnectionPool:
         pool = self._pools.get(url)
         if pool is None:
             pool = self._pools[url] = ConnectionPool(url, self._clock, self._ssl, self._token)

@@ -306,10 +306,12 @@ class LockClient:
         session = self._session
         if session is None:
             raise RuntimeError("this LockClient is not open: open it with `async with`")
-        enclosing = [block for block in _enclosing_blocks.get() if block.is_running]
+        enclosing_blocks = [block for block in _enclosing_blocks.get() if block.is_running]
         # A nested block uses the client ID of the outermost block, so that the cluster can detect
         # deadlocks that involve both.
-        identities = [block.claim.identity for block in enclosing if block.session is session]
+        identities = [
+            block.claim.identity for block in enclosing_blocks if block.session is session
+        ]
         # Normalize the names as JSON encoding will, so that a UUID and its string are one lock.
         names = tuple(sorted([msgspec.to_builtins(request["lock_name"]) for request in requests]))
         claim = Claim(
@@ -321,7 +323,7 @@ class LockClient:
             is_shareable=any(
                 request.get("lock_type") in ("shared", "semaphore") for request in requests
             ),
-            holds_other_locks=bool(enclosing),
+            holds_other_locks=bool(enclosing_blocks),
             caller=session.caller_loop(),
         )
         session.begin(claim)
@@ -334,7 +336,7 @@ class LockClient:
             raise
         handle, block = LockHandle(names, lease.token, ttl_ms), _Block(session, claim)
         handle._lease, handle._lost_future = lease, claim.lost
-        _enclosing_blocks.set((*enclosing, block))
+        _enclosing_blocks.set((*enclosing_blocks, block))
         try:
             if not handle.lost:
                 yield handle
@@ -344,9 +346,9 @@ class LockClient:
             raise
         finally:
             block.exit()
-            lost = handle.lost
+            was_lost = handle.lost
             lease.block_ended = True
-            if lost:
+            if was_lost:
                 session.end(claim)
             else:
                 await self._release(session, claim)

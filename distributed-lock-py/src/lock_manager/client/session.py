@@ -230,14 +230,14 @@ class Session:
         caller = self.caller_loop()
         closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def begin() -> None:
+        def start_closing() -> None:
             self._closing = asyncio.create_task(self._close())
             self._closing.add_done_callback(
                 lambda _: caller.call_soon(_resolve, closed, None, None)
             )
             self._closing.add_done_callback(lambda _: self._background.stop())
 
-        self._background.call_soon(begin)
+        self._background.call_soon(start_closing)
         await closed
         self._background.join()
 
@@ -515,19 +515,21 @@ class Session:
         regardless of what else the client acquired or lost, or how long it was suspended.
         """
         tokens = {name: token for lease in leases for name, token in lease.tokens.items()}
-        keepalive = {"client_id": leases[0].owner}
+        keepalive_body = {"client_id": leases[0].owner}
         reply = await self._cluster.request(
-            "/keepalive", {**keepalive, "fencing_tokens": tokens}, retry_timeout_s=retry_timeout_s
+            "/keepalive",
+            {**keepalive_body, "fencing_tokens": tokens},
+            retry_timeout_s=retry_timeout_s,
         )
         if reply.status == 400:  # Nodes of the first release reject fencing_tokens, so omit it.
             reply = await self._cluster.request(
-                "/keepalive", keepalive, retry_timeout_s=retry_timeout_s
+                "/keepalive", keepalive_body, retry_timeout_s=retry_timeout_s
             )
         if reply.status not in (200, 409):
             raise_for_response(reply.status, reply.body)
-        lost = set(reply.body.get("lost", ()))
+        lost_names = set(reply.body.get("lost", ()))
         for lease in leases:
-            if lost.intersection(lease.tokens):
+            if lost_names.intersection(lease.tokens):
                 lease.mark_lost()
             else:
                 lease.extend(reply.sent_s, lease.duration_s)
@@ -598,5 +600,5 @@ def _keepalive_groups(leases: Sequence[Lease]) -> Iterator[list[Lease]]:
 def derive_client_id(client_id: str) -> str:
     """Return a new client ID with `client_id` as its prefix, within the length limit."""
     # IDs are limited to 256 bytes, so leave space for the suffix.
-    name = client_id.encode()[:200].decode(errors="ignore")
-    return f"{name}.{secrets.token_hex(4)}"
+    prefix = client_id.encode()[:200].decode(errors="ignore")
+    return f"{prefix}.{secrets.token_hex(4)}"

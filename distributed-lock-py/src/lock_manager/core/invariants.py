@@ -183,15 +183,19 @@ class RaftChecker:
     def on_write(self, node: int, write: Persist) -> None:
         """Record a synced write. Call this in write order, before `RaftCore.persisted`."""
         disk = self.disks[node]
-        before = disk.hard_state
+        previous_state = disk.hard_state
         disk.apply(write)
-        after = disk.hard_state
-        _require(after.term >= before.term, "the stored term decreased")
-        if after.voted_for is not None:
-            vote = self.votes.setdefault((node, after.term), after.voted_for)
-            _require(vote == after.voted_for, f"node {node} voted twice in term {after.term}")
-        elif after.term == before.term:
-            _require(before.voted_for is None, "the stored vote was cleared within its term")
+        new_state = disk.hard_state
+        _require(new_state.term >= previous_state.term, "the stored term decreased")
+        if new_state.voted_for is not None:
+            vote = self.votes.setdefault((node, new_state.term), new_state.voted_for)
+            _require(
+                vote == new_state.voted_for, f"node {node} voted twice in term {new_state.term}"
+            )
+        elif new_state.term == previous_state.term:
+            _require(
+                previous_state.voted_for is None, "the stored vote was cleared within its term"
+            )
         if write.truncate_from is not None or write.snapshot is not None:
             self.check_durable()  # No other write removes entries from a disk.
 
@@ -207,15 +211,15 @@ class RaftChecker:
             _require(leader == node, f"two leaders in term {core.term}: {leader} and {node}")
         self._check_commit(node, core)
         for entry in effects.committed:
-            known = self.applied.setdefault(entry.index, (entry.term, self._content(entry)))
+            first_applied = self.applied.setdefault(entry.index, (entry.term, self._content(entry)))
             _require(
-                known == (entry.term, self._content(entry)),
+                first_applied == (entry.term, self._content(entry)),
                 f"index {entry.index} was applied as two different entries",
             )
-        for ready in effects.reads_ready:
-            min_index = self._read_start_indexes.pop((node, ready.read_id), 0)
+        for ready_read in effects.reads_ready:
+            min_index = self._read_start_indexes.pop((node, ready_read.read_id), 0)
             _require(
-                ready.index >= min_index,
+                ready_read.index >= min_index,
                 "a read would miss an entry that was committed before it began",
             )
 
@@ -240,11 +244,11 @@ class RaftChecker:
         for entry in entries:
             if previous_term is None:
                 previous_term = core.entry_term(entry.index - 1) or 0
-            known = self.entries.setdefault(
+            first_seen = self.entries.setdefault(
                 (entry.index, entry.term), (previous_term, self._content(entry))
             )
             _require(
-                known == (previous_term, self._content(entry)),
+                first_seen == (previous_term, self._content(entry)),
                 f"two different logs share index {entry.index}, term {entry.term}",
             )
             previous_term = entry.term
@@ -318,17 +322,17 @@ def check_logs_match(cores: Mapping[int, RaftCore]) -> None:
     slow, so use it only in small scenarios or at the end of a run.
     """
     nodes = sorted(cores)
-    for position, first in enumerate(nodes):
-        for second in nodes[position + 1 :]:
-            first_core, second_core = cores[first], cores[second]
+    for position, first_node in enumerate(nodes):
+        for second_node in nodes[position + 1 :]:
+            first_core, second_core = cores[first_node], cores[second_node]
             first_index = max(first_core.state.log.base_index, second_core.state.log.base_index) + 1
-            matched_above = False
+            later_entry_matched = False
             for index in range(
                 min(first_core.last_index, second_core.last_index), first_index - 1, -1
             ):
                 terms_match = first_core.entry_term(index) == second_core.entry_term(index)
                 _require(
-                    terms_match or not matched_above,
-                    f"logs of {first} and {second} differ below {index + 1}",
+                    terms_match or not later_entry_matched,
+                    f"logs of {first_node} and {second_node} differ below {index + 1}",
                 )
-                matched_above = matched_above or terms_match
+                later_entry_matched = later_entry_matched or terms_match

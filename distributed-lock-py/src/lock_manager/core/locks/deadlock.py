@@ -48,9 +48,9 @@ def _may_block_others(table: LockTable, requester: str) -> bool:
     waits = client.waits or {}
     if len({waiter.waiter_id for waiter in waits.values()}) > 1:
         return True
-    for inspected, hold in enumerate(client.iter_holds()):
+    for inspected_count, hold in enumerate(client.iter_holds()):
         lock = table.locks[hold.lock_name]
-        if inspected >= _MAX_FAST_PATH_HOLDS or lock.has_waiters:
+        if inspected_count >= _MAX_FAST_PATH_HOLDS or lock.has_waiters:
             return True
     return False
 
@@ -133,13 +133,13 @@ class _ResourceGraph:
                     self._queue_positions.setdefault(waiter_client, []).append((queue, position))
                 for hold in queue.lock.iter_holds():
                     self._holds.setdefault(hold.client_id, []).append((queue, hold))
-                for blocker in (*self._holders(queue), *queue.clients):
+                for blocker in (*self._holder_ids(queue), *queue.clients):
                     if blocker not in visited:
                         visited.add(blocker)
                         frontier.append(blocker)
 
     @staticmethod
-    def _holders(queue: _QueueState) -> Iterator[str]:
+    def _holder_ids(queue: _QueueState) -> Iterator[str]:
         return (hold.client_id for hold in queue.lock.iter_holds())
 
     def reduce(self) -> None:
@@ -195,17 +195,17 @@ class _ResourceGraph:
                 continue  # The request for this lock is satisfied.
             weight = queue.weights[position]
             for hold in queue.lock.iter_holds():
-                other = hold.client_id
-                if other == client or other in self.removed:
+                blocker = hold.client_id
+                if blocker == client or blocker in self.removed:
                     continue
                 if self._conflicts(queue, weight, hold.weight):
-                    yield other
-            for earlier in range(position):
-                other = queue.clients[earlier]
-                if other not in self.removed and self._conflicts(
-                    queue, weight, queue.weights[earlier]
+                    yield blocker
+            for earlier_position in range(position):
+                blocker = queue.clients[earlier_position]
+                if blocker not in self.removed and self._conflicts(
+                    queue, weight, queue.weights[earlier_position]
                 ):
-                    yield other
+                    yield blocker
 
     @staticmethod
     def _conflicts(queue: _QueueState, weight: int, other_weight: int) -> bool:

@@ -68,8 +68,8 @@ class ReplyCache:
 
     def resolve(self, key: str, reply: Reply, now_ms: int) -> None:
         """Record the reply to a request that was waiting."""
-        waiting = self._by_key[key]
-        self.add_reply(key, waiting.fingerprint, reply, now_ms)
+        waiting_entry = self._by_key[key]
+        self.add_reply(key, waiting_entry.fingerprint, reply, now_ms)
 
     def discard(self, key: str) -> None:
         """Remove a canceled waiting request, so that a retry is treated as a new request."""

@@ -37,8 +37,8 @@ def _check_exclusion(lock: Lock) -> None:
     assert lock.load == sum(hold.weight for hold in holds), f"{lock.name}: load is wrong"
     assert lock.load <= lock.capacity, f"{lock.name}: mutual exclusion is broken"
     if not lock.limit:
-        exclusive = [hold for hold in holds if hold.weight > 1]
-        assert len(holds) == 1 or not exclusive, f"{lock.name}: exclusive and shared at once"
+        exclusive_holds = [hold for hold in holds if hold.weight > 1]
+        assert len(holds) == 1 or not exclusive_holds, f"{lock.name}: exclusive and shared at once"
     assert not (isinstance(lock.holders, dict) and len(holds) < 2)
 
 

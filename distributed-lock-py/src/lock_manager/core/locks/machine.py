@@ -106,7 +106,7 @@ class LockMachine:
             self.table.delays.next_ms(),
             self.sweeps[0][0] if self.sweeps and self.tickets else None,
         )
-        return min((due for due in deadlines if due is not None), default=None)
+        return min((due_ms for due_ms in deadlines if due_ms is not None), default=None)
 
     def apply(self, index: int, batch: Batch) -> Outcomes:
         """Apply the log entry at `index`.
@@ -139,11 +139,11 @@ class LockMachine:
             case Cancel():
                 return self._cancel(command)
             case Undelivered():
-                return self._undelivered(command)
+                return self._on_undelivered(command)
             case ForceRelease():
                 return self._force_release(command)
             case LeaderStarted():
-                return self._leader_started()
+                return self._on_leader_started()
             case _:
                 assert_never(command)
 
@@ -155,8 +155,8 @@ class LockMachine:
 
         A command that touches such a hold expires it first, so clients never observe it.
         """
-        due = self.table.expirations.next_ms()
-        return due is not None and due <= self.now_ms
+        due_ms = self.table.expirations.next_ms()
+        return due_ms is not None and due_ms <= self.now_ms
 
     def _advance_time(self, at_ms: int) -> None:
         table = self.table
@@ -164,20 +164,20 @@ class LockMachine:
             table.now_ms = at_ms
         elif not self._has_overdue_holds:
             return
-        now = table.now_ms
-        self.reply_cache.evict_expired(now, MAX_EVICTIONS_PER_BATCH)
-        self._evict_lost_records(now, MAX_EVICTIONS_PER_BATCH)
-        for ticket in self.deadlines.take_due(now):
+        now_ms = table.now_ms
+        self.reply_cache.evict_expired(now_ms, MAX_EVICTIONS_PER_BATCH)
+        self._evict_lost_records(now_ms, MAX_EVICTIONS_PER_BATCH)
+        for ticket in self.deadlines.take_due(now_ms):
             waiter = table.waiters[ticket.waiter_id]
             self._end_ticket(ticket, TimedOut(waiter.lock_requests[0].lock_name))
-        while self.sweeps and self.sweeps[0][0] <= now:
+        while self.sweeps and self.sweeps[0][0] <= now_ms:
             self._cancel_tickets_before(self.sweeps.popleft()[1])
-        for hold in table.expirations.take_due(now, MAX_EXPIRATIONS_PER_BATCH):
+        for hold in table.expirations.take_due(now_ms, MAX_EXPIRATIONS_PER_BATCH):
             self._expire(hold)
         # The first release (rules version 0) also limited how many lock delays end in one batch.
         # Its log entries must replay with that limit.
         max_delays = NO_LIMIT if self._rules_version >= 1 else MAX_EXPIRATIONS_PER_BATCH
-        for lock in table.delays.take_due(now, max_delays):
+        for lock in table.delays.take_due(now_ms, max_delays):
             table.end_delay(lock)
         self._grant_to_waiters()
 
@@ -211,12 +211,12 @@ class LockMachine:
         table = self.table
         expired_any = False
         for owner in (*map(table.clients.get, clients), *map(table.locks.get, locks)):
-            overdue = (
+            overdue_holds = (
                 []
                 if owner is None
                 else [hold for hold in owner.iter_holds() if table.is_overdue(hold)]
             )
-            for hold in sorted(overdue, key=lambda hold: (hold.due_ms, hold.order)):
+            for hold in sorted(overdue_holds, key=lambda hold: (hold.due_ms, hold.order)):
                 self._expire(hold)
                 expired_any = True
         return expired_any
@@ -254,9 +254,9 @@ class LockMachine:
     # Acquiring
 
     def _acquire(self, command: Acquire) -> Reply | Queued:
-        key = request_key(command.client_id, command.request_id)
-        if key:
-            cached = self.reply_cache.get(key)
+        cache_key = request_key(command.client_id, command.request_id)
+        if cache_key:
+            cached = self.reply_cache.get(cache_key)
             if cached is not None:
                 return self._replay_acquire(command, cached)
             if self.reply_cache.is_full:
@@ -269,22 +269,22 @@ class LockMachine:
             # Keepalives report only the losses since the client's last acquire.
             client.lost = None
             self.table.remove_client_if_idle(command.client_id)
-        result = self._grant_or_wait(command, key)
-        if key:
+        result = self._grant_or_wait(command, cache_key)
+        if cache_key:
             if isinstance(result, Queued):
-                self.reply_cache.add_waiting(key, command.fingerprint, result.ticket)
+                self.reply_cache.add_waiting(cache_key, command.fingerprint, result.ticket)
             else:
-                self.reply_cache.add_reply(key, command.fingerprint, result, self.now_ms)
+                self.reply_cache.add_reply(cache_key, command.fingerprint, result, self.now_ms)
         return result
 
-    def _grant_or_wait(self, command: Acquire, key: str) -> Reply | Queued:
+    def _grant_or_wait(self, command: Acquire, cache_key: str) -> Reply | Queued:
         table, client_id, lock_requests = self.table, command.client_id, command.lock_requests
         # The common case: one free lock.
         if len(lock_requests) == 1 and lock_requests[0].lock_name not in table.locks:
             grant = table.grant_unused(client_id, lock_requests[0], command.ttl_ms)
             token = grant.fencing_token
             return Acquired(client_id, (grant,), token, command.ttl_ms or None)
-        already_held = 0
+        already_held_count = 0
         for request in lock_requests:
             lock = table.locks.get(request.lock_name)
             if lock is None:
@@ -292,29 +292,31 @@ class LockMachine:
             if lock.limit != request.limit and (lock.holders or lock.has_waiters):
                 return KindMismatch(request.lock_name, lock.limit)
             hold = lock.hold_of(client_id)
-            already_held += hold is not None and hold.weight == weight_of(request)
-        if already_held < len(lock_requests):
+            already_held_count += hold is not None and hold.weight == weight_of(request)
+        if already_held_count < len(lock_requests):
             for request in lock_requests:
                 waiter = table.waiter_of(client_id, request.lock_name)
                 if waiter is not None:
-                    return self._join_waiter(command, key, waiter, request.lock_name)
+                    return self._join_waiter(command, cache_key, waiter, request.lock_name)
             if not all(table.fits_now(client_id, request) for request in lock_requests):
-                return self._wait(command, key)
+                return self._wait(command, cache_key)
         # The locks are free or already held by this client. In the latter case, the client gets the
         # same tokens again and its lease is renewed.
         granted = table.grant(client_id, lock_requests, command.ttl_ms, deliveries=1)
         return self._acquired_reply(client_id, granted)
 
     def _acquired_reply(self, client_id: str, granted: tuple[Granted, ...]) -> Acquired:
-        expires = [
+        remaining_lease_ms = [
             hold.expires_ms - self.now_ms
             for hold in (self.table.hold_of(grant.lock_name, client_id) for grant in granted)
             if hold is not None and hold.ttl_ms
         ]
         token = max([grant.fencing_token for grant in granted])
-        return Acquired(client_id, granted, token, min(expires) if expires else None)
+        return Acquired(
+            client_id, granted, token, min(remaining_lease_ms) if remaining_lease_ms else None
+        )
 
-    def _wait(self, command: Acquire, key: str) -> Reply | Queued:
+    def _wait(self, command: Acquire, cache_key: str) -> Reply | Queued:
         """Queue a request that cannot be granted now, unless it must not wait or would deadlock."""
         table = self.table
         if not command.wait_ms:
@@ -333,22 +335,22 @@ class LockMachine:
             if not (self._has_overdue_holds and self._expire_overdue(cycle)):
                 table.dequeue(waiter)
                 return Deadlock(cycle)
-        return self._issue_ticket(waiter, key, command.wait_ms)
+        return self._issue_ticket(waiter, cache_key, command.wait_ms)
 
     def _join_waiter(
-        self, command: Acquire, key: str, waiter: Waiter, lock_name: str
+        self, command: Acquire, cache_key: str, waiter: Waiter, lock_name: str
     ) -> Reply | Queued:
         """Attach a request to the client's existing waiter for the same locks (guarantee 6)."""
         if not command.wait_ms:
             return self._busy_reply(command)
         if waiter.lock_requests != command.lock_requests:
             return AlreadyWaiting(lock_name)
-        return self._issue_ticket(waiter, key, command.wait_ms)
+        return self._issue_ticket(waiter, cache_key, command.wait_ms)
 
-    def _issue_ticket(self, waiter: Waiter, key: str, wait_ms: int) -> Queued:
+    def _issue_ticket(self, waiter: Waiter, cache_key: str, wait_ms: int) -> Queued:
         ticket_id = self.next_ticket
         self.next_ticket += 1
-        ticket = Ticket(ticket_id, waiter.waiter_id, key, self.now_ms + wait_ms, self.epoch)
+        ticket = Ticket(ticket_id, waiter.waiter_id, cache_key, self.now_ms + wait_ms, self.epoch)
         waiter.tickets[ticket_id] = None
         self.tickets[ticket_id] = ticket
         self.deadlines.schedule(ticket)
@@ -380,13 +382,13 @@ class LockMachine:
         if not isinstance(reply, Acquired):
             return reply
         holds = [self.table.hold_of(grant.lock_name, reply.client_id) for grant in reply.locks]
-        lost = tuple(
+        lost_names = tuple(
             granted.lock_name
             for granted, hold in zip(reply.locks, holds, strict=True)
             if hold is None or hold.origin != granted.origin
         )
-        if lost:
-            return LeaseLost(lost)
+        if lost_names:
+            return LeaseLost(lost_names)
         for hold in holds:
             if hold is not None:
                 self.table.claim(hold)
@@ -456,9 +458,9 @@ class LockMachine:
     # Other commands
 
     def _release(self, command: Release) -> Reply:
-        key = request_key(command.client_id, command.request_id)
-        if key:
-            cached = self.reply_cache.get(key)
+        cache_key = request_key(command.client_id, command.request_id)
+        if cache_key:
+            cached = self.reply_cache.get(cache_key)
             if cached is not None:
                 if cached.fingerprint != command.fingerprint or cached.reply is None:
                     return RequestReused(command.request_id)
@@ -472,8 +474,8 @@ class LockMachine:
         else:
             self._drop_hold(hold)
             reply = Released(command.lock_name, command.client_id)
-        if key:
-            self.reply_cache.add_reply(key, command.fingerprint, reply, self.now_ms)
+        if cache_key:
+            self.reply_cache.add_reply(cache_key, command.fingerprint, reply, self.now_ms)
         return reply
 
     def _release_all(self, command: ReleaseAll) -> Reply:
@@ -494,8 +496,8 @@ class LockMachine:
         client = self.table.clients.get(command.client_id)
         if client is None:
             return Renewed(0)
-        renewed = self.table.renew(client.iter_holds(), command.ttl_ms)
-        return Renewed(renewed, tuple(client.lost or ()))
+        renewed_count = self.table.renew(client.iter_holds(), command.ttl_ms)
+        return Renewed(renewed_count, tuple(client.lost or ()))
 
     def _renew_listed(self, command: Keepalive) -> Reply:
         """Renew the holds listed by fencing token, and report those that no longer exist.
@@ -504,16 +506,16 @@ class LockMachine:
         lock again since.
         """
         holds: list[Hold] = []
-        lost: list[str] = []
+        lost_names: list[str] = []
         for lock_name, token in command.fencing_tokens.items():
             hold = self.table.hold_of(lock_name, command.client_id)
             if hold is None or not hold.origin <= token <= hold.token:
-                lost.append(lock_name)
+                lost_names.append(lock_name)
                 continue
             holds.append(hold)
             if not hold.deliveries:
                 self.table.claim(hold)  # The client knows the token, so the grant did arrive.
-        return Renewed(self.table.renew(holds, command.ttl_ms), tuple(lost))
+        return Renewed(self.table.renew(holds, command.ttl_ms), tuple(lost_names))
 
     def _cancel(self, command: Cancel) -> Reply:
         ticket = self.tickets.get(command.ticket)
@@ -521,7 +523,7 @@ class LockMachine:
             self._end_ticket(ticket, None)
         return Done()
 
-    def _undelivered(self, command: Undelivered) -> Reply:
+    def _on_undelivered(self, command: Undelivered) -> Reply:
         for lock_name, token in command.fencing_tokens.items():
             hold = self.table.hold_of(lock_name, command.client_id)
             if hold is not None and hold.token == token:
@@ -537,7 +539,7 @@ class LockMachine:
             self._revoke(hold)
         return ReleasedMany(len(revoked_holds))
 
-    def _leader_started(self) -> Reply:
+    def _on_leader_started(self) -> Reply:
         """Start a new epoch, and schedule the cancellation of tickets that do not move to it."""
         self.epoch += 1
         if self.tickets:

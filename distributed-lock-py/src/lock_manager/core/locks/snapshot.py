@@ -157,7 +157,7 @@ class SnapshotWriter:
 
     def _preserve_lock(self, lock: Lock) -> None:
         if lock not in self._preserved_locks:
-            self._preserved_locks[lock] = _lock_row(lock, self._preserved_leases)
+            self._preserved_locks[lock] = _build_lock_row(lock, self._preserved_leases)
 
     def _preserve_lease(self, hold: Hold) -> None:
         if hold not in self._preserved_leases:
@@ -167,9 +167,9 @@ class SnapshotWriter:
         """Encode the next chunk of rows. Return false if there was nothing left to encode."""
         start, self._offset = self._offset, self._offset + ROWS_PER_STEP
         if start < len(self._locks):
-            preserved, leases = self._preserved_locks, self._preserved_leases
+            preserved_locks, preserved_leases = self._preserved_locks, self._preserved_leases
             rows = [
-                preserved.get(lock) or _lock_row(lock, leases)
+                preserved_locks.get(lock) or _build_lock_row(lock, preserved_leases)
                 for lock in self._locks[start : self._offset]
             ]
             self._lock_chunks.append(_encoder.encode(rows))
@@ -204,11 +204,11 @@ class SnapshotWriter:
         Joining a large snapshot is slow, so the caller may want to do it in another thread.
         """
         parts = [_array_header(len(_Snapshot.__struct_fields__))]
-        chunked = {"locks": self._lock_chunks, "requests": self._request_chunks}
+        chunks_by_field = {"locks": self._lock_chunks, "requests": self._request_chunks}
         for name in _Snapshot.__struct_fields__:
-            if name in chunked:
-                parts.append(_array_header(len(chunked[name])))
-                for chunk in chunked[name]:
+            if name in chunks_by_field:
+                parts.append(_array_header(len(chunks_by_field[name])))
+                for chunk in chunks_by_field[name]:
                     # The MessagePack "bin 32" format.
                     parts += (b"\xc6" + len(chunk).to_bytes(4, "big"), chunk)
             else:
@@ -332,7 +332,7 @@ def dispose(machine: LockMachine) -> Iterator[None]:
         yield
 
 
-def _lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _LockRow:
+def _build_lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _LockRow:
     """Build the row for a lock, using the earlier `(ttl_ms, expires_ms)` of holds in `leases`."""
     holds = [
         _HoldRow(

@@ -83,24 +83,26 @@ class LockTable:
             return True
         if lock.free_from_ms:
             return False
-        available = lock.capacity - lock.load - added_weight
-        ahead = iter((lock.conversions or {}).values()) if hold else lock.queue_entries()
-        return self._available_after(lock, available, ahead) >= 0
+        free_capacity = lock.capacity - lock.load - added_weight
+        entries_ahead = iter((lock.conversions or {}).values()) if hold else lock.queue_entries()
+        return self._available_after(lock, free_capacity, entries_ahead) >= 0
 
     def _waiter_fits(self, lock: Lock, waiter: Waiter) -> bool:
         """Return whether a queued waiter fits alongside the holders and the waiters ahead of it."""
-        available = lock.capacity - lock.load
+        free_capacity = lock.capacity - lock.load
         for entry in (lock.conversions or {}).values():
             added_weight = lock.added_weight(entry)
             if entry.waiter is waiter:
-                return added_weight == 0 or (added_weight <= available and not lock.free_from_ms)
-            available -= added_weight
+                return added_weight == 0 or (
+                    added_weight <= free_capacity and not lock.free_from_ms
+                )
+            free_capacity -= added_weight
         for entry in (lock.queue or {}).values():
-            if available <= 0 or lock.free_from_ms:
+            if free_capacity <= 0 or lock.free_from_ms:
                 break
             if entry.waiter is waiter:
-                return entry.weight <= available
-            available -= entry.weight
+                return entry.weight <= free_capacity
+            free_capacity -= entry.weight
         return False
 
     @staticmethod
@@ -136,19 +138,19 @@ class LockTable:
 
     def first_grantable(self, lock: Lock) -> Waiter | None:
         """Return the first waiter for `lock` that fits in all the locks that it requested."""
-        available = lock.capacity - lock.load
+        free_capacity = lock.capacity - lock.load
         for entry in (lock.conversions or {}).values():
             added_weight = lock.added_weight(entry)
-            fits = added_weight == 0 or (added_weight <= available and not lock.free_from_ms)
+            fits = added_weight == 0 or (added_weight <= free_capacity and not lock.free_from_ms)
             if fits and self._fits_other_locks(lock, entry.waiter):
                 return entry.waiter
-            available -= added_weight
+            free_capacity -= added_weight
         for entry in (lock.queue or {}).values():
-            if available <= 0 or lock.free_from_ms:
+            if free_capacity <= 0 or lock.free_from_ms:
                 break
-            if entry.weight <= available and self._fits_other_locks(lock, entry.waiter):
+            if entry.weight <= free_capacity and self._fits_other_locks(lock, entry.waiter):
                 return entry.waiter
-            available -= entry.weight
+            free_capacity -= entry.weight
         return None
 
     def _fits_other_locks(self, lock: Lock, waiter: Waiter) -> bool:
@@ -268,26 +270,26 @@ class LockTable:
         one step, however many there are, so the loop avoids function calls where it can.
         """
         now_ms, before_renewal = self.now_ms, self.before_renewal
-        renewed = 0
+        renewed_count = 0
         for hold in holds:
             if not hold.ttl_ms:
                 continue
-            renewed += 1
+            renewed_count += 1
             if before_renewal is not None:
                 before_renewal(hold)
             if ttl_ms:
                 hold.ttl_ms = ttl_ms
-            hold.expires_ms = expires = now_ms + hold.ttl_ms
-            if hold.reap_ms or not hold.timer_ms or expires < hold.timer_ms:
+            hold.expires_ms = expires_ms = now_ms + hold.ttl_ms
+            if hold.reap_ms or not hold.timer_ms or expires_ms < hold.timer_ms:
                 self.schedule(hold)
             else:  # The existing heap entry fires early and is rescheduled then.
-                hold.due_ms = expires
-        return renewed
+                hold.due_ms = expires_ms
+        return renewed_count
 
     def schedule(self, hold: Hold) -> None:
         """Update the hold's timer after a change to `expires_ms` or `reap_ms`."""
-        expires, reap = hold.expires_ms, hold.reap_ms
-        hold.due_ms = min(expires, reap) if expires and reap else expires or reap
+        expires_ms, reap_ms = hold.expires_ms, hold.reap_ms
+        hold.due_ms = min(expires_ms, reap_ms) if expires_ms and reap_ms else expires_ms or reap_ms
         self.expirations.schedule(hold)
 
     def drop(self, hold: Hold, delay_ms: int = 0) -> None:

@@ -46,15 +46,15 @@ class TimerHeap(Generic[T]):
 
     def schedule(self, item: T) -> None:
         """Track an item's deadline. Call this after setting `item.due_ms`."""
-        due = item.due_ms
-        if not due:
+        due_ms = item.due_ms
+        if not due_ms:
             self.cancel(item)
-        elif not item.timer_ms or due < item.timer_ms:
+        elif not item.timer_ms or due_ms < item.timer_ms:
             if item.timer_ms:
                 self._mark_stale()
-            item.timer_ms = due
+            item.timer_ms = due_ms
             self._push_count += 1
-            heappush(self._heap, (due, *item.order, self._push_count, item))
+            heappush(self._heap, (due_ms, *item.order, self._push_count, item))
 
     def cancel(self, item: T) -> None:
         """Clear an item's deadline."""
@@ -65,17 +65,17 @@ class TimerHeap(Generic[T]):
     def take_due(self, now_ms: int, limit: int = NO_LIMIT) -> list[T]:
         """Remove and return up to `limit` items that are due, sorted by `(due_ms, order)`."""
         heap = self._heap
-        due: list[T] = []
-        while heap and heap[0][0] <= now_ms and len(due) < limit:
+        due_items: list[T] = []
+        while heap and heap[0][0] <= now_ms and len(due_items) < limit:
             entry_ms, rank, name, _, item = heappop(heap)
             if item.timer_ms != entry_ms:
                 continue  # An earlier entry superseded this one.
             item.timer_ms = 0
             if item.due_ms == entry_ms and item.order == (rank, name):
-                due.append(item)
+                due_items.append(item)
             elif item.due_ms:
                 self.schedule(item)  # The item's deadline or order has changed.
-        return due
+        return due_items
 
     def next_ms(self) -> int | None:
         """Return a lower bound on the next deadline, or `None` if there are no deadlines."""
@@ -99,11 +99,11 @@ class TimerHeap(Generic[T]):
         self._stale_count += 1
         if self._stale_count > _MIN_STALE_ENTRIES and self._stale_count > len(self._heap) // 2:
             self._stale_count = 0
-            live = [
+            live_entries = [
                 entry for entry in self._heap if entry[-1].due_ms and entry[-1].timer_ms == entry[0]
             ]
             for entry in self._heap:
                 if not entry[-1].due_ms:
                     entry[-1].timer_ms = 0
-            self._heap = live
+            self._heap = live_entries
             heapify(self._heap)
