@@ -1,9 +1,9 @@
 """Debugging exercises. Each one is a copy of a service that contains a single bug.
 
 `python -m testkit.exercise 7` copies a service to `.run/exercise-7` and introduces the bug without
-revealing it. An action may follow the exercise number: `check` runs the tests that detect
-the bug, `solution` shows the bug, and `again` discards the copy and starts over. The `sheet` action
-needs no number and prints the answers to all exercises.
+revealing it. An action may follow the exercise number: `check` runs the tests that detect the bug,
+`solution` shows the bug, and `again` discards the copy and starts over. The `sheet` action needs no
+number and prints the answers to all exercises.
 
 `make exercise`, scripts/exercise.sh and scripts/exercise.ps1 take the same arguments. Each action
 can also be written as a flag, such as `--check`. With make, a flag must follow `--`, as in

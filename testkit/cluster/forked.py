@@ -100,9 +100,8 @@ class _ForkServer:
             os.close(write_fd)
         pid_line = b""
         while not pid_line.endswith(b"\n"):
-            pid_line += (
-                os.read(read_fd, 1) or b"0\n"
-            )  # At end of file, substitute the invalid PID 0.
+            # At end of file, substitute the invalid PID 0.
+            pid_line += os.read(read_fd, 1) or b"0\n"
         if int(pid_line) == 0:
             raise RuntimeError("the fork server exited unexpectedly")
         return ForkedProcess(int(pid_line), read_fd)
@@ -131,7 +130,7 @@ def start(
     Returns:
         The process, or None if the command has another form or the platform lacks support.
     """
-    # In `python LAUNCHER.py ROUTES main.py`, the server must preload both Python files.
+    # In `python proxy_launcher.py ROUTES main.py`, the server must preload both Python files.
     programs = [
         argument for argument in argv[1:4] if argument.endswith(".py") and Path(argument).is_file()
     ]

@@ -205,7 +205,8 @@ def _parse_response(
     head = bytes(buffer[:head_end])
     if not head.startswith(b"HTTP/1."):
         raise ValueError(f"not HTTP: {head[:80]!r}")
-    # The status line has fixed offsets: in "HTTP/1.1 200", the minor version is at 7.
+    # The status line has fixed offsets: in "HTTP/1.1 200", the minor version is at offset 7
+    # and the status code starts at offset 9.
     status = int(head[9:12])
     lowercase_head = head.lower()
     keep_alive = b"\r\nconnection: close" not in lowercase_head and head[7:8] == b"1"

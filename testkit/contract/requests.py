@@ -208,8 +208,9 @@ async def cross_origin_write_is_403(target: Target) -> None:
     while True:
         writer = target.writer
         same_origin_reply = await target.post(body, {"Origin": target.origin})
+        # If the writer changed, the request went to a node with another origin. Repeat it then.
         if target.writer == writer:
-            break  # Otherwise, the request went to a new writer with another origin, so repeat it.
+            break
     assert 200 <= same_origin_reply.status < 300, same_origin_reply
 
 
