@@ -22,7 +22,7 @@ class Metrics:
     timeouts: int = 0
     deadlocks: int = 0
     leases_expired: int = 0
-    grants_reaped: int = 0
+    grants_reaped: int = 0  # Grants that were revoked because they never reached their client.
     elections_won: int = 0
     leaderships_lost: int = 0
     snapshots: int = 0
@@ -36,7 +36,7 @@ class Metrics:
     locks: int = 0
     waiters: int = 0
     peers_connected: int = 0
-    # From proposal to application, on the leader.
+    # The time from proposing a batch to applying it, measured on the leader.
     commit_ms: Latency = field(default_factory=Latency)
 
     def as_json(self) -> dict[str, object]:

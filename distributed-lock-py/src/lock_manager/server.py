@@ -41,8 +41,8 @@ STOP_TIMEOUT_S = 4.5
 TCP_KEEPALIVE_IDLE_S = 3  # The idle time before TCP starts probing a client's host.
 # One eighth of the client connections is reserved for requests that do not wait.
 RESERVED_CONNECTIONS_DIVISOR = 8
-# The peer port gets one twelfth as many connections as the client port, out of the remaining file
-# descriptors. It needs a limit because anyone can connect to it.
+# Anyone can connect to the peer port, so it needs a limit too. It gets one twelfth as many
+# connections as the client port, out of the remaining file descriptors.
 PEER_CONNECTIONS_DIVISOR = 12
 MIN_PEER_CONNECTIONS = 16
 
@@ -155,6 +155,7 @@ async def serve(
         log.info("stopping")
     try:
         async with asyncio.timeout(STOP_TIMEOUT_S):
+            # After a fault, skip the steps that need a working node and store.
             if not code:
                 await node.stop()
             events.close()
@@ -174,7 +175,8 @@ async def serve(
 def enable_tcp_keepalive(sock: socket.socket) -> None:
     """Make accepted connections fail within seconds if the client's host or network is gone.
 
-    This removes dead waiters from their queues (guarantee 9). The system default is two hours.
+    This removes dead waiters from their queues (guarantee 9 in docs/guarantees.md). With the system
+    default, detecting a dead host takes two hours.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (

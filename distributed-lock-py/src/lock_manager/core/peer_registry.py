@@ -1,10 +1,11 @@
 """The identity and address of the node at each position in the cluster (guarantee 10).
 
-A node's Raft ID is its position in `--peers`. The configuration records the `--id` and the random
-store ID of each position. For the initial members, it does so from the start. For a member that is
-added later, the first node that connects at that position is bound to it. This registry stores the
-binding durably, and the leader adds it to the configuration. Nothing is bound before a
-configuration exists, so that operators can still correct their flags.
+A node's Raft ID is its position in `--peers`. Its store ID is a random ID of its data directory.
+The Raft configuration records the `--id` and the store ID of each position. The initial members are
+recorded from the start. For a member that is added later, the first node that connects at the new
+position is bound to that position. This registry stores the binding durably, and the leader adds it
+to the configuration. Nothing is bound before a configuration exists, so that operators can still
+correct their flags.
 
 A node that returns with a different store ID has lost its disk, and with it its votes and the
 entries that it acknowledged. It must not count toward a majority, so it is rejected until it has
@@ -71,7 +72,8 @@ class PeerRegistry:
     def update_configuration(self, configuration: Configuration) -> None:
         """Switch to a new configuration.
 
-        A newly added member may have a new store, so any old binding of its position is cleared.
+        A removed member's name is stored, so that `former_position` can find it later. A newly
+        added member may have a new store, so any old binding of its position is cleared.
         """
         previous = self._configuration
         for old_member in previous.members:

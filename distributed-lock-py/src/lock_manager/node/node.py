@@ -7,6 +7,10 @@ clients.
 
 Requests that arrive while earlier batches are in flight go into the next batch. This provides group
 commit without a timer.
+
+Cluster time is the replicated clock that measures leases, and advances only while there is a
+leader. A node's position in `--peers` is its Raft ID. Guarantee numbers refer to
+docs/guarantees.md.
 """
 
 from __future__ import annotations
@@ -378,6 +382,7 @@ class LockNode:
         return max(min(due, self._last_stamp_ms + STAMP_INTERVAL_MS), self._machine.now_ms + 1)
 
     def _propose_batch(self, requests: list[PendingRequest], cluster_ms: int) -> bool:
+        """Propose the requests as one log entry, and return whether the core accepted it."""
         commands = [request.command for request in requests]
         batch = Batch(cluster_ms, commands, self._config.lock_delay_ms, RULES_VERSION)
         result = self._core.propose([encode_batch(batch)])
@@ -606,6 +611,7 @@ class LockNode:
         return self._current_metrics().as_prometheus()
 
     def _current_metrics(self) -> Metrics:
+        """Update the gauges and the peer counters, and return the metrics."""
         metrics = self._metrics
         metrics.is_leader = int(self._is_leader)
         metrics.term = self._core.term

@@ -15,7 +15,7 @@ class CorruptStoreError(StoreError):
     """The stored data differs from what was written.
 
     The node must not start, because it may have acknowledged data that it no longer has. To repair
-    it, empty the data directory, remove the node from the cluster and add it again.
+    the node, empty its data directory, remove it from the cluster and add it again.
     """
 
 

@@ -17,8 +17,8 @@ STEP_PAUSE_S = 0.002  # The pause between steps, which gives requests priority.
 class SnapshotManager:
     """A scheduler that runs at most one snapshot writer and one snapshot reader.
 
-    Starting a new one replaces the previous one. `on_encoded(index, data)` is called for each
-    snapshot that is completed.
+    A new writer replaces the previous writer, and a new reader replaces the previous reader.
+    `on_encoded(index, data)` is called for each snapshot that has been encoded.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class SnapshotManager:
         self._index, self._reader = index, SnapshotReader(data)
 
     def read_step(self) -> tuple[int, LockMachine] | None:
-        """Decode one step. After the last step, return the index and the restored machine.
+        """Decode one step. Return the index and the machine after the last step, or else `None`.
 
         Raises:
             SnapshotError: This version cannot read the snapshot.
@@ -92,6 +92,7 @@ class SnapshotManager:
         self._dispose_step(dispose(machine))
 
     def _dispose_step(self, steps: Iterator[None]) -> None:
+        """Run one step, and schedule another unless the iterator is exhausted."""
         for _ in steps:
             self._loop.call_later(STEP_PAUSE_S, self._dispose_step, steps)
             return

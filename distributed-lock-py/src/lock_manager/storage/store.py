@@ -67,7 +67,7 @@ class Store:
     Attributes:
         store_id: A random ID that was generated when the store was created.
         restored: The Raft state that was loaded at startup.
-        peers: The identity first seen at each position.
+        peers: The identity of the node first seen at each position in `--peers`.
         moved: Whether the node's addresses have changed since it joined the cluster.
         backlog_bytes: The size of the payloads that are submitted but not yet durable.
     """
@@ -234,7 +234,7 @@ class Store:
     def _send_to_thread(self, item: Persist | PeerIdentity | _Checkpoint) -> None:
         """Queue an item for the writer thread, preceded by any pending inline writes."""
         if self._failed:
-            return  # The thread does not know that an inline commit failed, and would keep writing.
+            return  # The thread is unaware of a failed inline commit and would keep writing.
         items = [*self._inline_batch, item]
         self._inline_batch.clear()
         self._in_flight += len(items)
@@ -271,6 +271,7 @@ class Store:
             self._mean_commit_s = self._slow_commit_s / 2
 
     def _report_durable(self, seq: int, batch: Sequence[object]) -> None:
+        """Remove a committed batch from the backlog and call `on_durable`, unless `seq` is 0."""
         self.backlog_bytes -= sum(
             _payload_size(item) for item in batch if isinstance(item, Persist)
         )
@@ -378,6 +379,7 @@ class Store:
                 space_errors += 1
                 with self._condition:
                     self._queue.extendleft(reversed(batch))
+                # The amount freed doubles with each failure, up to 2**16 pages.
                 if space_errors == 1 or self._reserve.release(PAGE_BYTES << min(space_errors, 16)):
                     continue
                 with self._condition:
@@ -397,7 +399,10 @@ class Store:
     def _on_thread_progress(
         self, seq: int, batch: Sequence[object], is_saving_snapshot: bool, finished_count: int
     ) -> None:
-        """Handle a commit or checkpoint completed by the thread. Runs on the event loop."""
+        """Handle a commit or checkpoint completed by the thread. Runs on the event loop.
+
+        `seq` is 0 if no Raft write became durable.
+        """
         self._in_flight -= finished_count
         self._thread_is_saving = is_saving_snapshot
         self._thread_commits_left = max(0, self._thread_commits_left - 1)
@@ -499,7 +504,7 @@ class Store:
         self._wal_budget += secrets.randbelow(CHECKPOINT_AFTER_BYTES // 2)
 
 
-_DONE = object()
+_DONE = object()  # Marks the end of a snapshot job's steps.
 
 
 class _Checkpoint:

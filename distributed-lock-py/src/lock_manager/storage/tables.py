@@ -53,7 +53,10 @@ CREATE TABLE snapshot_chunks (
 
 
 def checksum(*values: int | str | bytes | None) -> int:
-    """Return the CRC-32 of a row's values, including their lengths to fix column boundaries."""
+    """Return the CRC-32 of a row's values.
+
+    The length of each value is included, so that moving bytes between columns changes the result.
+    """
     crc = 0
     for value in values:
         raw = value if isinstance(value, bytes) else repr(value).encode()
@@ -62,7 +65,7 @@ def checksum(*values: int | str | bytes | None) -> int:
 
 
 def entry_checksum(index: int, term: int, kind: int, payload: bytes, commits: int) -> int:
-    """Return the checksum of a log entry. This is a faster equivalent of `checksum`."""
+    """Return the checksum of a log entry. This serves the same purpose as `checksum`, faster."""
     return zlib.crc32(payload, zlib.crc32(b"%d %d %d %d" % (index, term, kind, commits)))
 
 

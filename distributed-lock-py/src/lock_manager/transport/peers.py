@@ -1,8 +1,10 @@
 """Connections to the other members of the cluster.
 
 Each pair of nodes has two links, one per direction, so a reply does not use the same link as its
-request. As in the simulation, a message may be dropped when its link is down or its send buffer is
-full. Messages are never corrupted, and they stay in order within one link.
+request. A message may be dropped when its link is down or its send buffer is full. Messages are
+never corrupted, and they stay in order within one link.
+
+A peer is identified by its position in `--peers`, which is also its Raft ID.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ The input methods return immediately, and no message from a peer makes them rais
 * `transfer` starts a leadership transfer.
 * `add`, `update` and `remove` change the membership, one change at a time.
 * `force_remove` recovers from the permanent loss of a majority.
-* `advance_stamp` sets the cluster time that the leader sends to its followers.
+* `advance_stamp` sets the cluster time (the lease clock) that the leader sends to its followers.
 * `snapshot_taken` allows the log to be compacted.
 
 After any input, the caller schedules one flush for the current event loop iteration:

@@ -5,7 +5,8 @@ from its flags, a majority of nodes that lost their disks would form a second cl
 remaining nodes still remembered the first. All initial members therefore agree on the first
 configuration. The node with the lowest ID is the coordinator:
 
-1. Every other node sends the coordinator a `BootstrapStatus` with its store ID.
+1. Every other node sends the coordinator a `BootstrapStatus` with its store ID, the random ID
+   of its data directory.
 2. Once all nodes are present, the coordinator writes a configuration that lists their store IDs as
    entry 1 of term 1, and sends it to them in a `BootstrapOffer`.
 3. Every node writes the same entry and reports it in its next `BootstrapStatus`.
@@ -95,6 +96,7 @@ def on_offer(state: RaftState, message: BootstrapOffer) -> None:
 
 def _coordinate(state: RaftState, bootstrap: BootstrapState) -> None:
     """Take the coordinator's next step, if the other nodes are ready for it."""
+    # Ignore statuses older than one election timeout, because their senders may have stopped.
     since_ms = state.now_ms - state.config.election_timeout_ms
     statuses = [
         message for received_ms, message in bootstrap.statuses.values() if received_ms >= since_ms

@@ -24,7 +24,7 @@ def commit_to(state: RaftState, index: int) -> None:
 
 
 def _stored_by(state: RaftState, index: int) -> tuple[int, ...]:
-    """Return the voters known to have the entry on disk. Only a leader knows any."""
+    """Return the voters known to have the entry on disk, or `()` if this node is not the leader."""
     leader_state = state.leader_state
     if leader_state is None:
         return ()
@@ -49,4 +49,4 @@ def on_configuration_committed(state: RaftState) -> None:
     )
     leader_id = state.leader_id
     if leader_id is not None and leader_id != state.me and configuration.get(leader_id) is None:
-        roles.suspect_leader(state)  # A removed leader steps down at this commit.
+        roles.suspect_leader(state)  # A removed leader steps down now, so campaign early.

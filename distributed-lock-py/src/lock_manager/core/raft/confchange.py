@@ -1,6 +1,7 @@
-"""Membership changes on the leader (§6 and chapter 4 of the thesis).
+"""Membership changes on the leader (§6 of the Raft paper, chapter 4 of Ongaro's thesis).
 
-See `membership` for the rules that make these changes safe.
+A learner is a member that receives the log but does not vote. See `membership` for the rules that
+make these changes safe.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ def promote_caught_up(state: RaftState, leader_state: LeaderState) -> None:
 def sync_peers(state: RaftState, leader_state: LeaderState) -> None:
     """Update the leader's progress trackers to match the configuration.
 
-    A removed peer is tracked until it has learned of its removal. If it is added again, its tracker
-    is reset, because it may return with an empty disk.
+    A removed peer is tracked until it has learned of its removal. If the peer is added again, its
+    tracker is reset, because the peer may return with an empty disk.
     """
     members = {member.node_id for member in state.members.configuration.members} - {state.me}
     for peer in sorted(members):

@@ -133,11 +133,12 @@ class RaftCore:
             replication.heartbeat(state, leader_state)
 
     def _has_lost_quorum(self, leader_state: LeaderState) -> bool:
-        """Return whether the leader must step down under CheckQuorum (thesis §6.2).
+        """Return whether the leader must step down because it cannot reach a majority.
 
-        A silent follower may wait for up to two election timeouts before it campaigns. Stepping
-        down sooner would only disrupt a busy cluster, so silent peers get two timeouts. Peers whose
-        connection is broken get one.
+        This is the CheckQuorum rule (§6.2 of Ongaro's thesis). A silent follower may wait for up to
+        two election timeouts before it campaigns. Stepping down sooner would only disrupt a busy
+        cluster, so a silent peer counts as reachable for two timeouts. A peer whose connection is
+        broken counts as reachable for one timeout.
         """
         state = self.state
         timeout = state.config.election_timeout_ms
@@ -183,7 +184,7 @@ class RaftCore:
         while state.deferred and state.deferred[0][0] <= seq:
             message = state.deferred.popleft()[1]
             if message.term != state.term:
-                continue  # The message belongs to an earlier term.
+                continue  # Drop a message from an earlier term.
             if isinstance(message, VoteReply) and message.to == state.me:
                 election.on_vote_reply(state, message)
             else:
@@ -413,7 +414,7 @@ class RaftCore:
     def progress(self) -> list[PeerProgress]:
         """Return the replication progress of each peer.
 
-        The list is empty unless this node leads.
+        The list is empty unless this node is the leader.
         """
         leader_state = self.state.leader_state
         if leader_state is None:

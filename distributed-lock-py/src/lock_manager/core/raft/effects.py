@@ -183,7 +183,7 @@ class PeerLostEntries(msgspec.Struct, frozen=True, tag=True):
     """
 
     sender: int
-    acknowledged: int
+    acknowledged: int  # The index of the last entry that the peer had acknowledged.
     remaining: int  # An upper bound on the last entry that the peer still has.
 
 
@@ -201,7 +201,8 @@ class CommitAdvanced(msgspec.Struct, frozen=True, tag=True):
 class EntriesAppended(msgspec.Struct, frozen=True, tag=True):
     """This follower appended the leader's entries. Emitted only with `RaftConfig.explain`.
 
-    The logs matched at `after`. `replaced` is the first conflicting index that was overwritten.
+    The logs matched at `after`, and `last` is the index of the last appended entry. `replaced` is
+    the first conflicting index that was overwritten, or `None` if there was no conflict.
     """
 
     leader_id: int
@@ -257,7 +258,7 @@ class Effects(msgspec.Struct, kw_only=True):
     persist: Persist | None = None
     # Replace the whole state machine with this snapshot before applying `committed`.
     restore: Snapshot | None = None
-    # Entries to apply in order. Each index is delivered exactly once per incarnation, including
+    # Entries to apply in order. Each index is delivered exactly once per run of the node, including
     # NOOP and CONFIGURATION entries, which the state machine skips. One drain returns at most
     # `max_apply_entries`, and `has_effects` stays true while there are more.
     committed: list[LogEntry] = []

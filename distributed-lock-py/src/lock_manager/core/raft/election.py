@@ -1,4 +1,4 @@
-"""Leader election (§5.2 and §5.4.1) and PreVote (§9.6 of the thesis)."""
+"""Leader election (§5.2 and §5.4.1 of the Raft paper) and PreVote (§9.6 of Ongaro's thesis)."""
 
 from __future__ import annotations
 
@@ -62,7 +62,10 @@ def start_election(state: RaftState, *, transfer: bool) -> None:
 
 
 def _forget_leader(state: RaftState) -> tuple[int | None, int | None]:
-    """Clear the current leader, and return its ID and how long it has been silent."""
+    """Clear the current leader, and return its ID and the milliseconds since its last message.
+
+    The ID is `None` if there was no leader. The time is also `None` if the connection broke.
+    """
     leader_id, last_contact_ms = state.leader_id, state.follower_state.last_contact_ms
     state.follower_state = FollowerState(state.commit_index)
     roles.set_leader(state, None)
@@ -92,9 +95,9 @@ def on_request_vote(state: RaftState, request: RequestVote) -> None:
     A node grants at most one vote per term, and only to a candidate whose log is at least as up to
     date as its own (§5.4.1).
 
-    A node that has recently heard from a leader denies pre-votes. With CheckQuorum, it also denies
-    real votes without adopting their term (§6). This is safe because a leader that has lost its
-    majority steps down by itself.
+    A node that has recently heard from a leader denies pre-votes. With `check_quorum`, it also
+    denies real votes without adopting their term (§6). This is safe because that setting makes a
+    leader step down when it has lost its majority.
     """
     protects_leader = state.config.pre_vote if request.pre_vote else state.config.check_quorum
     if protects_leader and state.has_active_leader and not request.transfer:

@@ -1,8 +1,8 @@
-"""The follower's side of log replication (§5.3).
+"""The follower's side of log replication (§5.3 of the Raft paper).
 
-A follower acknowledges entries only once they are on disk. Heartbeats and read rounds do not depend
-on the disk, so it replies to them immediately and reports the part of the matching log that is
-already durable.
+A follower acknowledges entries only once they are on disk. Heartbeats and read rounds (the
+leadership checks for linearizable reads) do not depend on the disk. The follower therefore replies
+to them immediately, and reports the part of the matching log that is already durable.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def on_append(state: RaftState, append: AppendEntries) -> None:
 def acknowledge(state: RaftState, *, force: bool) -> None:
     """Send the leader the last index that both matches its log and is durable.
 
-    Unless `force` is set, do so only if an acknowledgment was waiting for the disk.
+    Unless `force` is set, send nothing if no acknowledgment was waiting for the disk.
     """
     follower_state = state.follower_state
     if state.leader_id is None or state.leader_state is not None:

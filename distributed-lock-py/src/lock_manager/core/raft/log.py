@@ -1,8 +1,8 @@
 """The in-memory Raft log, which also tracks what is durable and what must be written next.
 
 Terms never decrease along the log, so it records the index at which each term starts. Looking up
-the term of an index or computing a conflict hint (§5.3) is then a binary search over terms instead
-of a scan over entries.
+the term of an index or computing a conflict hint (§5.3 of the Raft paper) is then a binary search
+over terms instead of a scan over entries.
 
     ... compacted ... | ... synced ... | ... not yet synced ... |
                  base_index      durable_index             last_index
@@ -56,6 +56,7 @@ class RaftLog:
         self.durable_seq = 0  # The sequence number of the last synced write.
         # Writes in flight, as (seq, the last index that the write makes durable).
         self._writes: deque[tuple[int, int]] = deque()
+        # The changes that the next write must contain. None means no truncation or compaction.
         self._unsaved_from = self.base_index + 1
         self._truncate_from: int | None = None
         self._compact_to: int | None = None
@@ -231,6 +232,7 @@ class RaftLog:
             self.durable_index = max(self.durable_index, last_index)
 
     def _clamp_durable(self, index: int) -> None:
+        """Cap the durable index at `index`, both now and for the writes that are in flight."""
         self.durable_index = min(self.durable_index, index)
         if self._writes and self._writes[-1][1] > index:
             self._writes = deque((seq, min(last, index)) for seq, last in self._writes)

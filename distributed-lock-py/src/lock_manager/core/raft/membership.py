@@ -1,12 +1,14 @@
-"""Cluster configurations and their history in the log (§6 and chapter 4 of the thesis).
+"""Cluster configurations and their history in the log.
+
+See §6 of the Raft paper and chapter 4 of Ongaro's thesis.
 
 A configuration takes effect as soon as it is appended, and is rolled back if its entry is
 truncated.
 
 Each change adds or removes a single server, so any majority of the old configuration overlaps any
 majority of the new one. A change is allowed only after the previous change is committed. The
-leader's own no-op must be committed too, which avoids the bug that Ongaro reported on the raft-dev
-list in 2015.
+no-op entry that starts the leader's term must be committed too, which avoids the bug that Ongaro
+reported on the raft-dev list in 2015.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ class ConfigurationHistory:
         self, bootstrap: Configuration, snapshot: Snapshot, entries: Iterable[LogEntry]
     ) -> None:
         first = snapshot.configuration if snapshot.index else bootstrap
+        # Each configuration, with the log index at which it takes effect.
         self._history: list[tuple[int, Configuration]] = [(snapshot.index, first)]
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION:

@@ -111,8 +111,8 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     last_index: Count
     last_term: Count
     pre_vote: bool = False
-    # The leader requested this election, so voters must not deny it on the leader's behalf
-    # (thesis §3.10).
+    # Whether the leader requested this election. If so, voters must not deny their vote on the
+    # grounds that a leader is active (thesis §3.10).
     transfer: bool = False
 
 
@@ -143,7 +143,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     entries: tuple[LogEntry, ...] = ()
     commit: Count = 0
     read_round: Count = 0  # The leader's latest ReadIndex round, which the reply echoes.
-    stamp_ms: Count = 0  # Cluster time, which Raft only carries (guarantee 8).
+    stamp_ms: Count = 0  # The leader's lease clock. Raft only passes it on (guarantee 8).
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=4):

@@ -14,8 +14,8 @@ def majority_value(values: Iterable[int]) -> int:
     """Return the largest value that a majority has reached, or 0 if there are no voters.
 
     `values` has one element per voter. Applied to match indexes, this gives the highest index that
-    may be committed. It also finds the last confirmed read round and the last time at which a
-    majority was in contact.
+    may be committed. The leader also applies it to the numbers of its ReadIndex rounds, and to the
+    times of its last contact with each voter.
     """
     ordered = sorted(values, reverse=True)
     return ordered[len(ordered) // 2] if ordered else 0

@@ -1,9 +1,11 @@
-"""Linearizable reads without a log entry (ReadIndex; §8 and thesis §6.4).
+"""Linearizable reads without a log entry (ReadIndex).
+
+See §8 of the Raft paper and §6.4 of Ongaro's thesis.
 
 After a read arrives, the leader records its commit index and has a majority confirm that it is
 still the leader. Every write that was acknowledged before the read is then at or below the recorded
-index, so the read can be served once that index is applied. One round confirms all reads that were
-waiting when it started.
+index, so the read can be served once that index is applied. Each such confirmation is a numbered
+round, which covers all reads that were waiting when it started.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The leader's side of log replication (§5.3 and §5.4.2).
+"""The leader's side of log replication (§5.3 and §5.4.2 of the Raft paper).
 
-Proposing an entry does not send it. Instead, `flush` runs once per drain and sends each peer
-everything that has accumulated, in as few messages as the limits allow. Batches therefore grow with
-the load, without a timer.
+Proposing an entry does not send it. Instead, `flush` runs once per `RaftCore.drain` and sends each
+peer everything that has accumulated, in as few messages as the limits allow. Batches therefore grow
+with the load, without a timer.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def flush(state: RaftState, leader_state: LeaderState) -> None:
     for peer, progress in leader_state.peers.items():
         send_entries(state, leader_state, peer, progress)
         # If the leader or the peer is leaving the cluster, there may be no later message to carry
-        # the commit index.
+        # the commit index, so send it immediately.
         eager = state.config.eager_commit or leader_state.resigning or peer in leader_state.leaving
         if progress.sent_round < leader_state.read_round or _needs_update(
             state, progress, eager=eager
@@ -125,7 +125,7 @@ def send_entries(
         prev_index = progress.next_index - 1
         prev_term = log.term_at(prev_index)
         if prev_term is None:
-            break
+            break  # The previous entry is compacted, so the peer needs the snapshot.
         entries, size = log.batch(
             progress.next_index, config.max_message_entries, config.max_message_bytes
         )
@@ -213,8 +213,8 @@ def on_append_reply(state: RaftState, reply: AppendReply) -> None:
         hint_index = state.log.last_index_not_above(hint_index, reply.hint_term)
     progress.start_probing(hint_index + 1)
     if hint_index < progress.match_index:
-        # An immediate retry would be rejected again in a tight loop, so wait for the next
-        # heartbeat.
+        # The peer lacks entries that it acknowledged. An immediate retry would be rejected again in
+        # a tight loop, so wait for the next heartbeat.
         progress.probe_sent = True
         progress.indexes_at_last_send = (state.log.last_index, state.commit_index)
         state.notifications.append(PeerLostEntries(reply.sender, progress.match_index, hint_index))

@@ -1,4 +1,4 @@
-"""Transitions between roles (figure 4, extended with PreVote and CheckQuorum)."""
+"""Transitions between roles (figure 4 of the Raft paper, plus PreVote and CheckQuorum)."""
 
 from __future__ import annotations
 
@@ -98,8 +98,8 @@ def suspect_leader(state: RaftState) -> None:
     """Schedule an early election because the leader has probably gone.
 
     This happens when the leader's connection breaks or the leader is removed. The node also stops
-    denying votes on the leader's behalf. All followers see the event at the same time, so their
-    elections are staggered by node ID to avoid a split vote.
+    treating the leader as active, so it may grant votes again. All followers see the event at the
+    same time, so their elections are staggered by node ID to avoid a split vote.
     """
     state.follower_state.last_contact_ms = None
     spacing = state.config.reset_campaign_ms

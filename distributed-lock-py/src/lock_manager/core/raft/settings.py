@@ -10,12 +10,13 @@ from lock_manager.core.raft.messages import Configuration, HardState, LogEntry, 
 class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The limits and timeouts of a Raft core.
 
-    Times use the same unit as the core's `now_ms`. In scenarios, that unit is a tick.
+    Times use the same unit as the core's `now_ms`. In the scenario tests, that unit is a tick.
     """
 
     node_id: int
-    # The members listed in the flags, used only while the store has no configuration. It is empty
-    # on a node that is waiting to be added (--join), so that node never campaigns.
+    # The members listed in the flags, used only while the store has no configuration. This
+    # configuration is empty on a node that is waiting to be added (--join), so that such a node
+    # never campaigns.
     bootstrap: Configuration
     # This node's name and store ID. If set, a node with an empty store runs the protocol in
     # bootstrap.py with the members above. If None, `bootstrap` takes effect immediately.
@@ -26,8 +27,8 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     check_quorum: bool = True
     # A killed process resets its connections, so followers campaign early when the connection to
     # the leader breaks. The voter with the lowest ID goes first, and each further voter waits this
-    # much longer to avoid a split vote. If None, a follower waits for its normal timeout and only
-    # stops denying votes on the leader's behalf.
+    # much longer to avoid a split vote. If None, a follower waits for its normal timeout, but may
+    # already vote for other candidates.
     reset_campaign_ms: int | None = 40
     # Flow control for each peer: limits on unacknowledged appends and on the size of one message.
     max_inflight_messages: int = 64
@@ -40,8 +41,8 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_apply_entries: int = 1024  # The most committed entries that one drain returns.
     max_snapshot_bytes: int = 2 << 30  # Larger snapshots from a peer are ignored.
     # Whether to send a new commit index immediately. Otherwise it goes with the next entries or
-    # heartbeat, which halves the messages in a lightly loaded cluster and only makes followers
-    # apply entries later.
+    # heartbeat. That halves the messages in a lightly loaded cluster, at the cost of followers
+    # applying entries later.
     eager_commit: bool = False
     # Whether to emit notifications for individual appends and commits, for teaching.
     explain: bool = False

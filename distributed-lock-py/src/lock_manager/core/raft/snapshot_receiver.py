@@ -1,4 +1,4 @@
-"""Receiving and installing a snapshot on a follower (§7)."""
+"""Receiving and installing a snapshot on a follower (§7 of the Raft paper)."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ def on_install_snapshot(state: RaftState, chunk: InstallSnapshot) -> None:
     """Store a chunk if it is the next one, and install the snapshot once it is complete."""
     max_bytes = state.config.max_snapshot_bytes
     if chunk.term < state.term:
+        # The term in the rejection makes the stale leader step down.
         follower.reject(state, chunk.sender, prev_index=0, read_round=0)
         return
     if state.leader_state is not None:
@@ -31,6 +32,7 @@ def on_install_snapshot(state: RaftState, chunk: InstallSnapshot) -> None:
         state.follower_state.latest_read_round, chunk.read_round
     )
     if chunk.index <= state.commit_index:
+        # This node has already committed everything in the snapshot, so it only acknowledges.
         follower.acknowledge(state, force=True)
         return
     incoming = _add_chunk(state, chunk)

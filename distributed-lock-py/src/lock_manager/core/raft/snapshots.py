@@ -1,4 +1,4 @@
-"""Sending a snapshot from the leader, one chunk at a time (§7).
+"""Sending a snapshot from the leader, one chunk at a time (§7 of the Raft paper).
 
 The protocol is stop-and-wait. The leader sends a chunk, and the follower replies with the number of
 bytes that it has, which is the offset of the next chunk. A lost chunk is sent again with the next

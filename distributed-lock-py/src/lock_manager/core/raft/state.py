@@ -65,7 +65,7 @@ class LeaderState:
         self.transfer_deadline = 0
         self.uncommitted_bytes = 0
         # Removed peers that do not know yet that their removal is committed, each with the time at
-        # which the leader stops trying to notify it.
+        # which the leader stops trying to notify that peer.
         self.leaving: dict[int, int] = {}
         self.resigning = False  # Whether this node's own removal is committed.
 
@@ -102,7 +102,7 @@ class FollowerState:
         self.ack_due = False  # Whether an acknowledgment is waiting for the disk.
         self.latest_read_round = 0  # The leader's latest ReadIndex round, echoed in replies.
         self.incoming: IncomingSnapshot | None = None
-        self.has_yielded = False  # Whether this node has already yielded to another candidate.
+        self.has_yielded = False  # Whether this node has postponed its election for another node.
 
 
 class BootstrapState:
@@ -201,13 +201,13 @@ class RaftState:
         self.term = restored.hard_state.term
         self.voted_for = restored.hard_state.voted_for
         self.hard_state_unsaved = False
-        self.hard_state_seq = 0  # The write that contains the current term and vote.
+        self.hard_state_seq = 0  # The `seq` of the write that contains the current term and vote.
 
         self.role = Role.FOLLOWER
         self.leader_id: int | None = None
         self.commit_index = restored.snapshot.index
         self.delivered_index = restored.snapshot.index
-        self.stamp_ms = 0  # The latest cluster time that a leader has reported.
+        self.stamp_ms = 0  # The latest cluster time (the lease clock) that a leader has reported.
         self.stamp_term = 0  # The term of the leader that reported stamp_ms.
         self.votes: dict[int, bool] = {}
         self.leader_state: LeaderState | None = None
@@ -223,7 +223,8 @@ class RaftState:
         self.snapshot_to_restore: Snapshot | None = (
             restored.snapshot if restored.snapshot.index else None
         )
-        # Messages that depend on the term and vote, each with the write that it must wait for.
+        # Messages that depend on the term and vote, each with the `seq` of the write that must be
+        # durable before the message is sent.
         self.deferred: deque[tuple[int, Message]] = deque()
 
     # Basic updates
@@ -231,9 +232,9 @@ class RaftState:
     def update_stamp(self, stamp_ms: int) -> None:
         """Record the cluster time reported by the current term's leader.
 
-        The new value replaces one from an earlier term, even if that was higher. A partitioned
-        leader, possibly this node, keeps advancing its clock without its successor's knowledge.
-        Continuing from that time would expire the successor's leases early.
+        The new value replaces a value from an earlier term, even if the old value was higher. A
+        partitioned leader, possibly this node, keeps advancing its clock without its successor's
+        knowledge. Continuing from that time would expire the successor's leases early.
         """
         known_ms = self.stamp_ms if self.stamp_term == self.term else 0
         self.stamp_ms, self.stamp_term = max(known_ms, stamp_ms), self.term

@@ -75,11 +75,12 @@ class Progress:
         # The last index and the size of each unacknowledged message.
         self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
-        # The latest ReadIndex rounds that the peer has echoed and that were sent to it.
+        # The latest ReadIndex round that the peer has echoed, and the latest one sent to it.
         self.acked_round = 0
         self.sent_round = 0
         # The highest commit index that the peer can learn from the last message.
         self.sent_commit = 0
+        # In SNAPSHOT: what is being sent, the next chunk's offset, and whether that chunk was sent.
         self.snapshot: Snapshot | None = None
         self.chunk_offset = 0
         self.chunk_sent = False
@@ -109,7 +110,7 @@ class Progress:
         self.inflight_bytes += size
 
     def record_match(self, match_index: int) -> bool:
-        """Record that the logs match up to `match_index`, and return whether that is an advance."""
+        """Record that the logs match up to `match_index`, and return whether that index is new."""
         advanced = match_index > self.match_index
         if advanced:
             self.match_index = match_index

@@ -1,4 +1,4 @@
-"""Leadership transfer (§3.10 of the thesis)."""
+"""Leadership transfer (§3.10 of Ongaro's Raft thesis)."""
 
 from __future__ import annotations
 
