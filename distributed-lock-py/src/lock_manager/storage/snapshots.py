@@ -60,7 +60,7 @@ class SnapshotManager:
             return
         # Joining the parts is slow, but bytes.join releases the GIL, so a thread can do it.
         joined = self._loop.run_in_executor(None, b"".join, writer.parts())
-        joined.add_done_callback(lambda done: self._finish_writing(writer, done.result()))
+        joined.add_done_callback(lambda future: self._finish_writing(writer, future.result()))
 
     def _finish_writing(self, writer: SnapshotWriter, data: bytes) -> None:
         if self._writer is writer:
