@@ -103,7 +103,7 @@ async def serve(
         client_ssl=tls.client if tls else None,
         slow_motion=config.classroom,
     )
-    stop = process.create_stop_event()
+    stop_event = process.create_stop_event()
     max_connections = process.raise_descriptor_limit()
     peer_proxy = PeerProxy(node.peer_urls, tls.client if tls else None)
     max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
@@ -144,19 +144,19 @@ async def serve(
         config, raft_socket.getsockname()[0], http_socket.getsockname()[0]
     ):
         log.warning("%s", warning)
-    stopping = asyncio.ensure_future(stop.wait())
-    await asyncio.wait((stopping, node.halted), return_when=asyncio.FIRST_COMPLETED)
-    stopping.cancel()
-    code = 0
+    stop_task = asyncio.ensure_future(stop_event.wait())
+    await asyncio.wait((stop_task, node.halted), return_when=asyncio.FIRST_COMPLETED)
+    stop_task.cancel()
+    exit_code = 0
     if node.halted.done():
-        code, reason = node.halted.result()
-        log.log(logging.CRITICAL if code else logging.WARNING, "halting: %s", reason)
+        exit_code, reason = node.halted.result()
+        log.log(logging.CRITICAL if exit_code else logging.WARNING, "halting: %s", reason)
     else:
         log.info("stopping")
     try:
         async with asyncio.timeout(STOP_TIMEOUT_S):
             # After a fault, skip the steps that need a working node and store.
-            if not code:
+            if not exit_code:
                 await node.stop()
             events.close()
             await peer_proxy.close()
@@ -164,12 +164,12 @@ async def serve(
             # them.
             await links.stop()
             await asyncio.gather(client_server.stop(1.0), peer_server.stop(1.0))
-            if not code:
+            if not exit_code:
                 await store.close()
     except TimeoutError:
         log.warning("timed out waiting for open requests during shutdown")
     log.info("stopped")
-    return code
+    return exit_code
 
 
 def enable_tcp_keepalive(sock: socket.socket) -> None:

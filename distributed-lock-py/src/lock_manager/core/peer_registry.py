@@ -75,8 +75,8 @@ class PeerRegistry:
         A removed member's name is stored, so that `former_position` can find it later. A newly
         added member may have a new store, so any old binding of its position is cleared.
         """
-        previous = self._configuration
-        for old_member in previous.members:
+        previous_configuration = self._configuration
+        for old_member in previous_configuration.members:
             if (
                 configuration.get(old_member.node_id) is None
                 and old_member.node_id != self._me.position
@@ -87,11 +87,11 @@ class PeerRegistry:
                     )
                 )
         self._configuration = configuration
-        if not previous.members:
+        if not previous_configuration.members:
             return
         for member in configuration.members:
             position = member.node_id
-            previous_member = previous.get(position)
+            previous_member = previous_configuration.get(position)
             if previous_member is None and position in self._bindings:
                 self._store_binding(PeerIdentity(position, "", ""))
             if previous_member is None or _addresses(previous_member) != _addresses(member):

@@ -193,7 +193,7 @@ class LockNode:
 
     def on_messages(self, position: int, messages: Sequence[Message]) -> None:
         """Handle a batch of messages from the peer at `position`."""
-        now = self._now_ms()
+        now_ms = self._now_ms()
         if (
             self._core.is_bootstrapping
             and self.links is not None
@@ -204,7 +204,7 @@ class LockNode:
             # bootstrapping.
             messages = [message for message in messages if not isinstance(message, BootstrapStatus)]
         for message in messages:
-            self._core.step(message, now)
+            self._core.step(message, now_ms)
         self._flush()
 
     def on_peers_unreachable(self) -> None:
@@ -261,9 +261,9 @@ class LockNode:
 
     def _on_timer(self) -> None:
         self._timer = None
-        now = self._now_ms()
-        if now >= self._core.next_deadline_ms:
-            self._core.tick(now)
+        now_ms = self._now_ms()
+        if now_ms >= self._core.next_deadline_ms:
+            self._core.tick(now_ms)
             self._record_members()
         self._wake()
 
@@ -327,8 +327,8 @@ class LockNode:
                 self._on_notification(notification)
             self._unapplied.extend(effects.committed)
             self._catch_up(deadline_s)
-            for ready in effects.reads_ready:
-                self._reads.confirm(ready.read_id, ready.index)
+            for ready_read in effects.reads_ready:
+                self._reads.confirm(ready_read.read_id, ready_read.index)
             self._reads.serve(self._applied_index)
             for read_id in effects.reads_rejected:
                 self._reads.reject(read_id, self.admin.not_leader_error())
@@ -351,8 +351,8 @@ class LockNode:
             requests = self._proposals.take_batch()
             if requests and not self._propose_batch(requests, cluster_ms):
                 return
-        due = self._empty_batch_due_ms()
-        if due is not None and cluster_ms >= due:
+        due_ms = self._empty_batch_due_ms()
+        if due_ms is not None and cluster_ms >= due_ms:
             self._propose_batch([], cluster_ms)
 
     def _may_propose(self) -> bool:
@@ -376,10 +376,10 @@ class LockNode:
 
         Return `None` if no deadline is pending or a batch in flight will advance time anyway.
         """
-        due = self._machine.next_due_ms()
-        if due is None or self._proposals.batches_in_flight or self._core.is_transferring:
+        due_ms = self._machine.next_due_ms()
+        if due_ms is None or self._proposals.batches_in_flight or self._core.is_transferring:
             return None
-        return max(min(due, self._last_stamp_ms + STAMP_INTERVAL_MS), self._machine.now_ms + 1)
+        return max(min(due_ms, self._last_stamp_ms + STAMP_INTERVAL_MS), self._machine.now_ms + 1)
 
     def _propose_batch(self, requests: list[PendingRequest], cluster_ms: int) -> bool:
         """Propose the requests as one log entry, and return whether the core accepted it."""
@@ -509,18 +509,20 @@ class LockNode:
     # Timer
 
     def _set_timer(self) -> None:
-        when_s = self._core.next_deadline_ms / 1000
+        deadline_s = self._core.next_deadline_ms / 1000
         if self._is_leader:
-            due = self._empty_batch_due_ms()
-            if due is not None:
-                when_s = min(when_s, self._loop.time() + max(0, due - self._clock.now_ms) / 1000)
+            due_ms = self._empty_batch_due_ms()
+            if due_ms is not None:
+                deadline_s = min(
+                    deadline_s, self._loop.time() + max(0, due_ms - self._clock.now_ms) / 1000
+                )
         if self._timer is not None:
-            if self._timer_at_s <= when_s:
+            if self._timer_at_s <= deadline_s:
                 return  # The existing timer fires first, and its flush sets the timer again.
             self._timer.cancel()
-        self._timer_at_s = when_s
+        self._timer_at_s = deadline_s
         # Add half a millisecond, so that the truncated time in _now_ms has reached the deadline.
-        self._timer = self._loop.call_at(when_s + 0.0005, self._on_timer)
+        self._timer = self._loop.call_at(deadline_s + 0.0005, self._on_timer)
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
@@ -566,8 +568,10 @@ class LockNode:
         lock = self._machine.table.locks.get(lock_name)
         if lock is None:
             return False
-        holders = len(lock.holders) if isinstance(lock.holders, dict) else 1
-        return holders + len(lock.queue or ()) + len(lock.conversions or ()) > LARGE_LOCK_CLIENTS
+        holder_count = len(lock.holders) if isinstance(lock.holders, dict) else 1
+        return (
+            holder_count + len(lock.queue or ()) + len(lock.conversions or ()) > LARGE_LOCK_CLIENTS
+        )
 
     def state_and_time(self) -> tuple[LockMachine, int]:
         """Return the state machine, which must not be modified, and the cluster time."""
@@ -579,7 +583,7 @@ class LockNode:
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
-        leader_id, leader = self._leader()
+        leader_id, leader = self._leader_name_and_url()
         connected = self.links.connected if self.links is not None else frozenset()
         return {
             **raft_status(self._core),
@@ -604,13 +608,13 @@ class LockNode:
 
     def metrics_json(self) -> dict[str, object]:
         """Return the metrics as a JSON object."""
-        return self._current_metrics().as_json()
+        return self._refresh_metrics().as_json()
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
-        return self._current_metrics().as_prometheus()
+        return self._refresh_metrics().as_prometheus()
 
-    def _current_metrics(self) -> Metrics:
+    def _refresh_metrics(self) -> Metrics:
         """Update the gauges and the peer counters, and return the metrics."""
         metrics = self._metrics
         metrics.is_leader = int(self._is_leader)
@@ -653,7 +657,7 @@ class LockNode:
         reason = no_leader_reason(self._core, self._directory, unreachable)
         return reason or ("this node's disk is full" if self._disk_full else "")
 
-    def _leader(self) -> tuple[str | None, str | None]:
+    def _leader_name_and_url(self) -> tuple[str | None, str | None]:
         return self._directory.leader(self._core.configuration, self._core.leader_id)
 
 

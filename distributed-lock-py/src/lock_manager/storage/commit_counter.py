@@ -62,15 +62,15 @@ class CommitCounter:
 def read_commit_count(path: Path) -> int | None:
     """Return the count stored in the directory `path`, or `None` if it cannot be read."""
     try:
-        raw = (path / FILE_NAME).read_bytes()
+        record = (path / FILE_NAME).read_bytes()
     except OSError:
         return None
-    if len(raw) != _RECORD.size or _RECORD.unpack(raw)[1] != zlib.crc32(raw[:8]):
+    if len(record) != _RECORD.size or _RECORD.unpack(record)[1] != zlib.crc32(record[:8]):
         return None
-    commits: int = _RECORD.unpack(raw)[0]
+    commits: int = _RECORD.unpack(record)[0]
     return commits
 
 
 def _encode_record(commits: int) -> bytes:
-    number = commits.to_bytes(8, "big")
-    return _RECORD.pack(commits, zlib.crc32(number))
+    count_bytes = commits.to_bytes(8, "big")
+    return _RECORD.pack(commits, zlib.crc32(count_bytes))

@@ -50,22 +50,22 @@ class DiskReserve:
         usage = shutil.disk_usage(self._directory)
         threshold = min(LOW_SPACE_BYTES, usage.total // LOW_SPACE_DIVISOR)
         # Use a local variable, because the writer thread may set is_full concurrently.
-        full = self.is_full = usage.free < (
+        is_full = self.is_full = usage.free < (
             threshold * RECOVERY_FACTOR if self.is_full else threshold
         )
-        if not full and self._reserved_bytes() < threshold // RESERVE_DIVISOR:
+        if not is_full and self._reserved_bytes() < threshold // RESERVE_DIVISOR:
             _allocate(self._reserve_file, threshold // RESERVE_DIVISOR)
-        return full
+        return is_full
 
     def release(self, size: int) -> bool:
         """Free up to `size` bytes of the reserve. Return false if it was already empty."""
         self.is_full = True
         try:
-            reserved = self._reserved_bytes()
-            os.truncate(self._reserve_file, max(0, reserved - size))
+            reserved_bytes = self._reserved_bytes()
+            os.truncate(self._reserve_file, max(0, reserved_bytes - size))
         except OSError:
             return False
-        return reserved > 0
+        return reserved_bytes > 0
 
     def release_for_startup(self) -> None:
         """Free the small amount of space that SQLite needs even to read, if necessary."""

@@ -59,8 +59,8 @@ class SnapshotManager:
             self._loop.call_later(STEP_PAUSE_S, self._write_step, writer)
             return
         # Joining the parts is slow, but bytes.join releases the GIL, so a thread can do it.
-        joined = self._loop.run_in_executor(None, b"".join, writer.parts())
-        joined.add_done_callback(lambda future: self._finish_writing(writer, future.result()))
+        join_future = self._loop.run_in_executor(None, b"".join, writer.parts())
+        join_future.add_done_callback(lambda future: self._finish_writing(writer, future.result()))
 
     def _finish_writing(self, writer: SnapshotWriter, data: bytes) -> None:
         if self._writer is writer:

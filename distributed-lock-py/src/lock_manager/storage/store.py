@@ -418,7 +418,7 @@ class Store:
         """
         saved_state, snapshot_job = self._state.copy(), self._snapshot_job
         try:
-            return self._transact(batch)
+            return self._run_transaction(batch)
         except sqlite3.Error as error:
             if not is_out_of_space(error, self._data_dir.path / FILE_NAME):
                 raise
@@ -430,7 +430,7 @@ class Store:
             )
             raise DiskFullError(str(error)) from error
 
-    def _transact(self, batch: Sequence[Persist | PeerIdentity]) -> int:
+    def _run_transaction(self, batch: Sequence[Persist | PeerIdentity]) -> int:
         seq = 0
         connection = self._connection
         write = batch[0] if len(batch) == 1 else None
@@ -520,8 +520,8 @@ class _SnapshotJob(NamedTuple):
 
 
 def _is_single_append(write: Persist) -> bool:
-    other = (write.hard_state, write.snapshot, write.truncate_from, write.compact_to)
-    return len(write.entries) == 1 and other == (None, None, None, None)
+    other_fields = (write.hard_state, write.snapshot, write.truncate_from, write.compact_to)
+    return len(write.entries) == 1 and other_fields == (None, None, None, None)
 
 
 def _payload_size(write: Persist) -> int:

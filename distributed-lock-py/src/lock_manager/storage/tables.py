@@ -131,7 +131,9 @@ def apply(connection: sqlite3.Connection, state: StoreState, write: Persist) -> 
         if write.entries[0].index != state.last_index + 1:
             raise ValueError(f"entry {write.entries[0].index} does not follow {state.last_index}")
         commits = state.commits + 1
-        connection.executemany(INSERT_ENTRY, [_row(entry, commits) for entry in write.entries])
+        connection.executemany(
+            INSERT_ENTRY, [_entry_row(entry, commits) for entry in write.entries]
+        )
         state.last_index = write.entries[-1].index
 
 
@@ -142,12 +144,12 @@ def append(connection: sqlite3.Connection, state: StoreState, entry: LogEntry) -
     """Append one entry in its own transaction. No other transaction may be open."""
     if entry.index != state.last_index + 1:
         raise ValueError(f"entry {entry.index} does not follow {state.last_index}")
-    connection.execute(INSERT_ENTRY, _row(entry, state.commits + 1))
+    connection.execute(INSERT_ENTRY, _entry_row(entry, state.commits + 1))
     state.commits += 1
     state.last_index = entry.index
 
 
-def _row(entry: LogEntry, commits: int) -> tuple[int, int, int, bytes, int, int]:
+def _entry_row(entry: LogEntry, commits: int) -> tuple[int, int, int, bytes, int, int]:
     index, term, kind, payload = entry.index, entry.term, entry.kind, entry.payload
     return index, term, kind, payload, commits, entry_checksum(index, term, kind, payload, commits)
 
@@ -170,25 +172,25 @@ def snapshot_steps(connection: sqlite3.Connection, snapshot: Snapshot) -> Iterat
     index = snapshot.index
     connection.execute("DELETE FROM snapshot_chunks WHERE log_index = ?", (index,))
     view = memoryview(snapshot.data)
-    starts = range(0, len(view), SNAPSHOT_CHUNK_BYTES)
-    for number, start in enumerate(starts):
+    chunk_offsets = range(0, len(view), SNAPSHOT_CHUNK_BYTES)
+    for number, start in enumerate(chunk_offsets):
         data = bytes(view[start : start + SNAPSHOT_CHUNK_BYTES])
         connection.execute(
             "INSERT INTO snapshot_chunks VALUES (?, ?, ?, ?)",
             (index, number, data, checksum(index, number, data)),
         )
         yield
-    row = (index, snapshot.term, msgspec.msgpack.encode(snapshot.configuration), len(starts))
+    row = (index, snapshot.term, msgspec.msgpack.encode(snapshot.configuration), len(chunk_offsets))
     connection.execute(
         "INSERT OR REPLACE INTO snapshot VALUES (0, ?, ?, ?, ?, ?)", (*row, checksum(*row))
     )
-    leftovers = connection.execute(
+    old_chunks = connection.execute(
         "SELECT log_index, number FROM snapshot_chunks WHERE log_index != ?", (index,)
     ).fetchall()
-    for leftover in leftovers:
+    for chunk_key in old_chunks:
         yield
         connection.execute(
-            "DELETE FROM snapshot_chunks WHERE log_index = ? AND number = ?", leftover
+            "DELETE FROM snapshot_chunks WHERE log_index = ? AND number = ?", chunk_key
         )
 
 
@@ -203,13 +205,13 @@ def bind_peer(connection: sqlite3.Connection, peer: PeerIdentity) -> None:
 
 def load(connection: sqlite3.Connection) -> tuple[RestoredState, StoreState]:
     """Load and verify the Raft state. Raise `CorruptStoreError` if any row is invalid."""
-    states = connection.execute(
+    state_rows = connection.execute(
         "SELECT term, voted_for, first_index, last_index, commits, crc FROM state"
     ).fetchall()
-    if len(states) != 1:
+    if len(state_rows) != 1:
         raise CorruptStoreError("the state row is missing")
-    _verify_row(states[0], "the state row")
-    term, voted_for, first_index, last_index, commits, _ = states[0]
+    _verify_row(state_rows[0], "the state row")
+    term, voted_for, first_index, last_index, commits, _ = state_rows[0]
     state = StoreState(HardState(term, voted_for), first_index, last_index, commits)
     snapshot = _load_snapshot(connection)
     entries = _load_entries(connection, state)
@@ -251,13 +253,13 @@ def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
     if not rows:
         return Snapshot()
     _verify_row(rows[0], "the snapshot's row")
-    index, term, raw_configuration, count, _ = rows[0]
+    index, term, raw_configuration, chunk_count, _ = rows[0]
     chunks = connection.execute(
         "SELECT log_index, number, data, crc FROM snapshot_chunks WHERE log_index = ?"
         " ORDER BY number",
         (index,),
     ).fetchall()
-    if [chunk[1] for chunk in chunks] != list(range(count)):
+    if [chunk[1] for chunk in chunks] != list(range(chunk_count)):
         raise CorruptStoreError("a part of the snapshot is missing")
     for chunk in chunks:
         _verify_row(chunk, f"part {chunk[1]} of the snapshot")
@@ -274,10 +276,10 @@ def _load_entries(connection: sqlite3.Connection, state: StoreState) -> list[Log
         "SELECT log_index, term, kind, payload, commits, crc FROM entries ORDER BY log_index"
     )
     entries: list[LogEntry] = []
-    expected, last_term = state.first_index, 0
+    expected_index, last_term = state.first_index, 0
     for index, term, kind, payload, commits, crc in rows:
-        if index != expected:
-            raise CorruptStoreError(f"entry {expected} is missing")
+        if index != expected_index:
+            raise CorruptStoreError(f"entry {expected_index} is missing")
         is_blob = isinstance(payload, bytes)
         if not is_blob or crc != entry_checksum(index, term, kind, payload, commits):
             raise CorruptStoreError(f"entry {index} does not match its checksum")
@@ -291,7 +293,7 @@ def _load_entries(connection: sqlite3.Connection, state: StoreState) -> list[Log
                     f"entry {index} has commit number {commits}, expected {state.commits}"
                 )
         entries.append(LogEntry(index, term, EntryKind(kind), payload))
-        expected, last_term = index + 1, term
-    if expected != state.last_index + 1:
-        raise CorruptStoreError(f"entry {expected} is missing")
+        expected_index, last_term = index + 1, term
+    if expected_index != state.last_index + 1:
+        raise CorruptStoreError(f"entry {expected_index} is missing")
     return entries

@@ -120,8 +120,8 @@ def _coordinate(state: RaftState, bootstrap: BootstrapState) -> None:
             )
         return
     payload = _durable_payload(state)
-    confirmed = {status.sender for status in statuses if status.payload == payload}
-    if payload and confirmed == bootstrap.others:
+    confirmed_peers = {status.sender for status in statuses if status.payload == payload}
+    if payload and confirmed_peers == bootstrap.others:
         state.bootstrap_state = None
         election.campaign(state)
 

@@ -39,13 +39,13 @@ def _stored_by(state: RaftState, index: int) -> tuple[int, ...]:
 def on_configuration_committed(state: RaftState) -> None:
     """Report that the current configuration is committed, and react to removals."""
     configuration = state.members.configuration
-    included = state.is_member(configuration)
+    is_member = state.is_member(configuration)
     # A node that was never a member has not been removed. It has just not received the entry that
     # adds it yet.
-    removed = state.was_member and not included
-    state.was_member = included
+    was_removed = state.was_member and not is_member
+    state.was_member = is_member
     state.notifications.append(
-        ConfigurationCommitted(state.members.index, configuration, not removed)
+        ConfigurationCommitted(state.members.index, configuration, not was_removed)
     )
     leader_id = state.leader_id
     if leader_id is not None and leader_id != state.me and configuration.get(leader_id) is None:

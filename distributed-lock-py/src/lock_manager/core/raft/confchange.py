@@ -30,7 +30,9 @@ def _check_can_change(state: RaftState) -> LeaderState | Rejected:
     return leader_state
 
 
-def _append(state: RaftState, leader_state: LeaderState, configuration: Configuration) -> Accepted:
+def _append_configuration(
+    state: RaftState, leader_state: LeaderState, configuration: Configuration
+) -> Accepted:
     """Append a configuration, which takes effect immediately."""
     index = state.log.last_index + 1
     payload = membership.encode_configuration(configuration)
@@ -48,7 +50,7 @@ def promote_caught_up(state: RaftState, leader_state: LeaderState) -> None:
         if member.promote and member.node_id in leader_state.peers:
             caught_up = leader_state.peers[member.node_id].match_index >= state.commit_index
             if caught_up and not isinstance(_check_can_change(state), Rejected):
-                _append(
+                _append_configuration(
                     state, leader_state, membership.with_promoted(configuration, member.node_id)
                 )
                 return
@@ -78,8 +80,8 @@ def drop_removed_peers(state: RaftState, leader_state: LeaderState) -> None:
     """Stop tracking removed peers that have learned of their removal or have timed out."""
     for peer, deadline_ms in list(leader_state.leaving.items()):
         progress = leader_state.peers[peer]
-        notified = min(progress.match_index, progress.sent_commit) >= state.members.index
-        if notified or state.now_ms >= deadline_ms:
+        knows_of_removal = min(progress.match_index, progress.sent_commit) >= state.members.index
+        if knows_of_removal or state.now_ms >= deadline_ms:
             del leader_state.peers[peer], leader_state.leaving[peer]
 
 
@@ -91,7 +93,9 @@ def add(state: RaftState, member: Member) -> Accepted | Rejected:
     configuration = state.members.configuration
     if configuration.get(member.node_id) is not None:
         return Rejected(RejectReason.ALREADY_MEMBER)
-    return _append(state, leader_state, membership.with_learner(configuration, member))
+    return _append_configuration(
+        state, leader_state, membership.with_learner(configuration, member)
+    )
 
 
 def update(state: RaftState, member: Member) -> Accepted | Rejected:
@@ -102,7 +106,9 @@ def update(state: RaftState, member: Member) -> Accepted | Rejected:
     configuration = state.members.configuration
     if configuration.get(member.node_id) is None:
         return Rejected(RejectReason.UNKNOWN_MEMBER)
-    return _append(state, leader_state, membership.with_updated(configuration, member))
+    return _append_configuration(
+        state, leader_state, membership.with_updated(configuration, member)
+    )
 
 
 def remove(state: RaftState, node_id: int) -> Accepted | Rejected:
@@ -115,7 +121,7 @@ def remove(state: RaftState, node_id: int) -> Accepted | Rejected:
         return Rejected(RejectReason.UNKNOWN_MEMBER)
     if state.members.voters == {node_id}:
         return Rejected(RejectReason.LAST_VOTER)
-    return _append(state, leader_state, membership.without(configuration, node_id))
+    return _append_configuration(state, leader_state, membership.without(configuration, node_id))
 
 
 def force_remove(state: RaftState, lost: frozenset[int]) -> Rejected | None:
@@ -128,22 +134,22 @@ def force_remove(state: RaftState, lost: frozenset[int]) -> Rejected | None:
     they are in fact still running, there will be two clusters.
     """
     configuration = state.members.configuration
-    remaining = configuration
+    remaining_configuration = configuration
     for node_id in lost:
-        remaining = membership.without(remaining, node_id)
+        remaining_configuration = membership.without(remaining_configuration, node_id)
     if state.leader_state is not None or state.has_active_leader:
         return Rejected(RejectReason.HAS_LEADER)
     if not lost <= {member.node_id for member in configuration.members}:
         return Rejected(RejectReason.UNKNOWN_MEMBER)
-    if state.me not in remaining.voters:
+    if state.me not in remaining_configuration.voters:
         return Rejected(RejectReason.LAST_VOTER)
     state.bootstrap_state = None
-    state.members.force(remaining)
-    state.notifications.append(ConfigurationChanged(state.members.index, remaining))
+    state.members.force(remaining_configuration)
+    state.notifications.append(ConfigurationChanged(state.members.index, remaining_configuration))
     return None
 
 
 def append_forced_configuration(state: RaftState, leader_state: LeaderState) -> None:
     """Append the configuration from `force_remove`, if it was used to win this election."""
     if state.members.forced:
-        _append(state, leader_state, state.members.configuration)
+        _append_configuration(state, leader_state, state.members.configuration)

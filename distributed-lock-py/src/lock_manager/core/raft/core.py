@@ -141,15 +141,15 @@ class RaftCore:
         broken counts as reachable for one timeout.
         """
         state = self.state
-        timeout = state.config.election_timeout_ms
+        timeout_ms = state.config.election_timeout_ms
         majority_contact_ms = quorum.majority_value(
             state.now_ms
             if voter == state.me
             else leader_state.peers[voter].last_contact_ms
-            + (0 if leader_state.peers[voter].disconnected else timeout)
+            + (0 if leader_state.peers[voter].disconnected else timeout_ms)
             for voter in state.members.voters
         )
-        return state.now_ms - majority_contact_ms >= timeout
+        return state.now_ms - majority_contact_ms >= timeout_ms
 
     def campaign(self, now_ms: int) -> None:
         """Fire the election timer now. This has no effect on a leader or a non-voter."""
@@ -289,9 +289,11 @@ class RaftCore:
         persist = state.log.take_write(state.take_hard_state())
         committed = []
         if state.delivered_index < state.commit_index:
-            last = min(state.commit_index, state.delivered_index + state.config.max_apply_entries)
-            committed = state.log.slice(state.delivered_index + 1, last)
-            state.delivered_index = last
+            last_index = min(
+                state.commit_index, state.delivered_index + state.config.max_apply_entries
+            )
+            committed = state.log.slice(state.delivered_index + 1, last_index)
+            state.delivered_index = last_index
         effects = Effects(
             messages=state.messages,
             persist=persist,
@@ -317,12 +319,12 @@ class RaftCore:
         """
         state = self.state
         self.has_effects = True
-        gap = now_ms - state.now_ms
-        if gap <= 0:
+        elapsed_ms = now_ms - state.now_ms
+        if elapsed_ms <= 0:
             return
-        if gap >= state.config.election_timeout_ms and state.leader_state is not None:
+        if elapsed_ms >= state.config.election_timeout_ms and state.leader_state is not None:
             for progress in state.leader_state.peers.values():
-                progress.last_contact_ms += gap
+                progress.last_contact_ms += elapsed_ms
         state.now_ms = now_ms
 
     # Queries

@@ -213,19 +213,21 @@ def on_vote_reply(state: RaftState, reply: VoteReply) -> None:
 
 def _report_vote_count(state: RaftState, reply: VoteReply) -> None:
     voters = state.members.voters
-    votes = sum(1 for voter in voters if state.votes.get(voter, False))
+    vote_count = sum(1 for voter in voters if state.votes.get(voter, False))
     term = state.term + 1 if reply.pre_vote else state.term
     state.notifications.append(
-        VoteCounted(term, state.me, reply.sender, reply.granted, reply.pre_vote, votes, len(voters))
+        VoteCounted(
+            term, state.me, reply.sender, reply.granted, reply.pre_vote, vote_count, len(voters)
+        )
     )
 
 
 def _become_leader(state: RaftState) -> None:
-    votes = sum(state.votes.values())
+    vote_count = sum(state.votes.values())
     roles.transition(state, RoleEvent.WIN)
     roles.set_leader(state, state.me)
     noop_index = replication.start_leading(state)
-    state.notifications.append(WonElection(state.term, votes, noop_index))
+    state.notifications.append(WonElection(state.term, vote_count, noop_index))
 
 
 def on_timeout_now(state: RaftState, message: TimeoutNow) -> None:

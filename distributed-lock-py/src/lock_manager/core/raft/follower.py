@@ -67,10 +67,12 @@ def on_append(state: RaftState, append: AppendEntries) -> None:
     if new_entries:
         if state.config.explain:
             previous_index = new_entries[0].index - 1
-            replaced = new_entries[0].index if new_entries[0].index <= log.last_index else None
-            after = (log.term_at(previous_index) or 0, previous_index)
+            replaced_index = (
+                new_entries[0].index if new_entries[0].index <= log.last_index else None
+            )
+            matched_entry = (log.term_at(previous_index) or 0, previous_index)
             state.notifications.append(
-                EntriesAppended(append.sender, after, last_new_index, replaced)
+                EntriesAppended(append.sender, matched_entry, last_new_index, replaced_index)
             )
         _append_entries(state, new_entries)
     follower_state.matched_index = max(follower_state.matched_index, last_new_index)

@@ -92,10 +92,10 @@ class RaftLog:
         """
         index = min(index, self.last_index)
         while index > self.base_index:
-            slot = bisect_right(self._term_starts, index) - 1
-            if self._terms[slot] <= term:
+            term_position = bisect_right(self._term_starts, index) - 1
+            if self._terms[term_position] <= term:
                 return index
-            index = self._term_starts[slot] - 1
+            index = self._term_starts[term_position] - 1
         return self.base_index
 
     def slice(self, first: int, last: int) -> list[LogEntry]:
@@ -180,9 +180,12 @@ class RaftLog:
             raise IndexError(f"cannot compact the log to index {index}: there is no such entry")
         del self.entries[: index - self.base_index]
         self.base_index, self.base_term = index, term
-        started_terms = bisect_right(self._term_starts, index)
-        del self._term_starts[: max(0, started_terms - 1)], self._terms[: max(0, started_terms - 1)]
-        if started_terms and self._term_starts and self._term_starts[0] <= index:
+        started_term_count = bisect_right(self._term_starts, index)
+        del (
+            self._term_starts[: max(0, started_term_count - 1)],
+            self._terms[: max(0, started_term_count - 1)],
+        )
+        if started_term_count and self._term_starts and self._term_starts[0] <= index:
             next_term_start = (
                 self._term_starts[1] if len(self._term_starts) > 1 else self.last_index + 1
             )

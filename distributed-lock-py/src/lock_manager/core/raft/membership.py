@@ -45,14 +45,14 @@ class ConfigurationHistory:
     def __init__(
         self, bootstrap: Configuration, snapshot: Snapshot, entries: Iterable[LogEntry]
     ) -> None:
-        first = snapshot.configuration if snapshot.index else bootstrap
+        initial_configuration = snapshot.configuration if snapshot.index else bootstrap
         # Each configuration, with the log index at which it takes effect.
-        self._history: list[tuple[int, Configuration]] = [(snapshot.index, first)]
+        self._history: list[tuple[int, Configuration]] = [(snapshot.index, initial_configuration)]
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION:
                 self._history.append((entry.index, decode_configuration(entry.payload)))
         self.index = 0
-        self.configuration = first
+        self.configuration = initial_configuration
         self.voters: frozenset[int] = frozenset()
         self.forced = False
         self._activate_latest()
@@ -102,8 +102,8 @@ class ConfigurationHistory:
 
     def install(self, snapshot: Snapshot, *, keep_later: bool) -> None:
         """Replace the history with a leader's snapshot, optionally keeping later changes."""
-        later = [item for item in self._history if keep_later and item[0] > snapshot.index]
-        self._history = [(snapshot.index, snapshot.configuration), *later]
+        later_changes = [item for item in self._history if keep_later and item[0] > snapshot.index]
+        self._history = [(snapshot.index, snapshot.configuration), *later_changes]
         self._activate_latest()
 
 

@@ -17,11 +17,11 @@ def majority_value(values: Iterable[int]) -> int:
     may be committed. The leader also applies it to the numbers of its ReadIndex rounds, and to the
     times of its last contact with each voter.
     """
-    ordered = sorted(values, reverse=True)
-    return ordered[len(ordered) // 2] if ordered else 0
+    descending_values = sorted(values, reverse=True)
+    return descending_values[len(descending_values) // 2] if descending_values else 0
 
 
 def has_majority(votes: Mapping[int, bool], voters: frozenset[int]) -> bool:
     """Return whether a majority of `voters` granted their vote. Other votes are ignored."""
-    granted = sum(1 for voter in voters if votes.get(voter, False))
-    return bool(voters) and granted >= majority(len(voters))
+    granted_count = sum(1 for voter in voters if votes.get(voter, False))
+    return bool(voters) and granted_count >= majority(len(voters))

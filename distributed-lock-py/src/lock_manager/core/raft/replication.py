@@ -47,14 +47,17 @@ def propose(state: RaftState, payloads: Sequence[bytes]) -> Accepted | Rejected:
         return Rejected(RejectReason.TRANSFERRING)
     if leader_state.uncommitted_bytes > state.config.max_uncommitted_bytes:
         return Rejected(RejectReason.OVERLOADED)
-    first = state.log.last_index + 1
+    first_index = state.log.last_index + 1
     term = state.term
     command = EntryKind.COMMAND
     state.log.append(
-        [LogEntry(index, term, command, payload) for index, payload in enumerate(payloads, first)]
+        [
+            LogEntry(index, term, command, payload)
+            for index, payload in enumerate(payloads, first_index)
+        ]
     )
     leader_state.uncommitted_bytes += sum(map(len, payloads))
-    return Accepted(term, first, state.log.last_index)
+    return Accepted(term, first_index, state.log.last_index)
 
 
 # Sending

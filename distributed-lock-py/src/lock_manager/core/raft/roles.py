@@ -102,11 +102,11 @@ def suspect_leader(state: RaftState) -> None:
     same time, so their elections are staggered by node ID to avoid a split vote.
     """
     state.follower_state.last_contact_ms = None
-    spacing = state.config.reset_campaign_ms
-    if spacing is not None:
+    spacing_ms = state.config.reset_campaign_ms
+    if spacing_ms is not None:
         rank = sum(1 for voter in state.members.voters - {state.leader_id} if voter < state.me)
-        delay = 1 + rank * spacing + state.randrange(spacing // 4 + 1)
-        state.election_deadline = min(state.election_deadline, state.now_ms + delay)
+        delay_ms = 1 + rank * spacing_ms + state.randrange(spacing_ms // 4 + 1)
+        state.election_deadline = min(state.election_deadline, state.now_ms + delay_ms)
 
 
 def step_down(state: RaftState, event: RoleEvent, reason: str) -> None:

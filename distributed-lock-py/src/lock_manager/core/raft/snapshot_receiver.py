@@ -84,16 +84,16 @@ def _install(state: RaftState, snapshot: Snapshot) -> None:
     would otherwise shadow the leader's entries (hashicorp/raft #697).
     """
     log = state.log
-    matches = log.term_at(snapshot.index) == snapshot.term
-    previous = state.members.configuration
+    log_matches_snapshot = log.term_at(snapshot.index) == snapshot.term
+    previous_configuration = state.members.configuration
     log.install(snapshot)
-    state.members.install(snapshot, keep_later=matches)
+    state.members.install(snapshot, keep_later=log_matches_snapshot)
     state.commit_index = snapshot.index
     state.delivered_index = snapshot.index
     state.snapshot_to_restore = snapshot
     state.follower_state.matched_index = max(state.follower_state.matched_index, snapshot.index)
     state.follower_state.ack_due = True
-    if state.members.configuration != previous:
+    if state.members.configuration != previous_configuration:
         state.notifications.append(
             ConfigurationChanged(state.members.index, state.members.configuration)
         )

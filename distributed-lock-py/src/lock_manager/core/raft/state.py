@@ -270,8 +270,8 @@ class RaftState:
 
     def reset_election_timer(self) -> None:
         """Restart the election timer with a new random timeout (§5.2)."""
-        timeout = self.config.election_timeout_ms
-        self.election_deadline = self.now_ms + timeout + self.randrange(timeout)
+        timeout_ms = self.config.election_timeout_ms
+        self.election_deadline = self.now_ms + timeout_ms + self.randrange(timeout_ms)
 
     # Queries
 
