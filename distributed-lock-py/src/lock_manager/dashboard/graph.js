@@ -39,7 +39,7 @@ export function waitGraph(edges, deadlock) {
   return html`${renderGraph(waits, waits, deadlock)}${shown.length > 0 && html`<p class="soft">Current waits:</p>${renderGraph(shown, [], null)}`}`;
 }
 
-/** Render one graph. `highlighted` lists the edges that are part of the deadlock's cycle. */
+/** Render one graph. `highlighted` lists the edges of the deadlock's cycle, which get the CSS class "lit". */
 function renderGraph(edges, highlighted, deadlock) {
   const cycle = deadlock?.cycle ?? [];
   const positions = computeLayout([...highlighted, ...edges], cycle);
@@ -85,6 +85,7 @@ function RejectedEdge({ from, to, locks }) {
     <text class="lock lit" x=${(x + endX) / 2} y=${arcTop} text-anchor="middle">${truncate(locks.join(", "), COLUMN_WIDTH - 50)}: rejected</text>`;
 }
 
+/** Return the comma-separated names of the locks that `client` is waiting for. */
 const locksOf = (client, edges) => [...new Set(edges.filter((edge) => edge.waiter === client).map((edge) => edge.lock_name))].filter(Boolean).join(", ");
 
 /** Remove implied edges, so that each waiter points only to the client directly ahead of it in the queue. */
@@ -115,6 +116,8 @@ function shortestPath(edges, waiter, blocker) {
 /**
  * Assign a position to each client: one column to the right of its blockers, and as close to their row as
  * possible. The clients in `cycle` go in the top row.
+ *
+ * Return a Map from client to {x, y}. Its `omitted` property counts the clients beyond MAX_CLIENTS.
  */
 function computeLayout(edges, cycle) {
   const blockers = new Map();

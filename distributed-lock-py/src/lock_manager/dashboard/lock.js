@@ -15,7 +15,7 @@ const MIN_LOCKS_RELOAD_MS = 450;
 
 let nodes = [];
 let metrics = {};
-let locks = { locks: [], matching: 0, at: 0 };
+let locks = { locks: [], matching: 0, at: 0 }; // The last /overview response. `at` is when it was loaded.
 let edges = { edges: [] };
 let searchText = "";
 let expandedLock = null; // The expanded lock: { lock_name, holders, waiters, at }.
@@ -51,10 +51,11 @@ const locksLoader = new Loader(async (isWanted) => {
     edges = graph || { edges: [] };
     if (expandedLock && details?.lock_name === expandedLock.lock_name) expandedLock = { ...details, at: performance.now() };
   }
-  // The overview scans every lock, so reload less often when there are many.
+  // The overview scans every lock, so wait 1 ms per 10 locks before the next reload.
   return Math.max(MIN_LOCKS_RELOAD_MS, metrics.locks / 10 || 0);
 });
 
+/** Handle a server event. "figures" carries the metrics, and "past" replays events from before the page connected. */
 function handleEvent(kind, data) {
   if (kind === "figures") {
     if (metrics.grants !== undefined) grants = [...grants, 2 * (data.grants - metrics.grants)].slice(-SAMPLES_PER_MINUTE);
