@@ -67,7 +67,7 @@ def _find_names(machine: LockMachine, limit: int, after: str) -> Generator[bytes
 def encode_lock(machine: LockMachine, now_ms: int, lock_name: str) -> Iterator[bytes]:
     """Encode one lock. An unused name is shown as a free lock."""
     lock = machine.table.locks.get(lock_name)
-    yield from _encode_lock(lock or Lock(lock_name, limit=0), now_ms)
+    yield from _encode_lock(lock or Lock(lock_name, 0), now_ms)  # Limit 0: not a semaphore.
 
 
 def _encode_lock(lock: Lock, now_ms: int) -> Iterator[bytes]:

@@ -112,7 +112,7 @@ def create(connection: sqlite3.Connection, store_id: str) -> None:
         "INSERT INTO identity VALUES ('store_id', ?, ?)",
         (store_id, checksum("store_id", store_id)),
     )
-    StoreState(HardState(), first_index=1, last_index=0, commits=0).save(connection)
+    StoreState(HardState(), 1, 0, 0).save(connection)  # An empty log, and no commits so far.
 
 
 def apply(connection: sqlite3.Connection, state: StoreState, write: Persist) -> None:
