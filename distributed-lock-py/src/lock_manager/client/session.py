@@ -449,7 +449,7 @@ class Session:
             except Unavailable as error:
                 log.warning("could not release %s, retrying: %s", name, error)
                 continue
-            # The callers handle 409 (lock not held) and 422 (request ID reused).
+            # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
             if reply.status not in (200, 409, 422):
                 log.warning("could not release %s: %s", name, reply.body.get("error"))
             return reply
