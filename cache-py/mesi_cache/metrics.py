@@ -19,7 +19,8 @@ class Metrics:
 
     requests: int = 0
     errors: int = 0
-    peer_frames_sent: int = 0  # This field and the next three are copied from the peer connections.
+    # The fields whose names start with "peer" are copied from the peer connections.
+    peer_frames_sent: int = 0
     peer_messages_sent: int = 0
     peer_messages_dropped: int = 0
     peers_connected: int = 0

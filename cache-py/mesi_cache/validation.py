@@ -14,7 +14,8 @@ MAX_TTL_S = 10 * 365 * 86_400
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder().decode
-_decode_any_size = msgspec.json.Decoder(float_hook=float).decode  # Slower.
+# Slower, but accepts huge numbers.
+_decode_any_size = msgspec.json.Decoder(float_hook=float).decode
 
 
 def check_key(key: str) -> str:

@@ -43,6 +43,7 @@ SCALARS: Final = frozenset({str, int, bool, types.NoneType})
 
 _encode = msgspec.json.Encoder().encode
 _DICTS: Final = frozenset({dict, defaultdict, Counter})
+# Types that are encoded as JSON strings.
 _STRING_TYPES: Final = frozenset(
     {
         bytes,
@@ -56,6 +57,7 @@ _STRING_TYPES: Final = frozenset(
     }
 )
 
+# For each base type, a function that converts an instance of a subclass to that type.
 _BASE_CONVERTERS: Final[dict[type, Callable[[Any], Any]]] = {
     uuid.UUID: lambda value: uuid.UUID(int=value.int),
     list: list,
@@ -156,6 +158,7 @@ def qualified_name(obj: Any) -> str:
 
 
 def _tagged(cls: type, text: str, expected_type: type) -> str:
+    """Wrap `text` in the name of `cls`, unless that type is expected or unambiguous in JSON."""
     return (
         text
         if cls is expected_type or cls in (bool, types.NoneType)
@@ -186,6 +189,7 @@ def _expected_for_items(expected: ExpectedTypes) -> ExpectedTypes:
 
 
 def _array_text(values: Sequence[Any], expected: ExpectedTypes) -> str:
+    """Return the text of a list or tuple. A fixed-length tuple has one annotation per item."""
     item_types = expected.item_types
     if expected.array is tuple and not (len(item_types) == 2 and item_types[1] is Ellipsis):
         expectations = [
@@ -220,11 +224,13 @@ def _mapping_text(value: Mapping[Any, Any], expected: ExpectedTypes) -> str:
 
 
 def _key_text(key: Any) -> str:
+    """Return a mapping key as a JSON string. A number is put in quotes."""
     text = _json(_normalize(key))
     return text if text.startswith('"') else f'"{text}"'
 
 
 def _enum_text(value: Enum, expected: ExpectedTypes) -> str:
+    """Return an expected enum member's value, or else its class with its name or flag value."""
     cls = type(value)
     if cls in (expected.text, expected.number):
         return _json(value.value)
@@ -395,6 +401,7 @@ def _expected_for_union(members: Sequence[Any]) -> ExpectedTypes:
         candidates["text"] = {member.text for member in expectations} - {str}
     if int not in members:
         candidates["number"] = {member.number for member in expectations} - {int}
+    # A type is expected only if it is the union's single candidate for its kind of JSON value.
     return ExpectedTypes(
         **{form: found.pop() for form, found in candidates.items() if len(found) == 1}
     )

@@ -82,7 +82,7 @@ class CallKeys:
         # Resolved at the first call, because annotations may refer to names defined later.
         self._expected: dict[str, ExpectedTypes] | None = None
         self._expected_positional: tuple[ExpectedTypes, ...] | None = None  # For positional calls.
-        self._fast_path_arity = -1  # Argument count at which plain JSON can be used.
+        self._fast_path_arity = -1  # Argument count that allows plain JSON, or -1 if none.
 
     def __call__(self, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call with these arguments."""
@@ -227,6 +227,7 @@ def _attributes_text(holder: Any) -> str:
 
 
 def _variables_text(variables: Iterable[tuple[str, Any]]) -> str:
+    """Return the immutable values among `variables` as `{name=text,...}`, or "" if none."""
     entries = sorted(
         {(name, text) for name, value in variables if (text := _immutable_text(value))}
     )
@@ -295,7 +296,8 @@ class _VariableSnapshot:
 
     def __init__(self, value: Any) -> None:
         self._text = _snapshot_text(value)
-        self.is_informative = self._text not in ("", "[]", "{}")  # Empty ones get filled later.
+        # An empty container may be filled later, so its content does not identify the function.
+        self.is_informative = self._text not in ("", "[]", "{}")
         self._value: Callable[[], Any]
         try:
             self._value = weakref.ref(value)
@@ -303,6 +305,7 @@ class _VariableSnapshot:
             self._value = lambda: value
 
     def differs_from(self, value: Any) -> bool:
+        """Return whether `value` is another object with different content than the snapshot."""
         return value is not self._value() and _snapshot_text(value) != self._text
 
 
@@ -355,6 +358,7 @@ class NameRegistry:
         self._identities[memoized] = identity
 
     def _is_taken(self, name: str, identity: _FunctionIdentity) -> bool:
+        """Return whether a different function from the same run of the same file has `name`."""
         earlier = self._functions.get(name)
         if earlier is None:
             return False
@@ -378,6 +382,7 @@ def _identify(function: Callable[..., Any]) -> _FunctionIdentity:
 
 
 def _shorten(name: str) -> str:
+    """Return `name`, or its hash if it is longer than `MAX_PREFIX_BYTES`."""
     return name if len(name.encode()) <= MAX_PREFIX_BYTES else "#" + _hash(name.encode())
 
 

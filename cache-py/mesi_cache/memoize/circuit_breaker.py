@@ -1,8 +1,9 @@
 """A circuit breaker that limits the cost of a cache outage to one short wait.
 
-While a home is not responding, its circuit is open: requests for its keys fail immediately, and
-`memoize` calls the function directly. One background task probes the home and closes the circuit
-when it responds. A key that fails while its home is healthy has a circuit of its own.
+A key's *home* is the node that stores it. While a home is not responding, its circuit is open:
+requests for its keys fail immediately, and `memoize` calls the function directly. One background
+task probes the home and closes the circuit when the home responds. A key that fails while its home
+is healthy has a circuit of its own.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class CircuitBreaker:
         return await self._call(key, lambda: self._cache.read(key))
 
     async def change(self, key: str, operation: Operation) -> Outcome:
-        """Write through the breaker. After an indefinite failure, the write may still apply."""
+        """Write through the breaker. After a timeout, the write may still take effect."""
         return await self._call(key, lambda: self._cache.change(key, operation))
 
     async def _call(self, key: str, request: Callable[[], Awaitable[T]]) -> T:
@@ -73,6 +74,7 @@ class CircuitBreaker:
             raise
 
     def _open(self, key: str) -> None:
+        """Open the circuits of `key` and its home, and start probing the home."""
         home = self._cache.home(key)
         self._open_homes.add(home)
         self._open_keys[key] = home
@@ -111,6 +113,7 @@ class CircuitBreaker:
         return True
 
     def _close(self, home: str) -> None:
+        """Close the circuits of `home` and all of its keys."""
         del self._probes[home]
         self._open_homes.discard(home)
         self._open_keys = {

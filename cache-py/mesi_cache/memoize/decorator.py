@@ -14,8 +14,8 @@ delays the waiting callers by at most that time.
 
 Callers always receive a copy of the result that has been through JSON (see `results.py`). None is
 cached like any other result. An exception is not cached, and is raised to all callers in this
-process that were waiting for the computation. While the key's home is unavailable (see
-`circuit_breaker.py`), every caller runs the function and nothing is cached.
+process that were waiting for the computation. While the node that stores the key is unavailable
+(see `circuit_breaker.py`), every caller runs the function and nothing is cached.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Cache(GuardedCache, Protocol):
         """Delete `key`, and return whether it existed."""
 
     async def changed(self, key: str, within_s: float) -> None:
-        """Wait until the local line for `key` changes, for at most `within_s` seconds."""
+        """Wait until the local copy of `key` changes state, for at most `within_s` seconds."""
 
 
 class Memoized(Protocol[P, T_co]):
@@ -208,8 +208,8 @@ class _Computations(Generic[T]):
         self._results = results
         self._token_prefix = secrets.token_hex(8)
         self._token_numbers = count()
-        self._running: dict[str, asyncio.Task[T]] = {}
-        self._claims: dict[str, asyncio.Task[asyncio.Task[T] | None]] = {}
+        self._running: dict[str, asyncio.Task[T]] = {}  # By token.
+        self._claims: dict[str, asyncio.Task[asyncio.Task[T] | None]] = {}  # By cache key.
 
     async def result(self, key: str, compute: Callable[[], Awaitable[T]]) -> T:
         """Return the cached result for `key`, or else claim the key and call `compute`."""
@@ -228,10 +228,9 @@ class _Computations(Generic[T]):
                         # invalidated before this task resumes, so read the key again.
                         await asyncio.wait((claim,))
                         continue
-                    # A token of this process without a running computation was orphaned by an
-                    # outage, so it can be replaced.
+                    # Wait only for a claim of another process. A token of this process that has no
+                    # running computation was orphaned by an outage, so it is replaced below.
                     if token and not token.startswith(self._token_prefix):
-                        # Claimed by another process.
                         await self._node.changed(key, RECHECK_INTERVAL_S)
                         continue
                     computation = await asyncio.shield(self._start_claim(key, version, compute))
@@ -272,6 +271,10 @@ class _Computations(Generic[T]):
     async def _compute(
         self, key: str, token: str, version: int, compute: Callable[[], Awaitable[T]]
     ) -> T:
+        """Run `compute`, renew the claim until it finishes, and replace the claim with its result.
+
+        `version` is the version of the claim. It becomes 0 once the claim has been lost.
+        """
         task = asyncio.ensure_future(compute())
         try:
             while not (await asyncio.wait((task,), timeout=CLAIM_TTL_S / 3))[0]:
@@ -279,11 +282,12 @@ class _Computations(Generic[T]):
             encoded, result = self._results.encode(task.result())
             if len(encoded) > MAX_RESULT_BYTES:
                 log.warning("%s: a result of %d bytes is too large to cache", key, len(encoded))
-                encoded = b""
+                encoded = b""  # Cache nothing, and release the claim.
                 await self._try_replace(key, version, _encode_claim(""), 0.001)
         except BaseException:
             task.cancel()
-            # Release the claim, so that the next caller can take it.
+            # Release the claim, so that the next caller can take it. An empty token marks the key
+            # as unclaimed, and expires after 1 ms.
             await self._try_replace(key, version, _encode_claim(""), 0.001)
             raise
         if encoded:

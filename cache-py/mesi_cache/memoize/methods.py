@@ -10,8 +10,9 @@ from typing import Any
 class MemoizedMethod:
     """The class attribute for a memoized method.
 
-    `Api.page` returns the memoized function, which takes the instance as its first argument.
-    `api.page` returns a `BoundMemoized`. If `is_classmethod` is true, the class is bound instead.
+    Access through the class returns the memoized function, which takes the instance as its first
+    argument. Access through an instance returns a `BoundMemoized`. If `is_classmethod` is true, the
+    class is bound instead of the instance.
     """
 
     def __init__(self, function: Any, *, is_classmethod: bool = False) -> None:

@@ -6,8 +6,8 @@ A result is stored in the first of these forms that preserves it:
 2. As JSON that is decoded with the return annotation, such as `-> City` or `-> tuple[int, int]`.
 3. As JSON with type tags, which supports common types such as dates, decimals and UUIDs.
 
-If none of them does, every caller receives the plain JSON form. An instance of an unannotated class
-is thus returned as a dict. With `type=`, results are always decoded as that type.
+If no form preserves the result, every caller receives the plain JSON form. An instance of an
+unannotated class is thus returned as a dict. With `type=`, results are always decoded as that type.
 """
 
 from __future__ import annotations
@@ -143,6 +143,7 @@ class ResultCodec(Generic[T]):
         return encoded
 
     def _as_annotated(self, result: T) -> tuple[bytes, T] | None:
+        """Return the encoded and decoded result, or None if the return annotation alters it."""
         try:
             encoded = _encode(StoredResult(annotated=result))
             decoded = self.decode(encoded).result()
@@ -151,6 +152,7 @@ class ResultCodec(Generic[T]):
         return (encoded, decoded) if _round_trips(decoded, result) else None
 
     def _as_tagged(self, result: T) -> tuple[bytes, T] | None:
+        """Return the encoded and decoded result, or None if one of its types has no tag."""
         try:
             encoded = _encode(StoredResult(written_out=_add_tags(result)))
         except TypeError:

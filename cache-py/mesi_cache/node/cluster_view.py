@@ -1,5 +1,7 @@
 """The cluster-wide data that the dashboard shows.
 
+A *line* is a node's copy of a key, and the key's *home* is the member that stores the key.
+
 This module is idle while no dashboard is open. A node with an open dashboard sends `Watch` to the
 other members once per second. Each of them then reports its line changes four times per second in
 an `Activity` message. A report contains only the net change of each line, and has a limited size.
@@ -131,10 +133,16 @@ class ClusterView:
     # --- Dashboards on this node ---
 
     def _select_buffers(self) -> None:
+        """Record changes only in the buffers that a local or remote dashboard is reading."""
         local = (self._local_buffer,) if self._idle_timer is not None else ()
         self._active_buffers = (*local, self._remote_buffer) if self._watchers else local
 
     def _lines_event(self) -> dict[str, object]:
+        """Return the data of the next `lines` event, or {} if no line has changed.
+
+        The event hub calls this only while a dashboard is open, so each call restarts the idle
+        timer.
+        """
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._idle_timer = asyncio.get_running_loop().call_later(
@@ -153,6 +161,7 @@ class ClusterView:
         self._select_buffers()
 
     def _nodes_event(self) -> dict[str, object]:
+        """Renew this node's `Watch` at its peers, and return the data of the next `nodes` event."""
         peers = self._require_peers()
         for member in peers.watchable:
             peers.send(member, Watch())
@@ -231,7 +240,8 @@ class ClusterView:
             if waiting:
                 await asyncio.wait(waiting.values(), timeout=REPLY_TIMEOUT_S)
         responses |= {member: reply.result() for member, reply in waiting.items() if reply.done()}
-        # Each node returned its first keys, so the first keys of the cluster are among them.
+        # Each node returned its first keys, so the first keys of the cluster are among them. One
+        # extra key shows whether another page follows.
         keys = nsmallest(MAX_KEYS + 1, {key for reply in responses.values() for key in reply.lines})
         rows = [
             {

@@ -1,4 +1,7 @@
-"""A queue of steps whose effects must wait until the log is sufficiently durable."""
+"""A queue of steps whose effects must wait until the log is sufficiently durable.
+
+A `Step` holds the log entries, messages and client responses that the core produced for one input.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ class CommitQueue:
     """A bounded FIFO queue of steps, each waiting for a log position."""
 
     def __init__(self) -> None:
-        self._steps: deque[tuple[int, float, Step]] = deque()
+        self._steps: deque[tuple[int, float, Step]] = deque()  # (log position, time in ms, step)
         self._keys: dict[str, int] = {}  # Key -> position of its latest uncommitted write.
 
     def __len__(self) -> int:
@@ -55,7 +58,8 @@ class CommitQueue:
         """Move the effects that reveal no uncommitted write from `step` into a new step.
 
         Sending them early is safe, because the protocol tolerates reordering. All client responses
-        qualify, because a cache knows only what its home has already released.
+        qualify, because a cache learns of a write only after the key's home (the member that stores
+        the key) has committed it.
         """
         logged = {entry.key for entry in step.log}
 
@@ -99,7 +103,8 @@ def take_failures(step: Step) -> list[tuple[int, Response]]:
 def fail_responses(step: Step) -> list[tuple[int, Unavailable]]:
     """Remove the responses from `step`, and return an `Unavailable` for each.
 
-    The failure of a read is definite. The failure of a write is not, because it may still commit.
+    A failed read is reported as `definite`, which means that it had no effect. A failed write is
+    not, because the write may still commit.
     """
     responses, step.responses = step.responses, []
     return [

@@ -1,4 +1,8 @@
-"""The diagnostic routes of one node: `/lines`, `/directory`, `/metrics` and `/status`."""
+"""The diagnostic routes of one node: `/lines`, `/directory`, `/metrics` and `/status`.
+
+A *line* is a node's copy of a key. The key's *home* is the member that stores the key and tracks
+its copies in a *directory entry*.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +57,10 @@ class Inspection:
         return await join_chunks(self._encode_lines(limit, after))
 
     def _encode_lines(self, limit: int, after: int) -> Iterator[bytes]:
+        """Yield the JSON for up to `limit` lines in pieces, after skipping the first `after` lines.
+
+        An empty piece lets the caller return to the event loop during work that produces no output.
+        """
         slots, end = self._machine.cache.lines, after + limit
         next_field = b',"next":%d' % end if len(slots) > end else b""
         is_small = min(end, len(slots)) <= SORT_CHUNK_SIZE
@@ -60,7 +68,7 @@ class Inspection:
         yield b'{"lines":['
         position, comma = 0, b""
         for line in ranked:
-            position += line is not None
+            position += line is not None  # `ranked` yields None while it is still sorting.
             if position > end:
                 break
             if line is None or position <= after or line.state not in MESI_LETTER:
@@ -155,7 +163,7 @@ class Inspection:
         A deleted or absent key has version 0, as it does for clients.
         """
         entry = self._machine.directory.entries.get(key)
-        if entry is None or entry.state in ("N", "BUSY_LOAD"):
+        if entry is None or entry.state in ("N", "BUSY_LOAD"):  # The record is not loaded.
             record = await self._memory.peek(key)
             entry = self._machine.directory.entries.get(key) or entry  # Possibly loaded by now.
             if isinstance(record, StoreUnavailableError):
@@ -177,6 +185,7 @@ def _describe_entry(
     record: Record | None,
     node_id_of: Callable[[str], str],
 ) -> dict[str, object]:
+    """Return the body of `GET /directory`. State U means that no node has a copy."""
     body: dict[str, object] = {
         "key": key,
         "home": home,

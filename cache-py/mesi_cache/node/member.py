@@ -1,4 +1,4 @@
-"""Assembly of a running member from its socket, storage, driver, peers and HTTP server.
+"""Assembly of a running cluster member from its socket, storage, driver, peers and HTTP server.
 
 `server.py` runs a member as a program, and `embedded/` runs one inside another program. This module
 therefore leaves all process-wide state alone: signals, logging configuration, the event loop policy
@@ -42,7 +42,7 @@ _DASHBOARD_FILES = StaticFiles("mesi_cache.dashboard")
 
 
 class MemberResources:
-    """The socket, data directory and main memory that a member opens before it runs."""
+    """The socket, data directory and storage (`memory`) that a member opens before it runs."""
 
     def __init__(
         self, config: Config, listener: socket.socket, data_dir: DataDir, memory: MainMemory
@@ -165,7 +165,7 @@ class Member:
         return self._peers.connected
 
     async def stop(self) -> None:
-        """Evict all lines, save logged writes and close all connections, within 4.5 s."""
+        """Evict all cached values, save logged writes and close all connections, within 4.5 s."""
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self.node.stop()

@@ -2,7 +2,13 @@
 
 The core decides what must be stored, read or sent (`Step.adopt`, `Step.hand_over` and
 `Step.take_over`). This module does that work in background tasks and reports back to the core. It
-also forwards operators' join and leave requests to the coordinator.
+also forwards operators' join and leave requests to the *coordinator*, the member that decides the
+next member list.
+
+A key's *home* is the member that stores it, and *main memory* is the home's durable storage. A
+member's *incarnation*, or *epoch*, increases with each restart and membership change. The *version
+floor* is a lower bound for new versions, which is raised after data loss so that no version is
+reused.
 """
 
 from __future__ import annotations
@@ -82,7 +88,7 @@ class MembershipChanges:
         self._driver = driver
         self._peers: Peers | None = None
         self._cluster = memory.members_file.state.cluster
-        self._adopting: Members | None = None
+        self._adopting: Members | None = None  # The member list that is being stored.
         self._adoption: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._loads: set[asyncio.Task[None]] = set()
@@ -129,7 +135,7 @@ class MembershipChanges:
     def rejection_reason(self) -> str | None:
         """Return why this node cannot serve clients as a member, or None if it can."""
         members = self._machine.membership.members
-        if self._me in members.names and members.version:
+        if self._me in members.names and members.version:  # The version is 0 until it has joined.
             return None
         if not self._cluster:
             return f"Waiting to join through {', '.join(self._config.join)}"
@@ -156,7 +162,8 @@ class MembershipChanges:
     async def _record_peer_after(
         self, disk_loss_task: asyncio.Task[None], hello: PeerHello
     ) -> None:
-        # Store the version floor first, because known peers are not checked again.
+        # Wait until the version floor is stored, because a recorded peer is never checked for a
+        # lost disk again.
         await disk_loss_task
         self._record_peer(hello)
 
@@ -182,7 +189,7 @@ class MembershipChanges:
         self._store_later(lambda state: replace(state, addresses={**state.addresses, name: url}))
 
     async def _discover_peers(self) -> None:
-        """Resume grants once all peers were dialed. They may report a lost disk or a new list."""
+        """Resume grants once every peer has been dialed and could report a lost disk or new list."""
         await self._require_peers().all_dialed.wait()
         if self._disk_loss_task is not None:
             await self._disk_loss_task
@@ -413,6 +420,7 @@ class MembershipChanges:
         return None
 
     async def _decide(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> HttpResult:
+        """Validate a join or leave request as the coordinator, and start the change if possible."""
         membership = self._machine.membership
         names = self._resolve_all(url)
         addr_field = {"addr": url}

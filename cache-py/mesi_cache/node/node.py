@@ -3,6 +3,9 @@
 Every input follows the same path: run the core, append to the log, send messages, and respond to
 clients. All of this runs on one event loop with no `await` between an input and its effects, so a
 client disconnect or a canceled handler cannot interrupt it halfway.
+
+A *line* is this node's copy of a key. The key's *home* is the member that stores the key in its
+*main memory* and grants copies, each of which is valid until its *lease* expires.
 """
 
 from __future__ import annotations
@@ -125,7 +128,7 @@ class NodeDriver:
         )
         self._cache = self.machine.cache
         self._peers: Peers | None = None
-        self._calls: dict[int, Listener] = {}
+        self._calls: dict[int, Listener] = {}  # Client calls in flight, by the core's token.
         self._drained: asyncio.Future[None] | None = None  # Resolved when `_calls` is empty.
         self._commit_queue = CommitQueue()
         self._overdue_timer: asyncio.TimerHandle | None = None
@@ -507,7 +510,7 @@ class NodeDriver:
 
     def _on_leases_expired(self) -> None:
         log.info("leases from before the restart have expired: granting copies again")
-        if self._timer is not None:  # `_tick` drops the only reference to the timer.
+        if self._timer is not None:  # Cancel the timer now, because `_tick` forgets it.
             self._timer.cancel()
         self._tick()
         task = asyncio.ensure_future(self._memory.reset_longest_lease())
@@ -552,6 +555,7 @@ class NodeDriver:
         self._schedule_tick()
 
     def _release_around_stall(self, position: int, step: Step) -> None:
+        """Release the effects of `step` that need not wait for a full disk, and queue the rest."""
         independent = self._commit_queue.split_independent(step)
         if step.log or step.send or step.adopt is not None or step.hand_over or step.take_over:
             self._commit_queue.add(position, step)
@@ -565,6 +569,7 @@ class NodeDriver:
             self._overdue_timer = asyncio.get_running_loop().call_later(0.1, self._fail_overdue)
 
     def _release(self, step: Step) -> None:
+        """Execute the effects of `step` other than its log entries, which are already handled."""
         if self._transition_log.explains:
             for target, message in step.send:
                 self._transition_log.log_message(target, message)
@@ -622,7 +627,7 @@ class NodeDriver:
         self._ready_records.clear()
 
     def _drain_loopback(self) -> None:
-        """Feed this member's messages to itself, and any loaded records, back into the core."""
+        """Feed the core the messages that this member sent to itself, and any loaded records."""
         if self._draining_loopback:
             return  # A caller further up the stack is already draining.
         self._draining_loopback = True
@@ -697,7 +702,7 @@ class NodeDriver:
         for timer in (self._timer, self._overdue_timer):
             if timer is not None:
                 timer.cancel()
-        self._timer_at_ms = float("-inf")
+        self._timer_at_ms = float("-inf")  # Keeps `_schedule_tick` from starting another timer.
         await self.membership.stop()
 
     def _node_id(self, member: str) -> str:

@@ -1,4 +1,4 @@
-"""Helpers for administrative requests, which query other members and scan many lines."""
+"""Helpers for administrative requests, which query other members and scan many cached keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Logging of cache line transitions."""
+"""Logging of the state transitions of cached copies (cache lines)."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ _LABELS = {
 
 
 class TransitionLogger:
-    """A logger for lines such as `INVALIDATE key=city S->I from=nodeA`.
+    """A logger for messages such as `INVALIDATE key=city S->I from=nodeA`.
 
-    It writes at most `TRANSITIONS_PER_S` lines per second, so that logging cannot slow down a busy
-    node. At the `lecture` log level, it explains every transition and message in a sentence
-    instead.
+    It writes at most `TRANSITIONS_PER_S` messages per second, so that logging cannot slow down a
+    busy node. At the `lecture` log level, it explains every transition and peer message in a
+    sentence instead.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class TransitionLogger:
         self._skipped = 0
 
     def log_transition(self, transition: Transition) -> None:
-        """Publish and log one transition, unless it is an internal one."""
+        """Publish and log one transition. Skip internal transitions, which have no label."""
         label = _LABELS.get(transition.event)
         if label is None and transition.event == "store" and transition.before == "S":
             label = "UPGRADE"
@@ -92,6 +92,7 @@ class TransitionLogger:
             self._explainer.step(text)
 
     def _may_log(self) -> bool:
+        """Return whether the rate limit allows another message, and count the message if so."""
         if not self._log.isEnabledFor(self._level):
             return False
         now_s = time.monotonic()

@@ -1,1 +1,1 @@
-"""Durable state of a home: the write log, the backing stores and the member list."""
+"""Durable state of a node: the write log, the backing stores and the member list."""

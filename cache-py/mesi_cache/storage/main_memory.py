@@ -1,4 +1,4 @@
-"""The home's durable state, which combines the write log and the backing store.
+"""A node's durable state, or *main memory*, which combines the write log and the backing store.
 
 A write is first appended to the log. Once the log is as durable as the flags require, the node may
 send the messages and responses that reveal the write. A periodic checkpoint saves all logged
@@ -7,6 +7,9 @@ records to the store and deletes the old log segments.
 A read checks the records that have not been saved yet, then the read cache, and then the store,
 which is accessed in a thread. The only disk I/O on the event loop is the unsynced write in
 `append`.
+
+This module also stores the node's *epoch*, which increases with each restart and membership change.
+A key's *home* is the node that stores it. An *origin* is an external store (Redis or HTTP).
 """
 
 from __future__ import annotations
@@ -100,6 +103,7 @@ class MainMemory:
             self._uses_log and config.fsync == "always"
         )
         self._flush_interval_s = config.flush_ms / 1000
+        # The latest record of each key that has not been saved to the store yet.
         self._pending: dict[str, Record] = {
             entry.key: entry.record for entry in logged if entry.record is not None
         }
@@ -446,7 +450,8 @@ class MainMemory:
             self._load_now.clear()
             keys, self._keys_to_load = self._keys_to_load, []
             for start in range(0, len(keys), LOAD_CHUNK_SIZE):
-                # A few concurrent loads are enough to hide a remote store's latency.
+                # Limit concurrency, because a few loads are enough to hide a remote store's
+                # latency.
                 await self._load_slots.acquire()
                 chunk = keys[start : start + LOAD_CHUNK_SIZE]
                 task = asyncio.ensure_future(self._report_failure(partial(self._load, chunk)))
@@ -556,7 +561,9 @@ def _next_epoch(previous: int) -> int:
 
     See `core/sequence.py` for why epochs follow the clock.
     """
-    if previous < 1 << 24:  # The first release counted starts and shifted them 11 bits further.
+    # A small epoch is a start count from the first release, whose sequence numbers had 11 more
+    # counter bits. Scale it, so that new sequence numbers are above the old ones.
+    if previous < 1 << 24:
         previous = (previous + 1) << 11
     return max(previous + 1, int((time.time() - YEAR_2020_S) * 10))
 

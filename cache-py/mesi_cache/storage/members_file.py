@@ -36,9 +36,9 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     joined_at: dict[str, str]  # Member name -> URL in the agreed list.
     previous: list[str] = msgspec.field(name="before", default_factory=list)
     lost: list[str] = []
-    # Old homes that have finished their handover under this list.
+    # Members that have finished handing over keys to this node under this list.
     received_from: list[str] = msgspec.field(name="taken", default_factory=list)
-    # Every peer that has connected -> its incarnation at the first connection.
+    # Every peer that has connected -> its start counter (incarnation) at the first connection.
     known_peers: dict[str, int] = msgspec.field(name="met", default_factory=dict)
 
     def with_members(self, members: Members, cluster: str) -> StoredMembership:
@@ -130,7 +130,8 @@ class MembersFile:
             return
         log.warning("no peer has connected under the stored member list: replacing it with --peers")
         joined_at = {name: name for name in sorted(names)}
-        # Without data to hand over, start as an initial member. The other nodes may have been
+        # With data, store a change (version 2) from a cluster of only this node, which hands over
+        # the keys. Without data, start as an initial member, because the other nodes may have been
         # misconfigured too.
         version, previous = (2, [state.me]) if has_data else (1, [])
         self.save(
@@ -176,6 +177,7 @@ def _initial_state(config: Config, me: str, known_members: set[str]) -> StoredMe
     is_new = not (config.data_dir / "started.json").exists()
     if config.join:
         own_address = {me: config.url}
+        # The cluster ID stays empty and the version stays 0 until this node has joined.
         return StoredMembership(me, "", 0, own_address, own_address)
     if not is_new and identity is not None and identity.cluster != fingerprint(names):
         # The first release stored only a fingerprint of the list, and the members may have moved

@@ -1,20 +1,22 @@
-"""A backing store that combines an external origin with a local SQLite file.
+"""A backing store that combines an external *origin* (Redis or HTTP) with a local SQLite file.
 
 The origin holds only values. The local file holds each key's version, expiry time and value digest.
-If the origin returns a value with an unknown digest, another application has written it, and it
-gets a new version. A version therefore never refers to two values. The number of digests is
-bounded, and removed ones raise the version floors (see `store.py`).
+If the origin returns a value with an unknown digest, another application has written that value,
+and it gets a new version. A version therefore never refers to two values. The number of digests is
+bounded. Removing one raises a *version floor*, a lower bound for new versions (see `store.py`).
 
 A write that the origin has not accepted is *pending*. It is stored durably in the file, served from
 there, and retried independently of other keys, so neither an outage nor one failing key blocks the
-rest. In two cases, a write stays in the file even after the origin has accepted it:
+rest. In two cases, a write stays in the file even after the origin has accepted it.
 
-* An earlier write of the key timed out or lost its connection, so it may still arrive and overwrite
-  the newer value. The store checks the key periodically for `LATE_WRITE_WINDOW_MS`. If it finds one
-  of its own earlier values, it writes the newer one again. It leaves other values alone.
-* With `--fsync=always`, the origin may lose the write in a crash or evict it. Old values that
-  reappear after a rollback would look like another application's writes. Each write-back therefore
-  ends with an increasing *marker*, and all writes after the origin's last marker are sent again.
+First, an earlier write of the key may have timed out or lost its connection, so it can still arrive
+and overwrite the newer value. The store checks the key periodically for `LATE_WRITE_WINDOW_MS`. If
+it finds one of its own earlier values, it writes the newer one again. It leaves other values alone.
+
+Second, `--fsync=always` requires a write to survive even if the origin crashes or evicts it. Old
+values that reappear after a rollback would look like another application's writes. Each write-back
+therefore ends with an increasing *marker*, and all writes after the origin's last marker are sent
+again.
 
 A write that the origin rejects permanently, for example with HTTP 405, stays in the file, and the
 key is read from the file from then on.
@@ -101,7 +103,7 @@ class OriginStore(FileStore):
         self._last_write_error = ""
         self._recently_pending: dict[str, float] = {}  # Key -> when it became pending.
         # Writes that may have been sent but are not recorded in the file, because the previous run
-        # crashed or a `save` did not complete.
+        # crashed or a `save` did not complete. Key -> digest -> time until which it may arrive.
         self._maybe_sent: dict[str, dict[bytes, int]] = {}
         for key, record in logged:
             self._record_sent(key, record, int(time.time() * 1000))
@@ -112,6 +114,7 @@ class OriginStore(FileStore):
 
     @property
     def _retain_ms(self) -> float:
+        """How long an accepted write must still be kept locally. May be 0 or infinite."""
         return self._origin.loss_window_ms if self._keep_until_durable else 0.0
 
     @property
@@ -160,7 +163,7 @@ class OriginStore(FileStore):
             key for key in keys if key not in authoritative and not key.startswith(RESERVED_PREFIX)
         ]
         values = await self._read_origin(remote_keys, pending)
-        if self._rollback_count != rollback_count:
+        if self._rollback_count != rollback_count:  # The origin's values may be outdated.
             return await self.load(keys)
         # Read the floors after the origin, because registering with it can raise them.
         origin_versions, floors = await self._read(self._read_versions, keys)
@@ -265,7 +268,8 @@ class OriginStore(FileStore):
             previous = due.get(key)
             sent = previous.sent if previous is not None else ()
             if previous is not None and previous.accepted:
-                # The origin keeps the previous value until the new one arrives.
+                # The origin keeps the previous value until the new one arrives, so that value must
+                # still count as this node's own. Time 0 means that it is not in flight.
                 sent += ((digest(previous.record.value) or ABSENT_DIGEST, 0),)
             writes[key] = PendingWriteBack(record, False, 0, now_ms, sent)
         for key in writes.keys() & self._maybe_sent.keys():
@@ -293,6 +297,7 @@ class OriginStore(FileStore):
         self._update_recently_pending(client_records, result)
 
     async def _is_unavailable(self) -> bool:
+        """Register with the origin and probe it if necessary. Return whether it is unavailable."""
         try:
             await self._register()
             if self.outage_reason or not self._has_probed:
@@ -353,6 +358,7 @@ class OriginStore(FileStore):
         result: _SaveResult,
         now_ms: int,
     ) -> None:
+        """Send `writes` to the origin, and record the outcome of each one in `result`."""
         changes = [
             self._to_origin_write(key, write, origin_versions.get(key), now_ms)
             for key, write in writes.items()
@@ -362,7 +368,7 @@ class OriginStore(FileStore):
         results: list[PutResult] = []
         for start in range(0, len(changes), PUT_CHUNK_SIZE):  # Each chunk has its own timeout.
             results += await self._origin.put(changes[start : start + PUT_CHUNK_SIZE])
-        if self._retain_ms and None in results:
+        if self._retain_ms and None in results:  # At least one write succeeded.
             result.marker = max(now_ms, self._file.marker + 1)
             # Ignoring a failure is safe: a missing marker only causes these writes to be resent.
             with suppress(StoreUnavailableError):
@@ -398,6 +404,8 @@ class OriginStore(FileStore):
             )
             result.origin_versions.append((key, origin_version))
             return
+        # Keep the write. Check it with backoff while earlier writes may still arrive, and not before
+        # a finite loss window has passed. If neither applies, store its marker instead of a time.
         attempts = write.attempts + 1 if write.accepted else 0
         retry_at_ms = (
             now_ms + _backoff_ms(attempts) if sent else NEVER_MS + (result.marker or now_ms)
@@ -515,7 +523,7 @@ class _SaveResult:
 def _reconcile(
     previous: OriginVersion, origin_value: OriginValue | None
 ) -> tuple[Record, OriginVersion | None]:
-    """Return the record for an origin value, and its new version if the value changed."""
+    """Return the record for an origin value, and its new version (None if unchanged)."""
     if origin_value is None:
         new_version = (
             None if previous.digest is None else OriginVersion(previous.version + 1, None, 0)

@@ -3,6 +3,9 @@
 An origin is an external store that holds plain JSON values and has no notion of versions. Content
 that is not JSON is read as a JSON string. Other applications may write to the origin too, and the
 cache never undoes their writes. See `redis_origin.py` for Redis.
+
+A *home* is a cache node that writes its keys to the origin. A *marker* is an increasing number that
+a home stores after its writes, so that it can detect when the origin has lost them.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ class OriginWrite:
     only_digests: frozenset[bytes] | None = None
 
 
-PutResult = WriteRejectedError | StoreUnavailableError | None
+PutResult = WriteRejectedError | StoreUnavailableError | None  # None means success.
 
 
 class Origin(Protocol):
@@ -211,6 +214,7 @@ class HttpOrigin:
         async with self._request(method, change.key, change.value, headers) as response:
             status = response.status
             _check_redirect(method, response)
+        # A delete is also complete if the key is absent, or another application changed it (412).
         if status < 300 or (change.value is None and status in (404, 410, 412)):
             return None
         if status in (408, 425, 429) or (status >= 500 and status != 501):

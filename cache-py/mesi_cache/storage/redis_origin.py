@@ -1,8 +1,11 @@
-"""Redis as an origin. Values are stored as plain strings and use Redis's own expiry.
+"""Redis as an origin (an external backing store), with plain strings and Redis's own expiry.
 
 The durability of Redis depends on its configuration. By default it loses recent writes when it is
 killed, and with `maxmemory` it may evict any key at any time. This module reads the server's
 settings and reports their consequences in `warnings` and `loss_window_ms`.
+
+A *home* is a cache node that writes its keys to Redis. A *marker* is an increasing number that a
+home stores after its writes, so that it can detect when Redis has lost them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The SQLite file of a home.
+"""The SQLite file of a home (the node that stores a key).
 
 The file is either the backing store itself (`SqliteStore`) or holds the metadata and pending writes
 for an external origin (see `origin_store.py`). Its tables are:
@@ -51,10 +51,11 @@ from mesi_cache.storage.store import (
 T = TypeVar("T")
 
 MAX_ORIGIN_VERSIONS = 100_000
-_MAX_PARAMETERS = 500
+_MAX_PARAMETERS = 500  # Per statement, to stay below SQLite's limit.
 
-# The names of tables and columns are part of the file format. `owed.taken` and `owed.again_ms` hold
-# `accepted` and `retry_at_ms` of a `PendingWriteBack`, and `retries.print` holds a fingerprint.
+# The names of tables and columns are part of the file format. Some differ from the Python names:
+# `owed.taken` is `PendingWriteBack.accepted`, `owed.again_ms` is `PendingWriteBack.retry_at_ms`,
+# and `retries.print` is the fingerprint of an idempotent write.
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS main_memory (
     key TEXT PRIMARY KEY, value BLOB, version INTEGER NOT NULL, expires_ms INTEGER NOT NULL
@@ -137,7 +138,7 @@ class PendingWriteBack:
     sent: tuple[SentWrite, ...]
 
 
-NEVER_MS = 1 << 62
+NEVER_MS = 1 << 62  # A `retry_at_ms` of at least this value means that no check is scheduled.
 # With an external origin, only these rows may be garbage collected: reserved keys, and accepted
 # writes that have no further check scheduled.
 _COLLECTIBLE = (
@@ -389,7 +390,10 @@ class SqliteFile:
     def export_page(
         self, after: str, should_include: Callable[[str], bool]
     ) -> tuple[bytes, str | None]:
-        """Export a page of rows. The floors come first, followed by each table in `_TABLES`."""
+        """Export a page of rows. The floors come first, followed by each table in `_TABLES`.
+
+        The cursor `after` is "" for the first page, and "table:last key" for later ones.
+        """
         table, _, last = after.partition(":")
         if not table:
             floors = self._reader.execute("SELECT bucket, version FROM floors").fetchall()
@@ -575,6 +579,7 @@ class SqliteFile:
             raise
 
     def _select(self, query: str, values: Sequence[object]) -> Iterator[Any]:
+        """Run `query`, which ends with IN, for `values` in chunks, and yield the rows."""
         for start in range(0, len(values), _MAX_PARAMETERS):
             chunk = values[start : start + _MAX_PARAMETERS]
             yield from self._reader.execute(f"{query} ({_placeholders(chunk)})", chunk)

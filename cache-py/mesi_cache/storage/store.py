@@ -4,6 +4,9 @@ A version must never refer to two values, so a deleted key keeps its version in 
 there are more than `MAX_TOMBSTONES`, some are removed and summarized in *floors*. Keys are hashed
 into 2^20 buckets, and a bucket's floor is the highest version that was removed from it. When a key
 without a record is written, it gets a version above the floor of its bucket.
+
+An *origin* is an external store (Redis or HTTP) that holds the values. A *handover* moves keys to
+their new *home*, the node that stores them after a membership change.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.records import Outcome, Record
 
 T = TypeVar("T")
-AppliedRow = tuple[str, int, int, Outcome | None]  # Member, floor, operation ID, outcome.
+# Member, lowest operation ID that it still waits for, operation ID, outcome.
+AppliedRow = tuple[str, int, int, Outcome | None]
 
 BUCKETS = 1 << 20
 MAX_TOMBSTONES = 10_000
@@ -31,6 +35,7 @@ PAGE_BYTES = 1 << 20  # A page ends at this size, because oversized peer message
 RESERVED_PREFIX = "\x00"  # Prefix of internal keys. Clients cannot use this character.
 
 
+# A page of `MemoryStore` holds the floor of all keys, the floor of each bucket, and the records.
 _page_decoder = msgspec.msgpack.Decoder(tuple[int, dict[int, int], list[tuple[str, Record]]])
 
 
@@ -80,7 +85,7 @@ class RestoredState:
     idempotency_rows: list[IdempotencyRow] = field(default_factory=list)
 
 
-LoadResult = Record | None | StoreUnavailableError
+LoadResult = Record | None | StoreUnavailableError  # None if the key never existed.
 
 
 class Store(Protocol):
@@ -230,6 +235,7 @@ class MemoryStore:
         self._version_floor = version
 
     def _remove(self, key: str) -> None:
+        """Remove the record of `key`, and raise the floor of its bucket to the record's version."""
         version = self._records.pop(key).version
         self._tombstones.pop(key, None)
         self._floors[bucket(key)] = max(self._floors.get(bucket(key), 0), version)

@@ -1,4 +1,4 @@
-"""The home's write log, which holds acknowledged writes until the store has them.
+"""A node's write log, which holds acknowledged writes until the store has them.
 
 The log consists of segment files, each of which is a sequence of frames. A frame has a 4-byte
 length, a 4-byte CRC-32 and a MessagePack payload.
@@ -93,6 +93,10 @@ class WriteLog:
             self._write(frames)
 
     def _write(self, frames: bytearray) -> None:
+        """Write `frames`.
+
+        On a full disk, free the reserved space first and then use the backlog.
+        """
         view = memoryview(frames)
         while view:
             try:
@@ -180,6 +184,7 @@ def _sync_file(path: Path) -> None:
 
 
 def _read(path: Path, *, strict: bool) -> list[LogEntry]:
+    """Return the valid entries of one segment. See `WriteLog.recover` for `strict`."""
     data = path.read_bytes()
     entries: list[LogEntry] = []
     end = 0

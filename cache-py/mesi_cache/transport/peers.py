@@ -73,7 +73,7 @@ class PeerListener(Protocol):
         """Handle a peer's rejection of this node's identity."""
 
     def latest_epoch(self, name: str) -> int:
-        """Return the latest known epoch of a member, or 0."""
+        """Return the latest known epoch (incarnation) of a member, or 0 if none is known."""
 
 
 class Peers:
@@ -114,9 +114,9 @@ class Peers:
         )
         self._listener = listener
         self._proxied: Mapping[str, str] = {}
-        self._hints: Sequence[str] = ()
+        self._hints: Sequence[str] = ()  # URLs at which to look for members that have moved.
         self._untried: set[str] = set()
-        self._unreachable: dict[str, str] = {}
+        self._unreachable: dict[str, str] = {}  # Member name -> reason.
 
     def connect(
         self, addresses: Mapping[str, str], proxied: Mapping[str, str], hints: Collection[str]
@@ -209,7 +209,7 @@ class Peers:
     def _record_move(self, name: str, url: str) -> None:
         self.addresses[name] = url
         self._listener.on_moved(name, url)
-        asyncio.get_running_loop().call_soon(self._dial)  # Not during the handshake.
+        asyncio.get_running_loop().call_soon(self._dial)  # Redial after the handshake.
 
     # --- Connection callbacks ---
 

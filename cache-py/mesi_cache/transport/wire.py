@@ -1,4 +1,10 @@
-"""Everything that is sent between peers: the core's messages and administrative ones."""
+"""Everything that is sent between peers: the core's messages and administrative ones.
+
+A *line* is a node's copy of a key, and the key's *home* is the member that stores the key. A node's
+*incarnation*, or *epoch*, increases with each restart and membership change.
+
+Tags are part of the peer protocol, which is why some differ from their class names.
+"""
 
 from __future__ import annotations
 

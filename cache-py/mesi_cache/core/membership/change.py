@@ -231,7 +231,7 @@ class Membership:
         return self._retry_at_ms if self.members.previous else NEVER
 
     def _request_next(self, step: Step, source: str) -> None:
-        """Request the outcomes from `source` if they have not arrived yet, or else the next page."""
+        """Request the outcomes from `source`, or the next page if the outcomes have arrived."""
         after, version = self._cursors[source], self.members.version
         request = OutcomesRequest(version) if after is None else PageRequest(version, after)
         step.send.append((source, request))
