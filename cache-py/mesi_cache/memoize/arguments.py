@@ -115,17 +115,17 @@ def canonical_text(value: Any, expected: ExpectedTypes = UNANNOTATED) -> str:
     cls: Any = type(value)
     if cls in SCALARS:
         expected_type = expected.text if cls is str else expected.number if cls is int else cls
-        return _tagged(cls, _json(value), expected_type)
+        return _tag_if_unexpected(cls, _to_json(value), expected_type)
     if cls is float:
         if not math.isfinite(value):
             return f'float("{value}")'
-        return _json(value + 0.0)  # Adding 0.0 turns -0.0 into 0.0.
+        return _to_json(value + 0.0)  # Adding 0.0 turns -0.0 into 0.0.
     if cls in _STRING_TYPES:
-        return _tagged(cls, _json(_normalize(value)), expected.text)
+        return _tag_if_unexpected(cls, _to_json(_normalize(value)), expected.text)
     if cls in _DICTS:
         return _mapping_text(value, expected)
     if cls is list or cls is tuple:
-        return _tagged(
+        return _tag_if_unexpected(
             cls,
             _array_text(value, expected if cls is expected.array else UNANNOTATED),
             expected.array,
@@ -137,11 +137,11 @@ def canonical_text(value: Any, expected: ExpectedTypes = UNANNOTATED) -> str:
             (canonical_text(item, item_expected) for item in value),
             key=lambda text: (len(text), text),
         )
-        return _tagged(cls, f"[{','.join(texts)}]", expected.array)
+        return _tag_if_unexpected(cls, f"[{','.join(texts)}]", expected.array)
     if isinstance(value, Enum):
         return _enum_text(value, expected)
     if isinstance(value, type):
-        return f"type({_json(qualified_name(value))})"
+        return f"type({_to_json(qualified_name(value))})"
     if cls is OrderedDict:
         return f"collections.OrderedDict({canonical_text([list(item) for item in value.items()])})"
     if cls.__module__ == "numpy":
@@ -157,7 +157,7 @@ def qualified_name(obj: Any) -> str:
     return obj.__qualname__ if module == "builtins" else f"{module}.{obj.__qualname__}"
 
 
-def _tagged(cls: type, text: str, expected_type: type) -> str:
+def _tag_if_unexpected(cls: type, text: str, expected_type: type) -> str:
     """Wrap `text` in the name of `cls`, unless that type is expected or unambiguous in JSON."""
     return (
         text
@@ -166,7 +166,7 @@ def _tagged(cls: type, text: str, expected_type: type) -> str:
     )
 
 
-def _json(value: Any) -> str:
+def _to_json(value: Any) -> str:
     try:
         return _encode(value).decode()
     except (TypeError, ValueError, msgspec.MsgspecError) as e:
@@ -220,12 +220,14 @@ def _mapping_text(value: Mapping[Any, Any], expected: ExpectedTypes) -> str:
     items = sorted(
         (_key_text(key), canonical_text(item, expected_value)) for key, item in value.items()
     )
-    return _tagged(dict, f"{{{','.join(f'{key}:{item}' for key, item in items)}}}", expected.object)
+    return _tag_if_unexpected(
+        dict, f"{{{','.join(f'{key}:{item}' for key, item in items)}}}", expected.object
+    )
 
 
 def _key_text(key: Any) -> str:
     """Return a mapping key as a JSON string. A number is put in quotes."""
-    text = _json(_normalize(key))
+    text = _to_json(_normalize(key))
     return text if text.startswith('"') else f'"{text}"'
 
 
@@ -233,9 +235,9 @@ def _enum_text(value: Enum, expected: ExpectedTypes) -> str:
     """Return an expected enum member's value, or else its class with its name or flag value."""
     cls = type(value)
     if cls in (expected.text, expected.number):
-        return _json(value.value)
+        return _to_json(value.value)
     identifier = value.value if isinstance(value, Flag) or value.name is None else value.name
-    return f"{qualified_name(cls)}({_json(identifier)})"
+    return f"{qualified_name(cls)}({_to_json(identifier)})"
 
 
 def _to_base_type(value: Any) -> Any:
@@ -276,13 +278,13 @@ def _fields_text(value: Any, expected: ExpectedTypes) -> str:
             canonical_text(item, expectations.get(name, UNANNOTATED))
             for name, item in zip(names, value, strict=True)
         ]
-        return _tagged(cls, f"[{','.join(texts)}]", expected.array)
+        return _tag_if_unexpected(cls, f"[{','.join(texts)}]", expected.array)
     untagged = cls is expected.object and _encodes_as_plain_object(cls)
     texts = [
-        f"{_json(name)}:{canonical_text(getattr(value, name), expectations.get(name, UNANNOTATED))}"
+        f"{_to_json(name)}:{canonical_text(getattr(value, name), expectations.get(name, UNANNOTATED))}"
         for name in names
     ]
-    return _tagged(cls, f"{{{','.join(texts)}}}", cls if untagged else object)
+    return _tag_if_unexpected(cls, f"{{{','.join(texts)}}}", cls if untagged else object)
 
 
 @cache
@@ -329,11 +331,13 @@ def resolve_annotations(function: Callable[..., Any]) -> dict[str, Any]:
     if sys.version_info >= (3, 14):
         import annotationlib
 
-        raw = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+        raw_annotations = annotationlib.get_annotations(
+            function, format=annotationlib.Format.FORWARDREF
+        )
     else:
-        raw = getattr(function, "__annotations__", {})
+        raw_annotations = getattr(function, "__annotations__", {})
     resolved: dict[str, Any] = {}
-    for name, annotation in raw.items():
+    for name, annotation in raw_annotations.items():
         holder = types.SimpleNamespace(__annotations__={name: annotation})
         try:
             resolved |= typing.get_type_hints(holder, getattr(function, "__globals__", {}))
@@ -403,5 +407,9 @@ def _expected_for_union(members: Sequence[Any]) -> ExpectedTypes:
         candidates["number"] = {member.number for member in expectations} - {int}
     # A type is expected only if it is the union's single candidate for its kind of JSON value.
     return ExpectedTypes(
-        **{form: found.pop() for form, found in candidates.items() if len(found) == 1}
+        **{
+            json_kind: candidate_types.pop()
+            for json_kind, candidate_types in candidates.items()
+            if len(candidate_types) == 1
+        }
     )

@@ -145,9 +145,11 @@ class CallKeys:
             expected = expectations[name]
             match self._signature.parameters[name].kind:
                 case inspect.Parameter.VAR_POSITIONAL:
-                    positional += [canonical_text(item, expected) for item in value]
+                    positional += [canonical_text(argument, expected) for argument in value]
                 case inspect.Parameter.VAR_KEYWORD:
-                    named |= {item: canonical_text(value[item], expected) for item in value}
+                    named |= {
+                        argument: canonical_text(value[argument], expected) for argument in value
+                    }
                 case inspect.Parameter.KEYWORD_ONLY:
                     named[name] = canonical_text(value, expected)
                 case _:
@@ -182,13 +184,13 @@ class CallKeys:
 
 def is_method(function: Callable[..., Any]) -> bool:
     """Return whether `function` is an unbound method that takes `self` or `cls`."""
-    outer = getattr(function, "__qualname__", "").rpartition(".")[0]
-    first = next(iter(inspect.signature(function).parameters), "")
+    outer_scope = getattr(function, "__qualname__", "").rpartition(".")[0]
+    first_parameter = next(iter(inspect.signature(function).parameters), "")
     return (
-        bool(outer)
-        and not outer.endswith(_LOCALS)
+        bool(outer_scope)
+        and not outer_scope.endswith(_LOCALS)
         and not inspect.ismethod(function)
-        and first in ("self", "cls")
+        and first_parameter in ("self", "cls")
     )
 
 
@@ -336,17 +338,17 @@ class NameRegistry:
         if self._is_taken(name, identity):
             gc.collect()  # The other function may be garbage in a reference cycle.
         variables = dict(_captured_variables(function))
-        earlier = self._snapshots.get((name, identity.source), {})
+        earlier_snapshots = self._snapshots.get((name, identity.source), {})
         if self._is_taken(name, identity) or any(
             snapshot.differs_from(variables[variable])
-            for variable, snapshot in earlier.items()
+            for variable, snapshot in earlier_snapshots.items()
             if variable in variables
         ):
             raise TypeError(
                 f"memoize: a different function named {name} is already memoized and may return "
                 "other results: give each its own `prefix=`"
             )
-        if not earlier:
+        if not earlier_snapshots:
             self._snapshots[name, identity.source] = {
                 variable: snapshot
                 for variable, value in variables.items()

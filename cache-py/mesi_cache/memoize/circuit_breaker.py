@@ -64,23 +64,23 @@ class CircuitBreaker:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 return await request()
         except TimeoutError:
-            self._open(key)
+            self._open_circuit(key)
             raise CacheUnavailable(
                 Unavailable(False, "The key's home is responding too slowly"), key
             ) from None
         except CacheUnavailable as e:
             if not isinstance(e, NotRunning):  # A stopped node is not an outage.
-                self._open(key)
+                self._open_circuit(key)
             raise
 
-    def _open(self, key: str) -> None:
+    def _open_circuit(self, key: str) -> None:
         """Open the circuits of `key` and its home, and start probing the home."""
         home = self._cache.home(key)
         self._open_homes.add(home)
         self._open_keys[key] = home
         if home not in self._probes:
             task = self._probes[home] = asyncio.ensure_future(self._probe_until_healthy(home))
-            task.add_done_callback(lambda _: self._close(home))
+            task.add_done_callback(lambda _: self._close_circuits(home))
 
     async def _probe_until_healthy(self, home: str) -> None:
         """Probe `home` and its failed keys until all of them respond."""
@@ -112,7 +112,7 @@ class CircuitBreaker:
             return isinstance(e, NotRunning)  # Stop probing if the node has stopped.
         return True
 
-    def _close(self, home: str) -> None:
+    def _close_circuits(self, home: str) -> None:
         """Close the circuits of `home` and all of its keys."""
         del self._probes[home]
         self._open_homes.discard(home)

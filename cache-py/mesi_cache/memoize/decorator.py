@@ -157,9 +157,9 @@ def memoize(
         @functools.wraps(function)
         async def memoized(*args: P.args, **kwargs: P.kwargs) -> T:
             cache_key = key_of(*args, **kwargs)
-            found = cache.held(cache_key)
-            if found is not None:
-                value = _decode_stored(results, found)[0].result()
+            local_hit = cache.held(cache_key)
+            if local_hit is not None:
+                value = _decode_stored(results, local_hit)[0].result()
                 if value is not UNSET:
                     return value  # type: ignore[no-any-return]  # decoded from a T
             loop = asyncio.get_running_loop()

@@ -116,7 +116,7 @@ class ResultCodec(Generic[T]):
         if result is UNSET:
             raise TypeError("memoize: a result must not be msgspec.UNSET")
         if self._has_explicit_type:
-            encoded = self._as_json(result)
+            encoded = self._encode_as_json(result)
             return encoded, self.decode(encoded).result()
         try:
             encoded = _encode(StoredResult(value=result))
@@ -125,13 +125,13 @@ class ResultCodec(Generic[T]):
                 return encoded, decoded
         except TypeError:  # Try the other forms.
             pass
-        stored = self._as_annotated(result) or self._as_tagged(result)
+        stored = self._encode_annotated(result) or self._encode_tagged(result)
         if stored is None:
-            encoded = self._as_json(result)
+            encoded = self._encode_as_json(result)
             stored = encoded, _decode_plain(encoded)["value"]
         return stored
 
-    def _as_json(self, result: T) -> bytes:
+    def _encode_as_json(self, result: T) -> bytes:
         try:
             encoded = _encode(StoredResult(value=result))
         except TypeError as e:
@@ -142,7 +142,7 @@ class ResultCodec(Generic[T]):
             )
         return encoded
 
-    def _as_annotated(self, result: T) -> tuple[bytes, T] | None:
+    def _encode_annotated(self, result: T) -> tuple[bytes, T] | None:
         """Return the encoded and decoded result, or None if the return annotation alters it."""
         try:
             encoded = _encode(StoredResult(annotated=result))
@@ -151,7 +151,7 @@ class ResultCodec(Generic[T]):
             return None
         return (encoded, decoded) if _round_trips(decoded, result) else None
 
-    def _as_tagged(self, result: T) -> tuple[bytes, T] | None:
+    def _encode_tagged(self, result: T) -> tuple[bytes, T] | None:
         """Return the encoded and decoded result, or None if one of its types has no tag."""
         try:
             encoded = _encode(StoredResult(written_out=_add_tags(result)))

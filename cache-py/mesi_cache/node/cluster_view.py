@@ -114,8 +114,8 @@ class ClusterView:
     def start(self, peers: Peers) -> None:
         """Register the periodic `lines` and `nodes` events."""
         self._peers = peers
-        self._events.publish_periodically(REPORT_INTERVAL_S, "lines", self._lines_event)
-        self._events.publish_periodically(STATS_INTERVAL_S, "nodes", self._nodes_event)
+        self._events.publish_periodically(REPORT_INTERVAL_S, "lines", self._build_lines_event)
+        self._events.publish_periodically(STATS_INTERVAL_S, "nodes", self._build_nodes_event)
 
     # --- Local changes ---
 
@@ -137,7 +137,7 @@ class ClusterView:
         local = (self._local_buffer,) if self._idle_timer is not None else ()
         self._active_buffers = (*local, self._remote_buffer) if self._watchers else local
 
-    def _lines_event(self) -> dict[str, object]:
+    def _build_lines_event(self) -> dict[str, object]:
         """Return the data of the next `lines` event, or {} if no line has changed.
 
         The event hub calls this only while a dashboard is open, so each call restarts the idle
@@ -160,7 +160,7 @@ class ClusterView:
         self._local_buffer.drain()
         self._select_buffers()
 
-    def _nodes_event(self) -> dict[str, object]:
+    def _build_nodes_event(self) -> dict[str, object]:
         """Renew this node's `Watch` at its peers, and return the data of the next `nodes` event."""
         peers = self._require_peers()
         for member in peers.watchable:
@@ -229,17 +229,19 @@ class ClusterView:
     async def copies(self, search: str, after: str) -> dict[str, object]:
         """Return a page of cached keys in alphabetical order, with their copies on all nodes."""
         peers, names = self._require_peers(), self._machine.names
-        waiting = {}
+        pending_replies = {}
         with ExitStack() as stack:
             for member in peers.watchable:
-                request_id, waiting[member] = stack.enter_context(self._replies.expect())
+                request_id, pending_replies[member] = stack.enter_context(self._replies.expect())
                 peers.send(member, LinesRequest(search, after, request_id))
             responses = {
                 self._machine.settings.me: await self._find_lines(LinesRequest(search, after, 0))
             }
-            if waiting:
-                await asyncio.wait(waiting.values(), timeout=REPLY_TIMEOUT_S)
-        responses |= {member: reply.result() for member, reply in waiting.items() if reply.done()}
+            if pending_replies:
+                await asyncio.wait(pending_replies.values(), timeout=REPLY_TIMEOUT_S)
+        responses |= {
+            member: reply.result() for member, reply in pending_replies.items() if reply.done()
+        }
         # Each node returned its first keys, so the first keys of the cluster are among them. One
         # extra key shows whether another page follows.
         keys = nsmallest(MAX_KEYS + 1, {key for reply in responses.values() for key in reply.lines})

@@ -61,11 +61,11 @@ class CommitQueue:
         qualify, because a cache learns of a write only after the key's home (the member that stores
         the key) has committed it.
         """
-        logged = {entry.key for entry in step.log}
+        logged_keys = {entry.key for entry in step.log}
 
         def must_wait(message: Message) -> bool:
             if isinstance(message, Grant | BackupAck):
-                return message.key in self._keys or message.key in logged
+                return message.key in self._keys or message.key in logged_keys
             return isinstance(message, MembershipMessage)
 
         independent = Step(step.now_ms, step.wall_ms)
@@ -85,8 +85,8 @@ class CommitQueue:
     def take_overdue(self, now_ms: float) -> list[tuple[int, Unavailable]]:
         """Return a failure for each call that has waited too long. Each is returned only once."""
         failures: list[tuple[int, Unavailable]] = []
-        for _, at_ms, step in self._steps:
-            if at_ms > now_ms - COMMIT_TIMEOUT_MS:
+        for _, queued_ms, step in self._steps:
+            if queued_ms > now_ms - COMMIT_TIMEOUT_MS:
                 break
             failures.extend(fail_responses(step))
         return failures

@@ -125,7 +125,7 @@ class Inspection:
         """Return the directory entry of `key` from its home."""
         home = self._machine.placement.home(key)
         if home == self._machine.settings.me:
-            return await self._entry(key)
+            return await self._describe_local_key(key)
         if reason := self._machine.cache.unreachable_reason(home):
             return Unavailable(True, reason)
         try:
@@ -152,12 +152,12 @@ class Inspection:
         self._replies.resolve(response.request_id, response.entry)
 
     async def _reply(self, source: str, request: EntryRequest) -> None:
-        entry = await self._entry(request.key)
+        entry = await self._describe_local_key(request.key)
         if isinstance(entry, Unavailable):
             entry = {"unavailable": entry.reason}
         self._send(source, EntryResponse(request.request_id, msgspec.json.encode(entry)))
 
-    async def _entry(self, key: str) -> dict[str, object] | Unavailable:
+    async def _describe_local_key(self, key: str) -> dict[str, object] | Unavailable:
         """Describe `key` from its directory entry, or from main memory if it is not loaded.
 
         A deleted or absent key has version 0, as it does for clients.

@@ -229,11 +229,11 @@ class MembershipChanges:
     async def _adopt(self, members: Members) -> None:
         """Store the member list durably, and then switch to it."""
         memory, machine = self._memory, self._machine
-        old = machine.membership.members
+        old_members = machine.membership.members
         needs_reset = machine.needs_new_epoch(members)
-        if needs_reset and self._me in old.names:
+        if needs_reset and self._me in old_members.names:
             # Delete leftovers from earlier lists. They are stale, and those keys may now return.
-            old_placement = Placement(list(old.names))
+            old_placement = Placement(list(old_members.names))
             await memory.keep_only(lambda key: old_placement.home(key) == self._me)
         if members.lost:
             await memory.set_version_floor(int(time.time() * 1000))
@@ -250,9 +250,9 @@ class MembershipChanges:
             self._driver.discard_unsent()
             self._require_peers().set_incarnation(epoch)
         machine.adopt(step, members, epoch)
-        self._connect_members(members, old.participants)  # Notify departed members too.
+        self._connect_members(members, old_members.participants)  # Notify departed members too.
         self._driver.execute(step)
-        self._log_change(old, members)
+        self._log_change(old_members, members)
         if not members.previous:
             self._spawn(self._clean_up(members))
 
@@ -267,11 +267,11 @@ class MembershipChanges:
                 "empty all data directories except one"
             )
 
-    def _log_change(self, old: Members, members: Members) -> None:
+    def _log_change(self, old_members: Members, members: Members) -> None:
         names = self._machine.names
-        for name in sorted({*members.names} - {*old.names}):
+        for name in sorted({*members.names} - {*old_members.names}):
             log.info("%s is joining (member list %d)", names.get(name, name), members.version)
-        for name in sorted({*old.names} - {*members.names}):
+        for name in sorted({*old_members.names} - {*members.names}):
             log.info("%s is leaving (member list %d)", names.get(name, name), members.version)
         if not members.previous:
             log.info("handover complete (member list %d)", members.version)
@@ -291,9 +291,11 @@ class MembershipChanges:
             self._require_peers().send(target, RecordResponse(request.version, request.key, record))
             return
         home = self._machine.placement.home
-        rows, after = await self._memory.export_page(request.after, lambda key: home(key) == target)
+        rows, next_cursor = await self._memory.export_page(
+            request.after, lambda key: home(key) == target
+        )
         self._require_peers().send(
-            target, PageResponse(request.version, request.after, rows, after)
+            target, PageResponse(request.version, request.after, rows, next_cursor)
         )
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
@@ -369,7 +371,7 @@ class MembershipChanges:
         members = self._machine.membership.members
         coordinator = members.coordinator_without(*(self._resolve_all(url) if lost else ()))
         if coordinator == self._me:
-            return await self._decide(kind, url, lost=lost)
+            return await self._coordinate_change(kind, url, lost=lost)
         try:
             with self._replies.expect() as (request_id, reply):
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
@@ -394,7 +396,7 @@ class MembershipChanges:
         self._replies.resolve(response.request_id, response)
 
     async def _reply(self, source: str, request: MembershipRequest) -> None:
-        status, body = await self._decide(request.kind, request.url, lost=request.lost)
+        status, body = await self._coordinate_change(request.kind, request.url, lost=request.lost)
         response = MembershipResponse(request.request_id, status, msgspec.json.encode(body))
         await self._send_when_connected(source, response)
 
@@ -419,7 +421,9 @@ class MembershipChanges:
                 return name
         return None
 
-    async def _decide(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> HttpResult:
+    async def _coordinate_change(
+        self, kind: Literal["join", "leave"], url: str, *, lost: bool
+    ) -> HttpResult:
         """Validate a join or leave request as the coordinator, and start the change if possible."""
         membership = self._machine.membership
         names = self._resolve_all(url)
@@ -501,14 +505,14 @@ class MembershipChanges:
                     try:
                         body = {"addr": self._config.url}
                         async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
-                            text = f"{response.status} {(await response.text())[:300]}"
+                            failure = f"{response.status} {(await response.text())[:300]}"
                             if response.status in (HTTP_OK, HTTP_ACCEPTED):
                                 break
                     except (aiohttp.ClientError, OSError, TimeoutError) as e:
-                        text = str(e) or type(e).__name__
-                    if text != last_logged:
-                        last_logged = text
-                        log.warning("cannot join through %s yet: %s", url, text)
+                        failure = str(e) or type(e).__name__
+                    if failure != last_logged:
+                        last_logged = failure
+                        log.warning("cannot join through %s yet: %s", url, failure)
                 await asyncio.sleep(JOIN_RETRY_S)
 
     def _session(self) -> aiohttp.ClientSession:

@@ -256,12 +256,12 @@ class NodeDriver:
 
     async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:
         """Read several keys, with one round trip to each home."""
-        found = [self.lookup(key) for key in keys]
+        hits = [self.lookup(key) for key in keys]
         started_ms = now_ms()
-        misses = [(key, None) for key, hit in zip(keys, found, strict=True) if hit is None]
+        misses = [(key, None) for key, hit in zip(keys, hits, strict=True) if hit is None]
         responses = iter(await self._submit_many(misses) if misses else ())
         self._metrics.miss_ms.observe(now_ms() - started_ms)
-        return [hit or _as_read_response(next(responses)) for hit in found]
+        return [hit or _as_read_response(next(responses)) for hit in hits]
 
     async def change_many(
         self, changes: Sequence[tuple[str, Operation]]

@@ -428,17 +428,17 @@ class MainMemory:
 
     def load(self, keys: Sequence[str]) -> list[tuple[str, LoadResult]]:
         """Return the records that are in memory, and load the others in the background."""
-        known: list[tuple[str, LoadResult]] = []
+        in_memory: list[tuple[str, LoadResult]] = []
         for key in keys:
             record = self._pending.get(key) or self._read_cache.get(key)
             if record is not None:
-                known.append((key, record))
+                in_memory.append((key, record))
             elif isinstance(self._store, MemoryStore):
-                known.append((key, self._store.get(key)))
+                in_memory.append((key, self._store.get(key)))
             else:
                 self._keys_to_load.append(key)
                 self._load_now.set()
-        return known
+        return in_memory
 
     async def peek(self, key: str) -> LoadResult:
         """Return the record of `key` without going through `on_loaded`."""

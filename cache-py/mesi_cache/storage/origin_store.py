@@ -230,11 +230,11 @@ class OriginStore(FileStore):
 
     async def _detect_rollback(self) -> None:
         """Schedule lost writes again if the origin has reverted to older data."""
-        expected = self._file.marker
+        expected_marker = self._file.marker
         if (
             self._retain_ms
-            and expected
-            and (marker := await self._origin.get_marker(self._owner)) < expected
+            and expected_marker
+            and (marker := await self._origin.get_marker(self._owner)) < expected_marker
         ):
             log.warning("the store has lost its latest writes: writing them again")
             await self._write(self._file.requeue_after, marker)
@@ -242,11 +242,14 @@ class OriginStore(FileStore):
 
     def _is_own_value(self, pending: PendingWriteBack, origin_value: OriginValue | None) -> bool:
         """Return whether the origin has one of this node's writes, or has lost the value."""
-        current = _digest_of(origin_value)
-        if current is None and pending.record.value is not None and self._keep_until_durable:
+        origin_digest = _digest_of(origin_value)
+        if origin_digest is None and pending.record.value is not None and self._keep_until_durable:
             return True
-        sent = {value_digest for value_digest, _ in pending.sent}
-        return current == digest(pending.record.value) or (current or ABSENT_DIGEST) in sent
+        sent_digests = {value_digest for value_digest, _ in pending.sent}
+        return (
+            origin_digest == digest(pending.record.value)
+            or (origin_digest or ABSENT_DIGEST) in sent_digests
+        )
 
     # --- Writing ---
 

@@ -43,8 +43,8 @@ class ReadCache:
         self._records[key] = record
         self.size_bytes += size
         while self.size_bytes > self.max_bytes:
-            oldest, evicted = self._records.popitem(last=False)
-            self.size_bytes -= _size(oldest, evicted)
+            oldest_key, evicted = self._records.popitem(last=False)
+            self.size_bytes -= _size(oldest_key, evicted)
 
 
 def _size(key: str, record: Record) -> int:

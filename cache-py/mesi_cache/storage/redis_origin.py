@@ -76,7 +76,7 @@ class RedisOrigin:
                     pipe.pttl(self._prefix + key)
                 replies = await pipe.execute(raise_on_error=False)
         except self._failure_types as e:
-            return [self._unavailable(e)] * len(keys)
+            return [self._to_unavailable_error(e)] * len(keys)
         return [self._to_value(*pair) for pair in zip(replies[::2], replies[1::2], strict=True)]
 
     def _to_value(self, value: Any, ttl_ms: Any) -> OriginValue | StoreUnavailableError | None:
@@ -85,7 +85,7 @@ class RedisOrigin:
         if isinstance(value, Exception):
             if "WRONGTYPE" in str(value):
                 return StoreUnavailableError(f"{self._description}: the key does not hold a string")
-            return self._unavailable(value)
+            return self._to_unavailable_error(value)
         if len(value) > self._max_bytes:
             return StoreUnavailableError(
                 f"{self._description}: the value is larger than {self._max_bytes} bytes"
@@ -101,7 +101,7 @@ class RedisOrigin:
             async with asyncio.timeout(TIMEOUT_S):
                 return await self._put(changes)
         except self._failure_types as e:
-            return [self._unavailable(e)] * len(changes)
+            return [self._to_unavailable_error(e)] * len(changes)
 
     async def _put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         async with self._client.pipeline(transaction=False) as pipe:
@@ -126,7 +126,7 @@ class RedisOrigin:
             replies = await pipe.execute(raise_on_error=False) if unconditional else []
         for index, reply in zip(unconditional, replies, strict=True):
             if isinstance(reply, Exception):  # For example out of memory, read-only or forbidden.
-                results[index] = self._unavailable(reply)
+                results[index] = self._to_unavailable_error(reply)
         for index in writable:
             digests = changes[index].only_digests
             if digests is not None:
@@ -153,14 +153,14 @@ class RedisOrigin:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 self.warnings, self.loss_window_ms = _assess_durability(
-                    self._description, await self._settings()
+                    self._description, await self._read_settings()
                 )
                 try:
                     return not await self._client.hsetnx(self._prefix + HOMES_KEY, home, 1)
                 except self._errors.ResponseError:  # The Redis user is read-only.
                     return False
         except self._failure_types as e:
-            raise self._unavailable(e) from None
+            raise self._to_unavailable_error(e) from None
 
     async def get_marker(self, home: str) -> int:
         """Return the last marker of `home`, or 0."""
@@ -170,16 +170,16 @@ class RedisOrigin:
         """Store the marker of `home`."""
         await self._execute(self._client.hset(self._prefix + HOMES_KEY, home, marker))
 
-    async def _settings(self) -> Mapping[str, str]:
+    async def _read_settings(self) -> Mapping[str, str]:
         """Return the durability settings, or {} if CONFIG is forbidden, as is common in clouds."""
         await self._client.ping()
-        found: dict[str, str] = {}
+        settings: dict[str, str] = {}
         try:
             for name in _SETTINGS:  # Redis before version 7 accepts only one name.
-                found.update(await self._client.config_get(name))
+                settings.update(await self._client.config_get(name))
         except self._errors.ResponseError:
             return {}
-        return found
+        return settings
 
     async def check(self) -> None:
         """Raise `StoreUnavailableError` if Redis does not respond to PING."""
@@ -190,20 +190,21 @@ class RedisOrigin:
             async with asyncio.timeout(TIMEOUT_S):
                 return await command
         except self._failure_types as e:
-            raise self._unavailable(e) from None
+            raise self._to_unavailable_error(e) from None
 
     async def stop(self) -> None:
         """Close the connections."""
         await self._client.aclose()
 
-    def _unavailable(self, e: Exception) -> StoreUnavailableError:
+    def _to_unavailable_error(self, error: Exception) -> StoreUnavailableError:
         may_take_effect = not isinstance(
-            e, self._errors.ResponseError | self._errors.AuthenticationError
+            error, self._errors.ResponseError | self._errors.AuthenticationError
         )
-        if isinstance(e, TimeoutError | self._errors.TimeoutError):
+        if isinstance(error, TimeoutError | self._errors.TimeoutError):
             return StoreUnavailableError(f"{self._description}: no response within {TIMEOUT_S:g} s")
         return StoreUnavailableError(
-            f"{self._description}: {str(e) or type(e).__name__}", may_take_effect=may_take_effect
+            f"{self._description}: {str(error) or type(error).__name__}",
+            may_take_effect=may_take_effect,
         )
 
 

@@ -322,9 +322,9 @@ class SqliteFile:
                 self._origin_version_count = self._count(_COUNT_ORIGIN_VERSIONS)
             if self._origin_version_count > MAX_ORIGIN_VERSIONS:
                 # Remove the least recently written rows.
-                oldest = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
+                oldest_query = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
                 self._origin_version_count -= self._remove_rows(
-                    "known", f"key IN ({oldest})", (SWEEP_BATCH_SIZE,)
+                    "known", f"key IN ({oldest_query})", (SWEEP_BATCH_SIZE,)
                 )
             self._collect_garbage(batch.wall_ms, collect_all=False)
             if marker:
@@ -394,13 +394,13 @@ class SqliteFile:
 
         The cursor `after` is "" for the first page, and "table:last key" for later ones.
         """
-        table, _, last = after.partition(":")
+        table, _, last_key = after.partition(":")
         if not table:
             floors = self._reader.execute("SELECT bucket, version FROM floors").fetchall()
             floors.insert(0, (-1, self._version_floor))  # Bucket -1 stands for all keys.
             return msgspec.msgpack.encode(("floors", floors)), f"{_TABLES[0]}:"
         query = f"SELECT * FROM {table} WHERE key > ? ORDER BY key"  # noqa: S608 - checked
-        with closing(self._reader.execute(query, (last,))) as cursor:
+        with closing(self._reader.execute(query, (last_key,))) as cursor:
             scanned, has_more = take_page(cursor, lambda row: row[1])
         rows = msgspec.msgpack.encode((table, [row for row in scanned if should_include(row[0])]))
         if has_more:
@@ -432,15 +432,15 @@ class SqliteFile:
     def keep_only(self, should_keep: Callable[[str], bool]) -> None:
         """Delete every key for which `should_keep` returns False, in small transactions."""
         for table in _TABLES:
-            last = ""
+            last_key = ""
             while True:
                 keys = self._writer.execute(
                     f"SELECT key FROM {table} WHERE key > ? ORDER BY key LIMIT ?",  # noqa: S608 - constants
-                    (last, PAGE_SIZE),
+                    (last_key, PAGE_SIZE),
                 ).fetchall()
                 if not keys:
                     break
-                last = keys[-1][0]
+                last_key = keys[-1][0]
                 rows_to_delete = [row for row in keys if not should_keep(row[0])]
                 if rows_to_delete:
                     with self._transaction():
@@ -525,21 +525,23 @@ class SqliteFile:
 
     def _collect_garbage(self, wall_ms: float, *, collect_all: bool) -> None:
         condition = "" if collect_all else f"{_COLLECTIBLE} AND "
-        expired = f"SELECT key FROM main_memory WHERE {condition} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
+        expired_query = (
+            f"SELECT key FROM main_memory WHERE {condition} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
+        )
         before_ms = int(wall_ms - EXPIRY_GRACE_MS)
         self._remove_rows(
-            "main_memory", f"key IN ({expired} LIMIT ?)", (before_ms, SWEEP_BATCH_SIZE)
+            "main_memory", f"key IN ({expired_query} LIMIT ?)", (before_ms, SWEEP_BATCH_SIZE)
         )
         if self._tombstone_count > MAX_TOMBSTONES:
             # The running count is too high after overwrites, so recount before removing rows.
             self._tombstone_count = self._count(_COUNT_TOMBSTONES)
         if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
-            lowest = (
+            lowest_query = (
                 f"SELECT key FROM main_memory WHERE {condition} "  # noqa: S608 - constants
                 "value IS NULL ORDER BY version LIMIT ?"
             )
             self._tombstone_count -= self._remove_rows(
-                "main_memory", f"key IN ({lowest})", (SWEEP_BATCH_SIZE,)
+                "main_memory", f"key IN ({lowest_query})", (SWEEP_BATCH_SIZE,)
             )
 
     def _remove_rows(self, table: str, condition: str, values: Sequence[object]) -> int:
@@ -553,9 +555,9 @@ class SqliteFile:
             [(bucket(key), version) for key, version in rows],
         )
         # A key's rows in the other tables are never newer than its row in `main_memory`.
-        for affected in _TABLES if table == "main_memory" else (table,):
+        for affected_table in _TABLES if table == "main_memory" else (table,):
             self._writer.executemany(
-                f"DELETE FROM {affected} WHERE key = ?",  # noqa: S608 - constants
+                f"DELETE FROM {affected_table} WHERE key = ?",  # noqa: S608 - constants
                 [row[:1] for row in rows],
             )
         return len(rows)

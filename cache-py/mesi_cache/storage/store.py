@@ -196,8 +196,8 @@ class MemoryStore:
         before_ms = batch.wall_ms - EXPIRY_GRACE_MS
         while self._expiry_heap and self._expiry_heap[0][0] < before_ms:
             expires_ms, key = heapq.heappop(self._expiry_heap)
-            found = self._records.get(key)
-            if found is not None and found.expires_ms == expires_ms:
+            current_record = self._records.get(key)
+            if current_record is not None and current_record.expires_ms == expires_ms:
                 self._remove(key)
         while len(self._tombstones) > MAX_TOMBSTONES:
             self._remove(next(iter(self._tombstones)))
@@ -211,7 +211,9 @@ class MemoryStore:
     ) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
         keys = sorted(key for key in self._records if key > after and should_include(key))
-        rows, has_more = take_page(((k, self._records[k]) for k in keys), lambda row: row[1].value)
+        rows, has_more = take_page(
+            ((key, self._records[key]) for key in keys), lambda row: row[1].value
+        )
         content = msgspec.msgpack.encode((self._version_floor, self._floors, rows))
         return content, rows[-1][0] if has_more else None
 

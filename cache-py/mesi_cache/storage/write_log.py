@@ -63,13 +63,13 @@ class WriteLog:
         segments = sorted(directory.glob("log-*.bin"))
         entries: list[LogEntry] = []
         for path in segments:
-            entries.extend(_read(path, strict=strict))
+            entries.extend(_read_segment(path, strict=strict))
             # Recovered entries will be served, so make sure that they are durable.
             _sync_file(path)
-        last = int(segments[-1].stem.removeprefix("log-")) if segments else 0
-        write_log = cls(directory, last + 1)
+        last_segment = int(segments[-1].stem.removeprefix("log-")) if segments else 0
+        write_log = cls(directory, last_segment + 1)
         if not entries:
-            write_log.drop(last)
+            write_log.drop(last_segment)
         return write_log, entries
 
     def append(self, entries: Iterable[LogEntry]) -> None:
@@ -97,15 +97,15 @@ class WriteLog:
 
         On a full disk, free the reserved space first and then use the backlog.
         """
-        view = memoryview(frames)
-        while view:
+        unwritten = memoryview(frames)
+        while unwritten:
             try:
-                view = view[self._file.write(view) :]
+                unwritten = unwritten[self._file.write(unwritten) :]
             except OSError as e:
                 if e.errno not in NO_SPACE_ERRNOS:
                     raise
                 if not self.reserve.release():
-                    self._backlog = bytearray(view)
+                    self._backlog = bytearray(unwritten)
                     return
                 log.warning("%s: rejecting writes until space is available", DISK_FULL)
 
@@ -183,26 +183,26 @@ def _sync_file(path: Path) -> None:
         files.sync(file.fileno())
 
 
-def _read(path: Path, *, strict: bool) -> list[LogEntry]:
+def _read_segment(path: Path, *, strict: bool) -> list[LogEntry]:
     """Return the valid entries of one segment. See `WriteLog.recover` for `strict`."""
     data = path.read_bytes()
     entries: list[LogEntry] = []
     end = 0
-    for entry, end in _frames(data, 0):  # noqa: B007 - used after the loop
+    for entry, end in _iter_frames(data, 0):  # noqa: B007 - used after the loop
         entries.append(entry)
     if end < len(data):
-        rest = len(data) - end
+        discarded_bytes = len(data) - end
         if strict and any(
-            True for offset in range(end + 1, len(data)) for _ in _frames(data, offset)
+            True for offset in range(end + 1, len(data)) for _ in _iter_frames(data, offset)
         ):
             raise ConfigError(
                 f"{path} is damaged at byte {end}: valid records follow a corrupt one"
             )
-        log.warning("%s: discarded %d bytes of an incomplete record", path.name, rest)
+        log.warning("%s: discarded %d bytes of an incomplete record", path.name, discarded_bytes)
     return entries
 
 
-def _frames(data: bytes, offset: int) -> Iterator[tuple[LogEntry, int]]:
+def _iter_frames(data: bytes, offset: int) -> Iterator[tuple[LogEntry, int]]:
     """Yield each valid frame from `offset` on, with its end offset. Stop at an invalid one."""
     while offset + _HEADER_BYTES <= len(data):
         length = int.from_bytes(data[offset : offset + 4], "little")

@@ -197,10 +197,14 @@ class Peers:
             )
         address = self.addresses[hello.name]
         if hello.name in self._proxied or hello.url == address:
-            latest = max(
+            latest_incarnation = max(
                 self.known_peers.get(hello.name, 0), self._listener.latest_epoch(hello.name)
             )
-            return f"{hello.node_id} {REJECT_CLOCK_BEHIND}" if hello.incarnation < latest else None
+            return (
+                f"{hello.node_id} {REJECT_CLOCK_BEHIND}"
+                if hello.incarnation < latest_incarnation
+                else None
+            )
         if hello.name in self.links.outgoing:  # Probably started from a copied data directory.
             return f"{hello.node_id} {REJECT_DUPLICATE} {address}"
         self._record_move(hello.name, hello.url)
