@@ -189,7 +189,7 @@ class MembershipChanges:
         self._store_later(lambda state: replace(state, addresses={**state.addresses, name: url}))
 
     async def _discover_peers(self) -> None:
-        """Resume grants once every peer has been dialed and could report a lost disk or new list."""
+        """Resume grants after dialing every peer, since any of them may report a lost disk."""
         await self._require_peers().all_dialed.wait()
         if self._disk_loss_task is not None:
             await self._disk_loss_task

@@ -407,8 +407,8 @@ class OriginStore(FileStore):
             )
             result.origin_versions.append((key, origin_version))
             return
-        # Keep the write. Check it with backoff while earlier writes may still arrive, and not before
-        # a finite loss window has passed. If neither applies, store its marker instead of a time.
+        # Keep the write. Check it with backoff while earlier writes may still arrive, and not
+        # before a finite loss window has passed. Otherwise, store its marker instead of a time.
         attempts = write.attempts + 1 if write.accepted else 0
         retry_at_ms = (
             now_ms + _backoff_ms(attempts) if sent else NEVER_MS + (result.marker or now_ms)
