@@ -281,7 +281,8 @@ def _fields_text(value: Any, expected: ExpectedTypes) -> str:
         return _tag_if_unexpected(cls, f"[{','.join(texts)}]", expected.array)
     untagged = cls is expected.object and _encodes_as_plain_object(cls)
     texts = [
-        f"{_to_json(name)}:{canonical_text(getattr(value, name), expectations.get(name, UNANNOTATED))}"
+        f"{_to_json(name)}:"
+        f"{canonical_text(getattr(value, name), expectations.get(name, UNANNOTATED))}"
         for name in names
     ]
     return _tag_if_unexpected(cls, f"{{{','.join(texts)}}}", cls if untagged else object)
