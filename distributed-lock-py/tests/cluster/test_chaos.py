@@ -39,7 +39,7 @@ class FaultInjector:
         self.history = history
         self.rng = random.Random(seed)
         self.counts: Counter[str] = Counter()
-        # Inject each of these once, in random order, before choosing faults at random.
+        # Inject each of these faults once, in random order, before choosing faults at random.
         self.required_faults = [
             "kill the leader",
             "pause",
@@ -96,7 +96,8 @@ class FaultInjector:
         await asyncio.sleep(rng.uniform(0.1, 0.6))
 
     async def run_for(self, seconds: float) -> None:
-        """Inject faults for at least `seconds`, and wait for progress after most of them.
+        """Inject faults for at least `seconds`, and wait for the clients to progress after most
+        faults.
 
         Without the waits, clients on a slow machine might never succeed, and the test would prove
         nothing.

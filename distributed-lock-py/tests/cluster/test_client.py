@@ -83,6 +83,7 @@ async def _check_contention_and_renewal(
 
 
 async def _use_lock(client: LockClient, name: str, **options: int) -> int:
+    """Acquire and immediately release a lock, and return the grant's fencing token."""
     async with client.lock(name, **options) as held:
         return held.fencing_token
 
@@ -119,7 +120,7 @@ async def _check_other_loops_and_processes(cluster: LockCluster) -> None:
     async with client, client.lock("o", ttl_ms=1_000) as held:
         fork = multiprocessing.get_context("fork")
         results = fork.SimpleQueue()
-        # The child either reopens the client or inherits it open.
+        # The child either reopens the client or uses the open client that it inherited.
         for context in (client, nullcontext()):
             child = fork.Process(target=_try_in_child, args=(client, context, results))
             child.start()
@@ -130,6 +131,8 @@ async def _check_other_loops_and_processes(cluster: LockCluster) -> None:
 
 
 def _try_in_child(client: LockClient, context: Any, results: Any) -> None:
+    """Try to acquire lock `o`, and put `(sockets closed, token or error name)` in `results`."""
+
     async def hold() -> int:
         async with context:
             return await _use_lock(client, "o", wait_ms=0)

@@ -153,7 +153,7 @@ async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockC
     await expect(page.locator("svg .client.lit")).to_have_count(2)
     assert await page.locator("svg .client.lit").evaluate_all(NAMES_FIT_JS)
     await page.get_by_role("searchbox", name="Search locks").fill("..")
-    # A URL path cannot contain this name.
+    # A URL path cannot contain the name "..", but the dashboard must still show the lock's details.
     await page.get_by_role("button", name="..", exact=True).click()
     await expect(page.get_by_role("table", name="holders")).to_contain_text(LONG_NAME)
     assert await page.evaluate("document.documentElement.scrollWidth") == PHONE_VIEWPORT[0]
@@ -182,7 +182,7 @@ async def test_shows_election_and_reconnects(visitor: Visitor, cluster: LockClus
     cluster.kill(viewed_node)
     await expect(page.get_by_text("Connection lost")).to_be_visible()
     await cluster.start_all()
-    await expect(page.get_by_text("Live", exact=True)).to_be_visible()  # It reuses the token.
+    await expect(page.get_by_text("Live", exact=True)).to_be_visible()  # The page reuses the token.
     await until(lambda: cluster.nodes[viewed_node].running)
 
 

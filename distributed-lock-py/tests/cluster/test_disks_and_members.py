@@ -68,10 +68,11 @@ async def test_wiped_node_does_not_count_until_added_again(tmp_path: Path) -> No
         leader = await cluster.leader((leader, wiped_node))
         lock_view = (await cluster.request(leader, "/locks/kept")).json
         assert [holder["fencing_token"] for holder in lock_view["holders"]] == [token]
+        # A leader that removes itself must respond before it stops.
         for index in (
             other_node,
             leader,
-        ):  # A leader that removes itself must respond before it stops.
+        ):
             removal = await cluster.request(
                 leader, members_path, {"action": "remove", "id": f"node{index + 1}"}
             )
@@ -118,7 +119,7 @@ async def test_node_survives_full_disk_and_recovers(tmp_path: Path) -> None:
         full_node = await cluster.leader()
         others = tuple(index for index in range(3) if index != full_node)
         token = (await cluster.request(full_node, "/acquire", ACQUIRE_BODY)).json["fencing_token"]
-        # The limit leaves enough space for the node's log output.
+        # Simulate a full disk. The limit leaves enough space for the node's log output.
         limit_file_size(cluster.nodes[full_node].pid, 16_000)
         body = {"lock_name": "more", "client_id": "c", "request_id": "r"}
         await until(lambda: try_acquire(cluster, body, (full_node, *others)))

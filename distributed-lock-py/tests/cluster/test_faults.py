@@ -70,7 +70,7 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         await until(lambda: _has_waiters(cluster, leader, 1))
         second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
         await until(lambda: _has_waiters(cluster, leader, 2))
-        # Wait until the idle leader has written the cluster time to the log.
+        # Wait until the idle leader has written the cluster time (the clock for leases) to the log.
         await until(lambda: asyncio.get_running_loop().time() > leased_at + 1.6)
         before_ms = (await cluster.request(leader, "/locks/b")).json["holders"][0]["expires_in_ms"]
         cluster.power_cut()
@@ -82,10 +82,10 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         assert [w["client_id"] for w in view["waiters"]] == ["dan", "eve"]
         lease = (await cluster.request(leader, "/locks/b")).json["holders"][0]
         assert lease["fencing_token"] == leased_grant.json["fencing_token"]
-        # The remaining time is preserved to within a second, because cluster time is in the log and
-        # does not advance without a leader.
+        # The lease's remaining time is preserved to within a second, because cluster time is stored
+        # in the log and does not advance without a leader.
         assert 40_000 < lease["expires_in_ms"] <= before_ms + 1_000
-        # A waiter that retries keeps its position, even if the one behind it retries first.
+        # A waiter that retries keeps its position, even if the waiter behind it retries first.
         second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
         first = asyncio.create_task(_post(cluster, leader, _body("a", "dan", request_id="r1")))
         await cluster.request(leader, "/release", {"lock_name": "a", "client_id": "ann"})
@@ -174,6 +174,7 @@ async def _post(cluster: LockCluster, index: int, body: dict[str, object]) -> Re
 
 
 async def _has_waiters(cluster: LockCluster, index: int, count: int) -> bool:
+    """Return whether exactly `count` clients are waiting for lock `a`."""
     return len((await cluster.request(index, "/locks/a")).json["waiters"]) == count
 
 

@@ -94,7 +94,7 @@ async def test_lock_api(tmp_path) -> None:
 
 
 async def _check_deadlocks(api: LockApi) -> None:
-    # A deadlock through a semaphore that has a free permit, but not enough of them.
+    # A deadlock through a semaphore that has one free permit when two are requested.
     await api.acquire_token("ann", "s:2/3")
     await api.acquire_token("bob", "x")
     first = await api.start_waiting("ann", "x")
@@ -325,7 +325,8 @@ async def test_event_stream_and_lock_delay(tmp_path) -> None:
             await api.acquire_token("ann", "e", ttl_ms=150)
             queued = await api.start_waiting("bob", "e")
             await until(lambda: any(kind == "expired" for kind, _ in events))
-            # During the lock delay, neither the waiter nor a new request gets the lock.
+            # The lock delay keeps an expired lock unavailable for a while, so neither the waiter
+            # nor a new request gets it.
             free = await api.acquire("cyd", "e", wait_ms=0)
             assert (free.json["status"], free.json["holders"]) == ("held", [])
             assert (await queued).status == 200
@@ -362,6 +363,11 @@ async def _stream_is_open(api: LockApi, events: list[Any]) -> bool:
 
 
 async def _listen(url: str, events: list[tuple[str, dict[str, Any]]]) -> None:
+    """Append each server-sent event to `events` as `(kind, fields)`.
+
+    `_stream_is_open` may trigger several `released_many` events, so that kind is kept only as the
+    first event.
+    """
     host, _, port = url.removeprefix("http://").partition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:

@@ -1,8 +1,8 @@
 """A test that runs the commands of docs/operating.md against the README's cluster.
 
 The nodes start from data directories in the first storage format (see
-`unit/storage/test_formats.py`). Those were written at other addresses, so the test also covers all
-nodes moving at once.
+`unit/storage/test_formats.py`). Those directories were written by nodes at other addresses, so the
+test also covers changing the addresses of all nodes at once.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 SERVICE_DIR = Path(__file__).resolve().parents[2]
 FIXTURE = SERVICE_DIR / "tests" / "fixtures" / "first-format.zip"
-_ADDRESS = re.compile(r"127\.0\.0\.1:[78]0\d\d\b")  # Real test ports have five digits.
+# The manuals' addresses. Real test ports have five digits.
+_ADDRESS = re.compile(r"127\.0\.0\.1:[78]0\d\d\b")
 
 
 def parse_commands(page: Path) -> Iterator[tuple[str, str, str]]:
@@ -68,6 +69,7 @@ class ManualCluster:
         node.start()
 
     def wipe(self, *names: str) -> None:
+        """Kill the named nodes and delete their data directories."""
         for name in names:
             self.nodes[name].kill()
             shutil.rmtree(self.root / "data" / name)
@@ -96,6 +98,9 @@ class ManualCluster:
                     return {"error": reply.reason}
 
     async def run(self, command: str, expected: str) -> None:
+        """Start a node, or send a `curl` command's request and compare the response with
+        `expected`.
+        """
         if command.startswith("python"):
             self.start(command)
             return
@@ -145,6 +150,7 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualClust
         )
 
     async def tokens() -> dict[str, list[int]] | None:
+        """Return the holders' fencing tokens by lock name, or `None` if the request failed."""
         locks = (await cluster.request(f"{node1_url}/locks")).get("locks")
         if locks is None:
             return None
@@ -197,6 +203,6 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualClust
 
 
 def readme_start_commands() -> list[tuple[str, str, str]]:
-    """Return the README's commands that start the three nodes."""
+    """Return the `parse_commands` tuples of the README's commands that start the three nodes."""
     page = parse_commands(SERVICE_DIR / "README.md")
     return [item for item in page if item[1].startswith("python main.py --id")]

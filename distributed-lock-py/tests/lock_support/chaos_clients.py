@@ -1,7 +1,7 @@
 """Clients for the chaos test.
 
-Each client performs a random mix of operations and learns the outcome of each before it starts the
-next. It also asserts properties that a history checker cannot see.
+Each client performs a random mix of operations, and waits for the outcome of one operation before
+it starts the next. The clients also assert properties that a history checker cannot see.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ class ChaosClient(RecordingClient):
         self.counts[label] = self.counts.get(label, 0) + 1
 
     async def work(self, stop: asyncio.Event) -> None:
+        """Perform random actions until `stop` is set."""
         actions = (
             self.use_plain_lock,
             self.use_plain_lock,
@@ -142,6 +143,11 @@ class ChaosClient(RecordingClient):
         wait_ms: int | None = None,
         ttl_ms: int | None = None,
     ) -> int | None:
+        """Acquire locks atomically, and return the fencing token, or `None` if they were not
+        granted.
+
+        If `wait_ms` is `None`, a random wait time is used.
+        """
         wait_ms = self.rng.choice((0, 200, 1_000)) if wait_ms is None else wait_ms
         body: dict[str, Any] = {"wait_ms": wait_ms}
         body |= requests[0] if len(requests) == 1 else {"locks": requests}
@@ -177,6 +183,7 @@ class ChaosClient(RecordingClient):
         return None
 
     async def release_and_check(self, name: str) -> None:
+        """Release a lock, and assert that it was still held unless it has a lease."""
         operation = self.history.invoke(self.name, "release", name)
         reply = await self._send_with_retries("/release", {"lock_name": name})
         assert reply is not None
@@ -216,6 +223,7 @@ class ChaosClient(RecordingClient):
     async def _send_with_retries(
         self, path: str, body: dict[str, Any], *, with_request_id: bool = True
     ) -> Reply | None:
+        """Send a request until it gets a definite response, or return `None` at the deadline."""
         self._request_count += 1
         body = {**body, "client_id": self.name}
         if with_request_id:
@@ -232,6 +240,7 @@ class ChaosClient(RecordingClient):
         return None
 
     async def _switch_node(self, outcome: Reply | NoReply) -> None:
+        """Follow a redirect, or move to the next node after any other failure."""
         if isinstance(outcome, Reply) and outcome.status == 307:
             self._node_index = self._index_of(outcome.headers["location"])
         else:

@@ -1,8 +1,9 @@
 """A simulated lock service for testing the Python client on a virtual event loop.
 
-The nodes speak HTTP and use the real lock state machine, response encoding and `Proposals`. Raft is
-replaced by a simple model: a batch commits after a short delay, and a leader that is dead, paused
-or unreachable is replaced. The new leader may or may not commit the batch that was in flight.
+The nodes serve HTTP and use the real lock state machine, response encoding and queue of pending
+requests (`Proposals`). Raft is replaced by a simple model: a batch commits after a short delay, and
+a leader that is dead, paused or unreachable is replaced. The new leader may or may not commit the
+batch that was in flight.
 """
 
 from __future__ import annotations
@@ -82,6 +83,7 @@ class SimulatedService:
         return [f"http://10.0.0.{number}:8000" for number in self.nodes]
 
     def apply(self, at_ms: int, commands: list[Command]) -> Outcomes:
+        """Apply `commands` as the next log entry, with `at_ms` as the entry's timestamp."""
         self.index += 1
         outcomes = self.machine.apply(self.index, Batch(at_ms, commands, 0, RULES_VERSION))
         if self.index % 16 == 0:
@@ -132,7 +134,7 @@ class SimulatedService:
 
 
 class SimulatedNode:
-    """One incarnation of a simulated node."""
+    """A simulated node. A restart replaces it with a new instance."""
 
     def __init__(self, service: SimulatedService, number: int) -> None:
         self.service = service

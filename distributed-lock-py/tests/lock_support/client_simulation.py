@@ -3,10 +3,10 @@
 Each application is a simulated process with several tasks. Blocking the event loop is modeled by
 pausing that process. The client's background thread is a second process, which keeps running.
 
-The simulation checks that:
+A "block" is the body of an `async with client.locks(...)` statement. The simulation checks that:
 
-* Conflicting blocks never run at the same time, and semaphore limits hold, unless one of the blocks
-  could already know that its lock was lost.
+* Conflicting blocks never overlap, and semaphore limits hold. A block stops counting as soon as it
+  can detect that its lock was lost.
 * Fencing tokens increase.
 * No lock is held or awaited at the end.
 """
@@ -215,7 +215,10 @@ class ClientSimulation:
                 self.history.fail(operation)
 
     def record_block_end(self, holder_id: str) -> None:
-        """Record the end of a block. Its hold lasts until now or until its loss was detectable."""
+        """Record the end of a block.
+
+        Its hold ends now, or earlier if a loss was detectable earlier.
+        """
         operations, lease = self.running_blocks.pop(holder_id)
         ended_us = min(lease.lost_s, lease.expires_s, 1e9) * 1e6
         for operation in operations:
@@ -290,8 +293,8 @@ class ClientSimulation:
         await asyncio.sleep(15)
         lock_checker.check(self.history).require()
         remaining = {name: self.service.holders(name) for name in self.service.machine.table.locks}
-        # A client that is closed while no node responds abandons its locks. Those without a lease
-        # may stay held.
+        # A client that is closed while no node responds abandons its locks. Abandoned locks without
+        # a lease may stay held.
         abandoned = {
             (name, claim.identity.client_id)
             for client_session in self.sessions

@@ -28,8 +28,9 @@ def make_cluster(
 ):
     """Create a cluster of real node processes, to be started with `async with`.
 
-    `open_files` limits the file descriptors of each node. `proxied` routes peer traffic through
-    proxies so that tests can partition the network.
+    `open_files` limits the file descriptors of each node, and 0 keeps the system's limit. `proxied`
+    routes peer traffic through proxies so that tests can partition the network. `token`, if given,
+    is sent as the bearer token of every request.
     """
     ulimit_prefix = ["sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh"] if open_files else []
 
@@ -146,6 +147,7 @@ class RecordingClient:
         return reply.json["fencing_token"]
 
     async def release(self, lock: str) -> bool:
+        """Release a lock, and return whether the release is known to have succeeded."""
         operation = self.history.invoke(self.name, "release", lock)
         reply = await self._send_with_retries("/release", {"lock_name": lock})
         if reply is None:

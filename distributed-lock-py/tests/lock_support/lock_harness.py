@@ -1,8 +1,12 @@
 """A deterministic simulation of the lock service without its HTTP layer.
 
 `SimulatedLockNode` mirrors `node/node.py`. It runs the real Raft core, lock state machine, cluster
-clock and `Proposals` on the simulator's clock, disk and network. Clients retry with the same
-request ID until they know the outcome. Their histories are checked against simulated time.
+clock and queue of pending requests (`Proposals`) on the simulator's clock, disk and network.
+Clients retry with the same request ID until they know the outcome. Their histories are checked
+against simulated time.
+
+A "stamp" is the cluster time that the leader records in a batch. An idle leader proposes empty
+batches so that time advances and leases expire.
 """
 
 from __future__ import annotations
@@ -189,12 +193,19 @@ class SimulatedLockNode(RaftNode):
         self.proposals.put_back([PendingRequest(LeaderStarted(), None)])
 
     def _empty_batch_due_ms(self) -> int | None:
+        """Return the cluster time at which to propose an empty batch, or `None` if nothing can
+        expire.
+        """
         due = self.machine.locks.next_due_ms()
         if due is None:
             return None
         return max(min(due, self.last_stamp_ms + STAMP_INTERVAL_MS), self.machine.locks.now_ms + 1)
 
     def _propose_batch(self, requests: list[Any], cluster_ms: int) -> bool:
+        """Propose one batch, and return whether Raft accepted it.
+
+        Requeue the requests if it did not.
+        """
         batch = Batch(cluster_ms, [pending.command for pending in requests], 0, RULES_VERSION)
         result = self.core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
@@ -274,7 +285,8 @@ class LockHarness(Harness[SimulatedLockNode]):
         """Repeatedly acquire one or two locks, hold them, perhaps renew them, and release them."""
         world = self.world
         rng = world.rng
-        ttl_ms = rng.choice([0, 400, 1_200])  # Fixed per client, because a lease cannot be removed.
+        # 0 means no lease. The TTL is fixed per client, because a lease cannot be removed.
+        ttl_ms = rng.choice([0, 400, 1_200])
         for iteration in range(12):
             names = rng.sample(LOCKS, rng.choice([1, 1, 1, 2]))
             tokens: dict[str, int] = {}
@@ -402,7 +414,7 @@ class LockHarness(Harness[SimulatedLockNode]):
 class DeadConnection(Connection):
     """A connection to a client whose host has vanished.
 
-    Responses never arrive, and the leader finds out only when TCP times out.
+    Responses never arrive, and the leader detects the failure only when TCP times out.
     """
 
     def __init__(self, harness: VanishingHarness, client: str) -> None:

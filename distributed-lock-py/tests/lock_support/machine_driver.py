@@ -41,7 +41,11 @@ def parse_lock(text: str) -> LockRequest:
 
 
 class MachineDriver:
-    """A lock state machine that runs each command in its own batch and then checks invariants."""
+    """A lock state machine that runs each command in its own batch and then checks invariants.
+
+    As in the commands themselves, `ttl_ms=0`, `token=0` and an empty string mean "not specified". A
+    ticket is the number that identifies a waiting request.
+    """
 
     def __init__(self) -> None:
         self.machine = LockMachine()
@@ -84,6 +88,7 @@ class MachineDriver:
         return self.apply(Cancel(ticket))[0]
 
     def report_undelivered(self, grant: Acquired) -> Any:
+        """Report that the response with `grant` never reached its client."""
         tokens = {granted.lock_name: granted.fencing_token for granted in grant.locks}
         return self.apply(Undelivered(grant.client_id, tokens))[0]
 
@@ -116,5 +121,6 @@ class MachineDriver:
         return [hold.client_id for hold in state.iter_holds()] if state else []
 
     def queue(self, lock: str) -> list[str]:
+        """Return the IDs of the clients that wait for a lock, in queue order."""
         state = self.machine.table.locks.get(lock)
         return [entry.waiter.client_id for entry in state.queue_entries()] if state else []

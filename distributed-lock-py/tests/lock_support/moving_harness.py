@@ -1,9 +1,9 @@
 """A simulation of nodes that change their addresses, one at a time or all at once.
 
-A message arrives only if the receiver's current address is among those that the sender's
-`MemberDirectory` would try. Those come from the sender's flags, the configuration and the
-receiver's handshake. A node's flags date from its last start, and may still list the original
-addresses of the other nodes.
+A message arrives only if the receiver's current address is among the addresses that the sender's
+`MemberDirectory` would try. The directory takes them from the sender's flags, the Raft
+configuration and the receiver's handshake. A node's flags date from its last start, and may still
+list the original addresses of the other nodes.
 """
 
 from __future__ import annotations
@@ -108,9 +108,9 @@ class MovingHarness(RegisterHarness):
                 world.coverage.hit("single moves")
 
     async def wait_until_ready_to_move(self) -> bool:
-        """Wait until all nodes know of the last move.
+        """Wait until all nodes have stored the addresses from the last move.
 
-        Return false if it is too late for another.
+        Return whether there is time left in the scenario for another move.
         """
         while not self.all_know_addresses():
             await self.world.sleep_ms(30)

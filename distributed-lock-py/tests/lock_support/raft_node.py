@@ -52,9 +52,10 @@ def node_number(name: str) -> int:
 
 
 class RaftNode:
-    """One incarnation of a simulated node.
+    """A simulated node, from one start until the next crash or stop.
 
-    A request's callback receives the machine's reply, `NOT_LEADER`, `LOST` or `UNKNOWN`.
+    A request's callback receives the state machine's reply, `NOT_LEADER`, `LOST` or `UNKNOWN`. The
+    node takes a snapshot every `snapshot_every` entries, or never if that is 0.
     """
 
     def __init__(
@@ -152,6 +153,10 @@ class RaftNode:
                 callback(NOT_LEADER)
 
     def read(self, view: Callable[[], Any], callback: Callable[[Any], None]) -> None:
+        """Start a linearizable read.
+
+        Once it is safe, pass the result of `query()` to `callback`.
+        """
         self._last_read_id += 1
         self._reads[self._last_read_id] = (view, callback)
         self.checker.on_read(self._node_id, self._last_read_id)

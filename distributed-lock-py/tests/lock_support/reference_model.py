@@ -4,7 +4,11 @@ The model was written from docs/guarantees.md, not from the state machine's code
 sends the same commands to both and compares the results. The model predicts everything except the
 values of tokens and tickets, and which of several deadlock cycles is reported.
 
-All times are in milliseconds.
+A conversion changes the type or the permits of a lock that the client already holds. The epoch
+counts leader changes. A lock delay keeps a lock unavailable for a while after a lease on it
+expires.
+
+All times are in milliseconds. A `ttl` of 0 means that no lease duration is specified.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ class Holding:
     permits: int
     limit: int
     grant_id: int  # A serial number that conversions do not change.
-    deliveries: int = 1
+    deliveries: int = 1  # How many responses with this grant may have reached the client.
     ttl: int = 0
     expires: int = 0  # When the lease ends, or 0 if there is none.
     reap: int = 0  # When an undelivered grant is reclaimed, or 0 if it was delivered.
@@ -59,7 +63,7 @@ class Holding:
 
 @dataclass
 class Ticket:
-    """One waiting request."""
+    """One waiting request. `epoch` is the epoch in which the client last sent it."""
 
     number: int
     request_id: str
@@ -96,7 +100,8 @@ class CachedReply:
 def are_compatible(claims: list[Claim], limit: int) -> bool:
     """Return whether the claims on one lock can be held together.
 
-    If a client has several claims, only its largest one counts.
+    `limit` is 0 unless the lock is a semaphore. If a client has several claims, only its largest
+    claim counts.
     """
     clients = {claim.client for claim in claims}
     if limit:
@@ -117,9 +122,10 @@ class ReferenceModel:
         self.holdings: list[Holding] = []  # In grant order.
         self.waits: list[Wait] = []  # In arrival order.
         self.delays: dict[str, int] = {}  # lock -> end of its lock delay
-        self.lost: dict[tuple[str, str], int] = {}  # (client, lock) -> end of reporting the loss
+        self.lost: dict[tuple[str, str], int] = {}  # (client, lock) -> end of the loss report
         self.cached_replies: dict[tuple[str, str], CachedReply] = {}  # By (client, request ID).
-        # (time, epoch): at that time, tickets from earlier epochs are canceled.
+        # Pairs of (time, epoch). When the time is reached, tickets from earlier epochs are
+        # canceled.
         self.sweeps: list[tuple[int, int]] = []
         self.resolved: list[tuple[int, Reply]] = []  # (ticket number, reply)
         self.ended: list[tuple[str, str, bool]] = []  # (lock, client, reaped)
@@ -368,7 +374,10 @@ class ReferenceModel:
     def release(
         self, client: str, lock: str, token: int, is_current: bool, request_id: str
     ) -> Reply:
-        """Release a lock. `token` may be 0, and `is_current` is whether it matches the hold."""
+        """Release a lock.
+
+        `is_current` is whether `token` matches the hold. Token 0 skips that check.
+        """
         body = ("release", lock, token)
         if request_id and (client, request_id) in self.cached_replies:
             cached = self.cached_replies[client, request_id]
@@ -391,6 +400,7 @@ class ReferenceModel:
         return ("released many", len(holds))
 
     def force_release(self, lock: str, client: str) -> Reply:
+        """Revoke the hold of `client` on a lock, or every hold on the lock if `client` is empty."""
         holds = [
             hold for hold in self.holdings if hold.lock == lock and client in ("", hold.client)
         ]
@@ -402,7 +412,7 @@ class ReferenceModel:
     # Leases
 
     def renew(self, holds: list[Holding], ttl: int) -> int:
-        """Renew those of the holds that have a lease, and return their number."""
+        """Renew the holds that have a lease, and return how many were renewed."""
         leased_holds = [hold for hold in holds if hold.ttl]
         for hold in leased_holds:
             hold.ttl = ttl or hold.ttl
@@ -426,6 +436,9 @@ class ReferenceModel:
     # Disconnections, leader changes and time
 
     def undelivered(self, client: str, locks: list[str]) -> None:
+        """Record that a grant's response was lost, and start the grace period if no other was
+        delivered.
+        """
         for lock in locks:
             hold = self.find_holding(lock, client)
             if hold is not None and hold.deliveries:
@@ -433,7 +446,10 @@ class ReferenceModel:
                 hold.reap = 0 if hold.deliveries else self.now + GRACE_MS
 
     def end_tickets(self, should_end: Callable[[Ticket], bool], reply: Reply | None) -> None:
-        """Remove the tickets that match `should_end`. Without a reply, forget their requests."""
+        """Remove the tickets that match `should_end`, and resolve them with `reply`.
+
+        If `reply` is `None`, remove their requests from the reply cache instead.
+        """
         for wait in list(self.waits):
             for ticket in list(filter(should_end, wait.tickets)):
                 wait.tickets.remove(ticket)

@@ -76,11 +76,11 @@ class RegisterHarness(Harness[RaftNode]):
     """A cluster with register clients, in which any node, disk or link may fail."""
 
     voters = (1, 2, 3)
-    operator_every_ms = 0.0  # If positive, the interval between membership changes and transfers.
+    operator_every_ms = 0.0  # Mean interval between operator actions, or 0 for no operator.
 
     def __init__(self, world: World[RaftNode]) -> None:
         super().__init__(world)
-        # The final checks skip these members, because their peers reject them.
+        # The final checks skip the members in this set, because their peers reject them.
         self.rejected_members: set[int] = set()
         self.checker = RaftChecker()
         self.members = Configuration(tuple(Member(node_id=node) for node in self.voters))
@@ -170,6 +170,7 @@ class RegisterHarness(Harness[RaftNode]):
             world.submit(leader, partial(self.operate, action=action, other=other))
 
     def operate(self, node: RaftNode, action: str, other: int) -> None:
+        """Have `node` transfer leadership to, add or remove the node with ID `other`."""
         core = node.core
         match action:
             case "transfer":

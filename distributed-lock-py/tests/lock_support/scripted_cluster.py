@@ -113,8 +113,8 @@ class ScriptedCluster:
             heartbeat_ms=settings.heartbeat_ticks,
             pre_vote=settings.pre_vote,
             check_quorum=settings.check_quorum,
-            # After a broken connection, a follower stops denying votes on its leader's behalf, but
-            # only a timeout starts an election.
+            # A follower that has a live leader denies votes to other nodes. A broken connection
+            # ends that, but with this setting only a timeout starts an election.
             reset_campaign_ms=None,
             eager_commit=True,  # After stabilize(), every node knows the commit index.
             max_read_rounds=1_000,
@@ -174,6 +174,7 @@ class ScriptedCluster:
             self.links.setdefault((message.sender, message.to), deque()).append(message)
 
     def link(self, source: int, target: int) -> deque[Message]:
+        """Return the queue of messages in flight from `source` to `target`."""
         return self.links.setdefault((source, target), deque())
 
     def deliver_message(self, message: Message) -> None:
@@ -219,8 +220,9 @@ class ScriptedCluster:
     def _report_disconnect(self, node_id: int, peer_id: int) -> None:
         """Notify a node that its connection to a peer broke.
 
-        A follower stops denying votes on its leader's behalf. A leader marks the peer as
-        disconnected but does not resend, because its earlier messages may still have arrived.
+        A follower that lost its connection to the leader may vote for other nodes again. A leader
+        marks the peer as disconnected but does not resend, because its earlier messages may still
+        have arrived.
         """
         node = self.nodes.get(node_id)
         if node is None or not node.running or node_id == peer_id:

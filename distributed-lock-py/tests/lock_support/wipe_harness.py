@@ -1,8 +1,9 @@
-"""A simulation of lost disks (guarantee 10).
+"""A simulation of lost disks (guarantee 10 in docs/guarantees.md).
 
-Every message carries its sender's store ID, and the receiver validates it with a `PeerRegistry`, as
-the real transport does during the handshake. While other faults occur, the operator wipes a disk
-and then removes its node and adds it again.
+A store ID identifies a node's disk, and changes when the disk is wiped. Every message carries its
+sender's store ID, and the receiver validates it with a `PeerRegistry`, as the real transport does
+during the handshake. While other faults occur, the operator wipes a node's disk, removes the node
+from the cluster and adds it again.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ class IdentifiedNode(RaftNode):
 
 
 def make_hello(position: int, generation: int) -> Hello:
-    """Return the handshake of a node that has lost its disk `generation` times."""
+    """Return the handshake of the node with Raft ID `position` after `generation` lost disks."""
     return Hello(
         protocol=PROTOCOL_VERSION,
         position=position,
@@ -131,7 +132,7 @@ class WipeHarness(RegisterHarness):
         super().__init__(world)
         self.store_generations = dict.fromkeys(self.voters, 0)
         self.wiped_node_id: int | None = None  # The wiped node, until it is a voter again.
-        self.removed = False  # Whether the leader has accepted the removal of that node.
+        self.removed = False  # Whether the leader has accepted the wiped node's removal.
         self.wipe_count = 0
 
     def build(self, host: Host) -> RaftNode:
@@ -209,7 +210,7 @@ class MajorityWipeHarness(WipeHarness):
     def __init__(self, world: World[Any]) -> None:
         super().__init__(world)
         self.survivor = ""
-        # The number of elections won until shortly after the second disk was lost.
+        # The number of elections that had been won shortly after the second disk was lost.
         self.election_count = 0
 
     async def run_operator(self) -> None:

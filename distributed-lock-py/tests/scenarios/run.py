@@ -317,7 +317,11 @@ def files(paths: list[str]) -> Iterator[Path]:
 
 
 def scenarios(path: Path) -> list[tuple[str, Any]]:
-    """Return the `(id, scenario)` pairs in a file. An unreadable file is one failing scenario."""
+    """Return the `(id, scenario)` pairs in a file.
+
+    If the file cannot be read, return the single pair `(path, exception)`, which counts as a
+    failing scenario.
+    """
     try:
         raw = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
