@@ -263,18 +263,22 @@ def _has_type(value: Any, kind: type) -> bool:
     return kind is object or (isinstance(value, kind) and not isinstance(value, bool))
 
 
+# Maps a step's name to the function that performs it and the types of its arguments.
 STEPS: dict[str, tuple[Callable[..., None], tuple[type, ...]]] = {
     "campaign": (Player.campaign, (int,)),
     "tick": (Player.tick, (int, int)),
     "propose": (Player.propose, (int, object)),
-    "deliver": (lambda player, a, b: player.cluster.deliver(a, b), (int, int)),
+    "deliver": (lambda player, source, target: player.cluster.deliver(source, target), (int, int)),
     "deliver_one": (Player.deliver_one, (int, int)),
     "deliver_last": (Player.deliver_last, (int, int)),
-    "drop": (lambda player, a, b: player.cluster.link(a, b).clear(), (int, int)),
+    "drop": (
+        lambda player, source, target: player.cluster.link(source, target).clear(),
+        (int, int),
+    ),
     "duplicate": (Player.duplicate, (int, int)),
-    "cut": (lambda player, a, b: player.cluster.cut(a, b), (int, int)),
-    "heal": (lambda player, a, b: player.cluster.heal(a, b), (int, int)),
-    "isolate": (lambda player, n: player.cluster.isolate(n), (int,)),
+    "cut": (lambda player, first, second: player.cluster.cut(first, second), (int, int)),
+    "heal": (lambda player, first, second: player.cluster.heal(first, second), (int, int)),
+    "isolate": (lambda player, node_id: player.cluster.isolate(node_id), (int,)),
     "heal_all": (lambda player: player.cluster.heal_all(), ()),
     "crash": (Player.crash, (int,)),
     "restart": (Player.restart, (int,)),
