@@ -53,7 +53,7 @@ export class Copies {
       row.changeCounts[node] = (row.changeCounts[node] ?? 0) + 1;
     }
     if (this.#opened && homes[this.#opened.key]) this.#loadDetails();
-    if (more) this.#scheduleReload();
+    if (more) this.#scheduleReload(); // The event omitted some changes.
   }
 
   /** Handle a `nodes` event. Reload if a member joined, left or restarted, because its lines changed. */
@@ -74,8 +74,8 @@ export class Copies {
   #findOrCreateRow(key, home) {
     const existing = this.#rows.get(key);
     if (existing || !key.toLowerCase().includes(this.#searchText.toLowerCase())) return existing;
-    const last = this.#isPartial && [...this.#rows.keys()].at(-1);
-    if (last && key > last) return undefined;
+    const lastKey = this.#isPartial && [...this.#rows.keys()].at(-1);
+    if (lastKey && key > lastKey) return undefined;
     const row = { key, home, copies: {}, changeCounts: {}, arrows: [] };
     this.#total++;
     this.#rows.set(key, row);
@@ -94,7 +94,7 @@ export class Copies {
     const arrow = { by, from };
     row.arrows = [...row.arrows, arrow];
     setTimeout(() => {
-      row.arrows = row.arrows.filter((each) => each !== arrow);
+      row.arrows = row.arrows.filter((shownArrow) => shownArrow !== arrow);
       redraw();
     }, ARROW_MS);
   }
@@ -153,7 +153,7 @@ export class Copies {
 
   draw(nodes) {
     const rows = [...this.#rows.values()];
-    const exact = this.#searchText && !this.#rows.has(this.#searchText);
+    const offersLookup = this.#searchText && !this.#rows.has(this.#searchText);
     return html`
       <div class="copies">
         <section aria-labelledby="copies">
@@ -173,7 +173,7 @@ export class Copies {
               <tbody>${rows.map((row) => this.#renderRow(row, nodes))}</tbody>
             </table></div>`}
           ${rows.length === 0 && !this.#searchText && html`<p class="empty">No keys are cached. Write or read a key to create a copy.</p>`}
-          ${exact && html`
+          ${offersLookup && html`
             <p>${rows.length === 0 && "No cached key matches. "}
               <button class="plain" aria-expanded=${this.#opened?.key === this.#searchText} onClick=${() => this.#toggleDetails(this.#searchText)}>Look up “${this.#searchText}” in the directory</button></p>
             ${this.#opened?.key === this.#searchText && this.#renderDetails()}`}
