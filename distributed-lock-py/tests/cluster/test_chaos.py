@@ -54,14 +54,14 @@ class FaultInjector:
         rng, cluster = self.rng, self.cluster
         kind = self.required_faults.pop() if self.required_faults else rng.choice(FAULT_KINDS)
         self.counts[kind] += 1
-        victim, other = rng.sample(sorted(ALL_NODES), 2)
+        victim, second_victim = rng.sample(sorted(ALL_NODES), 2)
         duration_s = rng.uniform(0.2, 1.2)
         if kind in ("kill the leader", "pause", "isolate", "one way") and rng.random() < 0.8:
             leaders = [
                 i for i in sorted(ALL_NODES) if (await cluster.status(i)).get("state") == "LEADER"
             ]
             victim = leaders[0] if leaders else victim
-            other = rng.choice(sorted(ALL_NODES - {victim}))
+            second_victim = rng.choice(sorted(ALL_NODES - {victim}))
         match kind:
             case "kill the leader":
                 cluster.kill(victim)
@@ -72,11 +72,11 @@ class FaultInjector:
                 await asyncio.sleep(duration_s)
                 cluster.resume(victim)
             case "one way":
-                cluster.blackhole(victim, other, one_way=True)
+                cluster.blackhole(victim, second_victim, one_way=True)
                 await asyncio.sleep(duration_s)
                 cluster.heal()
             case "partition":
-                cluster.cut(victim, other)
+                cluster.cut(victim, second_victim)
                 await asyncio.sleep(duration_s)
                 cluster.heal()
             case "isolate":
@@ -89,10 +89,10 @@ class FaultInjector:
                     cluster.start(index)
             case "two at once":
                 cluster.pause(victim)
-                cluster.kill(other)
+                cluster.kill(second_victim)
                 await asyncio.sleep(duration_s / 2)
                 cluster.resume(victim)
-                cluster.start(other)
+                cluster.start(second_victim)
         await asyncio.sleep(rng.uniform(0.1, 0.6))
 
     async def run_for(self, seconds: float) -> None:

@@ -61,8 +61,10 @@ async def _check_contention_and_renewal(
         time.sleep(2.1)  # noqa: ASYNC251 - block the loop for more than two leases
         assert not held.lost
         assert await holders(cluster, "a") == ["ann"]
-    async with bob.locks(["a", {"lock_name": "b", "lock_type": "shared"}], ttl_ms=None) as both:
-        assert both.fencing_token > held.fencing_token
+    async with bob.locks(
+        ["a", {"lock_name": "b", "lock_type": "shared"}], ttl_ms=None
+    ) as multi_lock_handle:
+        assert multi_lock_handle.fencing_token > held.fencing_token
         async with ann.lock("c"):
             waiting = asyncio.create_task(_use_lock(ann, "a"))
             path = "/locks/a"
@@ -113,8 +115,8 @@ async def _check_other_loops_and_processes(cluster: LockCluster) -> None:
         async with client:
             return await _use_lock(client, "o", wait_ms=0)
 
-    first = await asyncio.to_thread(asyncio.run, hold())
-    assert await asyncio.to_thread(asyncio.run, hold()) > first
+    first_token = await asyncio.to_thread(asyncio.run, hold())
+    assert await asyncio.to_thread(asyncio.run, hold()) > first_token
     if "fork" not in multiprocessing.get_all_start_methods():
         return
     async with client, client.lock("o", ttl_ms=1_000) as held:

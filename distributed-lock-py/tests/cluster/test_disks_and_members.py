@@ -50,11 +50,11 @@ async def test_wiped_node_does_not_count_until_added_again(tmp_path: Path) -> No
         leader = await cluster.leader((leader, other_node))
         assert await try_acquire(cluster, {"lock_name": "x", "client_id": "c"}, (leader,))
         # After it is removed and added again, the node catches up and becomes a voter.
-        name, view = f"node{wiped_node + 1}", cluster.views[wiped_node]
+        name, node_view = f"node{wiped_node + 1}", cluster.views[wiped_node]
         members_path = "/admin/members"
         removed = await cluster.request(leader, members_path, {"action": "remove", "id": name})
         assert removed.status == 200, removed
-        addresses = {"raft_addr": view.bind("raft"), "http_addr": view.bind("http")}
+        addresses = {"raft_addr": node_view.bind("raft"), "http_addr": node_view.bind("http")}
         added = await cluster.request(
             leader, members_path, {"action": "add", "id": name, **addresses}
         )
@@ -150,7 +150,7 @@ async def is_voter(cluster: LockCluster, leader: int, index: int) -> bool:
 
 async def is_fully_replicated(cluster: LockCluster, leader: int) -> bool:
     """Return whether all nodes are connected and have committed the leader's whole log."""
-    states = [await cluster.status(index) for index in range(cluster.size)]
+    statuses = [await cluster.status(index) for index in range(cluster.size)]
     return all(
-        state.get("commit_index", 0) == states[leader].get("last_index") for state in states
-    ) and all(peer["connected"] for peer in states[leader].get("peers", [])[:3])
+        status.get("commit_index", 0) == statuses[leader].get("last_index") for status in statuses
+    ) and all(peer["connected"] for peer in statuses[leader].get("peers", [])[:3])

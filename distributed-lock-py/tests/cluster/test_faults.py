@@ -66,35 +66,43 @@ async def test_power_failure_preserves_holders_tokens_and_leases(tmp_path: Path)
         leased_at = asyncio.get_running_loop().time()
         released_grant = await cluster.request(leader, "/acquire", _body("c", "cyd"))
         await cluster.request(leader, "/release", {"lock_name": "c", "client_id": "cyd"})
-        first = asyncio.create_task(_post(cluster, leader, _body("a", "dan", request_id="r1")))
+        dan_acquire = asyncio.create_task(
+            _post_acquire(cluster, leader, _body("a", "dan", request_id="r1"))
+        )
         await until(lambda: _has_waiters(cluster, leader, 1))
-        second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
+        eve_acquire = asyncio.create_task(
+            _post_acquire(cluster, leader, _body("a", "eve", request_id="r1"))
+        )
         await until(lambda: _has_waiters(cluster, leader, 2))
         # Wait until the idle leader has written the cluster time (the clock for leases) to the log.
         await until(lambda: asyncio.get_running_loop().time() > leased_at + 1.6)
         before_ms = (await cluster.request(leader, "/locks/b")).json["holders"][0]["expires_in_ms"]
         cluster.power_cut()
-        assert all(isinstance(reply, NoReply) for reply in (await first, await second))
+        assert all(isinstance(reply, NoReply) for reply in (await dan_acquire, await eve_acquire))
         await cluster.start_all()
         leader = await cluster.leader()
-        view = (await cluster.request(leader, "/locks/a")).json
-        assert [h["fencing_token"] for h in view["holders"]] == [token]
-        assert [w["client_id"] for w in view["waiters"]] == ["dan", "eve"]
+        lock_view = (await cluster.request(leader, "/locks/a")).json
+        assert [holder["fencing_token"] for holder in lock_view["holders"]] == [token]
+        assert [waiter["client_id"] for waiter in lock_view["waiters"]] == ["dan", "eve"]
         lease = (await cluster.request(leader, "/locks/b")).json["holders"][0]
         assert lease["fencing_token"] == leased_grant.json["fencing_token"]
         # The lease's remaining time is preserved to within a second, because cluster time is stored
         # in the log and does not advance without a leader.
         assert 40_000 < lease["expires_in_ms"] <= before_ms + 1_000
         # A waiter that retries keeps its position, even if the waiter behind it retries first.
-        second = asyncio.create_task(_post(cluster, leader, _body("a", "eve", request_id="r1")))
-        first = asyncio.create_task(_post(cluster, leader, _body("a", "dan", request_id="r1")))
+        eve_acquire = asyncio.create_task(
+            _post_acquire(cluster, leader, _body("a", "eve", request_id="r1"))
+        )
+        dan_acquire = asyncio.create_task(
+            _post_acquire(cluster, leader, _body("a", "dan", request_id="r1"))
+        )
         await cluster.request(leader, "/release", {"lock_name": "a", "client_id": "ann"})
-        reply = await first
+        reply = await dan_acquire
         assert isinstance(reply, Reply)
         assert reply.json["fencing_token"] > released_grant.json["fencing_token"]
-        assert not second.done()
+        assert not eve_acquire.done()
         await cluster.request(leader, "/release", {"lock_name": "a", "client_id": "dan"})
-        assert (await second).status == 200
+        assert (await eve_acquire).status == 200
 
 
 async def test_lagging_and_restarted_nodes_recover_from_snapshot(tmp_path: Path) -> None:
@@ -124,7 +132,7 @@ async def test_lagging_and_restarted_nodes_recover_from_snapshot(tmp_path: Path)
 async def test_resumed_leader_serves_no_stale_read(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         old_leader = await cluster.leader()
-        first = await cluster.request(old_leader, "/acquire", _body("a", "ann", ttl_ms=30_000))
+        old_grant = await cluster.request(old_leader, "/acquire", _body("a", "ann", ttl_ms=30_000))
         async with cluster.client(old_leader) as client:
             await client.get("/healthz")
             cluster.pause(old_leader)
@@ -132,8 +140,8 @@ async def test_resumed_leader_serves_no_stale_read(tmp_path: Path) -> None:
             others = tuple(i for i in range(3) if i != old_leader)
             new_leader = await cluster.leader(others)
             await cluster.request(new_leader, "/release", {"lock_name": "a", "client_id": "ann"})
-            second = await cluster.request(new_leader, "/acquire", _body("a", "bob"))
-            assert second.json["fencing_token"] > first.json["fencing_token"]
+            new_grant = await cluster.request(new_leader, "/acquire", _body("a", "bob"))
+            assert new_grant.json["fencing_token"] > old_grant.json["fencing_token"]
             cluster.resume(old_leader)
             outcome = await read
             assert isinstance(outcome, Reply)
@@ -168,7 +176,9 @@ def _body(lock: str, client: str, **fields: object) -> dict[str, object]:
     return {"lock_name": lock, "client_id": client, **fields}
 
 
-async def _post(cluster: LockCluster, index: int, body: dict[str, object]) -> Reply | NoReply:
+async def _post_acquire(
+    cluster: LockCluster, index: int, body: dict[str, object]
+) -> Reply | NoReply:
     async with cluster.client(index) as client:
         return await client.post("/acquire", body, timeout_s=15)
 

@@ -67,8 +67,11 @@ class LockApi:
 
     async def _is_queued(self, client: str, locks: tuple[str, ...]) -> bool:
         names = [lock.partition(":")[0] for lock in locks]
-        views = [await self.get(f"/locks/{name}") for name in names]
-        return all(client in [w["client_id"] for w in view["waiters"]] for view in views)
+        lock_views = [await self.get(f"/locks/{name}") for name in names]
+        return all(
+            client in [waiter["client_id"] for waiter in lock_view["waiters"]]
+            for lock_view in lock_views
+        )
 
     async def release_all(self, *clients: str) -> None:
         for client in clients:
@@ -97,29 +100,29 @@ async def _check_deadlocks(api: LockApi) -> None:
     # A deadlock through a semaphore that has one free permit when two are requested.
     await api.acquire_token("ann", "s:2/3")
     await api.acquire_token("bob", "x")
-    first = await api.start_waiting("ann", "x")
+    ann_acquire = await api.start_waiting("ann", "x")
     error = await api.expect_error(409, "Deadlock detected", await api.acquire("bob", "s:2/3"))
     assert (error["status"], error["cycle"]) == ("deadlock", ["bob", "ann"])
     # A request for one permit fits, so there is no deadlock.
     await api.acquire_token("bob", "s:1/3")
     await api.release_all("bob")
-    assert (await first).status == 200
+    assert (await ann_acquire).status == 200
     await api.release_all("ann", "bob")
     # A deadlock through multi-lock requests and a third client.
     await api.acquire_token("ann", "a")
     await api.acquire_token("bob", "b")
     await api.acquire_token("cyd", "c")
-    both = await api.start_waiting("ann", "b", "d")
-    single = await api.start_waiting("bob", "c")
+    ann_multi_acquire = await api.start_waiting("ann", "b", "d")
+    bob_acquire = await api.start_waiting("bob", "c")
     error = await api.expect_error(409, "Deadlock detected", await api.acquire("cyd", "a", "d"))
     assert error["cycle"] in (["cyd", "ann", "bob"], ["cyd", "bob", "ann"])
     edges = (await api.get("/wait-graph"))["edges"]
     assert {"waiter": "ann", "blocker": "bob", "lock_name": "b"} in edges
     assert {"waiter": "bob", "blocker": "cyd", "lock_name": "c"} in edges
     await api.release_all("cyd")
-    assert (await single).status == 200
+    assert (await bob_acquire).status == 200
     await api.release_all("bob")
-    granted = (await both).json
+    granted = (await ann_multi_acquire).json
     assert [lock["lock_name"] for lock in granted["locks"]] == ["b", "d"]
     assert (await api.get("/wait-graph")) == {"edges": []}
     await api.release_all("ann", "bob")
@@ -129,17 +132,20 @@ async def _check_conversions(api: LockApi) -> None:
     shared_token = await api.acquire_token("ann", "a:s")
     assert await api.acquire_token("ann", "a:s") == shared_token
     assert await api.acquire_token("bob", "a:s") > shared_token
-    queued = await api.start_waiting("eve", "a")
+    eve_acquire = await api.start_waiting("eve", "a")
     upgrade = await api.start_waiting("ann", "a")  # An upgrade is queued ahead of eve.
-    positions = [w["client_id"] for w in (await api.get("/locks/a"))["waiters"]]
+    positions = [waiter["client_id"] for waiter in (await api.get("/locks/a"))["waiters"]]
     assert positions == ["ann", "eve"]
-    second = await api.acquire("bob", "a")
-    assert (await api.expect_error(409, "Deadlock detected", second))["cycle"] == ["bob", "ann"]
+    bob_upgrade = await api.acquire("bob", "a")
+    assert (await api.expect_error(409, "Deadlock detected", bob_upgrade))["cycle"] == [
+        "bob",
+        "ann",
+    ]
     await api.release_all("bob")
     upgraded = (await upgrade).json
     assert upgraded["lock_type"] == "exclusive"
     assert upgraded["fencing_token"] > shared_token
-    assert not queued.done()
+    assert not eve_acquire.done()
     downgraded = (await api.acquire("ann", "a:s")).json
     assert (downgraded["lock_type"], downgraded["fencing_token"]) == (
         "shared",
@@ -148,20 +154,20 @@ async def _check_conversions(api: LockApi) -> None:
     # Even after a downgrade, a new shared request does not overtake eve.
     assert (await api.acquire("bob", "a:s", wait_ms=0)).json["status"] == "held"
     await api.release_all("ann")
-    assert (await queued).status == 200
+    assert (await eve_acquire).status == 200
     mismatch = await api.acquire("bob", "a:1/2")
     await api.expect_error(409, "Lock is in use as another kind", mismatch)
     await api.release_all("eve")
 
 
 async def _check_retries(api: LockApi) -> None:
-    first = await api.acquire("ann", "r", request_id="1")
-    assert (await api.acquire("ann", "r", request_id="1")).json == first.json
+    original_reply = await api.acquire("ann", "r", request_id="1")
+    assert (await api.acquire("ann", "r", request_id="1")).json == original_reply.json
     await api.expect_error(
         422, "Request id reused with another body", await api.acquire("ann", "q", request_id="1")
     )
-    other = await api.post("/release", lock_name="r", client_id="ann", request_id="1")
-    await api.expect_error(422, "Request id reused with another body", other)
+    reused_id_reply = await api.post("/release", lock_name="r", client_id="ann", request_id="1")
+    await api.expect_error(422, "Request id reused with another body", reused_id_reply)
     # Request IDs are scoped to a client.
     failed = await api.acquire("bob", "r", request_id="1", wait_ms=0)
     assert failed.json["status"] == "held"
@@ -172,7 +178,7 @@ async def _check_retries(api: LockApi) -> None:
     assert retry.json["status"] == "held", "the retry of a failed acquire must fail too"
     await api.acquire_token("bob", "r")
     assert (await api.post("/release", **release)).json == released.json
-    assert [h["client_id"] for h in (await api.get("/locks/r"))["holders"]] == ["bob"]
+    assert [holder["client_id"] for holder in (await api.get("/locks/r"))["holders"]] == ["bob"]
     lost = await api.expect_error(409, "Lease lost", await api.acquire("ann", "r", request_id="1"))
     assert (lost["status"], lost["lost"]) == ("lost", ["r"])
     # Two identical requests from one client share a queue entry, and both get the grant.
@@ -191,13 +197,17 @@ async def _check_fencing(api: LockApi) -> None:
     old_token = await api.acquire_token("ann", "f")
     await api.post("/release", lock_name="f", client_id="ann")
     new_token = await api.acquire_token("ann", "f")
-    stale = await api.post("/release", lock_name="f", client_id="ann", fencing_token=old_token)
-    await api.expect_error(409, "Lock not held", stale)
+    stale_release = await api.post(
+        "/release", lock_name="f", client_id="ann", fencing_token=old_token
+    )
+    await api.expect_error(409, "Lock not held", stale_release)
     for token, valid in ((old_token, False), (new_token, True), (new_token + 1_000, False)):
         path = f"/validate?lock_name=f&fencing_token={token}"
         assert (await api.get(path)) == {"valid": valid}
-    current = await api.post("/release", lock_name="f", client_id="ann", fencing_token=new_token)
-    assert current.status == 200
+    current_release = await api.post(
+        "/release", lock_name="f", client_id="ann", fencing_token=new_token
+    )
+    assert current_release.status == 200
 
 
 async def _check_keepalive(api: LockApi) -> None:
@@ -207,21 +217,24 @@ async def _check_keepalive(api: LockApi) -> None:
     }
     await api.acquire_token("ann", "k1", ttl_ms=60_000)
     await api.acquire_token("ann", "k2")
-    longer = await api.post("/keepalive", client_id="ann", ttl_ms=120_000)
-    assert longer.json == {"status": "renewed", "locks": 1}  # k2 has no lease and does not get one.
+    renewal = await api.post("/keepalive", client_id="ann", ttl_ms=120_000)
+    assert renewal.json == {
+        "status": "renewed",
+        "locks": 1,
+    }  # k2 has no lease and does not get one.
     (lease,) = (await api.get("/locks/k1"))["holders"]
     assert 100_000 < lease["expires_in_ms"] <= 120_000
-    (held,) = (await api.get("/locks/k2"))["holders"]
-    assert held["expires_in_ms"] is None
+    (unleased_hold,) = (await api.get("/locks/k2"))["holders"]
+    assert unleased_hold["expires_in_ms"] is None
     released = await api.post(
         "/admin/force_release", lock_name="k1", reason="test", client_id="ann"
     )
     assert released.json == {"status": "released", "count": 1}
     lost = await api.expect_error(409, "Lease lost", await api.post("/keepalive", client_id="ann"))
     assert lost["lost"] == ["k1"]
-    k3 = await api.acquire_token("ann", "k3")  # An acquire clears the record of lost locks.
+    k3_token = await api.acquire_token("ann", "k3")  # An acquire clears the record of lost locks.
     assert (await api.post("/keepalive", client_id="ann")).status == 200
-    tokens = {"k1": 1, "k3": k3}  # A keepalive that lists tokens still reports the loss.
+    tokens = {"k1": 1, "k3": k3_token}  # A keepalive that lists tokens still reports the loss.
     reply = await api.post("/keepalive", client_id="ann", fencing_tokens=tokens)
     lost = await api.expect_error(409, "Lease lost", reply)
     assert lost["lost"] == ["k1"]
@@ -319,7 +332,7 @@ async def _check_admin_operations(api: LockApi) -> None:
 async def test_event_stream_and_lock_delay(tmp_path) -> None:
     async with running_cluster(tmp_path, "--lock_delay_ms=700") as api:
         events: list[tuple[str, dict[str, Any]]] = []
-        listener = asyncio.create_task(_listen(api.cluster.url(api.leader), events))
+        listener = asyncio.create_task(_collect_events(api.cluster.url(api.leader), events))
         try:
             await until(lambda: _stream_is_open(api, events))
             await api.acquire_token("ann", "e", ttl_ms=150)
@@ -327,8 +340,8 @@ async def test_event_stream_and_lock_delay(tmp_path) -> None:
             await until(lambda: any(kind == "expired" for kind, _ in events))
             # The lock delay keeps an expired lock unavailable for a while, so neither the waiter
             # nor a new request gets it.
-            free = await api.acquire("cyd", "e", wait_ms=0)
-            assert (free.json["status"], free.json["holders"]) == ("held", [])
+            delayed_reply = await api.acquire("cyd", "e", wait_ms=0)
+            assert (delayed_reply.json["status"], delayed_reply.json["holders"]) == ("held", [])
             assert (await queued).status == 200
             await api.acquire_token("ann", "g")
             blocked = await api.start_waiting("bob", "g")
@@ -362,7 +375,7 @@ async def _stream_is_open(api: LockApi, events: list[Any]) -> bool:
     return bool(events)
 
 
-async def _listen(url: str, events: list[tuple[str, dict[str, Any]]]) -> None:
+async def _collect_events(url: str, events: list[tuple[str, dict[str, Any]]]) -> None:
     """Append each server-sent event to `events` as `(kind, fields)`.
 
     `_stream_is_open` may trigger several `released_many` events, so that kind is kept only as the

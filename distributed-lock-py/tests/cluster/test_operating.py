@@ -204,5 +204,5 @@ async def test_operating_manual_preserves_cluster_and_locks(cluster: ManualClust
 
 def readme_start_commands() -> list[tuple[str, str, str]]:
     """Return the `parse_commands` tuples of the README's commands that start the three nodes."""
-    page = parse_commands(SERVICE_DIR / "README.md")
-    return [item for item in page if item[1].startswith("python main.py --id")]
+    commands = parse_commands(SERVICE_DIR / "README.md")
+    return [item for item in commands if item[1].startswith("python main.py --id")]

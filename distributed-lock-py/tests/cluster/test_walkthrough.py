@@ -69,18 +69,18 @@ async def _check_follower_redirects(cluster: LockCluster, leader: int) -> None:
 
 
 async def _check_waiting_and_handoff(cluster: LockCluster, leader: int) -> None:
-    first = await cluster.request(leader, "/acquire", {"lock_name": "w", "client_id": "c0"})
+    first_grant = await cluster.request(leader, "/acquire", {"lock_name": "w", "client_id": "c0"})
     waiting = []
     for i in range(1, 4):
         body = {"lock_name": "w", "client_id": f"c{i}"}
         waiting.append(asyncio.create_task(cluster.request(leader, "/acquire", body)))
         await until(lambda i=i: _has_waiters(cluster, leader, "w", i))
-    view = (await cluster.request(leader, "/locks/w")).json
-    assert [w["client_id"] for w in view["waiters"]] == ["c1", "c2", "c3"]
-    assert [w["position"] for w in view["waiters"]] == [1, 2, 3]
+    lock_view = (await cluster.request(leader, "/locks/w")).json
+    assert [waiter["client_id"] for waiter in lock_view["waiters"]] == ["c1", "c2", "c3"]
+    assert [waiter["position"] for waiter in lock_view["waiters"]] == [1, 2, 3]
     edges = (await cluster.request(leader, "/wait-graph")).json["edges"]
     assert {"waiter": "c1", "blocker": "c0", "lock_name": "w"} in edges
-    tokens = [first.json["fencing_token"]]
+    tokens = [first_grant.json["fencing_token"]]
     for i in range(3):
         assert not waiting[i].done()
         await cluster.request(leader, "/release", {"lock_name": "w", "client_id": f"c{i}"})
@@ -94,11 +94,15 @@ async def _check_waiting_and_handoff(cluster: LockCluster, leader: int) -> None:
         "Timed out waiting for lock",
         "timeout",
     )
-    held = await cluster.request(
+    busy_reply = await cluster.request(
         leader, "/acquire", {"lock_name": "w", "client_id": "c9", "wait_ms": 0}
     )
-    assert (held.status, held.json["error"], held.json["status"]) == (409, "Lock is held", "held")
-    assert held.json["holders"] == [
+    assert (busy_reply.status, busy_reply.json["error"], busy_reply.json["status"]) == (
+        409,
+        "Lock is held",
+        "held",
+    )
+    assert busy_reply.json["holders"] == [
         {
             "client_id": "c3",
             "lock_type": "exclusive",
@@ -194,8 +198,8 @@ async def _check_invalid_requests(cluster: LockCluster, leader: int) -> None:
     ):
         reply = await cluster.request(leader, "/acquire", {**valid_body, **change})
         assert (reply.status, reply.json.get("field")) == (400, field), reply.text
-    twice = {"client_id": "c", "locks": [{"lock_name": "b"}, {"lock_name": "b"}]}
-    assert (await cluster.request(leader, "/acquire", twice)).json["field"] == "locks"
+    duplicate_lock_body = {"client_id": "c", "locks": [{"lock_name": "b"}, {"lock_name": "b"}]}
+    assert (await cluster.request(leader, "/acquire", duplicate_lock_body)).json["field"] == "locks"
     assert (await cluster.request(leader, "/locks/a?consistency=no")).json["field"] == "consistency"
     assert (await cluster.request(leader, "/validate?lock_name=a")).json["field"] == "fencing_token"
 
@@ -210,8 +214,8 @@ async def _check_admin_operations(cluster: LockCluster, leader: int) -> None:
     transferred = await cluster.request(leader, "/admin/transfer", {"target": f"node{target + 1}"})
     assert transferred.json == {"status": "transferred", "leader_id": f"node{target + 1}"}
     assert await cluster.leader() == target
-    code = await cluster.nodes[target].terminate()
-    assert code == 0
+    exit_code = await cluster.nodes[target].terminate()
+    assert exit_code == 0
     others = tuple(i for i in range(3) if i != target)
     assert await cluster.leader(others) in others
     reply = await cluster.request(await cluster.leader(others), "/locks/l")

@@ -153,8 +153,8 @@ class SimulatedNode:
     @property
     def is_healthy(self) -> bool:
         """Whether the other nodes can reach this node and it is responsive."""
-        silent = self.address in self.service.loop.net.blackholed
-        return self.process.alive and not self.process.paused and not silent
+        is_blackholed = self.address in self.service.loop.net.blackholed
+        return self.process.alive and not self.process.paused and not is_blackholed
 
     @property
     def is_leader(self) -> bool:

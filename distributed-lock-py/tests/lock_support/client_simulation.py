@@ -273,12 +273,14 @@ class ClientSimulation:
                     self.coverage.hit("forced releases")
 
     async def run(self) -> None:
-        shared = LockClient(self.service.urls[:2], persist_s=3)
+        original_client = LockClient(self.service.urls[:2], persist_s=3)
         # A copy, like the one in a forked process, must act as a separate client.
-        copied = pickle.loads(pickle.dumps(shared))  # noqa: S301 - the data is trusted
+        copied_client = pickle.loads(pickle.dumps(original_client))  # noqa: S301 - the data is trusted
         applications = [
             self.loop.process(f"program{number}").spawn(self.run_application(client))
-            for number, client in enumerate((shared, copied, LockClient(self.service.urls[2:])))
+            for number, client in enumerate(
+                (original_client, copied_client, LockClient(self.service.urls[2:]))
+            )
         ]
         crashing_task = self.loop.create_task(self.run_crashing_application())
         fault_task = self.loop.create_task(self.inject_faults())

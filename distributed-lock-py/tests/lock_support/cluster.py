@@ -76,14 +76,14 @@ class LockCluster(Cluster):
         """
         indices = among if among is not None else tuple(range(self.size))
 
-        async def find() -> int | None:
+        async def find_leader() -> int | None:
             statuses = [(i, await self.status(i)) for i in indices]
             leaders = [
                 (status["term"], i) for i, status in statuses if status.get("state") == "LEADER"
             ]
             return max(leaders)[1] if leaders else None
 
-        return await until(find)
+        return await until(find_leader)
 
     async def request(self, index: int, path: str, body: dict[str, Any] | None = None) -> Reply:
         """Send one request to one node, and assert that it responds."""

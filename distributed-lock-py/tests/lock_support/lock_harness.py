@@ -152,9 +152,9 @@ class SimulatedLockNode(RaftNode):
         super()._flush()
         if not self.host.alive:
             return
-        due = self._empty_batch_due_ms() if self.is_leader else None
-        if due is not None:
-            self.host.set_timer("stamp", max(1, due - self.clock.now_ms))
+        due_ms = self._empty_batch_due_ms() if self.is_leader else None
+        if due_ms is not None:
+            self.host.set_timer("stamp", max(1, due_ms - self.clock.now_ms))
 
     def on_timer(self, name: str) -> None:
         if name == "stamp":
@@ -179,8 +179,8 @@ class SimulatedLockNode(RaftNode):
         ):
             if not self._propose_batch(self.proposals.take_batch(), cluster_ms):
                 return
-        due = self._empty_batch_due_ms()
-        if due is not None and cluster_ms >= due and not self.proposals.batches_in_flight:
+        due_ms = self._empty_batch_due_ms()
+        if due_ms is not None and cluster_ms >= due_ms and not self.proposals.batches_in_flight:
             self._propose_batch([], cluster_ms)
             self.host.cover("stamps")
 
@@ -196,10 +196,12 @@ class SimulatedLockNode(RaftNode):
         """Return the cluster time at which to propose an empty batch, or `None` if nothing can
         expire.
         """
-        due = self.machine.locks.next_due_ms()
-        if due is None:
+        due_ms = self.machine.locks.next_due_ms()
+        if due_ms is None:
             return None
-        return max(min(due, self.last_stamp_ms + STAMP_INTERVAL_MS), self.machine.locks.now_ms + 1)
+        return max(
+            min(due_ms, self.last_stamp_ms + STAMP_INTERVAL_MS), self.machine.locks.now_ms + 1
+        )
 
     def _propose_batch(self, requests: list[Any], cluster_ms: int) -> bool:
         """Propose one batch, and return whether Raft accepted it.
@@ -229,7 +231,7 @@ class SimulatedLockNode(RaftNode):
             return
         outcomes = locks.apply(entry.index, decode_batch(entry.payload))
         invariants.check(locks, allow_overdue=bool(outcomes.expired))
-        if (due := locks.next_due_ms()) is not None and due <= locks.now_ms:
+        if (due_ms := locks.next_due_ms()) is not None and due_ms <= locks.now_ms:
             self.host.cover("deferred expirations")
         follow_up: list[Command] = []
         if proposed is not None:

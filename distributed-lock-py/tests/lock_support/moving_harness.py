@@ -123,10 +123,14 @@ class MovingHarness(RegisterHarness):
 
     def knows_addresses(self, node: RaftNode) -> bool:
         core = node.core
-        known = {member.node_id: member.raft_addr for member in core.configuration.members}
+        stored_addresses = {
+            member.node_id: member.raft_addr for member in core.configuration.members
+        }
         return (
-            bool(known)
-            and all(known[moved] == self.addresses[moved] for moved in self.moved)
+            bool(stored_addresses)
+            and all(
+                stored_addresses[moved_id] == self.addresses[moved_id] for moved_id in self.moved
+            )
             and core.state.log.durable_index >= core.configuration_index
         )
 

@@ -137,8 +137,8 @@ class RaftNode:
         """Handle SIGTERM by transferring leadership to the most up-to-date voter."""
         peers = [peer for peer in self.core.progress() if peer.voter]
         if peers:
-            best = max(peers, key=lambda peer: peer.match_index)
-            self.core.transfer(best.node_id, self.host.now_ms())
+            successor = max(peers, key=lambda peer: peer.match_index)
+            self.core.transfer(successor.node_id, self.host.now_ms())
             self._flush()
 
     # Requests
@@ -152,13 +152,13 @@ class RaftNode:
                 self.host.cover(f"rejected: {reason}")
                 callback(NOT_LEADER)
 
-    def read(self, view: Callable[[], Any], callback: Callable[[Any], None]) -> None:
+    def read(self, query: Callable[[], Any], callback: Callable[[Any], None]) -> None:
         """Start a linearizable read.
 
         Once it is safe, pass the result of `query()` to `callback`.
         """
         self._last_read_id += 1
-        self._reads[self._last_read_id] = (view, callback)
+        self._reads[self._last_read_id] = (query, callback)
         self.checker.on_read(self._node_id, self._last_read_id)
         self.core.read_index(self._last_read_id)
         self._flush()
@@ -240,15 +240,15 @@ class RaftNode:
             callback(reply if term == entry.term else LOST)
 
     def _serve_reads(self) -> None:
-        ready = [
+        ready_ids = [
             read_id for index, read_id in self._confirmed_reads if index <= self._applied_index
         ]
         self._confirmed_reads = [
             item for item in self._confirmed_reads if item[0] > self._applied_index
         ]
-        for read_id in ready:
-            view, callback = self._reads.pop(read_id)
-            callback(view())
+        for read_id in ready_ids:
+            query, callback = self._reads.pop(read_id)
+            callback(query())
             self.host.cover("reads")
 
     def _compact(self) -> None:

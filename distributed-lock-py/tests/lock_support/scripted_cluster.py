@@ -143,7 +143,7 @@ class ScriptedCluster:
             effects = core.drain()
             self.checker.on_drain(node_id, core, effects)
             for message in effects.messages:
-                self._post(message)
+                self._enqueue_message(message)
             if effects.restore is not None:
                 node.applied = msgspec.msgpack.decode(effects.restore.data, type=list[bytes])
             node.applied.extend(
@@ -163,10 +163,10 @@ class ScriptedCluster:
         self.checker.check_durable()
         check_logs_match({node_id: node.core for node_id, node in self.nodes.items()})
 
-    def _connected(self, first: int, other: int) -> bool:
-        return frozenset((first, other)) not in self.cuts
+    def _connected(self, first: int, second: int) -> bool:
+        return frozenset((first, second)) not in self.cuts
 
-    def _post(self, message: Message) -> None:
+    def _enqueue_message(self, message: Message) -> None:
         receiver = self.nodes.get(message.to)
         if receiver is None or not receiver.running:
             return
@@ -194,8 +194,8 @@ class ScriptedCluster:
     def stabilize(self) -> None:
         """Deliver messages, including any that they trigger, until none is in flight."""
         deliveries = 0
-        while busy := sorted(link for link, queue in self.links.items() if queue):
-            for link in busy:
+        while busy_links := sorted(link for link, queue in self.links.items() if queue):
+            for link in busy_links:
                 deliveries += len(self.links[link])
                 self.deliver(*link)
             if deliveries > MAX_DELIVERIES:

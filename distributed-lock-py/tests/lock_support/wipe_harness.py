@@ -52,8 +52,8 @@ class IdentifiedNode(RaftNode):
 
     def _prepare(self, restored: RestoredState) -> None:
         previous_disk = self.checker.disks.get(self._node_id)
-        empty = restored == RestoredState() and self.host.disk.get("store") is None
-        if previous_disk is not None and empty and previous_disk.restored != RestoredState():
+        is_empty = restored == RestoredState() and self.host.disk.get("store") is None
+        if previous_disk is not None and is_empty and previous_disk.restored != RestoredState():
             self._store_generations[self._node_id] += 1
             self.checker.on_wipe(self._node_id)
             self.host.cover("wiped disks")

@@ -294,11 +294,13 @@ STEPS: dict[str, tuple[Callable[..., None], tuple[type, ...]]] = {
 }
 
 
-def run_scenario(raw: Any, make_player: Callable[[Scenario], Player] = Player) -> str | None:
+def run_scenario(
+    scenario_json: Any, make_player: Callable[[Scenario], Player] = Player
+) -> str | None:
     """Run a scenario. Return `None` if it passes, or else `at step N: reason`."""
     step = 0
     try:
-        scenario = msgspec.convert(raw, Scenario)
+        scenario = msgspec.convert(scenario_json, Scenario)
         player = make_player(scenario)
         for action in scenario.steps:
             step += 1
