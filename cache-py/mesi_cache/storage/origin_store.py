@@ -114,7 +114,7 @@ class OriginStore(FileStore):
 
     @property
     def _retain_ms(self) -> float:
-        """How long an accepted write must still be kept locally. May be 0 or infinite."""
+        """The time for which an accepted write is still kept locally. May be 0 or infinite."""
         return self._origin.loss_window_ms if self._keep_until_durable else 0.0
 
     @property
