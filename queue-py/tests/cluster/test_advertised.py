@@ -40,7 +40,7 @@ async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
             await node.wait_url(f"http://{reservation.address}/readyz")
 
         async def redirects_to_advertised_owner() -> bool:
-            """Return whether the owner stores a produce and the other node redirects to it."""
+            """Return whether the queue's owner accepts a produce and the other node names it."""
             responses = {}
             for address in advertised_addresses:
                 async with HttpClient("127.0.0.1", int(address.partition(":")[2])) as client:
@@ -62,6 +62,7 @@ async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
 
 
 def test_wildcard_listener_finds_position_by_advertised_address() -> None:
+    """A node's position is the index of its advertised address in `--peers`."""
     flags = ["--id=b", "--addr=0.0.0.0:8000", "--peers=a:8000,b:8000", "--insecure"]
     assert parse([*flags, "--advertise_addr=b:8000"], {}).position == 1
     with pytest.raises(ConfigError, match="see --advertise_addr"):

@@ -56,13 +56,13 @@ class FaultInjector:
                 cluster.start(victim)
             case "wipe":
                 # Always wipe the same node. Another replica then has every confirmed record, even
-                # if the previous recovery was incomplete.
+                # if this node has not finished recovering from the previous wipe.
                 cluster.kill(self.wipe_target)
                 shutil.rmtree(cluster.views[self.wipe_target].data_dir, ignore_errors=True)
                 await asyncio.sleep(duration_s / 2)
                 cluster.start(self.wipe_target)
             case "stop":
-                await cluster.ready(victim)  # Wait until its signal handlers are installed.
+                await cluster.ready(victim)  # Wait until the node can handle SIGTERM.
                 assert await cluster.nodes[victim].terminate() == 0
                 cluster.start(victim)
             case "pause":

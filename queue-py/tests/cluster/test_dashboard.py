@@ -81,7 +81,7 @@ async def test_queue_view_supports_redrive_send_and_purge(
     await page.get_by_role("button", name="Send", exact=True).click()
     await expect(row).to_contain_text(
         EXACT_NUMBERS_BODY
-    )  # Neither sending nor displaying rounds the numbers.
+    )  # The dashboard must not round the numbers.
 
     await page.get_by_role("button", name="Purge…").click()
     await page.get_by_role("button", name="Cancel").click()
@@ -91,6 +91,7 @@ async def test_queue_view_supports_redrive_send_and_purge(
     await expect(page.get_by_text("Removed 2 messages from mail")).to_be_visible()
     await expect(page.get_by_role("button", name="Ready 0")).to_be_visible()
 
+    # A queue name that is not valid percent-encoding is used as it is.
     visitor.expect_error("404")
     await page.goto(cluster.url(1, "/#50%"))
     await expect(page.get_by_role("heading", name="50%")).to_be_visible()
@@ -146,7 +147,7 @@ async def test_queues_are_reloaded_only_after_changes(visitor: Visitor, cluster:
     page = await visitor.open(cluster.url(1, f"/#{queue}"))
     await expect(page.get_by_role("button", name="Ready 1")).to_be_visible()
     await wait_until_idle(page, "/queues", poll_path="/nodes")
-    # An expiring delay is a change too, although no request causes it.
+    # The end of a message's delay must also trigger a reload, although no request causes it.
     await post_with_retry(cluster, 0, "/produce", {"queue": queue, "body": 2, "delay_ms": 1500})
     await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
     await page.get_by_role("link", name="All queues").click()
@@ -219,7 +220,8 @@ async def test_ring_view_shows_join_progress(visitor: Visitor, cluster: Cluster)
         len((await get_ring(cluster, 1))["partitions"])
     )
     await expect(ring_svg.get_by_text("led by node3")).to_have_count(0)
-    # Admit the node before starting it, so that the change lasts until the dashboard shows it.
+    # Admit the node before starting it. The join cannot finish without the node, so the dashboard
+    # has time to show it.
     addr = cluster.url(INITIAL_NODES, "/").split("/")[2]
     async with cluster.client(0) as client:
         admitted = await client.post("/admin/join", {"addr": addr})

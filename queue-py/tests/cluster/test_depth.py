@@ -60,7 +60,7 @@ async def test_backlog_larger_than_memory_keeps_order_after_power_cut(
                     client, "POST", "/produce", {"queue": "deep", "messages": messages}
                 )
                 assert produced.status == 201, produced
-            # Ack one message deep in the queue and delay another, although neither was delivered.
+            # Ack message 2001 and delay message 2002, although neither was delivered.
             ids = produced.json["ids"]
             assert (
                 await request_with_retry(client, "POST", "/ack", {"message_id": ids[0]})

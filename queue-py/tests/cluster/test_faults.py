@@ -154,7 +154,7 @@ async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
         clients.append(asyncio.create_task(consumer()))
         await until("the load is running", lambda: has_succeeded(history, 200))
         # Also start a long poll through another node, for a delayed message in the same partition.
-        # It must survive the owner's failure.
+        # The poll must survive the owner's failure.
         quiet_queue = next(
             candidate
             for n in range(10_000)
@@ -294,7 +294,8 @@ async def test_wiped_node_recovers_data_from_peers(tmp_path: Path) -> None:
             return reply.json["storage"]["stored_records"] >= 20
 
         await until("the wiped node has copies", has_copies)
-        # Restart the other two nodes in turn. The recovered node must still have every message.
+        # Restart the other two nodes in turn. The recovered node must still serve every unacked
+        # message.
         for index in (0, 1):
             cluster.kill(index)
             await start_and_wait(cluster, index)

@@ -39,6 +39,7 @@ async def test_data_from_earlier_version_is_complete(tmp_path: Path, commit: str
     for n in range(3):
         (tmp_path / f"node{n}").rename(tmp_path / f"data{n}")
     clock = recover(tmp_path / "data0" / "log").clock
+    # The first format stores no clock, so `wall_ms` is 0.
     assert bool(clock.wall_ms) == (commit != "fe99f0f")
     stored = msgspec.json.decode((tmp_path / "stored.json").read_bytes())
     async with queue_cluster(tmp_path) as cluster, cluster.client(1) as client:
@@ -50,6 +51,7 @@ async def test_data_from_earlier_version_is_complete(tmp_path: Path, commit: str
             assert stats["delayed"] == expected["delayed"]
             messages_found = await consume_all(client, queue)
             for old, current in zip(expected["messages"], messages_found, strict=True):
+                # The message may have additional fields, but every recorded field must match.
                 assert current == {**current, **old}
                 assert current["attempt"] == 1
 
@@ -66,6 +68,7 @@ async def consume_all(client: HttpClient, queue: str) -> list[dict[str, Any]]:
 
 
 async def request_json(client: HttpClient, method: str, path: str, body: object = None) -> Any:
+    """Send a request that must succeed, and return its JSON. A 204 yields an empty message list."""
     text = msgspec.json.encode(body) if body is not None else None
     reply = await client.request(method, path, body=text)
     assert isinstance(reply, Reply), reply

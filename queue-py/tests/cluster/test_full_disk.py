@@ -1,4 +1,7 @@
-"""A test of an owner with a full disk, which rejects new messages, accepts acks, and recovers."""
+"""A test of a queue's owner (its leader node) with a full disk.
+
+The owner must reject new messages, accept acks, and recover when space is freed.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ pytestmark = pytest.mark.cluster
 
 def queue_owned_by(node: int) -> str:
     """Return the name of a queue whose preferred owner is the node at this position."""
-    ring = HashRing(range(3), 128, 3)
+    ring = HashRing(range(3), 128, 3)  # The defaults: 128 virtual nodes and 3 replicas.
     names = (f"full{n}" for n in range(1000))
     return next(q for q in names if ring.preference[partition_of(q)][0] == node)
 

@@ -1,4 +1,7 @@
-"""A test of an owner with full memory, which rejects only new messages and then recovers."""
+"""A test of a queue's owner (its leader node) whose memory is full.
+
+The owner must reject only new messages, and recover when the stored messages are acked.
+"""
 
 from __future__ import annotations
 
@@ -54,14 +57,15 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             assert int(rejection.headers["retry-after"]) > 0
             assert rejection.json["error"] == "Node's memory is full of messages"
             status = (await client.get("/status")).json  # type: ignore[union-attr]
-            # The node measures its memory ten times per second, so a few more batches can get in.
+            # The node measures its memory only ten times per second, so it can exceed the limit by
+            # a few batches.
             assert status["message_memory_bytes"] < 1_500_000 + 16 * BATCH_SIZE * ENTRY_BYTES
             forwarded = await post(
                 other, "/produce", {"queue": "full", "body": "through another node"}
             )
             assert (forwarded.status, "retry-after" in forwarded.headers) == (429, True)
 
-            # Ack, nack, extend, and ack with `next` all still work.
+            # Ack, nack and extend still work, and so does an ack that fetches the next message.
             one, two, three = leased[:3]
             delivery = {"message_id": one["id"], "receipt": one["receipt"]}
             assert (await post(client, "/ack", delivery)).status == 200

@@ -56,6 +56,7 @@ async def test_body_can_be_any_json_value(client: HttpClient, body: object) -> N
 
 
 async def ack_status(client: HttpClient, message_id: str, receipt: str | None = None) -> int:
+    """Ack a message and return the HTTP status."""
     body = {"message_id": message_id} | ({"receipt": receipt} if receipt else {})
     return (await post(client, "/ack", body)).status
 
@@ -207,6 +208,7 @@ async def test_ack_succeeds_without_receipt_and_for_removed_messages(
 
 
 async def test_batch_ack_reports_status_of_each_id(client: HttpClient) -> None:
+    """`0-1-1-0000` is an ID that the cluster never issued."""
     message_id = await produce(client, "each", 1)
     reply = await post(client, "/ack", {"message_ids": [message_id, "0-1-1-0000", message_id]})
     assert reply.status == 200
@@ -252,7 +254,7 @@ async def test_lease_is_limited_to_twelve_hours_in_total(
     assert (reply.status, reply.json["field"]) == (400, "visibility_ms")
     reply = await post(client, "/extend", {**body, "visibility_ms": TWELVE_HOURS_MS - 600_000})
     assert reply.status == 200
-    # The limit is counted from the delivery, so elapsed time is deducted.
+    # The limit counts from the delivery, so an extension by the full twelve hours exceeds it.
     await asyncio.sleep(0.05)
     reply = await post(client, "/extend", {**body, "visibility_ms": TWELVE_HOURS_MS})
     assert reply.status == 400, reply
@@ -356,7 +358,7 @@ async def test_purge_removes_all_states_and_dedupe_ids(
     stats = (await get(client, "/queues/purge")).json
     assert (stats["ready"], stats["in_flight"], stats["delayed"]) == (0, 0, 0)
     assert await ack_status(client, leased["id"], leased["receipt"]) == 200
-    # `produce` asserts the status 201, so the purge has cleared the deduplication ID.
+    # `produce` asserts the status 201, which shows that the purge cleared the deduplication ID.
     again = await produce(client, "purge", 3, dedupe_id="d")
     assert again != first
     assert (await consume_one(client, "purge"))["body"] == 3
@@ -416,6 +418,7 @@ async def test_dead_letters_record_source_and_redrive_is_exclusive(
 async def test_redrive_accepts_source_or_dead_letter_queue_name(
     client: HttpClient,
 ) -> None:
+    """A redrive moves dead letters back to their source queue."""
     await put(client, "/queues/source", {"max_deliveries": 1, "dead_letter": "failed"})
     ids = [await produce(client, "source", n, headers={"source_id": 1}) for n in range(3)]
     for message_id in ids:

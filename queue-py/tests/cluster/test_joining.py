@@ -1,4 +1,9 @@
-"""Tests of nodes joining and leaving under load, with real processes and the history checker."""
+"""Tests of nodes joining and leaving under load, with real processes and the history checker.
+
+The ring is the versioned list of members. It determines which node owns (leads) each partition.
+`wait_for_members` takes the node to query, the minimum ring version, and the members' positions. A
+join or leave takes two versions: one when it starts and one when it finishes.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +35,9 @@ QUEUES = tuple(f"jobs{n}" for n in range(10))
 
 
 class Workload:
-    """Producers and consumers that use the nodes in `targets`.
+    """Producers and consumers that send requests to the nodes whose indexes are in `targets`.
 
-    `planned` means that no node fails, so every ack must succeed.
+    `planned` means that the test changes the ring but no node fails, so every ack must succeed.
     """
 
     def __init__(self, cluster: Cluster, *, planned: bool = True) -> None:
@@ -65,6 +70,7 @@ class Workload:
         await until("the clients have made progress", has_progressed)
 
     def _iterations(self, seed: int) -> Iterator[tuple[str, random.Random]]:
+        """Yield a random queue and the random generator until the workload stops."""
         rng = random.Random(seed)
         while not self._stop.is_set():
             yield rng.choice(QUEUES), rng
@@ -90,10 +96,12 @@ class Workload:
         recorder.close()
 
     async def check(self, via: int) -> Verdict:
+        """Check the history against the remaining messages, which are read through node `via`."""
         remaining: set[str] = set()
         for queue in QUEUES:
             remaining |= await lease_ready_ids(self.cluster, queue, via)
-        # In a planned change, a new owner does not justify a duplicate delivery.
+        # After a failure, a new owner may deliver a message again. After a planned change, it must
+        # not.
         causes = {total_queue.LEASE} if self.planned else {total_queue.LEASE, total_queue.OWNER}
         return total_queue.check(
             self.history, leftovers=remaining, exclusive=self.planned, causes=causes
@@ -187,10 +195,12 @@ async def test_ring_change_survives_crash_of_all_nodes(
             await load.stop()
         await cluster.start_all()
         await wait_for_members(cluster, 2, 3, {0, 1, 2, 3})
-        cluster.kill(3)  # Restart with the same --join, now that it has a position.
+        # Restart the new node with the same --join, although it is already a member.
+        cluster.kill(3)
         cluster.start(3)
         await cluster.ready(3)
-        # Kill a leaving node before it has handed over. It finishes after the restart.
+        # Kill a leaving node before it has handed over its partitions. The leave must finish after
+        # the restart.
         leaver = {"addr": cluster.views[0].bind()}
         assert (await post_with_retry(cluster, 1, "/admin/leave", leaver)).status == 202
         cluster.kill(0)
@@ -219,6 +229,7 @@ async def test_cancel_join_invalid_changes_and_node_replacement(
         assert conflicting.json["change"]["addr"] == absent_node["addr"]
         repeated = await post_with_retry(cluster, 2, "/admin/join", absent_node)
         assert repeated.status == 202
+        # A leave request for the joining node cancels the join.
         assert (await post_with_retry(cluster, 2, "/admin/leave", absent_node)).status == 202
         await wait_for_members(cluster, 0, 4, {0, 1, 2})
 
@@ -251,6 +262,7 @@ async def test_cancel_join_invalid_changes_and_node_replacement(
         assert last_leave.status == 409
         assert last_leave.json["error"] == "Too few nodes would be left"
         cluster.start(3)
+        # The canceled join used position 3, so the new node gets position 4.
         await wait_for_members(cluster, 2, 8, {1, 2, 4})
         await cluster.ready(3)
         # When the replaced node restarts, it learns that it is no longer a member.

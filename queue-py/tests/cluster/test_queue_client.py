@@ -117,7 +117,8 @@ async def test_lost_lease_raises_lease_lost(cluster: Cluster, q: QueueClient) ->
     async def work() -> None:
         async with message, cluster.client(1) as other:
             await other.post("/nack", {"message_id": message.id})  # Revoke the lease.
-            # The client may prefetch the message again, but it releases it a moment later.
+            # The client may prefetch the message again, but releases it a moment later. The other
+            # consumer therefore waits.
             taken = await other.get("/consume?queue=lost&wait_ms=10000")
             assert isinstance(taken, Reply)
             assert taken.json["id"] == message.id
@@ -140,6 +141,7 @@ async def test_concurrent_requests_share_frames(q: QueueClient) -> None:
 async def test_single_request_does_not_linger(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A request lingers when the client delays it so that other requests can share its frame."""
     monkeypatch.setattr(connection, "LINGER_S", 600.0)
     async with asyncio.timeout(60):
         for n in range(3):
@@ -149,7 +151,10 @@ async def test_single_request_does_not_linger(
 async def test_requests_completed_together_do_not_linger(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first task to resume must not count the other completed requests as in flight."""
+    """The first task to resume must not count the other completed requests as in flight.
+
+    Otherwise, the client would delay that task's next request for `LINGER_S`.
+    """
     await q.produce("rounds", 0)
     monkeypatch.setattr(connection, "LINGER_S", 600.0)
 
@@ -212,7 +217,8 @@ async def test_process_exit_releases_messages_without_running_loop(
 ) -> None:
     terminated = -signal.SIGTERM
     for queue, code in (("terminated", terminated), ("blocking", terminated), ("stopped", 0)):
-        await q.produce_many(queue, range(5))  # Fewer than `prefetch`, so spare credit remains.
+        # Fewer than `prefetch`, so the subscription can accept more.
+        await q.produce_many(queue, range(5))
         worker = await asyncio.create_subprocess_exec(
             sys.executable,
             "-c",
@@ -250,6 +256,7 @@ async def test_blocking_close_inside_message_block_settles_message(
 
 async def test_send_command_handles_long_lines_and_invalid_arguments(cluster: Cluster) -> None:
     async def send(*args: str, text: str = "") -> int:
+        """Run the `send` command with `text` as its standard input, and return the exit code."""
         args = ("send", "lines", f"--url={cluster.urls[0]}", *args)
         return (await asyncio.to_thread(CliRunner().invoke, main.main, args, text)).exit_code
 
@@ -263,7 +270,8 @@ async def test_client_stores_and_processes_everything_across_node_failures(
 ) -> None:
     monkeypatch.setattr(connection.random, "shuffle", lambda _: None)  # Connect to the first URL.
     async with queue_cluster(tmp_path) as cluster, QueueClient(cluster.urls) as q:
-        async with cluster.client(0) as admin:  # A slow machine may lose many leases.
+        # On a slow machine, expired leases could create dead letters.
+        async with cluster.client(0) as admin:
             reply = await admin.request("PUT", "/queues/jobs", body=b'{"max_deliveries":null}')
             assert isinstance(reply, Reply)
             assert reply.status == 200

@@ -1,12 +1,13 @@
-"""A soak test of continuous ring changes under faults, verified by the total-queue checker.
+"""A soak test of continuous membership changes under faults, verified by the total-queue checker.
 
-Three nodes bootstrap the cluster, and two more machines stand by. While clients work, an operator
-adds and removes nodes and cancels changes. It erases a machine as soon as a member reports that it
-has left, and later adds it again as a new node. Meanwhile, nodes are killed, paused, partitioned,
-restarted and wiped. Half of the faults target the node that is joining or leaving.
+The ring is the cluster's versioned list of members. Three nodes bootstrap the cluster, and two more
+machines stand by. While clients work, an operator adds and removes nodes and cancels changes. The
+operator erases a machine as soon as a member reports that the machine has left, and later adds it
+again as a new node. Meanwhile, nodes are killed, paused, partitioned, restarted and wiped. Half of
+the faults target the node that is joining or leaving.
 
-The test runs only if `SOAK` is set, for that many minutes. `CHAOS_SEED` selects the faults. The
-phased simulation covers the same ground in every test run.
+The test runs only if `SOAK` is set, for that many minutes. `CHAOS_SEED` selects the faults. Without
+`SOAK`, the simulation tests cover ring changes under faults.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ class Operator:
         self.version = 0
 
     def count(self, event: str) -> None:
+        """Count an event for the summary at the end of the test."""
         self.counts[event] = self.counts.get(event, 0) + 1
 
     async def fetch_ring(self) -> dict[str, Any] | None:
@@ -177,7 +179,7 @@ class Operator:
                 cluster.partition({victim}, others, silent=rng.random() < 0.5)
                 await asyncio.sleep(duration_s)
                 cluster.heal()
-            case _:
+            case _:  # "power": kill all running members at once.
                 for machine in running:
                     cluster.nodes[machine].kill_nowait()
                 for machine in running:

@@ -52,6 +52,7 @@ async def test_recovering_node_is_live_but_not_ready(
 
 
 async def responds_with(client: HttpClient, path: str, status: int, reason: str) -> bool:
+    """Return whether a GET of `path` has this status and reason. An empty `reason` matches any."""
     reply = await client.get(path)
     if not isinstance(reply, Reply) or reply.status != status:
         return False

@@ -1,4 +1,8 @@
-"""Tests of `/stream` on three real nodes: operations, credit and invalid frames."""
+"""Tests of the `/stream` WebSocket on three real nodes: operations, credit and invalid frames.
+
+A frame carries one or more items, each of which is a request. The response to an item repeats its
+`cid` (correlation ID). Credit is the number of further messages that a subscriber accepts.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,10 @@ async def queue_stats(cluster: Cluster, queue: str) -> dict[str, Any]:
 async def test_stream_operations_match_http_on_any_node(
     cluster: Cluster, owner_offset: int
 ) -> None:
+    """With `owner_offset` 0, the stream connects to the queue's owner.
+
+    With 1, the node forwards.
+    """
     queue = f"items-{owner_offset}"
     index = (await owner_of(cluster, queue) + owner_offset) % 3
     async with StreamClient(cluster, index) as stream:
@@ -117,6 +125,7 @@ async def test_pipelined_items_keep_their_order(cluster: Cluster) -> None:
 
 
 async def test_delivery_receipt_acks_all_messages_on_any_connection(cluster: Cluster) -> None:
+    """A delivery receipt identifies all the messages that were delivered together."""
     index = await owner_of(cluster, "whole")
     async with StreamClient(cluster, index) as stream, StreamClient(cluster, index - 1) as other:
         for start in (0, 30):
@@ -127,7 +136,7 @@ async def test_delivery_receipt_acks_all_messages_on_any_connection(cluster: Clu
         held = await stream.messages(40)
         (receipt, count), *other_receipts = stream.receipts
         assert (receipt is not None, count, other_receipts) == (True, 40, [])
-        # Let another consumer take over one message, and ack another one separately.
+        # Nack one message so that another consumer receives it, and ack a second one separately.
         await stream.request("nack", message_id=held[7]["id"], receipt=held[7]["receipt"])
         await stream.request("ack", message_id=held[9]["id"], receipt=held[9]["receipt"])
         await other.send({"op": "subscribe", "cid": "s", "queue": "whole", "credit": 1})

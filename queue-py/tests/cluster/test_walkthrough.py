@@ -174,8 +174,8 @@ async def test_disconnected_consumer_leases_nothing(cluster: Cluster) -> None:
             message_id = await produce(client, "disconnect", "x")
             received = (await get(client, "/consume?queue=disconnect&wait_ms=10000")).json
             assert received["id"] == message_id
-            # Even if the message was briefly leased to the closed connection, that is not an
-            # attempt.
+            # Even if the message was briefly leased to the closed connection, that lease does not
+            # count as an attempt.
             assert received["attempt"] == 1
             await post(client, "/ack", {"message_id": message_id})
 

@@ -62,6 +62,7 @@ def test_fifo_order_deduplication_and_tags_survive_failover(cluster: Cluster) ->
     sqs.create_queue(QueueName=name, Attributes={"FifoQueue": "true"}, tags={"team": "a"})
 
     def send(body: str) -> int:
+        """Send a message that is deduplicated by its body, and return its sequence number."""
         sent = sqs.send_message(
             QueueUrl=name, MessageBody=body, MessageGroupId="g", MessageDeduplicationId=body
         )

@@ -111,6 +111,7 @@ def test_binary_attribute_size_is_measured_decoded() -> None:
     params = SendMessage(
         MessageBody="é", MessageAttributes={"n": AttributeValue("Binary", None, "AAAAAA==")}
     )
+    # The UTF-8 body, the attribute's name and type, and its decoded value.
     size = 2 + len("nBinary") + 4
     prepare_message(params, QueueOptions(max_bytes=size))
     with pytest.raises(SqsError, match="shorter"):
@@ -126,7 +127,11 @@ def test_queue_attribute_length_is_limited(name: str) -> None:
 def signed_request(
     secret: str, body: bytes, path: str = "/", *, with_action: bool = True
 ) -> Request:
-    """Return a request that botocore has signed."""
+    """Return a request that botocore has signed.
+
+    If `with_action` is false, the `X-Amz-Target` header is sent but is not covered by the
+    signature.
+    """
     request = AWSRequest("POST", f"http://127.0.0.1:8000{path}", data=body)
     if with_action:
         request.headers["X-Amz-Target"] = "AmazonSQS.SendMessage"
@@ -164,6 +169,7 @@ def test_valid_signature_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     tokens = Tokens("queue", {}, {"AKID": Token("shop", "read", "", "AKID", "s")})
     http_request = signed_request("s", b"{}")
     signatures.authorize(tokens, http_request, "read")
+    # A signature is valid for 15 minutes.
     monkeypatch.setattr(signatures, "time", lambda: time() + 16 * 60)
     with pytest.raises(SqsError, match="expired"):
         signatures.authorize(tokens, http_request, "read")

@@ -1,4 +1,8 @@
-"""Tests of HTTP connections: request order, disconnects, slow readers and shutdown."""
+"""Tests of HTTP connections: request order, disconnects, slow readers and shutdown.
+
+The HTTP server is real and the node is fake. The node holds requests for the queue `wait` until the
+test completes them. The queue `ready` always has a message.
+"""
 
 from __future__ import annotations
 

@@ -23,6 +23,7 @@ _values = st.recursive(
 
 
 def depth(value: Any) -> int:
+    """Return how deeply arrays and objects are nested in `value`. A scalar has depth 0."""
     if isinstance(value, dict):
         return 1 + max(map(depth, value.values()), default=0)
     return 1 + max(map(depth, value), default=0) if isinstance(value, list) else 0
@@ -91,6 +92,7 @@ def test_depth_limit_is_independent_of_batch_size(others: int) -> None:
         return b'{"queue":"q","messages":[%b{"body":%b}]}' % (b'{"body":1},' * others, body)
 
     decoder = msgspec.json.Decoder(ProduceBody)
+    # The request object, the message list and the message object add three levels.
     assert decode_json(batch(MAX_JSON_DEPTH - 3), decoder).queue == "q"
     with pytest.raises(ApiError, match="too deeply"):
         decode_json(batch(MAX_JSON_DEPTH - 2), decoder)

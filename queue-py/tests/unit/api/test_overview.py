@@ -41,6 +41,7 @@ def queue_stats(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
 
 
 async def overview(local_stats: list[dict[str, Any]], peers: FakePeers, query: str) -> Overview:
+    """Return the response of a node named "a" to `GET /overview` with this query string."""
     bodies: list[bytes] = []
     request = Request(
         "GET",
@@ -71,4 +72,5 @@ async def test_overview_merges_and_sorts_queues_of_all_nodes() -> None:
     assert "search=JOBS&by=depth&most=3&here=true" in peers.last_target
     oldest = await overview(local_stats, peers, "by=age&most=1")
     assert oldest.queues[0].queue == "Jobs of b"
+    # Each queue has one message in flight besides its ready ones. The peer has 1,002 in total.
     assert (oldest.matching, oldest.messages) == (252, sum(range(250)) + 250 + 1002)

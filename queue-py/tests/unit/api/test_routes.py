@@ -1,4 +1,7 @@
-"""Tests that the HTTP server's fast path and its aiohttp fallback respond identically."""
+"""Tests that the HTTP server's fast path and its aiohttp fallback respond identically.
+
+The server parses common requests itself (the fast path) and passes all others to aiohttp.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,10 @@ _VARIABLE_HEADERS = re.compile(rb"(?<=Date: )[^\r]+|(?<=X-Request-Id: )[0-9a-f]{
 
 
 async def exchange(http_server: RecordingServer, request: bytes) -> bytes:
-    """Send `request` followed by a closing request, and return all the response bytes.
+    """Send `request` on a new connection, and return all response bytes until the server closes it.
 
-    Dates and generated request IDs are removed.
+    `CLOSING_REQUEST` follows unless `request` itself closes the connection. Dates and generated
+    request IDs are removed from the result.
     """
     closes = b"Connection: close" in request or b"HTTP/1.0" in request
     async with connected(http_server) as connection:
@@ -81,6 +85,7 @@ async def test_json_responses_declare_charset_and_errors_list_choices(tmp_path: 
         for target in (b"/consume?queue=ready", b"/status", b"/queues/q/peek?state=dead"):
             _, headers, body = await connection.request(get(target))
             assert headers[b"content-type"] == b"application/json; charset=utf-8"
+        # The last request has an invalid `state`, so its error lists the valid ones.
         assert b"one of delayed, in_flight, ready" in body
 
 

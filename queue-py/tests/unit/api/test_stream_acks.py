@@ -53,6 +53,7 @@ def ack(partition: int, seq: int) -> dict:
 
 
 async def test_acks_in_one_step_form_one_operation_per_partition() -> None:
+    """The fake node returns 404 for sequence number 5, and 409 for sequence number 7."""
     node, clients = connect_clients(5)
     for client, item in zip(
         clients,
@@ -77,6 +78,11 @@ async def test_later_item_does_not_overtake_ack() -> None:
 
 
 def test_deferred_deliveries_have_separate_deadlines() -> None:
+    """A delivery waits for the client's ack in flight, but for at most `MAX_DELIVERY_DEFER_S`.
+
+    The fake node never completes these acks, so each delivery is sent at its own deadline.
+    """
+
     async def main(_) -> None:
         node, clients = connect_clients(2)
         for client in clients:

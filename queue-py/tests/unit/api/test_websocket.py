@@ -22,7 +22,7 @@ from message_queue.api.websocket import (
 def masked_frame(
     payload: bytes, opcode: int, mask: bytes = b"\x01\xfe\x00\x99", last: bool = True
 ) -> bytes:
-    """Encode a masked frame, as a client sends it."""
+    """Encode a masked frame, as a client sends it. If `last` is false, the FIN bit is cleared."""
     plain = encode_frame(payload, opcode)
     head = plain[: len(plain) - len(payload)]
     first = head[0] if last else head[0] & 0x7F
@@ -66,9 +66,9 @@ def test_valid_close_payloads_are_accepted() -> None:
 @pytest.mark.parametrize(
     ("data", "code"),
     [
-        (encode_frame(b"plain", TEXT) + b"....", WSCloseCode.PROTOCOL_ERROR),
-        (b"\xc1\x80....", WSCloseCode.PROTOCOL_ERROR),
-        (b"\x83\x80....", WSCloseCode.PROTOCOL_ERROR),
+        (encode_frame(b"plain", TEXT) + b"....", WSCloseCode.PROTOCOL_ERROR),  # Not masked.
+        (b"\xc1\x80....", WSCloseCode.PROTOCOL_ERROR),  # A reserved bit is set.
+        (b"\x83\x80....", WSCloseCode.PROTOCOL_ERROR),  # A reserved opcode.
         (masked_frame(b"x" * 126, PING), WSCloseCode.PROTOCOL_ERROR),
         (masked_frame(b"", CLOSE, last=False), WSCloseCode.PROTOCOL_ERROR),
         (masked_frame(b"\x03", CLOSE), WSCloseCode.PROTOCOL_ERROR),
@@ -83,7 +83,7 @@ def test_valid_close_payloads_are_accepted() -> None:
             WSCloseCode.PROTOCOL_ERROR,
         ),
         (masked_frame(b"x" * 101, TEXT), WSCloseCode.MESSAGE_TOO_BIG),
-        (b"\x81\xff" + b"\x7f" * 12, WSCloseCode.MESSAGE_TOO_BIG),
+        (b"\x81\xff" + b"\x7f" * 12, WSCloseCode.MESSAGE_TOO_BIG),  # A huge 64-bit length.
         (
             masked_frame(b"x" * 60, TEXT, last=False) + masked_frame(b"x" * 60, CONTINUATION),
             WSCloseCode.MESSAGE_TOO_BIG,

@@ -1,4 +1,7 @@
-"""Tests of when the client acks a whole delivery at once instead of each message separately."""
+"""Tests of when the client acks a whole delivery at once instead of each message separately.
+
+A delivery is a group of messages that the server sends together, with one receipt for all of them.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,7 @@ class FakeClient(QueueClient):
 
 
 async def deliver(client: FakeClient, count: int, receipt: str | None = "r") -> list[Message]:
+    """Simulate a delivery of `count` messages with this delivery receipt, and return the messages."""
     subscription = Subscription(client, 1, "q", 10, 1000)
     fields = {"queue": "q", "attempt": 1, "receipt": "1.1", "enqueued_at": "", "headers": {}}
     payloads = [{"id": f"m{n}", "body": n, **fields} for n in range(count)]
@@ -62,6 +66,7 @@ async def test_nack_forces_separate_acks() -> None:
 
 
 async def test_only_redelivered_messages_lose_their_lease() -> None:
+    """The response lists under `overtaken` the messages that have been delivered again."""
     client = FakeClient()
     client.batch_reply = Reply(409, {"error": "…", "overtaken": ["m1"], "acknowledged": 2})
     messages = await deliver(client, 3)

@@ -118,7 +118,8 @@ async def test_duplicate_attribute_reports_deduplication() -> None:
     client.reply = Reply(200, {"id": "a", "duplicate": True})
     again = await client.produce("q", 1, dedupe_id="d")
     assert (again, again.duplicate) == ("a", True)
-    # After a resend, the duplicate may be this client's own first attempt.
+    # After a resend, the duplicate may be this client's own first attempt, so `duplicate` is None
+    # (unknown).
     client.reply = Reply(200, {"id": "a", "duplicate": True}, again=True)
     assert (await client.produce("q", 1, dedupe_id="d")).duplicate is None
 

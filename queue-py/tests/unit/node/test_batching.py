@@ -1,4 +1,8 @@
-"""Tests of how long a batch waits for more operations."""
+"""Tests of how long a leader waits for more operations before it replicates a batch.
+
+The leader calls `should_wait` once per event loop iteration, with the batch's number of operations
+and its size in bytes.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ def test_batch_waits_only_while_it_grows() -> None:
 
 
 class FakeMachine:
-    """A delivery machine that only counts its pending operations."""
+    """A fake delivery state machine that only counts its pending operations."""
 
     epoch, last_seq, batched, batched_bytes = 64, 0, 0, 0
 
@@ -89,8 +93,8 @@ async def test_operations_accumulate_while_two_batches_are_in_flight(
         for _ in range(5):
             await submit()
         assert core.batches == [1, 1]
-        assert list(leader.batches) == [1, 2]
-        leader.batches.popleft()
+        assert list(leader.batches) == [1, 2]  # The last sequence number of each batch in flight.
+        leader.batches.popleft()  # Simulate the commit of the first batch.
         await submit()
         assert core.batches == [1, 1, 4], "the waiting operations form one batch"
 

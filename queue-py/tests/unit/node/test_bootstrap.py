@@ -1,4 +1,7 @@
-"""Tests of how a starting node determines its position: from disk, from flags, or by joining."""
+"""Tests of how a starting node determines its position: from disk, from flags, or by joining.
+
+The ring is the versioned list of members, and a position is a node's permanent number in it.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +36,12 @@ from message_queue.vendor.nodekit.http.errors import Headers
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.server import HttpServer
 
+# 128 virtual nodes per member, and 3 replicas.
 THREE_NODES = initial_ring(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
 
 
 def as_ring(changed: object) -> Membership:
+    """Assert that a membership change was accepted, and return the new ring."""
     assert isinstance(changed, Membership)
     return changed
 
@@ -60,7 +65,7 @@ def peers_flag(*ports: int) -> str:
 
 
 def simulate_earlier_run(config: Config, ring: Membership | None) -> None:
-    """Create the node's data directory, and store `ring` in it."""
+    """Create the node's data directory, and store `ring` in it unless `ring` is None."""
     assignment = initial_assignment(config)
     assert assignment is not None
     open_data_dir(config.data_dir, identity(config, assignment)).close()

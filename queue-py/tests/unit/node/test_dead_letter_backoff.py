@@ -8,9 +8,10 @@ from message_queue.node.dead_letters import next_pause_s
 
 
 def test_backoff_grows_for_full_queue_but_not_for_missing_owner() -> None:
-    """A request that fails with 503 has already waited nearly two seconds for an owner.
+    """The delay grows after a 429 (full queue), but not after a 503 (no owner).
 
-    Backing off further would only stall a large redrive after the owner is back.
+    A request that fails with 503 has already waited nearly two seconds for the target queue to get
+    an owner. Backing off further would only stall a large move after the owner is back.
     """
     no_owner_delays = accumulate([503] * 20, next_pause_s, initial=0.1)
     assert max(no_owner_delays) == 0.1

@@ -11,11 +11,16 @@ from message_queue.node.explain import ReplicationExplainer
 from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.observability.logs import LECTURE
 
+# Queue names by partition. Other partitions have no queues.
 QUEUES = {11: ["nama-antrean"], 12: ["a", "b", "c", "d", "e"]}
 NAMES = ("nodeA", "nodeB", "nodeC")
 
 
 def make_explainer(connected: set[int]) -> ReplicationExplainer:
+    """Return an explainer for nodeB.
+
+    `connected` holds the reachable nodes as indexes of `NAMES`.
+    """
     output = Explainer(logging.getLogger("queue"), lambda *_, **__: None)
     return ReplicationExplainer(
         output, 1, NAMES.__getitem__, lambda: connected, lambda p: QUEUES.get(p, [])

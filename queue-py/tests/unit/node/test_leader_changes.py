@@ -1,6 +1,8 @@
-"""Tests of leadership that changes faster than the node can build a delivery machine.
+"""Tests of leadership that changes faster than the node can restore a partition.
 
-The tests drive a fake replication core by hand. The disk is real.
+After an election, the node restores the partition's messages from its log and builds a
+`PartitionLeader`. An epoch is the period in which one node leads the partition. The tests drive a
+fake replication core by hand. The disk is real.
 """
 
 from __future__ import annotations
@@ -65,15 +67,18 @@ class FakeReplicator:
         self.node.store.persist(0, list(records))
 
     def seal(self, epoch: int) -> None:
+        """Append the records with which the leader of `epoch` closes all earlier epochs."""
         summary = msgspec.structs.replace(self.state(PARTITION).summary(), sealed=epoch)
         self.append(EpochRecord(PARTITION, epoch, 1), SealRecord(PARTITION, epoch, 1, summary))
 
     def elect(self, epoch: int) -> Effects:
+        """Make this node the leader, and return the effects for the node to apply."""
         self.seal(epoch)
         self.epochs[PARTITION] = epoch
         return Effects(acquired=[LeadershipAcquired(PARTITION, epoch, b"")])
 
     def depose(self) -> Effects:
+        """End this node's leadership, and return the effects for the node to apply."""
         return Effects(lost=[LeadershipLost(PARTITION, self.epochs.pop(PARTITION), clean=False)])
 
     # --- The Replicator interface -----------------------------------------------------------------

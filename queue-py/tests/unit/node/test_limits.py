@@ -1,4 +1,8 @@
-"""Tests of the limits on response size and memory usage."""
+"""Tests of the limits on response size and memory usage.
+
+An LSN (log sequence number) identifies a message. A run is a sequence of messages with consecutive
+LSNs that share their metadata.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ class FakeIndex:
 
 
 def lsns(leased: list[Leased]) -> list[int]:
+    """Return the LSN of every leased message, with batches expanded."""
     result: list[int] = []
     for item in leased:
         result += (
@@ -111,10 +116,12 @@ def test_repeated_extends_do_not_leak_timers() -> None:
     check(queues)
     assert queues.counts("q").ready == 5, "the leases have expired"
     queues.tick(99_999_999)
+    # The second item of the result is the list of removals.
     assert len(queues.drain()[1]) == 5, "the messages have expired"
 
 
 def test_blocked_group_does_not_leak_removed_messages() -> None:
+    """The group's first message is delayed, so it blocks the later ones while they are acked."""
     queues = PartitionQueues(3)
     queues.put_run(
         pack_lsn(3, 1), MessageMeta("q", 0, 0, group="g", ready_at_ms=1 << 40), [b""], True, 0

@@ -1,4 +1,4 @@
-"""Tests of how a node stores ring changes and address changes."""
+"""Tests of how a node stores changes to the ring (the versioned member list) and to addresses."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ class FakeNode(SimpleNamespace):
         self.tasks.append(asyncio.ensure_future(coroutine))
 
     def adopt(self, membership: ClusterMembership, version: int) -> None:
+        """Simulate the commit of a ring with this version."""
         self.replicator.ring = replace(INITIAL_RING, version=version)
         membership.on_ring_committed(self.replicator.ring)
 

@@ -1,7 +1,8 @@
 """Tests of `PartitionLeader` with a real disk and without replication.
 
-They cover messages that are only on disk, dead-letter moves, redrives, and rejections when disk or
-memory is full.
+They cover messages that are only on disk, dead-letter moves, redrives (moving dead letters back to
+their source), and rejections when disk or memory is full. Setting `keep_bodies` to False simulates
+a lack of memory, so that new messages are stored only on disk.
 """
 
 from __future__ import annotations
@@ -138,6 +139,7 @@ async def test_consumer_receives_message_produced_during_purge(
 async def test_purge_timeout_restarts_with_each_slice(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A large purge runs in slices of `SLICE_SIZE` messages. Each commit restarts the timeout."""
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
     await produce_numbered(node, "q", 10, group_id="g")
     leader, loop = await node.leader("q"), asyncio.get_running_loop()
@@ -146,6 +148,7 @@ async def test_purge_timeout_restarts_with_each_slice(
         patch.setattr(node, "flush_soon", lambda _: None)
         patch.setattr(loop, "time", lambda: 0.0)
         leader.begin(Purge("q"), responses.append)
+        # The ten messages used the sequence numbers 1 to 10, so the first slice gets 11.
         leader.machine.on_proposed(leader.machine.take_batch(1 << 20)[1], 11, node.now_ms)
         patch.setattr(loop, "time", lambda: 1.0)
         leader.committed(11, node.now_ms)
@@ -160,6 +163,7 @@ async def test_ack_of_message_being_purged_waits_for_purge(node: SoloNode) -> No
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     parsed_id = parse_id((await produce_numbered(node, "q", 3))[1])
     assert parsed_id is not None
+    # 99 and 98 are arbitrary request tokens. `settle` returns None if the ack has to wait.
     leader.machine.purge(99, Purge("q", delete=False), node.now_ms)
     assert leader.machine.settle(98, Settle(parsed_id.partition, (parsed_id.lsn,), (None,))) is None
     node.flush(leader)
@@ -268,6 +272,7 @@ async def test_interrupted_redrive_is_finished_by_next_owner(
 async def test_dead_letter_move_retries_failed_note(
     node: SoloNode,
 ) -> None:
+    """A note is a durable record that lets the next leader resume a dead-letter move."""
     await produce_numbered(node, "s", 2)
     leader = await node.leader("s")
     real_store_note, calls = leader.store_note, 0
@@ -295,7 +300,7 @@ async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode
     await exhaust(node, other, 3)
     await until(lambda: queue_length(node, f"{other}.dead") == 3)
     assert queue_length(node, "s") == 3
-    # Removing the dead-letter queue makes the messages deliverable again.
+    # Unsetting the `dead_letter` setting makes the messages deliverable again.
     await node.execute(Configure("s", b'{"dead_letter":null}'))
     messages: list[dict[str, Any]] = []
     async with asyncio.timeout(20):
@@ -316,6 +321,7 @@ async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode
 async def test_full_node_rejects_produces_but_accepts_acks(
     node: SoloNode, block_reason: WriteBlockReason | None, status: int
 ) -> None:
+    """`block_reason` is the state of the disk. None means that memory is full instead."""
     await produce_numbered(node, "q", 3)
     idempotent = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
     assert (await node.execute(idempotent)).status == 201

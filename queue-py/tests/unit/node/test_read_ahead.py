@@ -1,4 +1,8 @@
-"""Tests of prefetching message bodies from disk."""
+"""Tests of prefetching message bodies from disk.
+
+Setting `keep_bodies` to False simulates a lack of memory, so that new bodies are stored only on
+disk.
+"""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from message_queue.core.operations import (
 from message_queue.metrics import Metrics
 from message_queue.node.routing import ForwardHandler, Router
 
-LOCAL, REMOTE = 0, 1
+LOCAL, REMOTE = 0, 1  # Node positions.
 
 
 @pytest.fixture(autouse=True)
@@ -46,6 +46,7 @@ class FakeLeader:
         self.canceled: list[Operation] = []
 
     def begin(self, _: int, op: Operation, done: ResponseCallback) -> Cancel | None:
+        """Start an operation. Without the lease, respond with None so that the router retries."""
         if not self.has_lease:
             done(None)
         elif isinstance(op, Consume):
@@ -67,8 +68,10 @@ class FakeCluster:
         self.owner: int | None = None
         """The owner according to the local node."""
         self.rejection: str | None = None
+        """Why the local node rejects requests, or None if it accepts them."""
         self.in_transit: list[tuple[int, NodeMessage]] = []
         self.statuses: dict[int, int] = {}
+        """The response status of each produce, by message number."""
         self.position, self.addresses, self.metrics = LOCAL, {REMOTE: "there:1"}, Metrics()
         self.begin = self.local.begin
         self.router = Router(self)
@@ -165,6 +168,7 @@ async def test_waiting_operations_are_rejected_when_node_stops() -> None:
 async def test_retry_queue_is_limited_by_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """Each body is one byte, so five produces can wait for a leader and the rest are rejected."""
     monkeypatch.setattr("message_queue.node.routing.MAX_WAITING_BYTES", 5)
     cluster = FakeCluster()
     for _ in range(8):

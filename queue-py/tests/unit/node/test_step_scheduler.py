@@ -1,4 +1,8 @@
-"""Tests of when `StepScheduler` runs its callbacks."""
+"""Tests of when `StepScheduler` runs its callbacks.
+
+A step is the processing of one input, such as an incoming frame. `at_end` defers a callback until
+the current step ends.
+"""
 
 from __future__ import annotations
 

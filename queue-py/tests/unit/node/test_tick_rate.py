@@ -1,4 +1,7 @@
-"""Tests that the node ticks its core rarely when idle, and promptly after a change."""
+"""Tests that the node ticks its replication core rarely when idle, and promptly after a change.
+
+A tick runs the core's timers. After a change, the node ticks often for a settling period.
+"""
 
 from __future__ import annotations
 
