@@ -19,7 +19,8 @@ async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
     with ExitStack() as stack:
         reservations = [Reservation(), Reservation()]
         advertised_addresses = [
-            stack.enter_context(closing(LinkProxy(each.address))).address for each in reservations
+            stack.enter_context(closing(LinkProxy(reservation.address))).address
+            for reservation in reservations
         ]
         nodes = []
         for name, reservation, advertised in zip(
@@ -53,8 +54,8 @@ async def test_cluster_uses_advertised_addresses(tmp_path: Path) -> None:
                     )
                 assert isinstance(ring, Reply)
                 assert isinstance(reply, Reply)
-                assert [each["addr"] for each in ring.json["nodes"]] == advertised_addresses
-                assert reply.status != 403
+                assert [member["addr"] for member in ring.json["nodes"]] == advertised_addresses
+                assert reply.status != 403  # The advertised address is a valid origin.
                 responses[reply.status] = address, reply.json
             return responses.keys() == {201, 421} and responses[201][0] in str(responses[421][1])
 
