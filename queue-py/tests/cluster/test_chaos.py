@@ -47,7 +47,7 @@ class FaultInjector:
         kinds = ("kill", "wipe", "stop", "pause", "cut", "blackhole", "isolate", "power")
         kind = rng.choice(kinds)
         self.counts[kind] = self.counts.get(kind, 0) + 1
-        victim, other = rng.sample(range(3), 2)
+        victim, peer = rng.sample(range(3), 2)
         duration_s = rng.uniform(0.2, 1.8)
         match kind:
             case "kill":
@@ -70,11 +70,11 @@ class FaultInjector:
                 await asyncio.sleep(duration_s)
                 cluster.resume(victim)
             case "cut":
-                cluster.cut(victim, other, one_way=rng.random() < 0.5)
+                cluster.cut(victim, peer, one_way=rng.random() < 0.5)
                 await asyncio.sleep(duration_s)
                 cluster.heal()
             case "blackhole":
-                cluster.blackhole(victim, other, one_way=rng.random() < 0.5)
+                cluster.blackhole(victim, peer, one_way=rng.random() < 0.5)
                 await asyncio.sleep(duration_s)
                 cluster.heal()
             case "isolate":
@@ -108,16 +108,16 @@ async def test_faults_neither_lose_messages_nor_restore_acked_ones(tmp_path: Pat
             asyncio.create_task(consumer(cluster, history, n, stop, QUEUES, range(3)))
             for n in range(3)
         ]
-        chaos = FaultInjector(cluster, seed)
+        injector = FaultInjector(cluster, seed)
         deadline_s = time.monotonic() + (60 * soak_minutes or 5)
         try:
             while time.monotonic() < deadline_s:
-                await chaos.inject_fault()
-            await chaos.repair_all()
+                await injector.inject_fault()
+            await injector.repair_all()
         finally:
             stop.set()
             await asyncio.gather(*clients)
         stored = await drain(cluster, QUEUES)
         check_history(
-            history, stored, tmp_path / "chaos.jsonl", f"seed {seed}, faults {chaos.counts}"
+            history, stored, tmp_path / "chaos.jsonl", f"seed {seed}, faults {injector.counts}"
         )

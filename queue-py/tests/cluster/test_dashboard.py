@@ -55,9 +55,9 @@ async def test_queue_view_supports_redrive_send_and_purge(
     async with cluster.client(0) as client:
         await client.request("PUT", "/queues/mail", body=b'{"max_deliveries": 1}')
     await post_with_retry(cluster, 0, "/produce", {"queue": "mail", "body": {"to": "<b>ann</b>"}})
-    letter = await consume(cluster, "mail")
+    message = await consume(cluster, "mail")
     await post_with_retry(
-        cluster, 0, "/nack", {"message_id": letter["id"], "receipt": letter["receipt"]}
+        cluster, 0, "/nack", {"message_id": message["id"], "receipt": message["receipt"]}
     )
 
     page = await open_dashboard(visitor, cluster)
@@ -111,8 +111,8 @@ async def test_queue_list_sorts_and_searches_on_phone(visitor: Visitor, cluster:
     rows = page.get_by_role("table", name="queues").locator("tbody tr")
     await expect(rows).to_have_count(100)
     await expect(rows.first).to_contain_text("tenant/077")
-    history = rows.first.get_by_role("img", include_hidden=True)  # Hidden on a phone.
-    await expect(history).to_have_attribute("aria-label", re.compile("tenant/077: now 101"))
+    trend_chart = rows.first.get_by_role("img", include_hidden=True)  # Hidden on a phone.
+    await expect(trend_chart).to_have_attribute("aria-label", re.compile("tenant/077: now 101"))
     await expect(page.get_by_text("The first 100 of")).to_be_visible()
     await page.get_by_role("searchbox", name="Search queues").fill("tenant/119")
     await expect(rows).to_have_count(1)
@@ -170,9 +170,9 @@ async def test_dashboard_with_token_many_queues_and_reconnect(
             tokens_file(tmp_path, reader="read", writer="write"),
         ]
 
-    async def produce_to_queues(names: range, dedupe_id: str = "first") -> None:
+    async def produce_to_queues(queue_numbers: range, dedupe_id: str = "first") -> None:
         async with single_node.client(0, {"Authorization": "Bearer writer"}) as client:
-            for n in names:
+            for n in queue_numbers:
                 message = {"queue": f"many/{n:04}", "body": n, "dedupe_id": dedupe_id}
                 reply = await client.post("/produce", message)
                 while not isinstance(reply, Reply) or reply.status == 503:  # The disk may be slow.
@@ -199,12 +199,12 @@ async def test_dashboard_with_token_many_queues_and_reconnect(
 
         visitor.expect_error("net::ERR_")
         visitor.expect_error("503")  # Returned while the node recovers.
-        state = page.get_by_role("banner").get_by_role("status")
+        connection_status = page.get_by_role("banner").get_by_role("status")
         single_node.kill(0)
-        await expect(state).to_contain_text("Connection lost")
+        await expect(connection_status).to_contain_text("Connection lost")
         await single_node.start_all()
         await produce_to_queues(range(9876, 9877), "second")
-        await expect(state).to_have_text("Live")  # The dashboard reuses its token.
+        await expect(connection_status).to_have_text("Live")  # The dashboard reuses its token.
         await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
         await visitor.close()  # Close the page before the node stops.
 
@@ -213,8 +213,8 @@ async def test_ring_view_shows_join_progress(visitor: Visitor, cluster: Cluster)
     from playwright.async_api import expect
 
     page = await open_dashboard(visitor, cluster)
-    nodes = page.get_by_role("table", name="nodes").locator("tbody tr")
-    await expect(nodes).to_have_count(INITIAL_NODES)
+    node_rows = page.get_by_role("table", name="nodes").locator("tbody tr")
+    await expect(node_rows).to_have_count(INITIAL_NODES)
     ring_svg = page.locator("svg.ring")
     await expect(ring_svg.locator("g")).to_have_count(
         len((await get_ring(cluster, 1))["partitions"])
@@ -229,7 +229,7 @@ async def test_ring_view_shows_join_progress(visitor: Visitor, cluster: Cluster)
     assert admitted.status == 202, admitted
     await expect(page.get_by_text(f"{addr} is joining: ")).to_be_visible()
     await expect(ring_svg.get_by_text("moved", exact=True)).to_be_visible()
-    await expect(nodes.filter(has_text=addr)).to_contain_text("Unreachable")
+    await expect(node_rows.filter(has_text=addr)).to_contain_text("Unreachable")
     await post_with_retry(
         cluster, 0, "/produce", {"queue": "meanwhile", "messages": [{"body": 1}] * 2}
     )
@@ -237,5 +237,5 @@ async def test_ring_view_shows_join_progress(visitor: Visitor, cluster: Cluster)
     # The unreachable node leads no partition yet, so no queues are missing.
     await expect(page.get_by_text("Cannot list the queues")).to_have_count(0)
     cluster.start(INITIAL_NODES)
-    await expect(nodes.filter(has_text="node3")).to_contain_text("Member")
+    await expect(node_rows.filter(has_text="node3")).to_contain_text("Member")
     await expect(ring_svg.get_by_text("led by node3")).not_to_have_count(0)

@@ -49,8 +49,10 @@ async def test_backlog_larger_than_memory_keeps_order_after_power_cut(
     flags = ("--memory_bytes=1000000", "--segment_bytes=1000000")
     async with queue_cluster(tmp_path, flags=flags) as cluster:
         async with cluster.client(0) as client:
-            first = {"queue": "deep", "body": "0/", "headers": {"k": "v"}}
-            assert (await request_with_retry(client, "POST", "/produce", first)).status == 201
+            first_message = {"queue": "deep", "body": "0/", "headers": {"k": "v"}}
+            assert (
+                await request_with_retry(client, "POST", "/produce", first_message)
+            ).status == 201
             for start in range(1, 2501, 500):
                 messages = [
                     {"body": f"{n}/" + "x" * 2000, "headers": {"n": n}}
@@ -67,29 +69,31 @@ async def test_backlog_larger_than_memory_keeps_order_after_power_cut(
             ).status == 200
             delayed_nack = {"message_id": ids[1], "delay_ms": 3_600_000}
             assert (await request_with_retry(client, "POST", "/nack", delayed_nack)).status == 200
-            status = (await request_with_retry(client, "GET", "/queues/deep")).json
-            assert (status["ready"], status["delayed"]) == (2499, 1)
-            assert status["oldest_age_ms"] is not None
+            stats = (await request_with_retry(client, "GET", "/queues/deep")).json
+            assert (stats["ready"], stats["delayed"]) == (2499, 1)
+            assert stats["oldest_age_ms"] is not None
         cluster.power_cut()
         await cluster.start_all()
-        seen: list[int] = []
+        received_numbers: list[int] = []
         async with cluster.client(1) as client:
-            while len(seen) < 2500:
+            while len(received_numbers) < 2500:
                 reply = await request_with_retry(
                     client, "GET", "/consume?queue=deep&max=500&wait_ms=5000"
                 )
                 assert reply.status == 200
                 received = reply.json["messages"]
                 assert all(
-                    m["headers"] == {"n": message_number(m)} for m in received if message_number(m)
+                    message["headers"] == {"n": message_number(message)}
+                    for message in received
+                    if message_number(message)
                 )
-                seen += [message_number(m) for m in received]
-                ids = [m["id"] for m in received]
+                received_numbers += [message_number(message) for message in received]
+                ids = [message["id"] for message in received]
                 assert (
                     await request_with_retry(client, "POST", "/ack", {"message_ids": ids})
                 ).status == 200
         # The nack's delay is not durable and ends with the power cut. The ack is durable.
-        assert seen == [n for n in range(2501) if n != 2001]
+        assert received_numbers == [n for n in range(2501) if n != 2001]
 
 
 async def test_large_redrive_continues_after_failover_without_duplicates(
@@ -111,37 +115,43 @@ async def test_large_redrive_continues_after_failover_without_duplicates(
             ] == count  # type: ignore[no-any-return]
 
         await until("all messages are dead letters", all_dead)
-        peek = (await request_with_retry(client, "GET", "/queues/failing.dead/peek?max=1")).json[
-            "messages"
-        ][0]
-        assert (peek["source"], peek["reason"]) == ("failing", "max_deliveries")
+        dead_letter = (
+            await request_with_retry(client, "GET", "/queues/failing.dead/peek?max=1")
+        ).json["messages"][0]
+        assert (dead_letter["source"], dead_letter["reason"]) == ("failing", "max_deliveries")
         settings = {"max_deliveries": 5, "visibility_ms": 600_000}
         await client.request("PUT", "/queues/failing", body=msgspec.json.encode(settings))
         owner = await owner_of(cluster, "failing.dead")
-        async with cluster.client((owner + 1) % 3) as other:
+        async with cluster.client((owner + 1) % 3) as survivor_client:
             redrive_client = cluster.client((owner + 2) % 3)
             redrive_request = asyncio.create_task(
                 redrive_client.post("/queues/failing/redrive", {})
             )
 
             async def redrive_has_started() -> bool:
-                return (await request_with_retry(other, "GET", "/queues/failing")).json["ready"] > 0  # type: ignore[no-any-return]
+                return (await request_with_retry(survivor_client, "GET", "/queues/failing")).json[
+                    "ready"
+                ] > 0  # type: ignore[no-any-return]
 
             await until("the redrive has started", redrive_has_started)
             cluster.nodes[owner].kill()
             await redrive_request
             redrive_client.close()
-            await until("the redrive has finished", lambda: _redrive_has_finished(other, count))
-            seen: list[int] = []
-            while len(seen) < count:
+            await until(
+                "the redrive has finished", lambda: _redrive_has_finished(survivor_client, count)
+            )
+            received_numbers: list[int] = []
+            while len(received_numbers) < count:
                 reply = await request_with_retry(
-                    other, "GET", "/consume?queue=failing&max=1000&wait_ms=5000"
+                    survivor_client, "GET", "/consume?queue=failing&max=1000&wait_ms=5000"
                 )
-                assert reply.status == 200, f"{len(seen)} of {count}"
-                seen += [message_number(m) for m in reply.json["messages"]]
-            assert sorted(seen) == list(range(count))
+                assert reply.status == 200, f"{len(received_numbers)} of {count}"
+                received_numbers += [message_number(message) for message in reply.json["messages"]]
+            assert sorted(received_numbers) == list(range(count))
             # The redrive has ended, so a new one is accepted and finds nothing.
-            second_redrive = await request_with_retry(other, "POST", "/queues/failing/redrive", {})
+            second_redrive = await request_with_retry(
+                survivor_client, "POST", "/queues/failing/redrive", {}
+            )
             assert (second_redrive.status, second_redrive.json["messages"]) == (200, 0)
 
 

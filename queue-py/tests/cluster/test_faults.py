@@ -45,7 +45,7 @@ async def test_power_cut_of_all_nodes_preserves_produces_and_acks(
                     await recorder.ack("cut", message)
             recorder.close()
 
-        stored: list[str] = []
+        confirmed_ids: list[str] = []
 
         async def pipelining_producer(number: int) -> None:
             """Pipeline twenty produces at a time, and record the IDs that are confirmed."""
@@ -57,7 +57,7 @@ async def test_power_cut_of_all_nodes_preserves_produces_and_acks(
                     for _ in bodies:
                         status, body = await client.read()
                         if status == 201:
-                            stored.append(json.loads(body)["id"])
+                            confirmed_ids.append(json.loads(body)["id"])
             await client.close()
 
         clients = [asyncio.create_task(producer(n)) for n in range(4)]
@@ -68,9 +68,11 @@ async def test_power_cut_of_all_nodes_preserves_produces_and_acks(
         stop.set()
         await asyncio.gather(*clients)
         await cluster.start_all()
-        surviving = set().union(*[await lease_ready_ids(cluster, f"lines-{n}") for n in range(2)])
-        assert stored
-        assert not set(stored) - surviving
+        surviving_ids = set().union(
+            *[await lease_ready_ids(cluster, f"lines-{n}") for n in range(2)]
+        )
+        assert confirmed_ids
+        assert not set(confirmed_ids) - surviving_ids
         await check_no_loss(cluster, history, "cut")
 
 
@@ -98,15 +100,15 @@ async def check_no_loss(cluster: Cluster, history: History, queue: str) -> None:
     async with cluster.client(0) as client:
         stats_reply = await client.get(f"/queues/{queue}")
     assert isinstance(stats_reply, Reply)
-    ready = await lease_ready_ids(cluster, queue)
-    stored = sum(stats_reply.json[key] for key in ("ready", "in_flight", "delayed"))
-    in_flight = delivered_not_acked(history, queue)
+    ready_ids = await lease_ready_ids(cluster, queue)
+    stored_count = sum(stats_reply.json[key] for key in ("ready", "in_flight", "delayed"))
+    in_flight_ids = delivered_not_acked(history, queue)
     verdict = total_queue.check(
-        history, leftovers=ready | in_flight, causes={total_queue.OWNER, total_queue.LEASE}
+        history, leftovers=ready_ids | in_flight_ids, causes={total_queue.OWNER, total_queue.LEASE}
     )
     verdict.require()
     # Every stored message is either ready now or was leased earlier.
-    assert len(ready) <= stored <= len(ready | in_flight)
+    assert len(ready_ids) <= stored_count <= len(ready_ids | in_flight_ids)
 
 
 def delivered_not_acked(history: History, queue: str) -> set[str]:
@@ -131,11 +133,11 @@ async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
     history = History()
     async with queue_cluster(tmp_path) as cluster:
         owner = await owner_of(cluster, "load")
-        others = [n for n in range(3) if n != owner]
+        non_owners = [n for n in range(3) if n != owner]
         stop = asyncio.Event()
 
         async def producer(number: int) -> None:
-            recorder = Recorder(cluster, history, f"p{number}", others[number % 2])
+            recorder = Recorder(cluster, history, f"p{number}", non_owners[number % 2])
             n = 0
             while not stop.is_set():
                 await recorder.produce("load", f"{number}/{n}")
@@ -144,7 +146,7 @@ async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
             recorder.close()
 
         async def consumer() -> None:
-            recorder = Recorder(cluster, history, "c", others[0])
+            recorder = Recorder(cluster, history, "c", non_owners[0])
             while not stop.is_set():
                 for message in await recorder.consume("load", 5, wait_ms=200):
                     await recorder.ack("load", message)
@@ -160,22 +162,22 @@ async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
             for n in range(10_000)
             if partition_of(candidate := f"q{n}") == partition_of("load")
         )
-        async with cluster.client(others[1]) as client:
+        async with cluster.client(non_owners[1]) as client:
             delayed_message = {"queue": quiet_queue, "body": "late", "delay_ms": 3_000}
             delayed = await client.post("/produce", delayed_message)
         assert isinstance(delayed, Reply)
         assert delayed.status == 201
-        poll_task = asyncio.create_task(long_poll(cluster, others[1], quiet_queue))
+        poll_task = asyncio.create_task(long_poll(cluster, non_owners[1], quiet_queue))
 
         async def poll_is_waiting() -> bool:
-            async with cluster.client(others[0]) as client:
+            async with cluster.client(non_owners[0]) as client:
                 stats_reply = await client.get(f"/queues/{quiet_queue}")
             return isinstance(stats_reply, Reply) and stats_reply.json["waiting_consumers"] == 1
 
         await until("the long poll has reached the owner", poll_is_waiting)
         cluster.kill(owner)
         killed_at_s = time.monotonic()
-        probe = Recorder(cluster, history, "probe", others[0])
+        probe = Recorder(cluster, history, "probe", non_owners[0])
         probes = itertools.count()
 
         async def has_new_owner() -> bool:
@@ -183,8 +185,8 @@ async def test_owner_failure_under_load_loses_nothing_and_serves_long_polls(
 
         await until("a new owner has taken over", has_new_owner)
         outage_s = time.monotonic() - killed_at_s
-        succeeded = sum(operation.status == "ok" for operation in history)
-        await until("the load has resumed", lambda: has_succeeded(history, succeeded + 100))
+        success_count = sum(operation.status == "ok" for operation in history)
+        await until("the load has resumed", lambda: has_succeeded(history, success_count + 100))
         assert await poll_task == delayed.json["id"]
         stop.set()
         await asyncio.gather(*clients)
@@ -199,15 +201,17 @@ async def test_isolated_owner_rejects_requests_and_is_replaced(
 ) -> None:
     async with queue_cluster(tmp_path, proxied=True) as cluster:
         owner = await owner_of(cluster, "split")
-        others = [n for n in range(3) if n != owner]
+        non_owners = [n for n in range(3) if n != owner]
         async with (
             cluster.client(owner) as isolated_client,
-            cluster.client(others[0]) as majority_client,
+            cluster.client(non_owners[0]) as majority_client,
         ):
-            first = await isolated_client.post("/produce", {"queue": "split", "body": "before"})
-            assert isinstance(first, Reply)
-            assert first.status == 201
-            cluster.partition({owner}, set(others), silent=True)
+            first_reply = await isolated_client.post(
+                "/produce", {"queue": "split", "body": "before"}
+            )
+            assert isinstance(first_reply, Reply)
+            assert first_reply.status == 201
+            cluster.partition({owner}, set(non_owners), silent=True)
             started_s = time.monotonic()
             rejected = await isolated_client.post(
                 "/produce", {"queue": "split", "body": "lost side"}
@@ -222,9 +226,9 @@ async def test_isolated_owner_rejects_requests_and_is_replaced(
                 return isinstance(reply, Reply) and reply.status == 201
 
             await until("the majority has an owner", majority_serves)
-            stale = await isolated_client.get("/consume?queue=split")
-            assert isinstance(stale, Reply)
-            assert stale.status == 503
+            isolated_reply = await isolated_client.get("/consume?queue=split")
+            assert isinstance(isolated_reply, Reply)
+            assert isolated_reply.status == 503
             cluster.heal()
 
             async def is_ready() -> bool:
@@ -234,7 +238,7 @@ async def test_isolated_owner_rejects_requests_and_is_replaced(
             await until("the isolated node is ready again", is_ready)
             peek_reply = await isolated_client.get("/queues/split/peek?max=100")
             assert isinstance(peek_reply, Reply)
-            bodies = [m["body"] for m in peek_reply.json["messages"]]
+            bodies = [message["body"] for message in peek_reply.json["messages"]]
             assert bodies[0] == "before"
             assert "after" in bodies
             # A produce with an unknown outcome may be stored, but a definitely rejected one must
@@ -246,8 +250,8 @@ async def test_isolated_owner_rejects_requests_and_is_replaced(
 async def test_resumed_owner_does_not_deliver_acked_message(tmp_path: Path) -> None:
     async with queue_cluster(tmp_path) as cluster:
         owner = await owner_of(cluster, "pause")
-        others = [n for n in range(3) if n != owner]
-        async with cluster.client(others[0]) as client:
+        non_owners = [n for n in range(3) if n != owner]
+        async with cluster.client(non_owners[0]) as client:
             reply = await client.post("/produce", {"queue": "pause", "body": "x"})
             assert isinstance(reply, Reply)
             message_id = reply.json["id"]
@@ -267,9 +271,9 @@ async def test_resumed_owner_does_not_deliver_acked_message(tmp_path: Path) -> N
                 if isinstance(response, Reply):
                     assert response.status in (204, 503)
                 for _ in range(5):
-                    again = await paused_client.get("/consume?queue=pause")
-                    assert isinstance(again, Reply)
-                    assert again.status in (204, 503)
+                    later_reply = await paused_client.get("/consume?queue=pause")
+                    assert isinstance(later_reply, Reply)
+                    assert later_reply.status in (204, 503)
 
 
 async def test_wiped_node_recovers_data_from_peers(tmp_path: Path) -> None:
@@ -324,14 +328,14 @@ async def test_flipped_bit_is_reported_quarantined_and_repaired(
                 assert reply.status == 201
                 ids.add(reply.json["id"])
         cluster.power_cut()
-        log = cluster.views[1].data_dir / "log"
-        first = min(log.glob("segment-*.log"))
-        flip_bit(first, seed=7, start=first.stat().st_size // 2)
+        log_dir = cluster.views[1].data_dir / "log"
+        first_segment = min(log_dir.glob("segment-*.log"))
+        flip_bit(first_segment, seed=7, start=first_segment.stat().st_size // 2)
         await cluster.start_all()
         assert "has damaged records" in cluster.nodes[1].output()
 
         async def is_quarantined() -> bool:
-            return any((log / "quarantine").glob("segment-*.log"))
+            return any((log_dir / "quarantine").glob("segment-*.log"))
 
         await until("the damaged segment is in quarantine", is_quarantined)
 
@@ -355,8 +359,8 @@ async def test_flipped_bit_is_reported_quarantined_and_repaired(
 async def test_sigterm_hands_over_without_loss_or_duplicates(tmp_path: Path) -> None:
     async with queue_cluster(tmp_path) as cluster:
         owner = await owner_of(cluster, "handover")
-        other = (owner + 1) % 3
-        async with cluster.client(other) as client:
+        non_owner = (owner + 1) % 3
+        async with cluster.client(non_owner) as client:
             produced = []
             for n in range(20):
                 reply = await client.post("/produce", {"queue": "handover", "body": n})
@@ -366,7 +370,7 @@ async def test_sigterm_hands_over_without_loss_or_duplicates(tmp_path: Path) -> 
             assert isinstance(reply, Reply)
             leased = reply.json["messages"]
             assert await cluster.nodes[owner].terminate() == 0
-            ready_ids = await lease_ready_ids(cluster, "handover", via=other)
+            ready_ids = await lease_ready_ids(cluster, "handover", via=non_owner)
             # The new owner keeps the leases, and accepts their receipts.
             assert ready_ids == set(produced[5:])
             for message in leased:

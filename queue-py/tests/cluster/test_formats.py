@@ -41,19 +41,19 @@ async def test_data_from_earlier_version_is_complete(tmp_path: Path, commit: str
     clock = recover(tmp_path / "data0" / "log").clock
     # The first format stores no clock, so `wall_ms` is 0.
     assert bool(clock.wall_ms) == (commit != "fe99f0f")
-    stored = msgspec.json.decode((tmp_path / "stored.json").read_bytes())
+    expected_queues = msgspec.json.decode((tmp_path / "stored.json").read_bytes())
     async with queue_cluster(tmp_path) as cluster, cluster.client(1) as client:
         listing = await request_json(client, "GET", "/queues")
-        assert {queue["queue"] for queue in listing["queues"]} == stored.keys()
-        for queue, expected in stored.items():
+        assert {queue["queue"] for queue in listing["queues"]} == expected_queues.keys()
+        for queue, expected in expected_queues.items():
             stats = await request_json(client, "GET", f"/queues/{queue}")
             assert stats["settings"] == expected["settings"]
             assert stats["delayed"] == expected["delayed"]
-            messages_found = await consume_all(client, queue)
-            for old, current in zip(expected["messages"], messages_found, strict=True):
+            messages = await consume_all(client, queue)
+            for expected_message, message in zip(expected["messages"], messages, strict=True):
                 # The message may have additional fields, but every recorded field must match.
-                assert current == {**current, **old}
-                assert current["attempt"] == 1
+                assert message == {**message, **expected_message}
+                assert message["attempt"] == 1
 
 
 async def consume_all(client: HttpClient, queue: str) -> list[dict[str, Any]]:

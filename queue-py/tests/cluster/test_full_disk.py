@@ -19,11 +19,11 @@ from testkit.cluster import Reply
 pytestmark = pytest.mark.cluster
 
 
-def queue_owned_by(node: int) -> str:
+def queue_owned_by(position: int) -> str:
     """Return the name of a queue whose preferred owner is the node at this position."""
     ring = HashRing(range(3), 128, 3)  # The defaults: 128 virtual nodes and 3 replicas.
     names = (f"full{n}" for n in range(1000))
-    return next(q for q in names if ring.preference[partition_of(q)][0] == node)
+    return next(name for name in names if ring.preference[partition_of(name)][0] == position)
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
     async with queue_cluster(tmp_path) as cluster:
         async with cluster.client(0) as client:
             await until("node 0 owns the queue", lambda: is_local_owner(client, queue))
-            ids = []
+            confirmed_ids = []
             rejection = None
             for n in range(200):
                 reply = await client.post("/produce", {"queue": queue, "body": f"{n}{padding}"})
@@ -59,23 +59,23 @@ async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
                 # A busy machine may time out with 503 before the disk is full.
                 assert reply.status in (201, 503), reply
                 if reply.status == 201:
-                    ids.append(reply.json["id"])
+                    confirmed_ids.append(reply.json["id"])
             assert rejection is not None, "16 MiB cannot hold 40 MB"
             assert rejection.json == {"error": "Disk full", "definite": True}
             assert "retry-after" in rejection.headers
             # Every confirmed message can still be consumed and acked, which frees space.
-            seen: set[str] = set()
+            consumed_ids: set[str] = set()
             while True:
                 reply = await client.get(f"/consume?queue={queue}&max=5")
                 assert isinstance(reply, Reply)
                 if reply.status == 204:
                     break
                 batch = [message["id"] for message in reply.json["messages"]]
-                seen |= set(batch)
+                consumed_ids |= set(batch)
                 ack = await client.post("/ack", {"message_ids": batch})
                 assert isinstance(ack, Reply)
                 assert ack.status == 200, ack
-            assert set(ids) <= seen
+            assert set(confirmed_ids) <= consumed_ids
 
             async def has_recovered() -> bool:
                 reply = await client.post("/produce", {"queue": queue, "body": "after"})
@@ -91,7 +91,7 @@ async def test_full_disk_rejects_produces_accepts_acks_and_recovers(
         async with cluster.client(0) as client:
             reply = await client.get(f"/consume?queue={queue}&max=100")
             assert isinstance(reply, Reply)
-            assert {m["body"] for m in reply.json["messages"]} == {"after"}
+            assert {message["body"] for message in reply.json["messages"]} == {"after"}
 
 
 async def is_local_owner(client: object, queue: str) -> bool:

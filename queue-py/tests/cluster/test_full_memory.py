@@ -37,9 +37,12 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
     flags = ("--memory_bytes=500000",)
     async with queue_cluster(tmp_path, flags=flags, main=("-c", SMALL_MEMORY_SCRIPT)) as cluster:
         owner = await owner_of(cluster, "full")
-        async with cluster.client(owner) as client, cluster.client((owner + 1) % 3) as other:
+        async with (
+            cluster.client(owner) as client,
+            cluster.client((owner + 1) % 3) as non_owner_client,
+        ):
             options = ({"delay_ms": 3_600_000}, {"group_id": "g"}, {"ttl_ms": 3_600_000}, {})
-            stored: list[str] = []
+            stored_ids: list[str] = []
             leased: list[dict[str, str]] = []
             rejection = None
             for n in range(100):
@@ -49,11 +52,13 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
                     rejection = reply
                     break
                 assert reply.status == 201, reply
-                stored += reply.json["ids"]
+                stored_ids += reply.json["ids"]
                 consumed = await client.get("/consume?queue=full&max=100")
                 assert isinstance(consumed, Reply)
                 leased += consumed.json["messages"] if consumed.status == 200 else []
-            assert rejection is not None, f"{len(stored)} active messages should not fit in 1.5 MB"
+            assert rejection is not None, (
+                f"{len(stored_ids)} active messages should not fit in 1.5 MB"
+            )
             assert int(rejection.headers["retry-after"]) > 0
             assert rejection.json["error"] == "Node's memory is full of messages"
             status = (await client.get("/status")).json  # type: ignore[union-attr]
@@ -61,30 +66,34 @@ async def test_full_memory_rejects_produces_accepts_acks_and_recovers(tmp_path: 
             # a few batches.
             assert status["message_memory_bytes"] < 1_500_000 + 16 * BATCH_SIZE * ENTRY_BYTES
             forwarded = await post(
-                other, "/produce", {"queue": "full", "body": "through another node"}
+                non_owner_client, "/produce", {"queue": "full", "body": "through another node"}
             )
             assert (forwarded.status, "retry-after" in forwarded.headers) == (429, True)
 
             # Ack, nack and extend still work, and so does an ack that fetches the next message.
-            one, two, three = leased[:3]
-            delivery = {"message_id": one["id"], "receipt": one["receipt"]}
+            to_ack, to_nack, to_extend = leased[:3]
+            delivery = {"message_id": to_ack["id"], "receipt": to_ack["receipt"]}
             assert (await post(client, "/ack", delivery)).status == 200
-            delivery = {"message_id": two["id"], "receipt": two["receipt"], "delay_ms": 60_000}
+            delivery = {
+                "message_id": to_nack["id"],
+                "receipt": to_nack["receipt"],
+                "delay_ms": 60_000,
+            }
             assert (await post(client, "/nack", delivery)).status == 200
-            delivery = {"message_id": three["id"], "receipt": three["receipt"]}
+            delivery = {"message_id": to_extend["id"], "receipt": to_extend["receipt"]}
             assert (
                 await post(client, "/extend", {**delivery, "visibility_ms": 60_000})
             ).status == 200
             ack_with_next = {**delivery, "next": {"queue": "full", "max": 1}}
             assert (await post(client, "/ack", ack_with_next)).status == 200
 
-            for start in range(0, len(stored), 1000):
-                ids = stored[start : start + 1000]
+            for start in range(0, len(stored_ids), 1000):
+                ids = stored_ids[start : start + 1000]
                 acked = await post(client, "/ack", {"message_ids": ids})
                 assert acked.status == 200
 
             async def has_recovered() -> bool:
-                reply = await post(other, "/produce", {"queue": "full", "body": "after"})
+                reply = await post(non_owner_client, "/produce", {"queue": "full", "body": "after"})
                 return reply.status == 201
 
             await until("the node accepts messages again", has_recovered)

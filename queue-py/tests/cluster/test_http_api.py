@@ -110,9 +110,9 @@ async def has_ready_count(client: HttpClient, queue: str, count: int) -> bool:
 async def test_duplicate_batch_returns_original_ids(client: HttpClient) -> None:
     batch = {"queue": "twice", "messages": [{"body": n, "dedupe_id": f"d{n}"} for n in range(2)]}
     first = await post(client, "/produce", batch)
-    again = await post(client, "/produce", batch)
-    assert (first.status, again.status) == (201, 200)
-    assert again.json["ids"] == first.json["ids"]
+    duplicate = await post(client, "/produce", batch)
+    assert (first.status, duplicate.status) == (201, 200)
+    assert duplicate.json["ids"] == first.json["ids"]
     assert len((await get(client, "/consume?queue=twice&max=10")).json["messages"]) == 2
 
 
@@ -136,8 +136,8 @@ async def test_full_queue_rejects_whole_batch(client: HttpClient) -> None:
 
 async def test_max_selects_list_response_and_parameters_are_validated(client: HttpClient) -> None:
     await produce(client, "list", 1)
-    many = (await get(client, "/consume?queue=list&max=1")).json
-    assert [m["body"] for m in many["messages"]] == [1]
+    response_body = (await get(client, "/consume?queue=list&max=1")).json
+    assert [message["body"] for message in response_body["messages"]] == [1]
     for query in ("max=0", "max=1001", "max=x", "wait_ms=20001", "wait_ms=-1", "visibility_ms=-1"):
         reply = await get(client, f"/consume?queue=list&{query}")
         assert (reply.status, reply.json["field"]) == (400, query.partition("=")[0])
@@ -151,13 +151,13 @@ async def test_large_messages_are_split_across_responses(
     for n in range(8):
         await produce(client, "large", f"{n}" * 1_000_000)
     bodies: list[str] = []
-    async with cluster.client((owner + 1) % 3) as other:
-        peeked = (await get(other, "/queues/large/peek?max=1000")).json["messages"]
-        assert [m["body"][0] for m in peeked] == ["0", "1", "2", "3"]
+    async with cluster.client((owner + 1) % 3) as non_owner_client:
+        peeked = (await get(non_owner_client, "/queues/large/peek?max=1000")).json["messages"]
+        assert [message["body"][0] for message in peeked] == ["0", "1", "2", "3"]
         while len(bodies) < 8:
-            reply = await get(other, "/consume?queue=large&max=1000")
+            reply = await get(non_owner_client, "/consume?queue=large&max=1000")
             assert reply.status == 200
-            bodies += [m["body"][0] for m in reply.json["messages"]]
+            bodies += [message["body"][0] for message in reply.json["messages"]]
     assert bodies == list("01234567")
 
 
@@ -167,8 +167,8 @@ async def test_unknown_queue_is_empty_and_can_be_long_polled(
     assert (await get(client, "/consume?queue=unknown")).status == 204
     # Consuming did not create the queue.
     assert (await get(client, "/queues/unknown")).status == 404
-    async with cluster.client(2) as other:
-        poll = asyncio.create_task(get(other, "/consume?queue=unknown&wait_ms=20000"))
+    async with cluster.client(2) as poll_client:
+        poll = asyncio.create_task(get(poll_client, "/consume?queue=unknown&wait_ms=20000"))
         await asyncio.sleep(0.1)
         assert not poll.done()
         message_id = await produce(client, "unknown", "first")
@@ -178,9 +178,9 @@ async def test_unknown_queue_is_empty_and_can_be_long_polled(
 async def test_lease_expiry_wakes_long_poll(cluster: Cluster, client: HttpClient) -> None:
     message_id = await produce(client, "lease", "x")
     first = await consume_one(client, "lease", visibility_ms=500)
-    async with cluster.client(0) as other:
+    async with cluster.client(0) as poll_client:
         started_s = time.monotonic()
-        second = await consume_one(other, "lease", wait_ms=20_000)
+        second = await consume_one(poll_client, "lease", wait_ms=20_000)
         assert time.monotonic() - started_s < 15
     assert (second["id"], second["attempt"]) == (message_id, 2)
     assert second["receipt"] != first["receipt"]
@@ -198,12 +198,12 @@ async def test_empty_long_poll_ends_after_wait_ms(client: HttpClient) -> None:
 async def test_ack_succeeds_without_receipt_and_for_removed_messages(
     client: HttpClient,
 ) -> None:
-    ready = await produce(client, "acks", "ready")
-    assert await ack_status(client, ready) == 200
-    assert await ack_status(client, ready) == 200
-    purged = await produce(client, "acks", "purged")
+    ready_id = await produce(client, "acks", "ready")
+    assert await ack_status(client, ready_id) == 200
+    assert await ack_status(client, ready_id) == 200
+    purged_id = await produce(client, "acks", "purged")
     assert (await delete(client, "/queues/acks/messages")).status == 200
-    assert await ack_status(client, purged) == 200
+    assert await ack_status(client, purged_id) == 200
     assert (await get(client, "/consume?queue=acks")).status == 204
 
 
@@ -212,12 +212,12 @@ async def test_batch_ack_reports_status_of_each_id(client: HttpClient) -> None:
     message_id = await produce(client, "each", 1)
     reply = await post(client, "/ack", {"message_ids": [message_id, "0-1-1-0000", message_id]})
     assert reply.status == 200
-    assert [r["message_id"] for r in reply.json["results"]] == [
+    assert [result["message_id"] for result in reply.json["results"]] == [
         message_id,
         "0-1-1-0000",
         message_id,
     ]
-    statuses = [r["status"] for r in reply.json["results"]]
+    statuses = [result["status"] for result in reply.json["results"]]
     assert statuses == ["acknowledged", "not found", "acknowledged"]
     invalid_bodies: list[dict[str, Any]] = [
         {},
@@ -238,8 +238,8 @@ async def test_nack_requires_current_receipt_and_supports_delay(
     second = await consume_one(client, "back")
     assert (second["id"], second["attempt"]) == (message_id, 2)
     assert (await post(client, "/nack", delivery)).status == 409
-    later = {"message_id": message_id, "receipt": second["receipt"], "delay_ms": 60_000}
-    assert (await post(client, "/nack", later)).status == 200
+    delayed_nack = {"message_id": message_id, "receipt": second["receipt"], "delay_ms": 60_000}
+    assert (await post(client, "/nack", delayed_nack)).status == 200
     assert (await get(client, "/consume?queue=back")).status == 204
     assert (await get(client, "/queues/back")).json["delayed"] == 1
 
@@ -267,21 +267,21 @@ async def test_ack_with_next_consumes_after_ack(cluster: Cluster, client: HttpCl
     first = await consume_one(client, "and-next")
     ack = {"message_id": first["id"], "receipt": first["receipt"]}
     reply = await post(client, "/ack", {**ack, "next": {"queue": "and-next", "max": 2}})
-    assert [m["body"] for m in reply.json["messages"]] == [1, 2]
+    assert [message["body"] for message in reply.json["messages"]] == [1, 2]
     # A failed ack does not consume.
     unissued_ack = {"message_id": "0-1-1-0000", "next": {"queue": "and-next"}}
     assert (await post(client, "/ack", unissued_ack)).status == 404
     poll = {**ack, "next": {"queue": "and-next", "wait_ms": 20_000, "visibility_ms": 60_000}}
-    waiting = asyncio.create_task(post(client, "/ack", poll))
-    async with cluster.client(0) as other:
-        await produce(other, "and-next", "late")
-    assert (await waiting).json["body"] == "late"
-    held = {"message_id": await produce(client, "and-next", "held")}
+    poll_task = asyncio.create_task(post(client, "/ack", poll))
+    async with cluster.client(0) as producer_client:
+        await produce(producer_client, "and-next", "late")
+    assert (await poll_task).json["body"] == "late"
+    unapplied_ack = {"message_id": await produce(client, "and-next", "held")}
     for invalid in ({"wait_ms": 20_001}, {"queue": "é" * 200}, {"queue": "a\0"}, {"max": 1001}):
-        body = {**held, "next": {"queue": "and-next", **invalid}}
+        body = {**unapplied_ack, "next": {"queue": "and-next", **invalid}}
         reply = await post(client, "/ack", body)
         assert (reply.status, reply.json["field"]) == (400, f"next.{next(iter(invalid))}")
-    assert (await consume_one(client, "and-next"))["id"] == held["message_id"], (
+    assert (await consume_one(client, "and-next"))["id"] == unapplied_ack["message_id"], (
         "a 400 response changes nothing"
     )
 
@@ -306,9 +306,9 @@ async def test_full_queue_accepts_retry_of_stored_message(client: HttpClient) ->
     await put(client, "/queues/at-limit", {"max_length": 1})
     fields = {"queue": "at-limit", "body": 1, "dedupe_id": "once"}
     first = await post(client, "/produce", fields)
-    again = await post(client, "/produce", fields)
-    assert (first.status, again.status) == (201, 200)
-    assert (again.json["id"], again.json["duplicate"]) == (first.json["id"], True)
+    retry = await post(client, "/produce", fields)
+    assert (first.status, retry.status) == (201, 200)
+    assert (retry.json["id"], retry.json["duplicate"]) == (first.json["id"], True)
     assert (await post(client, "/produce", {**fields, "dedupe_id": "two"})).status == 429
 
 
@@ -335,7 +335,7 @@ async def test_queue_reports_counts_placement_and_settings(
     assert set(stats["replicas"]) == addresses
     assert any("oldest" in key for key in stats)
     listed = (await get(client, "/queues")).json["queues"]
-    assert [q["ready"] for q in listed if q["queue"] == "stats"] == [1]
+    assert [entry["ready"] for entry in listed if entry["queue"] == "stats"] == [1]
 
 
 async def test_dead_letter_cycles_are_rejected(client: HttpClient) -> None:
@@ -349,7 +349,7 @@ async def test_dead_letter_cycles_are_rejected(client: HttpClient) -> None:
 async def test_purge_removes_all_states_and_dedupe_ids(
     client: HttpClient,
 ) -> None:
-    first = await produce(client, "purge", 0, dedupe_id="d")
+    first_id = await produce(client, "purge", 0, dedupe_id="d")
     await produce(client, "purge", 1, delay_ms=60_000)
     await produce(client, "purge", 2)
     leased = await consume_one(client, "purge")
@@ -359,8 +359,8 @@ async def test_purge_removes_all_states_and_dedupe_ids(
     assert (stats["ready"], stats["in_flight"], stats["delayed"]) == (0, 0, 0)
     assert await ack_status(client, leased["id"], leased["receipt"]) == 200
     # `produce` asserts the status 201, which shows that the purge cleared the deduplication ID.
-    again = await produce(client, "purge", 3, dedupe_id="d")
-    assert again != first
+    second_id = await produce(client, "purge", 3, dedupe_id="d")
+    assert second_id != first_id
     assert (await consume_one(client, "purge"))["body"] == 3
 
 
@@ -377,7 +377,7 @@ async def test_peek_leases_nothing(client: HttpClient) -> None:
     await produce(client, "look", 1)
     for _ in range(2):
         peeked = (await get(client, "/queues/look/peek?max=10")).json["messages"]
-        assert [m["body"] for m in peeked] == [1]
+        assert [message["body"] for message in peeked] == [1]
     assert (await consume_one(client, "look"))["attempt"] == 1
 
 
@@ -389,25 +389,27 @@ async def test_dead_letters_record_source_and_redrive_is_exclusive(
     ids = (await post(client, "/produce", batch)).json["ids"]
     assert len((await get(client, "/consume?queue=work&max=1000")).json["messages"]) == 300
     await until("all messages are dead letters", lambda: has_ready_count(client, "work.dead", 300))
-    letters = (await get(client, "/queues/work.dead/peek?max=1000")).json["messages"]
-    assert sorted(letter["source_id"] for letter in letters) == sorted(ids)
-    assert {(letter["source"], letter["reason"]) for letter in letters} == {
+    dead_letters = (await get(client, "/queues/work.dead/peek?max=1000")).json["messages"]
+    assert sorted(dead_letter["source_id"] for dead_letter in dead_letters) == sorted(ids)
+    assert {(dead_letter["source"], dead_letter["reason"]) for dead_letter in dead_letters} == {
         ("work", "max_deliveries")
     }
-    assert not {letter["id"] for letter in letters} & set(ids)
-    assert all(letter["headers"] == {"n": letter["body"]} for letter in letters)
+    assert not {dead_letter["id"] for dead_letter in dead_letters} & set(ids)
+    assert all(dead_letter["headers"] == {"n": dead_letter["body"]} for dead_letter in dead_letters)
     await put(client, "/queues/work", {"max_deliveries": 5, "visibility_ms": 30_000})
-    unknown = await post(client, "/queues/work/redrive", {"most": 1})
-    assert (unknown.status, unknown.json["field"]) == (400, "most")
+    rejection = await post(client, "/queues/work/redrive", {"most": 1})
+    assert (rejection.status, rejection.json["field"]) == (400, "most")
     limited = await post(client, "/queues/work/redrive", {"max": 3})
     assert (limited.status, limited.json["messages"]) == (200, 3)
     await until("three messages are redriven", lambda: has_ready_count(client, "work", 3))
 
     owner = await owner_of(cluster, "work.dead")
-    others = [cluster.client(owner) for _ in range(6)]
-    replies = await asyncio.gather(*(post(c, "/queues/work/redrive", {}) for c in others))
-    for other in others:
-        other.close()
+    owner_clients = [cluster.client(owner) for _ in range(6)]
+    replies = await asyncio.gather(
+        *(post(connection, "/queues/work/redrive", {}) for connection in owner_clients)
+    )
+    for owner_client in owner_clients:
+        owner_client.close()
     statuses = sorted(reply.status for reply in replies)
     assert statuses[0] == 200
     assert statuses[-1] == 409
@@ -446,15 +448,18 @@ async def test_non_owner_returns_421_when_forwarding_is_disabled(
     message_id = await produce(client, "mine", 1)
     owner = await owner_of(cluster, "mine")
     expected = {"error": "Wrong node", "owner": cluster.views[owner].bind()}
-    async with cluster.client((owner + 1) % 3) as other, cluster.client(owner) as owner_client:
+    async with (
+        cluster.client((owner + 1) % 3) as non_owner_client,
+        cluster.client(owner) as owner_client,
+    ):
         target = {"message_id": message_id}
         replies: list[Reply] = [
-            await get(other, "/consume?queue=mine&forward=false"),
-            await get(other, "/queues/mine/peek?forward=false"),
-            await post(other, "/ack?forward=false", target),
-            await post(other, "/nack?forward=false", target),
-            await post(other, "/extend?forward=false", {**target, "visibility_ms": 1}),
-            await delete(other, "/queues/mine/messages?forward=false"),
+            await get(non_owner_client, "/consume?queue=mine&forward=false"),
+            await get(non_owner_client, "/queues/mine/peek?forward=false"),
+            await post(non_owner_client, "/ack?forward=false", target),
+            await post(non_owner_client, "/nack?forward=false", target),
+            await post(non_owner_client, "/extend?forward=false", {**target, "visibility_ms": 1}),
+            await delete(non_owner_client, "/queues/mine/messages?forward=false"),
         ]
         assert [(reply.status, reply.json) for reply in replies] == [(421, expected)] * 6
         owner_reply = await get(owner_client, "/consume?queue=mine&forward=false")
@@ -468,11 +473,14 @@ async def test_ring_lists_nodes_partitions_owners_and_epochs(
     addresses = {view.bind() for view in cluster.views}
     assert {node["addr"] for node in ring["nodes"]} == addresses
     assert ring["virtual_nodes"] == 128
-    assert [p["partition"] for p in ring["partitions"]] == list(range(64))
-    assert all(p["owner"] in addresses and p["epoch"] > 0 for p in ring["partitions"])
-    one = (await get(client, "/ring?queue=mine")).json["partitions"]
-    assert len(one) == 1
-    assert one[0] in ring["partitions"]
+    assert [partition["partition"] for partition in ring["partitions"]] == list(range(64))
+    assert all(
+        partition["owner"] in addresses and partition["epoch"] > 0
+        for partition in ring["partitions"]
+    )
+    queue_partitions = (await get(client, "/ring?queue=mine")).json["partitions"]
+    assert len(queue_partitions) == 1
+    assert queue_partitions[0] in ring["partitions"]
 
 
 async def test_server_header_does_not_reveal_implementation(cluster: Cluster) -> None:
@@ -486,8 +494,8 @@ async def test_server_header_does_not_reveal_implementation(cluster: Cluster) ->
 
 async def test_queue_list_shows_waiting_consumers(cluster: Cluster, client: HttpClient) -> None:
     await put(client, "/queues/polled", {"visibility_ms": 30_000})
-    async with cluster.client(0) as other:
-        poll = asyncio.create_task(get(other, "/consume?queue=polled&wait_ms=20000"))
+    async with cluster.client(0) as poll_client:
+        poll = asyncio.create_task(get(poll_client, "/consume?queue=polled&wait_ms=20000"))
         await until("the consumer is waiting", lambda: has_waiting_consumer(client, "polled"))
         await produce(client, "polled", 1)
         assert (await poll).status == 200

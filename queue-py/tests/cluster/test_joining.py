@@ -112,26 +112,28 @@ async def test_join_and_leave_lose_and_duplicate_nothing(
     tmp_path: Path,
 ) -> None:
     async with bootstrapped(tmp_path) as cluster:
-        before = await wait_for_preferred_owners(cluster, 0)
+        owners_before = await wait_for_preferred_owners(cluster, 0)
         with Workload(cluster) as load:
             await load.run_for_a_while()
             cluster.start(3)
             await wait_for_members(cluster, 0, 3, {0, 1, 2, 3})
             await cluster.ready(3)
-            after = await wait_for_preferred_owners(cluster, 0)
-            moved = sum(before[p] != after[p] for p in before)
+            owners_after = await wait_for_preferred_owners(cluster, 0)
+            moved = sum(
+                owners_before[partition] != owners_after[partition] for partition in owners_before
+            )
             assert 0 < moved <= 32, f"{moved} of 64 owners changed, expected about 16"
             load.targets = [0, 1, 2, 3]
             await load.run_for_a_while()
 
-            again = await post_with_retry(
+            repeated_join = await post_with_retry(
                 cluster, 2, "/admin/join", {"addr": cluster.views[3].bind()}
             )
-            assert again.status == 200
-            assert again.json["status"] == "member"
+            assert repeated_join.status == 200
+            assert repeated_join.json["status"] == "member"
             load.targets = [1, 2, 3]
-            leaver = {"addr": cluster.views[0].bind()}
-            accepted = await post_with_retry(cluster, 0, "/admin/leave", leaver)
+            leave_body = {"addr": cluster.views[0].bind()}
+            accepted = await post_with_retry(cluster, 0, "/admin/leave", leave_body)
             assert accepted.status == 202, accepted
             assert accepted.json["status"] == "leaving"
             await wait_for_members(cluster, 1, 5, {1, 2, 3})
@@ -143,7 +145,9 @@ async def test_join_and_leave_lose_and_duplicate_nothing(
         verdict = await load.check(3)
         print(verdict)
         verdict.require()
-        unknown_outcomes = [o for o in load.history if o.status == "unknown"]
+        unknown_outcomes = [
+            operation for operation in load.history if operation.status == "unknown"
+        ]
         assert not unknown_outcomes, (
             f"a planned change caused unknown outcomes: {unknown_outcomes[:3]}"
         )
@@ -201,8 +205,8 @@ async def test_ring_change_survives_crash_of_all_nodes(
         await cluster.ready(3)
         # Kill a leaving node before it has handed over its partitions. The leave must finish after
         # the restart.
-        leaver = {"addr": cluster.views[0].bind()}
-        assert (await post_with_retry(cluster, 1, "/admin/leave", leaver)).status == 202
+        leave_body = {"addr": cluster.views[0].bind()}
+        assert (await post_with_retry(cluster, 1, "/admin/leave", leave_body)).status == 202
         cluster.kill(0)
         cluster.start(0)
         await wait_for_members(cluster, 2, 5, {1, 2, 3})
@@ -246,7 +250,9 @@ async def test_cancel_join_invalid_changes_and_node_replacement(
 
         async def handed_over() -> bool:
             ring = await get_ring(cluster, 1)
-            return all(p["owner"] not in (None, address) for p in ring["partitions"])
+            return all(
+                partition["owner"] not in (None, address) for partition in ring["partitions"]
+            )
 
         await until("all partitions have other owners", handed_over)
         handed_over_s = time.monotonic() - started_s

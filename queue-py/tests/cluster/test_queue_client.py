@@ -76,8 +76,8 @@ async def test_message_is_nacked_when_block_raises(q: QueueClient) -> None:
     with pytest.raises(ZeroDivisionError):
         async with await first_message(q, "fails"):
             raise ZeroDivisionError
-    async with await first_message(q, "fails") as again:
-        assert again.attempt == 2
+    async with await first_message(q, "fails") as redelivered:
+        assert redelivered.attempt == 2
 
 
 async def test_prefetch_limits_leases_and_unused_messages_are_released(
@@ -115,13 +115,13 @@ async def test_lost_lease_raises_lease_lost(cluster: Cluster, q: QueueClient) ->
     message = await first_message(q, "lost")
 
     async def work() -> None:
-        async with message, cluster.client(1) as other:
-            await other.post("/nack", {"message_id": message.id})  # Revoke the lease.
+        async with message, cluster.client(1) as other_consumer:
+            await other_consumer.post("/nack", {"message_id": message.id})  # Revoke the lease.
             # The client may prefetch the message again, but releases it a moment later. The other
             # consumer therefore waits.
-            taken = await other.get("/consume?queue=lost&wait_ms=10000")
-            assert isinstance(taken, Reply)
-            assert taken.json["id"] == message.id
+            reply = await other_consumer.get("/consume?queue=lost&wait_ms=10000")
+            assert isinstance(reply, Reply)
+            assert reply.json["id"] == message.id
 
     with pytest.raises(LeaseLost):
         await work()
@@ -132,10 +132,10 @@ async def test_lost_lease_raises_lease_lost(cluster: Cluster, q: QueueClient) ->
 
 async def test_concurrent_requests_share_frames(q: QueueClient) -> None:
     await q.produce("frames", "first")
-    before = q.frames
+    frames_before = q.frames
     ids = await asyncio.gather(*(q.produce("frames", n) for n in range(100)))
     assert len(set(ids)) == 100
-    assert q.frames - before <= 10
+    assert q.frames - frames_before <= 10
 
 
 async def test_single_request_does_not_linger(
@@ -215,8 +215,12 @@ loop.run_forever()
 async def test_process_exit_releases_messages_without_running_loop(
     cluster: Cluster, q: QueueClient
 ) -> None:
-    terminated = -signal.SIGTERM
-    for queue, code in (("terminated", terminated), ("blocking", terminated), ("stopped", 0)):
+    sigterm_exit_code = -signal.SIGTERM
+    for queue, exit_code in (
+        ("terminated", sigterm_exit_code),
+        ("blocking", sigterm_exit_code),
+        ("stopped", 0),
+    ):
         # Fewer than `prefetch`, so the subscription can accept more.
         await q.produce_many(queue, range(5))
         worker = await asyncio.create_subprocess_exec(
@@ -230,9 +234,9 @@ async def test_process_exit_releases_messages_without_running_loop(
         )
         assert worker.stdout is not None
         assert await worker.stdout.readline() == b"0\n"
-        if code == terminated:
+        if exit_code == sigterm_exit_code:
             worker.terminate()
-        assert await worker.wait() == code
+        assert await worker.wait() == exit_code
         counts = await queue_stats(cluster, queue)
         assert (counts["ready"], counts["in_flight"]) == (5, 0)
         async with await first_message(q, queue, prefetch=1) as message:
@@ -277,7 +281,7 @@ async def test_client_stores_and_processes_everything_across_node_failures(
             assert reply.status == 200
         numbers = itertools.count()
         produced: dict[int, str] = {}
-        seen: dict[int, set[str]] = {}
+        ids_by_number: dict[int, set[str]] = {}
         stop = asyncio.Event()
 
         async def producer() -> None:
@@ -289,7 +293,7 @@ async def test_client_stores_and_processes_everything_across_node_failures(
         async def work_on(message: Message) -> None:
             with suppress(LeaseLost):
                 async with message:
-                    seen.setdefault(message.body, set()).add(message.id)
+                    ids_by_number.setdefault(message.body, set()).add(message.id)
 
         async def consumer() -> None:
             async with asyncio.TaskGroup() as group:
@@ -307,9 +311,9 @@ async def test_client_stores_and_processes_everything_across_node_failures(
         producers = [asyncio.create_task(producer()) for _ in range(6)]
         consuming = asyncio.create_task(consumer())
         await wait_for_fifty_more("producing has started")
-        for round_ in range(2):
-            victim = 0 if round_ == 0 else await owner_of(cluster, "jobs", via=0)
-            if round_ == 0:
+        for round_number in range(2):
+            victim = 0 if round_number == 0 else await owner_of(cluster, "jobs", via=0)
+            if round_number == 0:
                 cluster.kill(victim)  # The client is connected to this node.
             else:
                 assert await cluster.nodes[victim].terminate() == 0
@@ -321,14 +325,14 @@ async def test_client_stores_and_processes_everything_across_node_failures(
         await asyncio.gather(*producers)
 
         async def all_seen() -> bool:
-            return seen.keys() >= produced.keys()
+            return ids_by_number.keys() >= produced.keys()
 
         await until("all messages are consumed", all_seen)
         consuming.cancel()
         await asyncio.gather(consuming, return_exceptions=True)
-        stored = Counter({n: len(ids) for n, ids in seen.items()})
-        assert stored.most_common(1)[0][1] == 1, "a retried produce was stored twice"
-        assert all(seen[n] == {message_id} for n, message_id in produced.items())
+        id_counts = Counter({n: len(ids) for n, ids in ids_by_number.items()})
+        assert id_counts.most_common(1)[0][1] == 1, "a retried produce was stored twice"
+        assert all(ids_by_number[n] == {message_id} for n, message_id in produced.items())
         assert q.connections >= 2
 
 

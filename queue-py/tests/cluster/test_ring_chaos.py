@@ -168,8 +168,8 @@ class Operator:
                 await asyncio.sleep(duration_s)
                 cluster.resume(victim)
             case "cut":
-                other = rng.choice([n for n in range(MACHINES) if n != victim])
-                ends = (victim, other) if rng.random() < 0.5 else (other, victim)
+                peer = rng.choice([n for n in range(MACHINES) if n != victim])
+                ends = (victim, peer) if rng.random() < 0.5 else (peer, victim)
                 disrupt = cluster.cut if rng.random() < 0.5 else cluster.blackhole
                 disrupt(*ends, one_way=rng.random() < 0.5)
                 await asyncio.sleep(duration_s)
@@ -201,7 +201,9 @@ class Operator:
                 break
             assert time.monotonic() < deadline_s, f"the change is stuck: {ring}"
             await asyncio.sleep(0.1)
-        await asyncio.gather(*(self.cluster.ready(m, CHANGE_TIMEOUT_S) for m in self.members))
+        await asyncio.gather(
+            *(self.cluster.ready(member, CHANGE_TIMEOUT_S) for member in self.members)
+        )
 
 
 async def test_ring_changes_under_faults_preserve_produces_and_acks(

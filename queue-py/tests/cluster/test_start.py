@@ -20,9 +20,9 @@ async def test_recovering_node_is_live_but_not_ready(
     tmp_path: Path,
 ) -> None:
     """The index snapshot is a FIFO without a writer, so recovery blocks indefinitely."""
-    log = tmp_path / "data0" / "log"
-    log.mkdir(parents=True)
-    os.mkfifo(log / "index.snapshot")
+    log_dir = tmp_path / "data0" / "log"
+    log_dir.mkdir(parents=True)
+    os.mkfifo(log_dir / "index.snapshot")
     cluster = queue_cluster(tmp_path, size=1)
     cluster.prepare()
     try:
@@ -44,9 +44,9 @@ async def test_recovering_node_is_live_but_not_ready(
                 "it is recovering", lambda: responds_with(client, "/readyz", 503, "reading its log")
             )
             # Opening and closing the FIFO yields an empty snapshot, which is invalid and ignored.
-            await asyncio.to_thread((log / "index.snapshot").write_bytes, b"")
+            await asyncio.to_thread((log_dir / "index.snapshot").write_bytes, b"")
             await until("the node is ready", lambda: responds_with(client, "/readyz", 200, ""))
-        assert not (log / "index.snapshot").exists()
+        assert not (log_dir / "index.snapshot").exists()
     finally:
         cluster.close()
 

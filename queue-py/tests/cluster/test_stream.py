@@ -61,8 +61,12 @@ async def test_stream_operations_match_http_on_any_node(
         )
         assert (batch_response["status"], len(batch_response["body"]["ids"])) == (201, 2)
         first = await stream.request("produce", queue=queue, body=3, dedupe_id="once")
-        again = await stream.request("produce", queue=queue, body=3, dedupe_id="once")
-        assert (first["status"], again["status"], again["body"]["duplicate"]) == (201, 200, True)
+        duplicate = await stream.request("produce", queue=queue, body=3, dedupe_id="once")
+        assert (first["status"], duplicate["status"], duplicate["body"]["duplicate"]) == (
+            201,
+            200,
+            True,
+        )
 
         await stream.send({"op": "subscribe", "cid": "s", "queue": queue, "credit": 3})
         assert (await stream.response("s"))["status"] == 200
@@ -80,14 +84,14 @@ async def test_stream_operations_match_http_on_any_node(
         nacked = await stream.request("nack", message_id=two["id"], receipt=two["receipt"])
         assert nacked["status"] == 200
         await stream.send({"op": "credit", "subscription": "s", "credit": 1})
-        (two_again,) = await stream.messages(1)
-        assert (two_again["id"], two_again["attempt"]) == (two["id"], 2)
-        late = await stream.request("ack", message_id=two["id"], receipt=two["receipt"])
-        assert late["status"] == 409
+        (redelivered,) = await stream.messages(1)
+        assert (redelivered["id"], redelivered["attempt"]) == (two["id"], 2)
+        stale_ack = await stream.request("ack", message_id=two["id"], receipt=two["receipt"])
+        assert stale_ack["status"] == 409
         ids = [two["id"], three["id"], "no-such-id"]
-        receipts = [two_again["receipt"], three["receipt"], None]
+        receipts = [redelivered["receipt"], three["receipt"], None]
         batch = await stream.request("ack", message_ids=ids, receipts=receipts)
-        assert [r["status"] for r in batch["body"]["results"]] == [
+        assert [result["status"] for result in batch["body"]["results"]] == [
             "acknowledged",
             "acknowledged",
             "not found",
@@ -117,8 +121,13 @@ async def test_pipelined_items_keep_their_order(cluster: Cluster) -> None:
             pytest.fail("the owner changed during five attempts in a row")
         await stream.send(
             *(
-                {"op": "ack", "cid": f"a{n}", "message_id": m["id"], "receipt": m["receipt"]}
-                for n, m in enumerate(received)
+                {
+                    "op": "ack",
+                    "cid": f"a{n}",
+                    "message_id": message["id"],
+                    "receipt": message["receipt"],
+                }
+                for n, message in enumerate(received)
             )
         )
         assert {(await stream.response(f"a{n}"))["status"] for n in range(600)} == {200}
@@ -127,31 +136,36 @@ async def test_pipelined_items_keep_their_order(cluster: Cluster) -> None:
 async def test_delivery_receipt_acks_all_messages_on_any_connection(cluster: Cluster) -> None:
     """A delivery receipt identifies all the messages that were delivered together."""
     index = await owner_of(cluster, "whole")
-    async with StreamClient(cluster, index) as stream, StreamClient(cluster, index - 1) as other:
+    async with (
+        StreamClient(cluster, index) as stream,
+        StreamClient(cluster, index - 1) as other_stream,
+    ):
         for start in (0, 30):
             bodies = [{"body": n} for n in range(start, start + 30)]
             produced = await stream.request("produce", queue="whole", messages=bodies)
             assert produced["status"] == 201
         await stream.send({"op": "subscribe", "cid": "s", "queue": "whole", "credit": 40})
-        held = await stream.messages(40)
+        messages = await stream.messages(40)
         (receipt, count), *other_receipts = stream.receipts
         assert (receipt is not None, count, other_receipts) == (True, 40, [])
         # Nack one message so that another consumer receives it, and ack a second one separately.
-        await stream.request("nack", message_id=held[7]["id"], receipt=held[7]["receipt"])
-        await stream.request("ack", message_id=held[9]["id"], receipt=held[9]["receipt"])
-        await other.send({"op": "subscribe", "cid": "s", "queue": "whole", "credit": 1})
-        (again,) = await other.messages(1)
-        assert (again["id"], again["attempt"]) == (held[7]["id"], 2)
-        assert other.receipts == [(None, 1)], "a single message has no delivery receipt"
-        acked = await other.request("ack", delivery=receipt)
+        await stream.request("nack", message_id=messages[7]["id"], receipt=messages[7]["receipt"])
+        await stream.request("ack", message_id=messages[9]["id"], receipt=messages[9]["receipt"])
+        await other_stream.send({"op": "subscribe", "cid": "s", "queue": "whole", "credit": 1})
+        (redelivered,) = await other_stream.messages(1)
+        assert (redelivered["id"], redelivered["attempt"]) == (messages[7]["id"], 2)
+        assert other_stream.receipts == [(None, 1)], "a single message has no delivery receipt"
+        acked = await other_stream.request("ack", delivery=receipt)
         assert acked["status"] == 409
         assert acked["body"] == {
             "error": "Receipt overtaken by another delivery",
-            "overtaken": [again["id"]],
+            "overtaken": [redelivered["id"]],
             "acknowledged": 39,
         }
-        late = await other.request("ack", message_id=again["id"], receipt=again["receipt"])
-        assert late["status"] == 200
+        redelivery_ack = await other_stream.request(
+            "ack", message_id=redelivered["id"], receipt=redelivered["receipt"]
+        )
+        assert redelivery_ack["status"] == 200
         counts = await queue_stats(cluster, "whole")
         assert (counts["ready"], counts["in_flight"]) == (20, 0)
         repeated = await stream.request("ack", delivery=receipt)
@@ -160,8 +174,8 @@ async def test_delivery_receipt_acks_all_messages_on_any_connection(cluster: Clu
         for invalid in ("", "x", receipt + "0", receipt.replace("-", "-0", 1), receipt[::-1]):
             rejection = await stream.request("ack", delivery=invalid)
             assert (rejection["status"], rejection["body"]["error"]) == (404, "Delivery not found")
-        both = await stream.request("ack", delivery=receipt, message_id=again["id"])
-        assert both["status"] == 400
+        ambiguous_ack = await stream.request("ack", delivery=receipt, message_id=redelivered["id"])
+        assert ambiguous_ack["status"] == 400
 
 
 async def test_deliveries_are_limited_by_credit(cluster: Cluster) -> None:
@@ -188,7 +202,7 @@ async def test_delivery_is_deferred_only_while_client_has_backlog(cluster: Clust
     async with StreamClient(cluster, index) as stream:
         await stream.request("produce", queue="paced", messages=[{"body": n} for n in range(20)])
         await stream.send({"op": "subscribe", "cid": "s", "queue": "paced", "credit": 4})
-        held = await stream.messages(4)
+        unacked = await stream.messages(4)
         await stream.response("s")
         credit = {"op": "credit", "subscription": "s", "credit": 1}
 
@@ -197,16 +211,16 @@ async def test_delivery_is_deferred_only_while_client_has_backlog(cluster: Clust
             return {"op": "ack", "cid": "a", "message_id": message["id"], "receipt": receipt}
 
         # The client still holds three messages, so the next one comes with the ack's response.
-        await stream.send(ack_item(held.pop(0)), credit)
+        await stream.send(ack_item(unacked.pop(0)), credit)
         assert (await stream.response("a"))["status"] == 200
         assert [message["body"] for message in stream.delivered] == [4]
-        held += await stream.messages(1)
+        unacked += await stream.messages(1)
         # The client holds only one message, so deliveries do not wait for the acks.
-        await stream.send(credit, credit, *(ack_item(held.pop(0)) for _ in range(3)), credit)
-        held += await stream.messages(2)
+        await stream.send(credit, credit, *(ack_item(unacked.pop(0)) for _ in range(3)), credit)
+        unacked += await stream.messages(2)
         # The remaining credit is used without any further item from the client.
-        held += await stream.messages(1)
-        assert [message["body"] for message in held] == [4, 5, 6, 7]
+        unacked += await stream.messages(1)
+        assert [message["body"] for message in unacked] == [4, 5, 6, 7]
         # Without an ack in flight, a delivery is not deferred.
         await stream.response("a")
         await stream.send(credit)
@@ -248,8 +262,8 @@ async def test_release_does_not_count_as_attempt(cluster: Cluster) -> None:
         delivery = {"message_id": message["id"], "receipt": message["receipt"]}
         assert (await stream.request("release", **delivery))["status"] == 200
         await stream.send({"op": "credit", "subscription": "s", "credit": 1})
-        (again,) = await stream.messages(1)
-        assert again["attempt"] == 1
+        (redelivered,) = await stream.messages(1)
+        assert redelivered["attempt"] == 1
         assert (await stream.request("unsubscribe", subscription="s"))["status"] == 200
         assert (await stream.request("unsubscribe", subscription="s"))["status"] == 404
 
@@ -339,6 +353,8 @@ async def test_server_stops_reading_from_client_that_does_not_read(cluster: Clus
                 for _ in range(5000):  # Blocks once all buffers are full.
                     await stalled.ws.send_str(frame)
                 pytest.fail("the node accepted 500 MB from a client that reads nothing")
-        async with StreamClient(cluster, 0) as other:
-            assert (await other.request("produce", queue="unaffected", body=1))["status"] == 201
+        async with StreamClient(cluster, 0) as other_stream:
+            assert (await other_stream.request("produce", queue="unaffected", body=1))[
+                "status"
+            ] == 201
         stalled.ws._response.close()  # Skip the close handshake, which would block.

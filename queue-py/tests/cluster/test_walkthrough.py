@@ -42,30 +42,30 @@ async def _is_waiting_for_third_node(cluster: Cluster) -> bool:
         reply = await client.get("/readyz")
     if not isinstance(reply, Reply):
         return False  # The node is not listening yet.
-    third = f"a new cluster waits for {cluster.views[2].bind()}"
-    return reply.status == 503 and str(reply.json["reason"]).endswith(third)
+    expected_reason = f"a new cluster waits for {cluster.views[2].bind()}"
+    return reply.status == 503 and str(reply.json["reason"]).endswith(expected_reason)
 
 
 @pytest.mark.parametrize("first_node", [0, 1, 2])
 async def test_walkthrough_works_through_any_node(cluster: Cluster, first_node: int) -> None:
-    nodes = [cluster.client((first_node + n) % 3) for n in range(3)]
+    clients = [cluster.client((first_node + n) % 3) for n in range(3)]
     queue = f"nama-antrean-{first_node}"
-    reply = await post(nodes[0], "/produce", {"queue": queue, "body": "isi pesan baru"})
+    reply = await post(clients[0], "/produce", {"queue": queue, "body": "isi pesan baru"})
     assert reply.status == 201
     assert reply.json == {"id": reply.json["id"], "queue": queue, "status": "created"}
-    received = await get(nodes[1], f"/consume?queue={queue}")
+    received = await get(clients[1], f"/consume?queue={queue}")
     assert received.status == 200
     message = received.json
     assert message["id"] == reply.json["id"]
     assert message["body"] == "isi pesan baru"
     assert message["attempt"] == 1
-    ack = await post(nodes[2], "/ack", {"message_id": message["id"]})
+    ack = await post(clients[2], "/ack", {"message_id": message["id"]})
     assert (ack.status, ack.json) == (200, {"status": "acknowledged"})
-    again = await post(nodes[0], "/ack", {"message_id": message["id"]})
-    assert (again.status, again.json) == (200, {"status": "acknowledged"})
-    assert (await get(nodes[0], f"/consume?queue={queue}")).status == 204
-    for node in nodes:
-        node.close()
+    repeated_ack = await post(clients[0], "/ack", {"message_id": message["id"]})
+    assert (repeated_ack.status, repeated_ack.json) == (200, {"status": "acknowledged"})
+    assert (await get(clients[0], f"/consume?queue={queue}")).status == 204
+    for client in clients:
+        client.close()
 
 
 async def test_only_owner_serves_without_forwarding(cluster: Cluster) -> None:
@@ -107,13 +107,13 @@ async def test_batch_is_stored_in_order_and_acked_in_one_request(cluster: Cluste
         assert reply.status == 201
         ids = reply.json["ids"]
         received = (await get(client, "/consume?queue=batch&max=1000")).json["messages"]
-        assert [m["body"] for m in received] == list(range(50))
-        assert [m["id"] for m in received] == ids
-        other = await produce(client, "other-partition", 1)
-        reply = await post(client, "/ack", {"message_ids": [*ids, other, "made-up"]})
+        assert [message["body"] for message in received] == list(range(50))
+        assert [message["id"] for message in received] == ids
+        other_partition_id = await produce(client, "other-partition", 1)
+        reply = await post(client, "/ack", {"message_ids": [*ids, other_partition_id, "made-up"]})
         results = reply.json["results"]
-        assert [r["message_id"] for r in results] == [*ids, other, "made-up"]
-        assert [r["status"] for r in results] == ["acknowledged"] * 51 + ["not found"]
+        assert [result["message_id"] for result in results] == [*ids, other_partition_id, "made-up"]
+        assert [result["status"] for result in results] == ["acknowledged"] * 51 + ["not found"]
 
 
 async def test_superseded_receipt_is_rejected(cluster: Cluster) -> None:
@@ -123,40 +123,40 @@ async def test_superseded_receipt_is_rejected(cluster: Cluster) -> None:
         second = (await get(client, "/consume?queue=receipts&wait_ms=10000")).json
         assert second["id"] == first["id"]
         assert second["attempt"] == 2
-        old = {"message_id": first["id"], "receipt": first["receipt"]}
+        stale_delivery = {"message_id": first["id"], "receipt": first["receipt"]}
         for path, extra in (("/ack", {}), ("/nack", {}), ("/extend", {"visibility_ms": 1000})):
-            assert (await post(client, path, {**old, **extra})).status == 409
-        new = {"message_id": second["id"], "receipt": second["receipt"]}
-        assert (await post(client, "/ack", new)).status == 200
-        assert (await post(client, "/ack", old)).status == 200
+            assert (await post(client, path, {**stale_delivery, **extra})).status == 409
+        current_delivery = {"message_id": second["id"], "receipt": second["receipt"]}
+        assert (await post(client, "/ack", current_delivery)).status == 200
+        assert (await post(client, "/ack", stale_delivery)).status == 200
 
 
 async def test_unissued_id_returns_404(cluster: Cluster) -> None:
     async with cluster.client(1) as client:
         message_id = await produce(client, "never", "x")
-        changed = message_id[:-1] + ("0" if message_id[-1] != "0" else "1")
+        unissued_id = message_id[:-1] + ("0" if message_id[-1] != "0" else "1")
         for path, extra in (("/ack", {}), ("/nack", {}), ("/extend", {"visibility_ms": 1000})):
-            reply = await post(client, path, {"message_id": changed, **extra})
+            reply = await post(client, path, {"message_id": unissued_id, **extra})
             assert reply.status == 404, path
 
 
 async def test_long_poll_is_woken_by_produce_delay_and_nack(cluster: Cluster) -> None:
-    async with cluster.client(0) as waiting, cluster.client(2) as client:
+    async with cluster.client(0) as poll_client, cluster.client(2) as client:
         await put(client, "/queues/poll", {"visibility_ms": 30_000})
         for fields in ({}, {"delay_ms": 300}):
-            poll = asyncio.create_task(get(waiting, "/consume?queue=poll&wait_ms=15000"))
+            poll = asyncio.create_task(get(poll_client, "/consume?queue=poll&wait_ms=15000"))
             await until("a consumer is waiting", lambda: has_waiting_consumer(client, "poll"))
             await produce(client, "poll", "x", **fields)
             assert (await poll).status == 200
             first = (await poll).json
             nack = {"message_id": first["id"], "receipt": first["receipt"], "delay_ms": 200}
-            poll = asyncio.create_task(get(waiting, "/consume?queue=poll&wait_ms=15000"))
+            poll = asyncio.create_task(get(poll_client, "/consume?queue=poll&wait_ms=15000"))
             await until("a consumer is waiting", lambda: has_waiting_consumer(client, "poll"))
             assert (await post(client, "/nack", nack)).status == 200
             second = (await poll).json
             assert second["id"] == first["id"]
             assert (await post(client, "/ack", {"message_id": second["id"]})).status == 200
-        assert (await get(waiting, "/consume?queue=poll&wait_ms=50")).status == 204
+        assert (await get(poll_client, "/consume?queue=poll&wait_ms=50")).status == 204
 
 
 async def test_disconnected_consumer_leases_nothing(cluster: Cluster) -> None:
@@ -186,17 +186,21 @@ async def test_pipelined_requests_run_in_order_on_any_node(
     for index in range(3):
         queue = f"pipelined-{index}"
         requests = [post_request("/produce", {"queue": queue, "body": n}) for n in range(12)]
-        fetch = get_request(f"/consume?queue={queue}&max=1000")
+        consume_request = get_request(f"/consume?queue={queue}&max=1000")
         client = await Pipeline.open(cluster, index)
-        client.write([*requests, fetch, get_request("/status"), requests[0], fetch])
+        client.write(
+            [*requests, consume_request, get_request("/status"), requests[0], consume_request]
+        )
         responses = [await client.read() for _ in range(16)]
         assert [status for status, _ in responses] == [201] * 12 + [200, 200, 201, 200]
         ids = [json.loads(body)["id"] for _, body in responses[:12] + responses[14:15]]
         # Each consume sees all the messages that were produced before it.
-        consumed = [[m["id"] for m in json.loads(responses[n][1])["messages"]] for n in (12, 15)]
+        consumed = [
+            [message["id"] for message in json.loads(responses[n][1])["messages"]] for n in (12, 15)
+        ]
         assert consumed == [ids[:12], ids[12:]]
-        settle = {"message_ids": ids, "next": {"queue": queue}}
-        client.write([post_request("/ack", settle), fetch])
+        ack_body = {"message_ids": ids, "next": {"queue": queue}}
+        client.write([post_request("/ack", ack_body), consume_request])
         assert [(await client.read())[0] for _ in range(2)] == [204, 204]
         await client.close()
 
@@ -218,20 +222,22 @@ async def test_disconnect_with_pipelined_polls_leases_nothing(cluster: Cluster) 
 
 
 async def test_duplicate_produce_returns_original_id(cluster: Cluster) -> None:
-    async with cluster.client(0) as one, cluster.client(1) as two:
-        sent = [
+    async with cluster.client(0) as first_client, cluster.client(1) as second_client:
+        requests = [
             post(client, "/produce", {"queue": "once", "body": 1, "dedupe_id": "d"})
-            for client in (one, two)
+            for client in (first_client, second_client)
         ]
-        replies = await asyncio.gather(*sent)
-        assert sorted(r.status for r in replies) == [200, 201]
+        replies = await asyncio.gather(*requests)
+        assert sorted(reply.status for reply in replies) == [200, 201]
         assert replies[0].json["id"] == replies[1].json["id"]
-        [repeated] = [r for r in replies if r.status == 200]
+        [repeated] = [reply for reply in replies if reply.status == 200]
         assert repeated.json["duplicate"] is True
-        await post(one, "/ack", {"message_id": repeated.json["id"]})
-        late = await post(one, "/produce", {"queue": "once", "body": 1, "dedupe_id": "d"})
-        assert late.status == 200
-        assert (await get(one, "/consume?queue=once")).status == 204
+        await post(first_client, "/ack", {"message_id": repeated.json["id"]})
+        retry_after_ack = await post(
+            first_client, "/produce", {"queue": "once", "body": 1, "dedupe_id": "d"}
+        )
+        assert retry_after_ack.status == 200
+        assert (await get(first_client, "/consume?queue=once")).status == 204
 
 
 async def test_exhausted_message_moves_to_dead_letter_queue(cluster: Cluster) -> None:
@@ -241,10 +247,10 @@ async def test_exhausted_message_moves_to_dead_letter_queue(cluster: Cluster) ->
         message_id = await produce(client, "poison", {"bad": True}, headers={"h": "v"})
         for _ in range(2):
             assert (await get(client, "/consume?queue=poison&wait_ms=10000")).status == 200
-        dead = (await get(client, "/consume?queue=poison.dead&wait_ms=15000")).json
-        assert dead["source_id"] == message_id
-        assert (dead["source"], dead["reason"]) == ("poison", "max_deliveries")
-        assert (dead["body"], dead["headers"]) == ({"bad": True}, {"h": "v"})
+        dead_letter = (await get(client, "/consume?queue=poison.dead&wait_ms=15000")).json
+        assert dead_letter["source_id"] == message_id
+        assert (dead_letter["source"], dead_letter["reason"]) == ("poison", "max_deliveries")
+        assert (dead_letter["body"], dead_letter["headers"]) == ({"bad": True}, {"h": "v"})
         stats = (await get(client, "/queues/poison")).json
         assert stats["dead"] == 1
         assert stats["settings"]["max_deliveries"] == 2
@@ -256,10 +262,10 @@ async def test_settings_are_validated_and_enforced(cluster: Cluster) -> None:
         assert first.status == 200
         cycle = await put(client, "/queues/loop-b", {"dead_letter": "loop-a"})
         assert (cycle.status, cycle.json["error"]) == (400, "Dead letter cycle")
-        unknown = await put(client, "/queues/loop-b", {"colour": "red"})
-        assert (unknown.status, unknown.json["field"]) == (400, "colour")
-        full = await put(client, "/queues/short", {"max_length": 1})
-        assert full.status == 200
+        rejection = await put(client, "/queues/loop-b", {"colour": "red"})
+        assert (rejection.status, rejection.json["field"]) == (400, "colour")
+        limit_reply = await put(client, "/queues/short", {"max_length": 1})
+        assert limit_reply.status == 200
         await produce(client, "short", 1)
         reply = await post(client, "/produce", {"queue": "short", "body": 2})
         assert (reply.status, reply.json["error"]) == (429, "Queue is full")
@@ -271,8 +277,8 @@ async def test_purge_peek_and_delete(cluster: Cluster) -> None:
         for n in range(3):
             await produce(client, "browse", n)
         peeked = (await get(client, "/queues/browse/peek?max=2")).json["messages"]
-        assert [m["body"] for m in peeked] == [0, 1]
-        assert all("receipt" not in m for m in peeked)
+        assert [message["body"] for message in peeked] == [0, 1]
+        assert all("receipt" not in message for message in peeked)
         purged = await client.request("DELETE", "/queues/browse/messages")
         assert (purged.status, purged.json["messages"]) == (200, 3)
         assert (await get(client, "/consume?queue=browse")).status == 204
@@ -287,7 +293,7 @@ async def test_groups_and_priorities_order_deliveries(cluster: Cluster) -> None:
         for n in range(2):
             await produce(client, "ordered", f"g{n}", group_id="g")
         received = (await get(client, "/consume?queue=ordered&max=10")).json["messages"]
-        assert [m["body"] for m in received] == ["high", "low", "g0"]
+        assert [message["body"] for message in received] == ["high", "low", "g0"]
         await post(client, "/ack", {"message_id": received[2]["id"]})
         assert (await get(client, "/consume?queue=ordered")).json["body"] == "g1"
 
@@ -307,8 +313,8 @@ async def test_redrive_returns_dead_letters_to_source(cluster: Cluster) -> None:
         reply = await post(client, "/queues/again/redrive", {})
         assert (reply.status, reply.json["messages"]) == (200, 3)
         redriven = (await get(client, "/consume?queue=again&max=10&wait_ms=5000")).json["messages"]
-        assert [m["body"] for m in redriven] == [2, 1, 0]
-        assert all("source_id" not in m for m in redriven)
+        assert [message["body"] for message in redriven] == [2, 1, 0]
+        assert all("source_id" not in message for message in redriven)
 
         async def none_dead() -> bool:
             return (await get(client, "/queues/again")).json["dead"] == 0
@@ -318,8 +324,8 @@ async def test_redrive_returns_dead_letters_to_source(cluster: Cluster) -> None:
 
 async def test_ack_can_fetch_next_message(cluster: Cluster) -> None:
     async with cluster.client(0) as client:
-        first = await produce(client, "next", 1)
-        second = await produce(client, "next", 2)
+        first_id = await produce(client, "next", 1)
+        second_id = await produce(client, "next", 2)
         received = (await get(client, "/consume?queue=next")).json
         body = {
             "message_id": received["id"],
@@ -327,6 +333,6 @@ async def test_ack_can_fetch_next_message(cluster: Cluster) -> None:
             "next": {"queue": "next"},
         }
         reply = await post(client, "/ack", body)
-        assert (received["id"], reply.json["id"]) == (first, second)
-        body = {"message_id": second, "next": {"queue": "next", "max": 3}}
+        assert (received["id"], reply.json["id"]) == (first_id, second_id)
+        body = {"message_id": second_id, "next": {"queue": "next", "max": 3}}
         assert (await post(client, "/ack", body)).status == 204

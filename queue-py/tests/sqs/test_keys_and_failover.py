@@ -40,12 +40,12 @@ def test_access_key_permissions_apply_in_both_protocols(cluster: Cluster) -> Non
     shop.send_message(QueueUrl=url, MessageBody="a")
     scaler = sqs_client(address, aws_access_key_id="SCALER", aws_secret_access_key="other")
     wrong_secret = sqs_client(address, aws_access_key_id=KEY, aws_secret_access_key="other")
-    unknown = sqs_client(address, aws_access_key_id="NOBODY", aws_secret_access_key="other")
+    unknown_key = sqs_client(address, aws_access_key_id="NOBODY", aws_secret_access_key="other")
     for call, code in (
         (shop.purge_queue, "AccessDenied"),
         (scaler.receive_message, "AccessDenied"),
         (wrong_secret.receive_message, "SignatureDoesNotMatch"),
-        (unknown.receive_message, "InvalidClientTokenId"),
+        (unknown_key.receive_message, "InvalidClientTokenId"),
     ):
         with pytest.raises(ClientError, match=code):
             call(QueueUrl=url)
@@ -69,8 +69,10 @@ def test_fifo_order_deduplication_and_tags_survive_failover(cluster: Cluster) ->
         return int(sent["SequenceNumber"])
 
     first, second = send("a"), send("b")
-    ring = Request(cluster.url(0, f"/ring?queue={name}"), headers={"Authorization": "Bearer ops"})  # noqa: S310
-    with urlopen(ring, timeout=20) as response:  # noqa: S310
+    ring_request = Request(
+        cluster.url(0, f"/ring?queue={name}"), headers={"Authorization": "Bearer ops"}
+    )  # noqa: S310
+    with urlopen(ring_request, timeout=20) as response:  # noqa: S310
         (placement,) = json.load(response)["partitions"]
     leader = cluster.urls.index(f"http://{placement['owner'] or placement['replicas'][0]}")
     sqs = sqs_client(cluster.urls[leader - 1], config=RETRYING_CONFIG)

@@ -62,26 +62,28 @@ def sqs(nodes: list[Any]) -> Any:
 
 
 def test_message_round_trips_through_any_node(nodes: list[Any]) -> None:
-    one, two, three = nodes
-    url = one.create_queue(QueueName="jobs")["QueueUrl"]
-    values = {
+    first_node, second_node, third_node = nodes
+    url = first_node.create_queue(QueueName="jobs")["QueueUrl"]
+    message_attributes = {
         "n": {"DataType": "Number", "StringValue": "7"},
         "exact": {"DataType": "Number.float", "StringValue": "1.50"},
         "raw": {"DataType": "Binary", "BinaryValue": b"\x00\xff"},
         "text": {"DataType": "String", "StringValue": "é"},
     }
     for sender in nodes:
-        sent = sender.send_message(QueueUrl=url, MessageBody="héllo\n", MessageAttributes=values)
-        (received,) = two.receive_message(
+        sent = sender.send_message(
+            QueueUrl=url, MessageBody="héllo\n", MessageAttributes=message_attributes
+        )
+        (received,) = second_node.receive_message(
             QueueUrl=url, MessageAttributeNames=["All"], MessageSystemAttributeNames=["All"]
         )["Messages"]
         assert (received["Body"], received["MessageId"]) == ("héllo\n", sent["MessageId"])
-        assert received["MessageAttributes"] == values
+        assert received["MessageAttributes"] == message_attributes
         assert received["MD5OfBody"] == sent["MD5OfMessageBody"]
         assert received["MD5OfMessageAttributes"] == sent["MD5OfMessageAttributes"]
         assert received["Attributes"]["ApproximateReceiveCount"] == "1"
-        three.delete_message(QueueUrl=url, ReceiptHandle=received["ReceiptHandle"])
-    assert "Messages" not in one.receive_message(QueueUrl=url)
+        third_node.delete_message(QueueUrl=url, ReceiptHandle=received["ReceiptHandle"])
+    assert "Messages" not in first_node.receive_message(QueueUrl=url)
 
 
 def test_native_and_sqs_clients_interoperate(cluster: Cluster, sqs: Any) -> None:
@@ -112,7 +114,9 @@ def test_batch_entries_fail_independently(sqs: Any) -> None:
         ],
     )
     assert [entry["Id"] for entry in sent["Successful"]] == ["good", "also"]
-    assert [(e["Id"], e["Code"]) for e in sent["Failed"]] == [("late", "InvalidParameterValue")]
+    assert [(failure["Id"], failure["Code"]) for failure in sent["Failed"]] == [
+        ("late", "InvalidParameterValue")
+    ]
     received = sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=10)["Messages"]
     assert [message["Body"] for message in received] == ["a", "c"]
     handles = [message["ReceiptHandle"] for message in received] + ["made up"]
@@ -123,51 +127,57 @@ def test_batch_entries_fail_independently(sqs: Any) -> None:
     deleted = sqs.delete_message_batch(QueueUrl=url, Entries=entries)
     for result in (changed, deleted):
         assert [entry["Id"] for entry in result["Successful"]] == ["0", "1"]
-        assert [(e["Id"], e["Code"]) for e in result["Failed"]] == [("2", "ReceiptHandleIsInvalid")]
+        assert [(failure["Id"], failure["Code"]) for failure in result["Failed"]] == [
+            ("2", "ReceiptHandleIsInvalid")
+        ]
 
 
 def test_receipt_handle_is_valid_only_for_its_queue(sqs: Any) -> None:
-    own, other = (sqs.create_queue(QueueName=name)["QueueUrl"] for name in ("own", "other"))
-    sqs.send_message(QueueUrl=own, MessageBody="a")
-    handle = sqs.receive_message(QueueUrl=own)["Messages"][0]["ReceiptHandle"]
+    own_url, other_url = (sqs.create_queue(QueueName=name)["QueueUrl"] for name in ("own", "other"))
+    sqs.send_message(QueueUrl=own_url, MessageBody="a")
+    handle = sqs.receive_message(QueueUrl=own_url)["Messages"][0]["ReceiptHandle"]
     with pytest.raises(sqs.exceptions.ReceiptHandleIsInvalid):
-        sqs.delete_message(QueueUrl=other, ReceiptHandle=handle)
+        sqs.delete_message(QueueUrl=other_url, ReceiptHandle=handle)
     with pytest.raises(sqs.exceptions.ReceiptHandleIsInvalid):
-        sqs.change_message_visibility(QueueUrl=other, ReceiptHandle=handle, VisibilityTimeout=0)
+        sqs.change_message_visibility(QueueUrl=other_url, ReceiptHandle=handle, VisibilityTimeout=0)
     result = sqs.delete_message_batch(
-        QueueUrl=other, Entries=[{"Id": "0", "ReceiptHandle": handle}]
+        QueueUrl=other_url, Entries=[{"Id": "0", "ReceiptHandle": handle}]
     )
     assert [entry["Code"] for entry in result["Failed"]] == ["ReceiptHandleIsInvalid"]
-    sqs.change_message_visibility(QueueUrl=own, ReceiptHandle=handle, VisibilityTimeout=0)
-    assert sqs.receive_message(QueueUrl=own, WaitTimeSeconds=20)["Messages"][0]["Body"] == "a"
+    sqs.change_message_visibility(QueueUrl=own_url, ReceiptHandle=handle, VisibilityTimeout=0)
+    assert sqs.receive_message(QueueUrl=own_url, WaitTimeSeconds=20)["Messages"][0]["Body"] == "a"
 
 
 def test_list_describe_configure_and_delete_queues(nodes: list[Any]) -> None:
-    one, two, three = nodes
+    first_node, second_node, third_node = nodes
     options = {"Attributes": {"DelaySeconds": "5"}, "tags": {"n": "1"}}
-    urls = [one.create_queue(QueueName=f"list-{n}", **options)["QueueUrl"] for n in range(3)]
-    page = one.list_queues(QueueNamePrefix="list-", MaxResults=2)
-    rest = one.list_queues(QueueNamePrefix="list-", MaxResults=2, NextToken=page["NextToken"])
-    assert page["QueueUrls"] + rest["QueueUrls"] == urls
-    assert "NextToken" not in rest
-    two.set_queue_attributes(QueueUrl=urls[0], Attributes={"VisibilityTimeout": "45"})
-    three.tag_queue(QueueUrl=urls[0], Tags={"team": "a"})
-    three.untag_queue(QueueUrl=urls[0], TagKeys=["n"])
+    urls = [first_node.create_queue(QueueName=f"list-{n}", **options)["QueueUrl"] for n in range(3)]
+    first_page = first_node.list_queues(QueueNamePrefix="list-", MaxResults=2)
+    second_page = first_node.list_queues(
+        QueueNamePrefix="list-", MaxResults=2, NextToken=first_page["NextToken"]
+    )
+    assert first_page["QueueUrls"] + second_page["QueueUrls"] == urls
+    assert "NextToken" not in second_page
+    second_node.set_queue_attributes(QueueUrl=urls[0], Attributes={"VisibilityTimeout": "45"})
+    third_node.tag_queue(QueueUrl=urls[0], Tags={"team": "a"})
+    third_node.untag_queue(QueueUrl=urls[0], TagKeys=["n"])
     names = ["VisibilityTimeout", "DelaySeconds", "QueueArn"]
-    attributes = one.get_queue_attributes(QueueUrl=urls[0], AttributeNames=names)["Attributes"]
+    attributes = first_node.get_queue_attributes(QueueUrl=urls[0], AttributeNames=names)[
+        "Attributes"
+    ]
     assert attributes == {
         "VisibilityTimeout": "45",
         "DelaySeconds": "5",
         "QueueArn": "arn:aws:sqs:eu-west-1:000000000000:list-0",
     }
-    assert one.list_queue_tags(QueueUrl=urls[0])["Tags"] == {"team": "a"}
-    with pytest.raises(one.exceptions.QueueNameExists):
-        two.create_queue(QueueName="list-0", Attributes={"VisibilityTimeout": "1"})
-    two.delete_queue(QueueUrl=urls[0])
-    with pytest.raises(one.exceptions.QueueDoesNotExist):
-        one.get_queue_url(QueueName="list-0")
-    with pytest.raises(one.exceptions.QueueDoesNotExist):
-        one.send_message(QueueUrl=urls[0], MessageBody="undeliverable")
+    assert first_node.list_queue_tags(QueueUrl=urls[0])["Tags"] == {"team": "a"}
+    with pytest.raises(first_node.exceptions.QueueNameExists):
+        second_node.create_queue(QueueName="list-0", Attributes={"VisibilityTimeout": "1"})
+    second_node.delete_queue(QueueUrl=urls[0])
+    with pytest.raises(first_node.exceptions.QueueDoesNotExist):
+        first_node.get_queue_url(QueueName="list-0")
+    with pytest.raises(first_node.exceptions.QueueDoesNotExist):
+        first_node.send_message(QueueUrl=urls[0], MessageBody="undeliverable")
 
 
 def test_invalid_requests_raise_sqs_error_codes(sqs: Any) -> None:
@@ -187,58 +197,61 @@ def test_invalid_requests_raise_sqs_error_codes(sqs: Any) -> None:
 
 
 def test_fifo_queue_orders_groups_and_deduplicates(nodes: list[Any]) -> None:
-    one, two, three = nodes
+    first_node, second_node, third_node = nodes
     attributes = {"FifoQueue": "true", "ContentBasedDeduplication": str(True)}
-    url = one.create_queue(QueueName="order.fifo", Attributes=attributes)["QueueUrl"]
+    url = first_node.create_queue(QueueName="order.fifo", Attributes=attributes)["QueueUrl"]
     sent = [
         sender.send_message(QueueUrl=url, MessageBody=body, MessageGroupId=group)
         for sender, body, group in (
-            (one, "1", "a"),
-            (two, "2", "a"),
-            (three, "1", "a"),
-            (one, "3", "b"),
+            (first_node, "1", "a"),
+            (second_node, "2", "a"),
+            (third_node, "1", "a"),
+            (first_node, "3", "b"),
         )
     ]
     assert sent[2]["MessageId"] == sent[0]["MessageId"]
-    first, second, _, last = (s["SequenceNumber"] for s in sent)
+    first, second, _, last = (result["SequenceNumber"] for result in sent)
     assert first < second < last
     seen = []
-    while received := two.receive_message(
+    while received := second_node.receive_message(
         QueueUrl=url, MaxNumberOfMessages=10, MessageSystemAttributeNames=["MessageGroupId"]
     ).get("Messages"):
-        seen += [(m["Attributes"]["MessageGroupId"], m["Body"]) for m in received]
+        seen += [(message["Attributes"]["MessageGroupId"], message["Body"]) for message in received]
         entries = [
-            {"Id": str(n), "ReceiptHandle": m["ReceiptHandle"]} for n, m in enumerate(received)
+            {"Id": str(n), "ReceiptHandle": message["ReceiptHandle"]}
+            for n, message in enumerate(received)
         ]
-        three.delete_message_batch(QueueUrl=url, Entries=entries)
+        third_node.delete_message_batch(QueueUrl=url, Entries=entries)
     assert seen == [("a", "1"), ("b", "3"), ("a", "2")]
 
 
 def test_dead_letters_keep_their_id_and_can_be_moved_back(nodes: list[Any]) -> None:
-    one, two, three = nodes
-    dead = one.create_queue(QueueName="dead")["QueueUrl"]
-    policy = {"deadLetterTargetArn": arn("dead"), "maxReceiveCount": 1}
+    first_node, second_node, third_node = nodes
+    dead_letter_url = first_node.create_queue(QueueName="dead")["QueueUrl"]
+    policy = {"deadLetterTargetArn": queue_arn("dead"), "maxReceiveCount": 1}
     attributes = {"RedrivePolicy": json.dumps(policy)}
-    source = one.create_queue(QueueName="source", Attributes=attributes)["QueueUrl"]
-    assert two.list_dead_letter_source_queues(QueueUrl=dead)["queueUrls"] == [
-        source.replace(one.meta.endpoint_url, two.meta.endpoint_url)
+    source_url = first_node.create_queue(QueueName="source", Attributes=attributes)["QueueUrl"]
+    assert second_node.list_dead_letter_source_queues(QueueUrl=dead_letter_url)["queueUrls"] == [
+        source_url.replace(first_node.meta.endpoint_url, second_node.meta.endpoint_url)
     ]
-    sent = two.send_message(QueueUrl=source, MessageBody="hopeless")
-    one.receive_message(QueueUrl=source, VisibilityTimeout=0)
-    (letter,) = three.receive_message(
-        QueueUrl=dead, WaitTimeSeconds=20, MessageSystemAttributeNames=["All"]
+    sent = second_node.send_message(QueueUrl=source_url, MessageBody="hopeless")
+    first_node.receive_message(QueueUrl=source_url, VisibilityTimeout=0)
+    (dead_letter,) = third_node.receive_message(
+        QueueUrl=dead_letter_url, WaitTimeSeconds=20, MessageSystemAttributeNames=["All"]
     )["Messages"]
-    assert letter["MessageId"] == sent["MessageId"]
-    assert letter["Attributes"]["ApproximateReceiveCount"] == "2"
-    assert letter["Attributes"]["DeadLetterQueueSourceArn"].endswith(":source")
-    handle = letter["ReceiptHandle"]
-    three.change_message_visibility(QueueUrl=dead, ReceiptHandle=handle, VisibilityTimeout=0)
-    two.start_message_move_task(SourceArn=arn("dead"))
-    (redriven,) = one.receive_message(QueueUrl=source, WaitTimeSeconds=20)["Messages"]
+    assert dead_letter["MessageId"] == sent["MessageId"]
+    assert dead_letter["Attributes"]["ApproximateReceiveCount"] == "2"
+    assert dead_letter["Attributes"]["DeadLetterQueueSourceArn"].endswith(":source")
+    handle = dead_letter["ReceiptHandle"]
+    third_node.change_message_visibility(
+        QueueUrl=dead_letter_url, ReceiptHandle=handle, VisibilityTimeout=0
+    )
+    second_node.start_message_move_task(SourceArn=queue_arn("dead"))
+    (redriven,) = first_node.receive_message(QueueUrl=source_url, WaitTimeSeconds=20)["Messages"]
     assert redriven["Body"] == "hopeless"
 
 
-def arn(queue: str) -> str:
+def queue_arn(queue: str) -> str:
     return f"arn:aws:sqs:eu-west-1:000000000000:{queue}"
 
 
@@ -248,26 +261,33 @@ def receive_bodies(sqs: Any, queue: str, **options: object) -> list[str]:
 
 
 def test_move_task_moves_only_messages_present_at_start(nodes: list[Any]) -> None:
-    one, two, _ = nodes
+    first_node, second_node, _ = nodes
     for name in ("parked", "elsewhere"):
-        one.create_queue(QueueName=name)
-    policy = json.dumps({"deadLetterTargetArn": arn("parked"), "maxReceiveCount": "1"})
-    one.create_queue(QueueName="parking", Attributes={"RedrivePolicy": policy})
+        first_node.create_queue(QueueName=name)
+    policy = json.dumps({"deadLetterTargetArn": queue_arn("parked"), "maxReceiveCount": "1"})
+    first_node.create_queue(QueueName="parking", Attributes={"RedrivePolicy": policy})
     for body in "ab":
-        one.send_message(QueueUrl="parked", MessageBody=body)
+        first_node.send_message(QueueUrl="parked", MessageBody=body)
     with pytest.raises(ClientError, match="another queue"):
-        one.start_message_move_task(SourceArn=arn("parked"), DestinationArn=arn("parked"))
-    one.start_message_move_task(
-        SourceArn=arn("parked"), DestinationArn=arn("elsewhere"), MaxNumberOfMessagesPerSecond=1
+        first_node.start_message_move_task(
+            SourceArn=queue_arn("parked"), DestinationArn=queue_arn("parked")
+        )
+    first_node.start_message_move_task(
+        SourceArn=queue_arn("parked"),
+        DestinationArn=queue_arn("elsewhere"),
+        MaxNumberOfMessagesPerSecond=1,
     )
-    one.send_message(QueueUrl="parked", MessageBody="later")
+    first_node.send_message(QueueUrl="parked", MessageBody="later")
 
-    def task() -> Any:
-        return two.list_message_move_tasks(SourceArn=arn("parked"))["Results"][0]
+    def get_move_task() -> Any:
+        return second_node.list_message_move_tasks(SourceArn=queue_arn("parked"))["Results"][0]
 
-    asyncio.run(until(lambda: task()["Status"] != "RUNNING"))
-    assert (task()["Status"], task()["ApproximateNumberOfMessagesMoved"]) == ("COMPLETED", 2)
-    assert (receive_bodies(two, "elsewhere"), receive_bodies(two, "parked")) == (
+    asyncio.run(until(lambda: get_move_task()["Status"] != "RUNNING"))
+    assert (get_move_task()["Status"], get_move_task()["ApproximateNumberOfMessagesMoved"]) == (
+        "COMPLETED",
+        2,
+    )
+    assert (receive_bodies(second_node, "elsewhere"), receive_bodies(second_node, "parked")) == (
         ["a", "b"],
         ["later"],
     )
@@ -329,7 +349,7 @@ def test_query_protocol_returns_valid_xml_for_any_native_message(cluster: Cluste
 def test_celery_uses_queue_as_broker(cluster: Cluster, tmp_path: Path) -> None:
     program = CELERY_WORKER.format(key=KEY, address=cluster.views[0].bind())
     (tmp_path / "worker.py").write_text(program, "utf-8")
-    done = tmp_path / "done"
+    results_file = tmp_path / "done"
     with (tmp_path / "log").open("w") as log:
         worker = subprocess.Popen(
             [sys.executable, "-m", "celery", "-A", "worker", "worker", "--pool", "solo"],
@@ -340,7 +360,12 @@ def test_celery_uses_queue_as_broker(cluster: Cluster, tmp_path: Path) -> None:
     try:
         expected = {"é 0", "again 0", "again 1"}
         asyncio.run(
-            until(lambda: done.exists() and set(done.read_text("utf-8").split("\n")) >= expected)
+            until(
+                lambda: (
+                    results_file.exists()
+                    and set(results_file.read_text("utf-8").split("\n")) >= expected
+                )
+            )
         )
     finally:
         worker.kill()

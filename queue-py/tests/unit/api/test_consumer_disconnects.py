@@ -67,15 +67,20 @@ async def test_pipelined_requests_wait_for_previous_response(tmp_path: Path) -> 
 async def test_fragmented_body_is_not_parsed_as_request(
     tmp_path: Path,
 ) -> None:
-    inner = produce("smuggled")
-    request = post(b"/produce", {"queue": "q", "body": inner.decode()})
-    outer = b"POST /produce HTTP/1.1\r\n%bContent-Length: %d\r\n\r\n" % (HEADERS, len(inner))
+    embedded_request = produce("smuggled")
+    request = post(b"/produce", {"queue": "q", "body": embedded_request.decode()})
+    request_head = b"POST /produce HTTP/1.1\r\n%bContent-Length: %d\r\n\r\n" % (
+        HEADERS,
+        len(embedded_request),
+    )
     async with serving(tmp_path) as server, connected(server) as connection:
         for split_at in (len(request) - 300, len(request) - 1, request.find(b"POST", 9)):
             status_line, _, _ = await connection.request(request[:split_at], request[split_at:])
             assert status_line == b"HTTP/1.1 201 Created"
         assert len(server.node.operations) == 3
-        assert (await connection.request(outer, inner))[0] == b"HTTP/1.1 400 Bad Request"
+        assert (await connection.request(request_head, embedded_request))[
+            0
+        ] == b"HTTP/1.1 400 Bad Request"
         assert (await connection.request(CONSUME_REQUEST))[0] == b"HTTP/1.1 200 OK"
         assert [getattr(op, "queue", "") for op in server.node.operations] == ["q"] * 3 + ["ready"]
 
@@ -168,7 +173,7 @@ async def test_unexpected_exception_returns_500_and_keeps_connection(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(tmp_path) as server, connected(server) as connection:
-        for request in (
+        for request_name in (
             "produce crashes",
             "consume crashes",
             "ack and fetch crashes",
@@ -177,11 +182,13 @@ async def test_unexpected_exception_returns_500_and_keeps_connection(
             "malformed owner response",
         ):
             caplog.clear()
-            status_line, headers, body = await connection.request(COMMON_REQUESTS[request])
+            status_line, headers, body = await connection.request(COMMON_REQUESTS[request_name])
             assert status_line == b"HTTP/1.1 500 Internal Server Error"
             assert headers[b"x-request-id"] == b"r-1"
             assert body == b'{"error":"Internal error","definite":false}'
-            (record,) = [each for each in caplog.records if each.levelno >= logging.ERROR]
+            (record,) = [
+                log_record for log_record in caplog.records if log_record.levelno >= logging.ERROR
+            ]
             assert "unexpected error in" in record.getMessage()
             assert "(request r-1)" in record.getMessage()
             assert record.exc_info is not None
@@ -213,18 +220,18 @@ async def test_shutdown_finishes_requests_in_flight(tmp_path: Path) -> None:
         serving(tmp_path) as server,
         connected(server) as busy,
         connected(server) as idle,
-        connected(server) as partial,
+        connected(server) as incomplete,
     ):
         respond = await _start_request(server, busy, produce("wait"))
         busy.writer.write(produce("q"))
-        partial.writer.write(produce("q")[:-5])
+        incomplete.writer.write(produce("q")[:-5])
         await until(lambda: all(client._buffer or client.is_idle for client in server.clients[::2]))
         stopping = asyncio.ensure_future(server.stop(20.0))
         await until(lambda: server.is_stopping)
         respond(STORED_RESPONSE)
         assert (await busy.read_response())[0] == b"HTTP/1.1 201 Created"
         async with asyncio.timeout(20):
-            for connection in (busy, idle, partial):
+            for connection in (busy, idle, incomplete):
                 assert await connection.reader.read() == b"", "no further response is expected"
             await stopping
         assert len(server.node.operations) == 1

@@ -44,12 +44,12 @@ def test_depth_check_matches_actual_depth(values: list[Any], levels: int) -> Non
 
 
 def test_depth_check_distinguishes_wide_from_deep_batches() -> None:
-    small = [{"body": {"a": [1, "]]", {"b": '\\"}'}]}} for _ in range(100)]
-    text = json.dumps({"queue": "q", "messages": small}).encode()
+    shallow_messages = [{"body": {"a": [1, "]]", {"b": '\\"}'}]}} for _ in range(100)]
+    text = json.dumps({"queue": "q", "messages": shallow_messages}).encode()
     assert not may_be_deep(text)
     decode_json(text, _produce_decoder)
     for levels, is_rejected in ((50, False), (80, True)):
-        messages = [*small, {"body": nest(["]" * 100], levels)}]
+        messages = [*shallow_messages, {"body": nest(["]" * 100], levels)}]
         text = json.dumps({"queue": "q", "messages": messages}).encode()
         if not is_rejected:
             decode_json(text, _produce_decoder)
@@ -58,11 +58,14 @@ def test_depth_check_distinguishes_wide_from_deep_batches() -> None:
             decode_json(text, _produce_decoder)
 
 
-@pytest.mark.parametrize("bad", [b"NaN", rb'"\ud800"', b"[1,]", b'"\x01"', b'"\xff"'])
-def test_invalid_json_in_batch_is_rejected(bad: bytes) -> None:
-    many = b'{"body":[{}]},' * 100
+@pytest.mark.parametrize("invalid_body", [b"NaN", rb'"\ud800"', b"[1,]", b'"\x01"', b'"\xff"'])
+def test_invalid_json_in_batch_is_rejected(invalid_body: bytes) -> None:
+    valid_messages = b'{"body":[{}]},' * 100
     with pytest.raises(ApiError, match="Invalid JSON"):
-        decode_json(b'{"queue":"q","messages":[%b{"body":%b}]}' % (many, bad), _produce_decoder)
+        decode_json(
+            b'{"queue":"q","messages":[%b{"body":%b}]}' % (valid_messages, invalid_body),
+            _produce_decoder,
+        )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
@@ -85,14 +88,17 @@ def test_invalid_json_error_gives_reason() -> None:
         assert reason in str(exc_info.value.details["detail"])
 
 
-@pytest.mark.parametrize("others", [0, 1, 200])
-def test_depth_limit_is_independent_of_batch_size(others: int) -> None:
-    def batch(depth: int) -> bytes:
+@pytest.mark.parametrize("other_message_count", [0, 1, 200])
+def test_depth_limit_is_independent_of_batch_size(other_message_count: int) -> None:
+    def encode_batch(depth: int) -> bytes:
         body = b"[" * depth + b"]" * depth
-        return b'{"queue":"q","messages":[%b{"body":%b}]}' % (b'{"body":1},' * others, body)
+        return b'{"queue":"q","messages":[%b{"body":%b}]}' % (
+            b'{"body":1},' * other_message_count,
+            body,
+        )
 
     decoder = msgspec.json.Decoder(ProduceBody)
     # The request object, the message list and the message object add three levels.
-    assert decode_json(batch(MAX_JSON_DEPTH - 3), decoder).queue == "q"
+    assert decode_json(encode_batch(MAX_JSON_DEPTH - 3), decoder).queue == "q"
     with pytest.raises(ApiError, match="too deeply"):
-        decode_json(batch(MAX_JSON_DEPTH - 2), decoder)
+        decode_json(encode_batch(MAX_JSON_DEPTH - 2), decoder)

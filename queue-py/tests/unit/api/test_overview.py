@@ -40,7 +40,7 @@ def queue_stats(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
     }
 
 
-async def overview(local_stats: list[dict[str, Any]], peers: FakePeers, query: str) -> Overview:
+async def get_overview(local_stats: list[dict[str, Any]], peers: FakePeers, query: str) -> Overview:
     """Return the response of a node named "a" to `GET /overview` with this query string."""
     bodies: list[bytes] = []
     request = Request(
@@ -51,7 +51,7 @@ async def overview(local_stats: list[dict[str, Any]], peers: FakePeers, query: s
         "1",
         NO_HEADERS,
         "",
-        lambda status, headers, kind, body: bodies.append(body),
+        lambda status, headers, content_type, body: bodies.append(body),
     )
     await OverviewHandler("a", lambda: local_stats, peers).answer(request)
     return msgspec.json.decode(bodies[0], type=Overview)
@@ -59,18 +59,18 @@ async def overview(local_stats: list[dict[str, Any]], peers: FakePeers, query: s
 
 async def test_overview_merges_and_sorts_queues_of_all_nodes() -> None:
     local_stats = [queue_stats(f"jobs{n:03}", n, 5) for n in range(250)]
-    peer_overview = await overview(
+    peer_overview = await get_overview(
         [queue_stats("Jobs of b", 1000, 9), queue_stats("mail", 0, None)],
         FakePeers(Overview([])),
         "here=true",
     )
     peers = FakePeers(peer_overview)
-    result = await overview(local_stats, peers, "search=JOBS&most=3")
+    result = await get_overview(local_stats, peers, "search=JOBS&most=3")
     assert [queue.queue for queue in result.queues] == ["Jobs of b", "jobs249", "jobs248"]
     assert [queue.leader for queue in result.queues] == ["a", "a", "a"]
     assert result.missing == {"c": "timed out"}
     assert "search=JOBS&by=depth&most=3&here=true" in peers.last_target
-    oldest = await overview(local_stats, peers, "by=age&most=1")
+    oldest = await get_overview(local_stats, peers, "by=age&most=1")
     assert oldest.queues[0].queue == "Jobs of b"
     # Each queue has one message in flight besides its ready ones. The peer has 1,002 in total.
     assert (oldest.matching, oldest.messages) == (252, sum(range(250)) + 250 + 1002)

@@ -24,9 +24,9 @@ async def exchange(http_server: RecordingServer, request: bytes) -> bytes:
     `CLOSING_REQUEST` follows unless `request` itself closes the connection. Dates and generated
     request IDs are removed from the result.
     """
-    closes = b"Connection: close" in request or b"HTTP/1.0" in request
+    closes_connection = b"Connection: close" in request or b"HTTP/1.0" in request
     async with connected(http_server) as connection:
-        connection.writer.write(request if closes else request + CLOSING_REQUEST)
+        connection.writer.write(request if closes_connection else request + CLOSING_REQUEST)
         return _VARIABLE_HEADERS.sub(b"", await connection.reader.read())
 
 

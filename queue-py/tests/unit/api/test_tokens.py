@@ -55,15 +55,15 @@ async def test_each_permission_includes_only_lower_ones(served: RecordingServer)
         ],
     }
     async with connected(served) as connection:
-        for needed_rank, needed in enumerate(PERMISSIONS):
-            for request in requests[needed]:
-                for held_rank, held in enumerate(PERMISSIONS):
+        for required_rank, required_permission in enumerate(PERMISSIONS):
+            for request in requests[required_permission]:
+                for token_rank, token in enumerate(PERMISSIONS):
                     status_line, _, _ = await connection.request(
-                        request.replace(b"Bearer ?", f"Bearer {held}".encode())
+                        request.replace(b"Bearer ?", f"Bearer {token}".encode())
                     )
-                    assert (b"403" not in status_line) is (held_rank >= needed_rank), (
+                    assert (b"403" not in status_line) is (token_rank >= required_rank), (
                         request,
-                        held,
+                        token,
                     )
                 assert b"401" in (await connection.request(request))[0], "unknown token"
         assert b"401" in (await connection.request(produce("q")))[0], "missing token"
@@ -74,15 +74,15 @@ async def test_each_permission_includes_only_lower_ones(served: RecordingServer)
 
 async def test_client_sends_token_and_raises_when_rejected(served: RecordingServer) -> None:
     url = "http://{}:{}".format(*served.address)
-    async with QueueClient(url, token="write") as q:
-        assert await q.produce("q", 1)
+    async with QueueClient(url, token="write") as client:
+        assert await client.produce("q", 1)
     for token, status in ((None, 401), ("wrong", 401), ("read", 403)):
-        async with QueueClient(url, token=token) as q:
+        async with QueueClient(url, token=token) as client:
             with pytest.raises(Refused) as exc_info:
-                await q.produce("q", 1)
+                await client.produce("q", 1)
             assert exc_info.value.status == status
             with pytest.raises(Refused):
-                await anext(q.consume("q"))
+                await anext(client.consume("q"))
     assert {401: UNAUTHORIZED, 403: FORBIDDEN} == AUTH_ERRORS
     with pytest.raises(ValueError, match="token"):
         QueueClient(url, token="")

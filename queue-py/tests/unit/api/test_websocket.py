@@ -23,11 +23,11 @@ def masked_frame(
     payload: bytes, opcode: int, mask: bytes = b"\x01\xfe\x00\x99", last: bool = True
 ) -> bytes:
     """Encode a masked frame, as a client sends it. If `last` is false, the FIN bit is cleared."""
-    plain = encode_frame(payload, opcode)
-    head = plain[: len(plain) - len(payload)]
-    first = head[0] if last else head[0] & 0x7F
-    text = bytes(byte ^ mask[offset % 4] for offset, byte in enumerate(payload))
-    return bytes((first, head[1] | 0x80)) + head[2:] + mask + text
+    unmasked_frame = encode_frame(payload, opcode)
+    header = unmasked_frame[: len(unmasked_frame) - len(payload)]
+    first_byte = header[0] if last else header[0] & 0x7F
+    masked_payload = bytes(byte ^ mask[offset % 4] for offset, byte in enumerate(payload))
+    return bytes((first_byte, header[1] | 0x80)) + header[2:] + mask + masked_payload
 
 
 def test_frames_are_parsed_from_arbitrary_chunks() -> None:
@@ -40,9 +40,9 @@ def test_frames_are_parsed_from_arbitrary_chunks() -> None:
     for max_chunk in (1, 3, 7, 1000, 1 << 20):
         reader, received, offset = FrameReader(1 << 20), [], 0
         while offset < len(stream):
-            step = rng.randint(1, max_chunk) if max_chunk > 1 or offset < 3000 else 5000
-            received += reader.feed(stream[offset : offset + step])
-            offset += step
+            chunk_size = rng.randint(1, max_chunk) if max_chunk > 1 or offset < 3000 else 5000
+            received += reader.feed(stream[offset : offset + chunk_size])
+            offset += chunk_size
         assert received == [(opcode, payload) for opcode, payload, _ in sent]
 
 

@@ -37,7 +37,7 @@ async def deliver(client: FakeClient, count: int, receipt: str | None = "r") -> 
     fields = {"queue": "q", "attempt": 1, "receipt": "1.1", "enqueued_at": "", "headers": {}}
     payloads = [{"id": f"m{n}", "body": n, **fields} for n in range(count)]
     subscription.on_delivery(
-        [msgspec.Raw(msgspec.json.encode(raw)) for raw in payloads], receipt, monotonic_ms()
+        [msgspec.Raw(msgspec.json.encode(payload)) for payload in payloads], receipt, monotonic_ms()
     )
     messages = [await subscription.next() for _ in range(count)]
     return [message for message in messages if message is not None]
@@ -76,8 +76,10 @@ async def test_only_redelivered_messages_lose_their_lease() -> None:
     assert [type(outcome) for outcome in outcomes] == [type(None), LeaseLost, type(None)]
     assert [message.lost for message in messages] == [False, True, False]
     client.batch_reply = Reply(404, {"error": "Delivery not found"})
-    again = await deliver(client, 2)
-    outcomes = await asyncio.gather(*(message.ack() for message in again), return_exceptions=True)
+    second_delivery = await deliver(client, 2)
+    outcomes = await asyncio.gather(
+        *(message.ack() for message in second_delivery), return_exceptions=True
+    )
     assert [type(outcome) for outcome in outcomes] == [LeaseLost, LeaseLost]
 
 

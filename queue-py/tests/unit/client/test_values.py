@@ -116,8 +116,8 @@ async def test_duplicate_attribute_reports_deduplication() -> None:
     client = FakeClient()
     assert (await client.produce("q", 1, dedupe_id="d")).duplicate is False
     client.reply = Reply(200, {"id": "a", "duplicate": True})
-    again = await client.produce("q", 1, dedupe_id="d")
-    assert (again, again.duplicate) == ("a", True)
+    duplicate_id = await client.produce("q", 1, dedupe_id="d")
+    assert (duplicate_id, duplicate_id.duplicate) == ("a", True)
     # After a resend, the duplicate may be this client's own first attempt, so `duplicate` is None
     # (unknown).
     client.reply = Reply(200, {"id": "a", "duplicate": True}, again=True)

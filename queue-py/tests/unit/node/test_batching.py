@@ -43,8 +43,8 @@ class FakeMachine:
     epoch, last_seq, batched, batched_bytes = 64, 0, 0, 0
 
     def take_batch(self, _: int) -> tuple[tuple[object, ...], list[object]]:
-        taken, self.batched = self.batched, 0
-        return (object(),) * taken, [object()] * taken
+        count, self.batched = self.batched, 0
+        return (object(),) * count, [object()] * count
 
     def proposed(self, batched: list[object], first: int, _: int) -> None:
         self.last_seq = first + len(batched) - 1

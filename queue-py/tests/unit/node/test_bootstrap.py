@@ -40,10 +40,10 @@ from message_queue.vendor.nodekit.http.server import HttpServer
 THREE_NODES = initial_ring(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
 
 
-def as_ring(changed: object) -> Membership:
+def as_ring(result: object) -> Membership:
     """Assert that a membership change was accepted, and return the new ring."""
-    assert isinstance(changed, Membership)
-    return changed
+    assert isinstance(result, Membership)
+    return result
 
 
 FOUR_NODES = finish(as_ring(admit(THREE_NODES, "127.0.0.1:4", "d")))

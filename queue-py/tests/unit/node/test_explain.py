@@ -23,7 +23,7 @@ def make_explainer(connected: set[int]) -> ReplicationExplainer:
     """
     output = Explainer(logging.getLogger("queue"), lambda *_, **__: None)
     return ReplicationExplainer(
-        output, 1, NAMES.__getitem__, lambda: connected, lambda p: QUEUES.get(p, [])
+        output, 1, NAMES.__getitem__, lambda: connected, lambda partition: QUEUES.get(partition, [])
     )
 
 

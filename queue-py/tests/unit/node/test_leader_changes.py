@@ -130,15 +130,15 @@ def built_epochs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     epochs: list[int] = []
 
     class RecordingLeader(PartitionLeader):
-        def __init__(self, machine: Any, *others: Any) -> None:
+        def __init__(self, machine: Any, *args: Any) -> None:
             epochs.append(machine.epoch)
-            super().__init__(machine, *others)
+            super().__init__(machine, *args)
 
     monkeypatch.setattr(node_module, "PartitionLeader", RecordingLeader)
     return epochs
 
 
-def replicator(node: QueueNode) -> FakeReplicator:
+def get_replicator(node: QueueNode) -> FakeReplicator:
     assert isinstance(node.replicator, FakeReplicator)
     return node.replicator
 
@@ -157,9 +157,9 @@ def add_earlier_messages(node: QueueNode, chunks: int) -> AppendRecord:
     """
     meta = encode_meta(MessageMeta(QUEUE, 0, 7))
     run = put_entry(1, meta, [b"0"] * (1024 * chunks - 1))
-    replicator(node).seal(EARLIER_EPOCH)
+    get_replicator(node).seal(EARLIER_EPOCH)
     record = AppendRecord(PARTITION, EARLIER_EPOCH, (run,))
-    replicator(node).state(PARTITION).apply(record)
+    get_replicator(node).state(PARTITION).apply(record)
     return record
 
 
@@ -173,10 +173,10 @@ async def test_leadership_lost_during_restore_builds_no_leader(
         await node.store.flush()
     elif iterations:
         return  # An empty partition is restored in a single iteration.
-    node.apply(replicator(node).elect(FIRST_EPOCH))
+    node.apply(get_replicator(node).elect(FIRST_EPOCH))
     for _ in range(iterations):
         await asyncio.sleep(0)
-    node.apply(replicator(node).depose())
+    node.apply(get_replicator(node).depose())
     await wait_for_tasks(node)
     assert (built_epochs, node.leaders) == ([], {})
 
@@ -188,11 +188,11 @@ async def test_reelection_during_restore_builds_only_new_leader(
     if chunks:
         node.store.persist(0, [add_earlier_messages(node, chunks)])
         await node.store.flush()
-    node.apply(replicator(node).elect(FIRST_EPOCH))
+    node.apply(get_replicator(node).elect(FIRST_EPOCH))
     if chunks:
         await asyncio.sleep(0)
-    node.apply(replicator(node).depose())
-    node.apply(replicator(node).elect(SECOND_EPOCH))
+    node.apply(get_replicator(node).depose())
+    node.apply(get_replicator(node).elect(SECOND_EPOCH))
     await wait_for_tasks(node)
     assert built_epochs == [SECOND_EPOCH]
     assert node.leaders[PARTITION].machine.epoch == SECOND_EPOCH
@@ -213,21 +213,21 @@ async def test_slow_restore_does_not_replace_its_successor(
         await real_flush()
 
     monkeypatch.setattr(node.store, "flush", slow_flush)
-    node.apply(replicator(node).elect(FIRST_EPOCH))
+    node.apply(get_replicator(node).elect(FIRST_EPOCH))
     async with asyncio.timeout(20):
         await flush_started.wait()
     monkeypatch.setattr(node.store, "flush", real_flush)
     node.store.persist(0, [unwritten])
     await real_flush()
-    node.apply(replicator(node).depose())
-    node.apply(replicator(node).elect(SECOND_EPOCH))
+    node.apply(get_replicator(node).depose())
+    node.apply(get_replicator(node).elect(SECOND_EPOCH))
     async with asyncio.timeout(20):
         while PARTITION not in node.leaders:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0)
     assert node.leaders[PARTITION].machine.queues.held == 2047
     # All messages are acked meanwhile. The first restore must not report them as damaged.
     acked = AppendRecord(PARTITION, SECOND_EPOCH, (Ack(1, ((EARLIER_EPOCH, 1, 2047),)),))
-    node.store.forget(PARTITION, replicator(node).state(PARTITION).apply(acked))
+    node.store.forget(PARTITION, get_replicator(node).state(PARTITION).apply(acked))
     disk_ready.set()
     await wait_for_tasks(node)
     assert built_epochs == [SECOND_EPOCH]
@@ -237,28 +237,28 @@ async def test_slow_restore_does_not_replace_its_successor(
 async def test_loss_and_reelection_in_one_step_replace_leader(
     node: QueueNode, built_epochs: list[int]
 ) -> None:
-    node.apply(replicator(node).elect(FIRST_EPOCH))
+    node.apply(get_replicator(node).elect(FIRST_EPOCH))
     await wait_for_tasks(node)
-    old = node.leaders[PARTITION]
-    poll = asyncio.create_task(perform(old, Consume(QUEUE, 1, wait_ms=20_000)))
-    produced = asyncio.create_task(perform(old, Produce(QUEUE, (NewMessage(b"1"),))))
-    while not replicator(node).proposed:  # noqa: ASYNC110 - no event to wait for
+    old_leader = node.leaders[PARTITION]
+    poll = asyncio.create_task(perform(old_leader, Consume(QUEUE, 1, wait_ms=20_000)))
+    first_produce = asyncio.create_task(perform(old_leader, Produce(QUEUE, (NewMessage(b"1"),))))
+    while not get_replicator(node).proposed:  # noqa: ASYNC110 - no event to wait for
         await asyncio.sleep(0)
-    lost, acquired = replicator(node).depose(), replicator(node).elect(SECOND_EPOCH)
+    lost, acquired = get_replicator(node).depose(), get_replicator(node).elect(SECOND_EPOCH)
     node.apply(Effects(lost=lost.lost, acquired=acquired.acquired))
-    response = await produced
+    response = await first_produce
     assert isinstance(response, Response)
     assert response.status == 503
     assert await poll is None, "the long poll must be retried"
     await wait_for_tasks(node)
     assert built_epochs == [FIRST_EPOCH, SECOND_EPOCH]
-    assert old.ended
+    assert old_leader.ended
     assert node.leaders[PARTITION].machine.epoch == SECOND_EPOCH
     # Late effects for the first epoch must not affect the second.
-    pending = asyncio.create_task(
+    second_produce = asyncio.create_task(
         perform(node.leaders[PARTITION], Produce(QUEUE, (NewMessage(b"2"),)))
     )
-    while len(replicator(node).proposed) < 2:  # noqa: ASYNC110 - no event to wait for
+    while len(get_replicator(node).proposed) < 2:  # noqa: ASYNC110 - no event to wait for
         await asyncio.sleep(0)
     node.apply(
         Effects(
@@ -267,11 +267,11 @@ async def test_loss_and_reelection_in_one_step_replace_leader(
         )
     )
     await asyncio.sleep(0)
-    assert not pending.done()
+    assert not second_produce.done()
     assert node.leaders[PARTITION].machine.epoch == SECOND_EPOCH
     node.apply(
-        Effects(committed=[Committed(PARTITION, SECOND_EPOCH, replicator(node).proposed[-1])])
+        Effects(committed=[Committed(PARTITION, SECOND_EPOCH, get_replicator(node).proposed[-1])])
     )
-    stored = await pending
-    assert isinstance(stored, Response)
-    assert stored.status == 201
+    second_response = await second_produce
+    assert isinstance(second_response, Response)
+    assert second_response.status == 201

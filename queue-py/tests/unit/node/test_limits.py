@@ -39,7 +39,7 @@ class FakeIndex:
         return array("I", [self.size]) * count
 
 
-def lsns(leased: list[Leased]) -> list[int]:
+def leased_lsns(leased: list[Leased]) -> list[int]:
     """Return the LSN of every leased message, with batches expanded."""
     result: list[int] = []
     for item in leased:
@@ -56,21 +56,21 @@ def test_large_consume_is_limited_by_response_size(on_disk: bool, run_length: in
     queues = PartitionQueues(3, FakeIndex(size))  # type: ignore[arg-type]  # partial fake
     body = bytes(size)
     meta = MessageMeta("q", 0, 0)
-    first = pack_lsn(3, 1)
+    first_lsn = pack_lsn(3, 1)
     for n in range(0, 10 * run_length, run_length):
-        queues.put_run(first + n, meta, [body] * run_length, not on_disk, 0)
+        queues.put_run(first_lsn + n, meta, [body] * run_length, not on_disk, 0)
     if not on_disk:
         check(queues)
-    seen: list[int] = []
-    responses = 0
+    delivered_lsns: list[int] = []
+    response_count = 0
     while leased := queues.take("q", 1000, 60_000, 0):
-        responses += 1
-        assert size * len(lsns(leased)) <= MAX_RESPONSE_BYTES + MEGABYTE
-        seen += lsns(leased)
-    assert seen == list(range(first, first + 10 * run_length)), (
+        response_count += 1
+        assert size * len(leased_lsns(leased)) <= MAX_RESPONSE_BYTES + MEGABYTE
+        delivered_lsns += leased_lsns(leased)
+    assert delivered_lsns == list(range(first_lsn, first_lsn + 10 * run_length)), (
         "each message is delivered once, in order"
     )
-    assert responses in (2, 3)
+    assert response_count in (2, 3)
     if not on_disk:
         check(queues)
 
@@ -81,7 +81,7 @@ def test_oversized_message_is_delivered_alone() -> None:
         pack_lsn(3, 1), MessageMeta("q", 0, 0), [bytes(2 * MAX_RESPONSE_BYTES)] * 2, True, 0
     )
     for lsn in (pack_lsn(3, 1), pack_lsn(3, 2)):
-        assert lsns(queues.take("q", 10, 60_000, 0)) == [lsn]
+        assert leased_lsns(queues.take("q", 10, 60_000, 0)) == [lsn]
 
 
 def test_queues_count_toward_memory_and_idle_ones_are_dropped() -> None:
@@ -107,9 +107,9 @@ def test_repeated_extends_do_not_leak_timers() -> None:
         queues.put_run(
             pack_lsn(3, n), MessageMeta("q", 0, 0, expires_ms=99_999_999), [b""], True, 0
         )
-    leased = lsns(queues.take("q", 3, 1_000, 0))
-    for now in range(10_000):
-        assert queues.extend(leased[now % 3], None, 30_000_000, now) is Verdict.DONE
+    leased = leased_lsns(queues.take("q", 3, 1_000, 0))
+    for now_ms in range(10_000):
+        assert queues.extend(leased[now_ms % 3], None, 30_000_000, now_ms) is Verdict.DONE
     assert len(queues.timers.all()) < 2_000
     check(queues)
     queues.tick(30_000_000 + 9_999)
@@ -137,7 +137,7 @@ def test_blocked_group_does_not_leak_removed_messages() -> None:
     assert len(queues.by_name["q"].groups["g"].behind) < 200
     queues.settle(pack_lsn(3, 1), None)
     queues.remove_all([(pack_lsn(3, 1), pack_lsn(3, 1))], 0)
-    assert lsns(queues.take("q", 9, 1_000, 0)) == [survivor]
+    assert leased_lsns(queues.take("q", 9, 1_000, 0)) == [survivor]
 
 
 @pytest.mark.parametrize("headers", [None, bytes(1000)])
@@ -176,8 +176,8 @@ print((getrusage(RUSAGE_SELF).ru_minflt - before) * getpagesize() >> 20)
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the setting applies only to glibc")
 def test_freed_buffers_are_reused() -> None:
-    service = Path(__file__).parents[3]
+    service_dir = Path(__file__).parents[3]
     faulted_mib = subprocess.check_output(
-        [sys.executable, "-c", PAGE_FAULT_SCRIPT], cwd=service, timeout=60
+        [sys.executable, "-c", PAGE_FAULT_SCRIPT], cwd=service_dir, timeout=60
     )
     assert int(faulted_mib) < 40  # The script allocates 400 MiB in total.

@@ -64,16 +64,16 @@ async def test_wait_for_ring_returns_when_version_arrives(tmp_path: Path) -> Non
 async def test_ring_writes_are_serialized_and_latest_wins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writing = threading.Lock()
-    written: list[int] = []
-    proceed = threading.Event()
+    write_lock = threading.Lock()
+    written_versions: list[int] = []
+    may_finish = threading.Event()
 
     def slow_save(data_dir: Path, ring: Membership) -> None:
-        assert writing.acquire(blocking=False), "two threads are writing the file"
-        released = proceed.wait(10)
-        written.append(ring.version)
+        assert write_lock.acquire(blocking=False), "two threads are writing the file"
+        released = may_finish.wait(10)
+        written_versions.append(ring.version)
         save_ring(data_dir, ring)
-        writing.release()
+        write_lock.release()
         assert released
 
     monkeypatch.setattr("message_queue.node.membership.save_ring", slow_save)
@@ -82,9 +82,9 @@ async def test_ring_writes_are_serialized_and_latest_wins(
     for version in (2, 3, 4):
         node.adopt(membership, version)
         await asyncio.sleep(0)
-    proceed.set()
+    may_finish.set()
     await asyncio.gather(*node.tasks)
-    assert written[-1] == 4
+    assert written_versions[-1] == 4
     stored = read_ring(tmp_path)
     assert stored is not None
     assert stored.version == 4
@@ -116,18 +116,20 @@ async def test_moved_member_receives_addresses_of_others(tmp_path: Path) -> None
     )
     node = FakeNode(ring)
     node.config.peers = ()
-    moves: list[tuple[int, str]] = []
-    node.links = SimpleNamespace(connected=set(), add_urls=lambda *move: moves.append(move))
+    address_updates: list[tuple[int, str]] = []
+    node.links = SimpleNamespace(
+        connected=set(), add_urls=lambda *update: address_updates.append(update)
+    )
     membership = ClusterMembership(node, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # partial fake
     assignment = await membership.admit(JoinRequest("d", "d:2", 3))
     assert isinstance(assignment, RingAssignment)
     assert dict(assignment.ring.members) == {0: Member("a:1"), 3: Member("d:2", "d")}
-    assert moves == [(3, "http://d:2", "http://d:2")]
+    assert address_updates == [(3, "http://d:2", "http://d:2")]
     for impostor in (JoinRequest("x", "x:1", 3), JoinRequest("b", "b:1", 1)):
         assert isinstance(await membership.admit(impostor), Response)
     node.links.connected = {3}
     await membership.admit(JoinRequest("d", "d:3", 3))
-    assert len(moves) == 1, "a connected member keeps its address"
+    assert len(address_updates) == 1, "a connected member keeps its address"
 
 
 async def test_announced_addresses_are_stored(tmp_path: Path) -> None:

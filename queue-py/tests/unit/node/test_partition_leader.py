@@ -62,8 +62,8 @@ async def test_disk_only_messages_are_delivered_in_order_with_headers(
     ids += await produce_numbered(node, "q", 300)
     for first in range(0, 1000, 90):
         messages = await consume(node, "q", 90)
-        assert [m["id"] for m in messages] == ids[first : first + 90]
-        assert all(m["headers"] == {"n": m["body"]} for m in messages)
+        assert [message["id"] for message in messages] == ids[first : first + 90]
+        assert all(message["headers"] == {"n": message["body"]} for message in messages)
 
 
 async def test_consume_now_serves_only_messages_in_memory(
@@ -74,24 +74,26 @@ async def test_consume_now_serves_only_messages_in_memory(
     ids = await produce_numbered(node, "q", 7)
     delivered = leader.consume_now(Consume("q", 5, True))
     assert delivered is not None
-    assert [m["id"] for m in msgspec.json.decode(delivered.response.body)["messages"]] == ids[:5]
+    assert [
+        message["id"] for message in msgspec.json.decode(delivered.response.body)["messages"]
+    ] == ids[:5]
     delivered.undo()
-    again = leader.consume_now(Consume("q", 7))
-    assert again is not None
-    assert msgspec.json.decode(again.response.body)["attempt"] == 1, (
+    redelivered = leader.consume_now(Consume("q", 7))
+    assert redelivered is not None
+    assert msgspec.json.decode(redelivered.response.body)["attempt"] == 1, (
         "an undone delivery does not count as an attempt"
     )
-    again.undo()
+    redelivered.undo()
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids = await produce_numbered(node, "p", 3)
-    other = await node.leader("p")
-    other.machine.keep_bodies = False
+    other_leader = await node.leader("p")
+    other_leader.machine.keep_bodies = False
     ids += await produce_numbered(node, "p", 3)
     for _ in range(3):
-        assert other.consume_now(Consume("p", 6, True)) is None
+        assert other_leader.consume_now(Consume("p", 6, True)) is None
     messages = await consume(node, "p", 6)
-    assert [m["id"] for m in messages] == ids
-    assert {m["attempt"] for m in messages} == {1}
+    assert [message["id"] for message in messages] == ids
+    assert {message["attempt"] for message in messages} == {1}
 
 
 async def test_cancel_after_delivery_releases_message(
@@ -132,8 +134,8 @@ async def test_consumer_receives_message_produced_during_purge(
     monkeypatch.setattr("message_queue.node.partition_leader.PURGE_WAIT_MS", 60_000)
     await produce_numbered(node, "q", 50, group_id="g")
     (await node.leader("q")).begin(Purge("q"), lambda _: None)
-    late = await produce_numbered(node, "q", 1)
-    assert [message["id"] for message in await consume(node, "q", 1)] == late
+    late_ids = await produce_numbered(node, "q", 1)
+    assert [message["id"] for message in await consume(node, "q", 1)] == late_ids
 
 
 async def test_purge_timeout_restarts_with_each_slice(
@@ -185,11 +187,14 @@ async def test_dead_letter_stays_at_source_until_target_stores_it(node: SoloNode
     await until(lambda: attempts == 2)
     assert queue_length(node, "s") == 150
     await until(lambda: queue_length(node, "s") == 0)
-    letters = await consume(node, "s.dead", 1000)
-    assert [m["source_id"] for m in letters] == ids
-    assert all((m["source"], m["reason"]) == ("s", "max_deliveries") for m in letters)
-    assert [m["body"] for m in letters] == list(range(150))
-    assert all(m["headers"] == {"n": m["body"]} for m in letters)
+    dead_letters = await consume(node, "s.dead", 1000)
+    assert [message["source_id"] for message in dead_letters] == ids
+    assert all(
+        (message["source"], message["reason"]) == ("s", "max_deliveries")
+        for message in dead_letters
+    )
+    assert [message["body"] for message in dead_letters] == list(range(150))
+    assert all(message["headers"] == {"n": message["body"]} for message in dead_letters)
 
 
 async def test_interrupted_dead_letter_move_resumes_without_duplicates(
@@ -212,8 +217,8 @@ async def test_interrupted_dead_letter_move_resumes_without_duplicates(
     # The next owner resumes the move without waiting for another failed delivery.
     leader = await node.leader("s")
     await until(lambda: leader.machine.queues.length("s") == 0)
-    letters = await consume(node, "s.dead", 1000)
-    assert [m["body"] for m in letters] == list(range(40))
+    dead_letters = await consume(node, "s.dead", 1000)
+    assert [message["body"] for message in dead_letters] == list(range(40))
 
 
 async def test_client_dedupe_id_cannot_suppress_dead_letter(node: SoloNode) -> None:
@@ -222,7 +227,7 @@ async def test_client_dedupe_id_cannot_suppress_dead_letter(node: SoloNode) -> N
     assert (await node.execute(Produce("s.dead", (decoy,)))).status == 201
     await exhaust(node, "s", 1)
     await until(lambda: queue_length(node, "s") == 0)
-    assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["decoy", 0]
+    assert [message["body"] for message in await consume(node, "s.dead", 9)] == ["decoy", 0]
 
 
 async def test_redrive_is_exclusive_and_moves_only_dead_letters(node: SoloNode) -> None:
@@ -236,8 +241,8 @@ async def test_redrive_is_exclusive_and_moves_only_dead_letters(node: SoloNode) 
     assert second.status == 409
     body = msgspec.json.decode(first.body)
     assert (first.status, body["status"], body["messages"]) == (200, "redriven", 250)
-    assert sorted(m["body"] for m in await consume(node, "s", 1000)) == list(range(250))
-    assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["stays"]
+    assert sorted(message["body"] for message in await consume(node, "s", 1000)) == list(range(250))
+    assert [message["body"] for message in await consume(node, "s.dead", 9)] == ["stays"]
     limited = await node.execute(Redrive("s.dead", "s", 3))
     assert msgspec.json.decode(limited.body)["messages"] == 0
 
@@ -248,14 +253,14 @@ async def test_interrupted_redrive_is_finished_by_next_owner(
     await produce_numbered(node, "s", 350)
     await exhaust(node, "s", 350)
     await until(lambda: queue_length(node, "s") == 0)
-    real_execute, sent = node.execute, 0
+    real_execute, batches_sent = node.execute, 0
 
     async def crash_on_second_batch(operation: Operation) -> Response:
-        nonlocal sent
+        nonlocal batches_sent
         response = await real_execute(operation)
         if isinstance(operation, Produce) and operation.queue == "s":
-            sent += 1
-            if sent == 2:
+            batches_sent += 1
+            if batches_sent == 2:
                 node.crash()
         return response
 
@@ -265,7 +270,7 @@ async def test_interrupted_redrive_is_finished_by_next_owner(
     assert leader.mover.redriving == {"s.dead"}
     await until(lambda: not leader.mover.redriving)
     await node.leader("s")
-    assert sorted(m["body"] for m in await consume(node, "s", 1000)) == list(range(350))
+    assert sorted(message["body"] for message in await consume(node, "s", 1000)) == list(range(350))
     assert leader.machine.queues.length("s.dead") == 0
 
 
@@ -277,28 +282,30 @@ async def test_dead_letter_move_retries_failed_note(
     leader = await node.leader("s")
     real_store_note, calls = leader.store_note, 0
 
-    async def fails_once(key: str, value: bytes) -> bool:
+    async def fail_once(key: str, value: bytes) -> bool:
         nonlocal calls
         calls += 1
         return calls > 1 and await real_store_note(key, value)
 
-    leader.store_note = fails_once  # type: ignore[method-assign]  # no quorum for a moment
+    leader.store_note = fail_once  # type: ignore[method-assign]  # no quorum for a moment
     await exhaust(node, "s", 2)
     await until(lambda: (queue_length(node, "s.dead"), queue_length(node, "s")) == (2, 0))
 
 
 async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode) -> None:
-    other = next(name for n in range(999) if partition_of(name := f"o{n}") == partition_of("s"))
+    other_queue = next(
+        name for n in range(999) if partition_of(name := f"o{n}") == partition_of("s")
+    )
     node.reject = lambda op: (
         error_response(429, "Queue is full", 1)
         if isinstance(op, Produce) and op.queue == "s.dead"
         else None
     )
     await produce_numbered(node, "s", 3)
-    await produce_numbered(node, other, 3)
+    await produce_numbered(node, other_queue, 3)
     await exhaust(node, "s", 3)
-    await exhaust(node, other, 3)
-    await until(lambda: queue_length(node, f"{other}.dead") == 3)
+    await exhaust(node, other_queue, 3)
+    await until(lambda: queue_length(node, f"{other_queue}.dead") == 3)
     assert queue_length(node, "s") == 3
     # Unsetting the `dead_letter` setting makes the messages deliverable again.
     await node.execute(Configure("s", b'{"dead_letter":null}'))
@@ -307,7 +314,7 @@ async def test_full_dead_letter_queue_does_not_block_other_queues(node: SoloNode
         while len(messages) < 3:
             messages += await consume(node, "s", 9)
             await asyncio.sleep(0.01)
-    assert [m["body"] for m in messages] == [0, 1, 2]
+    assert [message["body"] for message in messages] == [0, 1, 2]
     node.crash()
     await node.leader("s")
     assert queue_length(node, "s") == 3

@@ -38,8 +38,11 @@ async def test_bodies_are_read_ahead_when_memory_is_available(
         delivered = leader.consume_now(Consume("q", 50, True))
         assert delivered is not None
         messages += msgspec.json.decode(delivered.response.body)["messages"]
-    assert [m["id"] for m in messages] == ids
-    assert all(m["headers"] == {"n": m["body"]} and m["attempt"] == 1 for m in messages)
+    assert [message["id"] for message in messages] == ids
+    assert all(
+        message["headers"] == {"n": message["body"]} and message["attempt"] == 1
+        for message in messages
+    )
     assert leader.machine.queues.waiting_batches.bytes == 0
 
 
@@ -52,8 +55,8 @@ async def test_consume_now_leases_nothing_if_some_bodies_are_on_disk(
     ids += await produce_numbered(node, "q", 20)
     assert leader.consume_now(Consume("q", 40, True)) is None
     messages = await consume(node, "q", 40)
-    assert [m["id"] for m in messages] == ids
-    assert {m["attempt"] for m in messages} == {1}
+    assert [message["id"] for message in messages] == ids
+    assert {message["attempt"] for message in messages} == {1}
 
 
 async def test_read_ahead_respects_byte_limit_with_skewed_sizes(
@@ -61,9 +64,9 @@ async def test_read_ahead_respects_byte_limit_with_skewed_sizes(
 ) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
-    large = NewMessage(b'"' + b"x" * 999_998 + b'"')
+    large_message = NewMessage(b'"' + b"x" * 999_998 + b'"')
     for _ in range(3):
-        await node.execute(Produce("q", (large, large), batch=True))
+        await node.execute(Produce("q", (large_message, large_message), batch=True))
     for _ in range(2):
         await produce_numbered(node, "q", 1000)
     node.memory.keep_bodies = True

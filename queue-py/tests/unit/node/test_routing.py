@@ -201,15 +201,15 @@ async def test_wait_for_leader_counts_toward_response_timeout(
     monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
     cluster = FakeCluster()
     callbacks: list[ResponseCallback] = []
-    cluster.begin = lambda _partition, _op, done: callbacks.append(done)
+    cluster.begin = lambda _partition, _op, respond: callbacks.append(respond)
     cluster.produce()
     cluster.owner, cluster.remote.has_lease = owner, True
     async with asyncio.timeout(20):
         while not cluster.statuses:  # noqa: ASYNC110 - a condition without an event
             await asyncio.sleep(0)
     assert len(callbacks) + len(cluster.in_transit) == 1
-    for done in callbacks:
-        done(Response(201))
+    for respond in callbacks:
+        respond(Response(201))
     await run_iterations(cluster)
     assert cluster.statuses == {1: 503}, "a late response is dropped"
 
@@ -231,13 +231,13 @@ async def test_canceled_consume_is_canceled_at_leader(owner: int, responded: boo
     cluster = FakeCluster()
     leader = cluster.local if owner == LOCAL else cluster.remote
     cluster.owner, leader.has_lease = owner, True
-    polling = asyncio.create_task(cluster.router.consume(Consume("q", wait_ms=20_000)))
+    poll_task = asyncio.create_task(cluster.router.consume(Consume("q", wait_ms=20_000)))
     await run_iterations(cluster)
-    [(op, done)] = leader.polls
+    [(op, respond)] = leader.polls
     if responded:  # The response arrives in the same event loop iteration as the cancellation.
-        done(Response(200))
+        respond(Response(200))
         cluster.deliver(1)
-    polling.cancel()
+    poll_task.cancel()
     await run_iterations(cluster)
     assert leader.canceled == [op]
 
@@ -245,23 +245,23 @@ async def test_canceled_consume_is_canceled_at_leader(owner: int, responded: boo
 async def test_long_poll_follows_leader_and_does_not_block_produce() -> None:
     cluster = FakeCluster()
     cluster.owner, cluster.local.has_lease, cluster.remote.has_lease = REMOTE, True, True
-    polling = asyncio.create_task(cluster.router.execute(Consume("q", wait_ms=20_000)))
+    poll_task = asyncio.create_task(cluster.router.execute(Consume("q", wait_ms=20_000)))
     await run_iterations(cluster)
     cluster.owner = LOCAL
     cluster.produce()
     assert cluster.statuses == {1: 201}
     cluster.router.forwards.peer_lost(REMOTE)
     await run_iterations(cluster)
-    [(_, done)] = cluster.local.polls
-    done(Response(200))
-    assert await polling == Response(200)
+    [(_, respond)] = cluster.local.polls
+    respond(Response(200))
+    assert await poll_task == Response(200)
 
 
 async def test_consume_canceled_before_election_is_not_served() -> None:
     cluster = FakeCluster()
-    polling = asyncio.create_task(cluster.router.consume(Consume("q")))
+    poll_task = asyncio.create_task(cluster.router.consume(Consume("q")))
     await run_iterations(cluster)
-    polling.cancel()
+    poll_task.cancel()
     await run_iterations(cluster)
     cluster.owner, cluster.local.has_lease = LOCAL, True
     await run_iterations(cluster)

@@ -62,14 +62,14 @@ async def idle(
         node.replicator = core = FakeCore()  # type: ignore[assignment]  # partial fake
         node.leaderless_since.clear()
         ticker = asyncio.create_task(node._tick_loop())
-        await next_tick(core)
+        await wait_for_tick(core)
         yield node, core
         ticker.cancel()
         with suppress(asyncio.CancelledError):
             await ticker
 
 
-async def next_tick(core: FakeCore) -> None:
+async def wait_for_tick(core: FakeCore) -> None:
     core.ticked.clear()
     async with asyncio.timeout(20):
         await core.ticked.wait()
@@ -78,21 +78,21 @@ async def next_tick(core: FakeCore) -> None:
 async def test_lost_connection_triggers_ticks(idle: tuple[QueueNode, FakeCore]) -> None:
     node, core = idle
     node.on_down(1)
-    await next_tick(core)
-    await next_tick(core)  # An election needs more than one tick.
+    await wait_for_tick(core)
+    await wait_for_tick(core)  # An election needs more than one tick.
 
 
 async def test_lost_leadership_triggers_tick(idle: tuple[QueueNode, FakeCore]) -> None:
     node, core = idle
     node.apply(Effects(lost=[LeadershipLost(3, 1025, clean=True)]))
-    await next_tick(core)
+    await wait_for_tick(core)
 
 
 async def test_pending_timer_triggers_regular_ticks(idle: tuple[QueueNode, FakeCore]) -> None:
     node, core = idle
     node.schedule_ticks(LeaderWithTimer())  # type: ignore[arg-type]  # partial fake
-    await next_tick(core)
-    await next_tick(core)
+    await wait_for_tick(core)
+    await wait_for_tick(core)
 
 
 async def test_idle_node_stops_ticking(
@@ -102,7 +102,7 @@ async def test_idle_node_stops_ticking(
     monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 150)
     node.on_down(1)
     while node._core_due_ms < monotonic_ms() + 60_000:
-        await next_tick(core)  # Wait until the settling period is over.
-    ticks = core.ticks
+        await wait_for_tick(core)  # Wait until the settling period is over.
+    ticks_before = core.ticks
     await asyncio.sleep(0.3)
-    assert core.ticks == ticks
+    assert core.ticks == ticks_before
