@@ -43,7 +43,7 @@ def auth_headers(token: str) -> bytes:
 
 
 async def test_each_permission_includes_only_lower_ones(served: RecordingServer) -> None:
-    """The requests contain the placeholder token `?`, which the loop replaces with each real one."""
+    """The loop replaces the placeholder token `?` in the requests with each real token."""
     requests = {
         "read": [get(b"/status", auth_headers("?"))],
         "write": [produce("q", auth_headers("?")), get(b"/consume?queue=ready", auth_headers("?"))],

@@ -32,7 +32,7 @@ class FakeClient(QueueClient):
 
 
 async def deliver(client: FakeClient, count: int, receipt: str | None = "r") -> list[Message]:
-    """Simulate a delivery of `count` messages with this delivery receipt, and return the messages."""
+    """Simulate a delivery of `count` messages with this receipt, and return the messages."""
     subscription = Subscription(client, 1, "q", 10, 1000)
     fields = {"queue": "q", "attempt": 1, "receipt": "1.1", "enqueued_at": "", "headers": {}}
     payloads = [{"id": f"m{n}", "body": n, **fields} for n in range(count)]
