@@ -40,7 +40,7 @@ def make_client(cluster: Cluster, root: Path, token: str = TOKEN, **settings) ->
 
 async def test_token_and_policy_commands(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
-        # The command must find the primary.
+        # The replica is listed first, so each command must find the primary by itself.
         urls = ["--url", cluster.url(1), "--url", cluster.url(0)]
         created = await run(
             tmp_path,
@@ -98,7 +98,8 @@ def _check_with_environment(root: Path, urls: str) -> None:
     }
 
     def invoke(*args: str) -> str:
-        with mock.patch.object(process, "program"):  # The command overwrites it.
+        # The command sets `process.program`, which would leak into other tests.
+        with mock.patch.object(process, "program"):
             return CliRunner().invoke(main, args, env=variables).output
 
     assert "reader" in invoke("policy", "list")
@@ -384,7 +385,7 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
         cluster.kill(1)
         promoted = await run(tmp_path, "promote", "--url", cluster.url(0))
         cluster.start(1)
-        if promoted.returncode:  # A 409 is correct if the replica is not in step yet.
+        if promoted.returncode:  # Promotion fails with 409 if the replica has not caught up.
             assert "409" in promoted.stderr
         await asyncio.wait_for(writer_task, 60)
         assert (await store.get("n")).value == 60

@@ -1,4 +1,4 @@
-"""Tests of the HTTP API against one running pair."""
+"""Tests of the HTTP API against one running pair: the primary (node 0) and its replica (node 1)."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ async def admin(cluster: Cluster):
 
 
 async def new_token(cluster: Cluster, admin: HttpClient, **fields: Any) -> tuple[HttpClient, str]:
+    """Create a token, and return a client that uses it and the token's accessor (public ID)."""
     created = await http_request(admin, "POST", "/tokens", fields)
     assert created.status == 200, created.body
     client = cluster.client(0, headers={"Authorization": f"Bearer {created.json['token']}"})
@@ -152,6 +153,7 @@ async def test_large_value_is_accepted_by_all_write_routes(admin: HttpClient) ->
 
 
 async def test_list_page_ends_after_many_deleted_keys(admin: HttpClient) -> None:
+    """A page scans a limited number of keys, so it can be empty and still have a cursor."""
     for batch in range(16):
         keys = [f"~gone/{batch}-{n}" for n in range(128)]
         for op in ({"op": "set", "value": 1}, {"op": "delete"}):

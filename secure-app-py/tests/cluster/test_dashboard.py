@@ -102,7 +102,7 @@ async def test_value_is_hidden_until_revealed(visitor: Visitor, cluster: Pair) -
     await history.get_by_role("button", name="Hide version 1").press("Enter")
     await expect(history.locator("pre")).to_have_count(0)
     await history.get_by_role("button", name="Show version 2").press("Enter")
-    # The number must not be rounded.
+    # The value is too large for a JavaScript number, and the dashboard must not round it.
     await expect(history.locator("pre")).to_have_text(str(2**64 - 1))
     await key_button(page, "wifi/guests").click()
     guests = page.get_by_role("table", name="History of wifi/guests")

@@ -1,7 +1,7 @@
 """Tests of real nodes with a simulated full disk.
 
 A marker file in the data directory controls the simulation. With `nearly_full`, free space is below
-the reserve. With `no_space`, commits fail.
+the reserve, the minimum that a node needs to accept new values. With `no_space`, commits fail.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from testkit.cluster import Cluster, HttpClient, NodeView
 
 pytestmark = pytest.mark.cluster
 
+# Runs a node that sees 1 GiB of free space, or 1 MiB while the `nearly_full` marker exists.
 NODE_SCRIPT = f"""
 import sqlite3, sys
 sys.path.insert(0, {str(MAIN.parent)!r})

@@ -1,4 +1,10 @@
-"""Tests of a real pair under kills, pauses, promotions, disk failures and tampering."""
+"""Tests of a real pair under kills, pauses, promotions, disk failures and tampering.
+
+Node 0 (nodeA) starts as the primary and node 1 (nodeB) as its replica. The pair is "in step" while
+the primary acknowledges only writes that the replica has stored. A write that the primary
+acknowledges alone is "degraded". An anchor is a signed checkpoint of a node's audit log that its
+peer stores.
+"""
 
 from __future__ import annotations
 
@@ -165,7 +171,7 @@ async def test_promotion_hands_over_and_old_primary_follows(tmp_path: Path) -> N
             await eventually(new_primary_replicates)
             assert (await set_value(admin, "a", 3)).status == 421
             assert (await http_get(admin, "/get?key=a")).json["value"] == 2
-        # After a clean shutdown, the peer can be promoted without force.
+        # After the primary shuts down cleanly, its replica can be promoted without force.
         assert await cluster.nodes[1].terminate() == 0
         async with cluster.client(0) as admin:
             promotion = await admin.post("/admin/promote", {})

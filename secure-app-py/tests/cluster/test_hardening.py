@@ -36,6 +36,7 @@ async def send(client: HttpClient, method: str, path: str, body: Any = None) -> 
 
 
 async def last_seq(client: HttpClient) -> int:
+    """Return the sequence number of the last record in the node's replication log."""
     return int((await http_get(client, "/status")).json["last_seq"])
 
 
@@ -174,11 +175,11 @@ async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> 
 
 
 async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
-    """A disconnection does not roll back a write. It is decided, readable and audited."""
+    """A write still commits, becomes readable and is audited after its client disconnects."""
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         await set_value(admin, "k", "before")
         before = await last_seq(admin)
-        cluster.pause(1)  # The write can start, but cannot be decided.
+        cluster.pause(1)  # The write cannot commit while it waits for the paused replica.
         host, port = cluster.views[0].bind().split(":")
         _, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
         body = b'{"key":"k","value":"after"}'

@@ -76,6 +76,7 @@ async def run_client(cluster: Cluster, history: History, name: str, deadline: fl
 
 
 async def inject_faults(cluster: Cluster, deadline: float) -> None:
+    """Inject one fault at a time until the deadline, and let both nodes recover after each."""
     rng = random.Random(5)
     kinds = [
         "kill primary",

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.cluster
 
 
 async def test_promotion_works_with_wildcard_addresses(tmp_path: Path) -> None:
-    """A node on `0.0.0.0` does not know its own address, so its peer must observe it."""
+    """A node on `0.0.0.0` does not know its own address, so its peer uses the connection's."""
     created = run_command(tmp_path, "token", "bootstrap", "tokens.json")
     for args in (["cert"], ["key", "make", "m.key"]):
         run_command(tmp_path, *args)
@@ -44,7 +44,7 @@ async def test_promotion_works_with_wildcard_addresses(tmp_path: Path) -> None:
         assert " WARNING " in line
         assert "Connection refused" in line
 
-        # The audit entry is written with a delay.
+        # `doctor` reads the audit log, where the entry appears after a delay, so poll for it.
         async def doctor_reports_disconnection() -> bool:
             args = ["--id", "nodeB", "--master_key_file", "m.key"]
             return "Connection refused" in run_command(tmp_path, "doctor", *args).stdout

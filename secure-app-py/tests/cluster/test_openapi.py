@@ -61,7 +61,10 @@ def get_blocking(pair: Cluster, path: str) -> Any:
 
 
 def count_client_records(pair: Cluster) -> int:
-    """Count the records that clients have caused, excluding those of the expiry sweeper."""
+    """Count the replication log records that clients have caused, according to the audit log.
+
+    Records that the node writes by itself to remove expired values are excluded.
+    """
     log = (pair.root / "data" / "nodeA" / "audit" / "audit.log").read_bytes()
     lines = [line for line in log.splitlines() if b'"record":' in line]
     return sum(not line.startswith(b'{"action":"expire"') for line in lines)

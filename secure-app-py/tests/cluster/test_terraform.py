@@ -1,4 +1,4 @@
-"""Terraform's `http` backend against a running pair of nodes."""
+"""Tests of Terraform's `http` backend against a running pair of nodes."""
 
 import base64
 import json
@@ -20,6 +20,7 @@ STATE = {"version": 4, "serial": 1, "lineage": "a", "resources": []}
 
 
 def lock_document(lock_id):
+    """Return the JSON body that Terraform sends to lock or unlock a state."""
     return {"ID": lock_id, "Operation": "OperationTypePlan", "Version": "1.11.4", "Path": ""}
 
 

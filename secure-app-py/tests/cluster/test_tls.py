@@ -27,6 +27,7 @@ def fetch_certificate(host: str, port: int) -> bytes:
 
 
 def der(path: Path) -> bytes:
+    """Read a PEM certificate file and return the certificate in DER format."""
     return ssl.PEM_cert_to_DER_cert(path.read_text())
 
 

@@ -1,4 +1,8 @@
-"""Tests of the lifecycle and permissions of tokens, and of the streams that they open."""
+"""Tests of the lifecycle and permissions of tokens, and of the streams that they open.
+
+A token's accessor is its public ID. A child token is one that was created with another token, its
+parent. Node 0 is the primary and node 1 is the replica.
+"""
 
 from __future__ import annotations
 

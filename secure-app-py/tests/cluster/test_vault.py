@@ -1,4 +1,4 @@
-"""The Vault API of a running pair of nodes, tested with hvac and with raw HTTP requests."""
+"""Tests of the Vault API of a running pair of nodes, with hvac and with raw HTTP requests."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def client(pair: Cluster, index: int = 0, token: str = ADMIN) -> Any:
+    """Return an hvac client for the primary (index 0) or the replica (index 1)."""
     return hvac.Client(pair.url(index), token, verify=str(pair.root / "server.crt"))
 
 

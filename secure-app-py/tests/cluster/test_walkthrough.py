@@ -25,6 +25,7 @@ pytestmark = pytest.mark.cluster
 
 
 async def run_walkthrough(cluster: Cluster) -> None:
+    """Send the README's four requests: an anonymous read, a denied write, a write and a read."""
     async with (
         HttpClient.from_url(cluster.url(0)) as anonymous,
         cluster.client(0, headers=USER) as user,
@@ -86,7 +87,8 @@ async def test_rejections_follow_rfc_6750_and_have_security_headers(tmp_path: Pa
         )
         assert isinstance(two_headers, Reply)
         assert two_headers.status == 400
-        # The checks run in the order 401, 400, 403, 421.
+        # The node checks the token (401), then the body (400), then the permission (403), and
+        # finally whether it is the primary (421).
         bad = b'{"key":5}'
         assert (await client.request("POST", "/set", body=bad)).status == 401
         assert (await client.request("POST", "/set", body=bad, headers=USER)).status == 400

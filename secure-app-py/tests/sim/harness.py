@@ -1,6 +1,10 @@
 """Simulation scenarios for the replication state machine.
 
-Replay one with `make sim SERVICE=secure SEED=7`.
+Node A starts as the primary and node B as its replica. In strict mode, the primary acknowledges a
+write only when both nodes have stored it. In available mode, it may acknowledge writes alone while
+the replica is unreachable.
+
+Replay a scenario with `make sim SERVICE=secure SEED=7`.
 """
 
 from __future__ import annotations
@@ -77,6 +81,7 @@ class WipedPrimaryHarness(PairHarness):
         self.world.spawn(self.operator())
 
     async def operator(self) -> None:
+        """Wipe A's disk, then promote B by force and wipe A again so that it joins B."""
         world = self.world
         await world.sleep_ms(world.rng.uniform(300, 3_000))
         self.has_forced_promotion = True  # Writes that only A had are lost with its disk.

@@ -80,6 +80,7 @@ class Simulation:
                 await asyncio.sleep(self.rng.choice((0.0, 0.01, 0.3)))
 
     async def record(self, name: str, kind: str, key: str, value: str, store: SecureClient) -> None:
+        """Run one operation, sometimes with a short timeout, and record its outcome."""
         argument: Any = None if kind in ("read", "delete") else value
         if kind == "cas":
             argument = {"expected_version": await self.current_version(store, key), "value": value}
@@ -99,12 +100,14 @@ class Simulation:
                 self.history.unknown(operation, info=str(e))
 
     async def current_version(self, store: SecureClient, key: str) -> int:
+        """Return the key's version, or 0 if the key is missing or the store is unavailable."""
         try:
             return (await store.get(key)).version
         except (NotFound, Unavailable):
             return 0
 
     async def perform(self, store: SecureClient, operation: Operation) -> None:
+        """Send the operation to the store, and record a definite result in the history."""
         history, key = self.history, operation.key
         match operation.kind:
             case "read":
@@ -159,6 +162,7 @@ class Simulation:
         self.loop.call_later(self.rng.choice((0.3, 1, 7)), process.resume)
 
     def heal(self) -> None:
+        """End all network faults and pauses. Random faults in request handling continue."""
         net = self.loop.net
         net.reset_probability, self.pair.fault_rate = 0.0, 0.06
         net.refusing.clear()
@@ -292,6 +296,8 @@ def test_closed_or_forked_client_fails_immediately(monkeypatch: pytest.MonkeyPat
 
 
 def test_rejection_after_unanswered_attempt_is_not_definite() -> None:
+    """An error is definite only if no attempt can have applied the write."""
+
     async def play(pair: Any, loop: StreamLoop) -> None:
         responses = [
             fake_pair.json_response(502, {"error": "Bad gateway"}),

@@ -1,5 +1,8 @@
 """Simulation tests of the pair under crashes, pauses, partitions, power failures and promotions.
 
+`harness.py` defines the scenarios, whose harnesses check the safety properties. Each test here also
+requires that certain events occurred, so that a run cannot pass without reaching them.
+
 Set SIM_SEEDS=2000 for a longer run. A failure prints its seed.
 """
 

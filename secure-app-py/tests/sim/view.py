@@ -13,6 +13,7 @@ LEGEND = (
 
 
 def node_row(node: Any) -> Row:
+    """Return the table row that shows a node's role, epoch and log positions."""
     state = node.state
     durable = state.durable
     in_step = durable.in_step if state.is_primary else durable.confirmed_in_step
@@ -27,6 +28,7 @@ def node_row(node: Any) -> Row:
 
 
 def message(source: str, target: str, sent: Any) -> Message:
+    """Describe a simulated packet for display."""
     sent = getattr(sent, "message", sent)  # Unwrap a stream segment.
     detail = format_fields(sent, "connection", "records", "rows", "cluster_id")
     if records := getattr(sent, "records", ()):

@@ -27,13 +27,13 @@ DEADLINE_S = 20.0 * TIMEOUT_SCALE
 
 
 class Pair(Cluster):
-    """A cluster of two nodes that counts as started only when the replica is in step.
+    """A cluster of two nodes that counts as started only when the replica has caught up.
 
     Otherwise a slow start of the replica would make a test run against a single primary.
     """
 
     async def start_all(self, timeout_s: float = DEADLINE_S) -> None:
-        """Start both nodes and wait until the replica is in step."""
+        """Start both nodes and wait until the replica has caught up."""
         await super().start_all(timeout_s)
         await self.wait_linked()
 
@@ -52,7 +52,8 @@ class Pair(Cluster):
     async def wait_unlinked(self, index: int = 0) -> None:
         """Wait until a node has noticed that its peer is gone.
 
-        A write that arrives earlier is started, so its outcome is unknown instead of rejected.
+        Until then, the node accepts writes and tries to replicate them, so a client gets an unknown
+        outcome instead of a definite rejection.
         """
         await eventually(lambda: self._link_is(index, "down"))
 

@@ -36,7 +36,7 @@ BAD_REDIRECTS = [
 
 
 class FakeStore:
-    """The decided state of the pair, and the index of its primary. Implements `plan.HeadView`."""
+    """The committed state of the pair, and the index of its primary. Implements `plan.HeadView`."""
 
     def __init__(self) -> None:
         self.primary = 0
@@ -52,6 +52,7 @@ class FakeStore:
         return self.responses.get(scope_hash)
 
     def write(self, write: plan.Write, now_ms: int) -> plan.WritePlan:
+        """Plan a write, apply its changes immediately, and return the plan."""
         planned = plan.plan(write, self, now_ms)
         for change in planned.changes:
             if isinstance(change, CacheResponse):
@@ -64,6 +65,7 @@ class FakeStore:
         return planned
 
     def read(self, key: str, now_ms: int) -> tuple[int, bytes] | None:
+        """Return the key's current version number and JSON value, or None if it has no value."""
         state = self.states.get(key)
         version = state.current(now_ms) if state is not None else 0
         return (version, self.values[key, version]) if version else None
@@ -106,6 +108,7 @@ class FakePair:
         self.nodes[index] = self._start(index)
 
     def promote(self) -> None:
+        """Swap the roles of the primary and the replica."""
         self._replica_store = self.store
         self.store.primary = 1 - self.store.primary
 
@@ -188,6 +191,7 @@ def _parse_write(request: web.BaseRequest, raw: bytes) -> plan.Write:
 
 
 def json_response(status: int, body: dict[str, Any], version: int = 0) -> web.Response:
+    """Build a JSON response. A nonzero `version` is sent as the ETag."""
     headers = {"ETag": f'"{version}"'} if version else {}
     return web.Response(
         status=status,

@@ -1,7 +1,10 @@
 """One node of the simulated pair.
 
-It surrounds the real state machine with simplified versions of `node/engine.py`,
+The node surrounds the real state machine with simplified versions of `node/engine.py`,
 `storage/writer.py` and `transport/link.py`. The simulated disk loses unsynced data in a crash.
+
+A log record is "decided" once it is committed and visible to reads. A "link" is the number by which
+the state machine identifies a connection.
 """
 
 from __future__ import annotations
@@ -66,6 +69,7 @@ class SimNode:
     # Lifecycle
 
     def start(self, disk: Disk) -> None:
+        """Recover the state from the disk and start the timers."""
         self.disk = disk
         applied: Position = disk.get("applied", ORIGIN)
         log: list[Record] = [r for r in disk.log() if r.seq > applied.seq]
@@ -111,6 +115,10 @@ class SimNode:
             self.dial()
 
     def on_sync_done(self, token: int) -> None:
+        """Finish a transaction.
+
+        `token` is the number of its last operation, or 0 if it had none.
+        """
         self.committing = False
         if self.to_commit:
             self.commit()
@@ -139,6 +147,7 @@ class SimNode:
         self.host.send(self.host.peers[0], Syn(connection))
 
     def on_message(self, source: str, packet: Any) -> None:
+        """Handle a packet. A Syn is a request if the peer opened the connection, else a reply."""
         match packet:
             case Syn(connection) if connection[0] != self.host.name:
                 if not any(s.connection == connection for s in self.streams.values()):
@@ -161,6 +170,7 @@ class SimNode:
                         self.drop_stream(stream)
 
     def receive_segment(self, source: str, connection: Any, number: int, message: Message) -> None:
+        """Buffer a segment, and deliver all messages that are now in order."""
         stream = next((s for s in self.streams.values() if s.connection == connection), None)
         if stream is None:
             self.host.send(source, Reset(connection))
@@ -196,10 +206,12 @@ class SimNode:
     # The state machine
 
     def feed(self, event: Event) -> None:
+        """Queue an event for the state machine and process the queue."""
         self.events.append(event)
         self.drain()
 
     def drain(self) -> None:
+        """Process the queued events, unless a call further up the stack is already doing so."""
         if self.stepping:
             return
         self.stepping = True
@@ -208,6 +220,7 @@ class SimNode:
         self.stepping = False
 
     def run(self, effects: Effects) -> None:
+        """Carry out the effects that the state machine returned."""
         self.persist(effects)
         for link, message in effects.send:
             stream = self.streams.get(link)
@@ -282,6 +295,7 @@ class SimNode:
         self.disk.sync(ops[-1].number if ops else 0)
 
     def install(self, begin: SnapshotBegin, saved: DurableState) -> None:
+        """Replace the node's data with the staged snapshot, keeping a copy if it has diverged."""
         if begin.set_aside:
             payloads = (*self.disk.get("tables", ()), *(r.payload for r in self.disk.log()))
             self.disk.put("quarantine", self.disk.get("quarantine", ()) + payloads)
@@ -307,12 +321,14 @@ class SimNode:
             self.disk.drop_prefix(trimmable)
 
     def make_visible(self, seq: int) -> None:
+        """Mark the records up to `seq` as decided, and queue them to be applied."""
         while self.undecided and self.undecided[0].seq <= seq:
             record = self.undecided.pop(0)
             self.to_apply.append(record)
             self.harness.on_visible(self, record)
 
     def read_log(self, after_seq: int, up_to_seq: int) -> tuple[Record, ...] | None:
+        """Return the durable records in a range, or None if the log no longer has its start."""
         durable = self.state.durable_seq
         log = [r for r in self.disk.log() if after_seq < r.seq <= min(up_to_seq, durable)]
         if not log:
@@ -320,6 +336,7 @@ class SimNode:
         return tuple(log) if log[0].seq == after_seq + 1 else None
 
     def position(self, seq: int) -> Position | None:
+        """Return the position of record `seq`, or None if this node does not have it."""
         if seq == 0:
             return ORIGIN
         applied: Position = self.disk.get("applied", ORIGIN)
@@ -348,6 +365,10 @@ class SimNode:
     # Interface for the harness
 
     def submit(self, payload: bytes, reply: Any) -> None:
+        """Start a write. `reply` is resolved with (outcome, degraded).
+
+        `degraded` is None unless the outcome is "ok". It is true if the replica lacks the write.
+        """
         self.request_count += 1
         self.pending_writes[self.request_count] = (payload, reply)
         self.feed(WritesArrived((self.request_count,), self.host.now_ms()))

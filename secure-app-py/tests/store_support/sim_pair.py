@@ -1,4 +1,9 @@
-"""The workload and the safety checks of the simulated pair."""
+"""The workload and the safety checks of the simulated pair.
+
+A write is "degraded" if the primary acknowledged it alone, without the replica. A forced promotion
+may lose such writes. The old primary must then keep them in its quarantine, a copy of the data that
+it had to discard.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ class PairHarness(Harness[SimNode]):
         self.nodes_with_replica_flag = {"A"}  # The nodes that are started with --replica.
         self.has_forced_promotion = False
         self.newest_epoch = 0
-        self.read_seq = 0
+        self.read_seq = 0  # The highest sequence number that a primary has made readable.
 
     def build(self, host: Host) -> SimNode:
         return SimNode(host, self)
@@ -65,6 +70,7 @@ class PairHarness(Harness[SimNode]):
         node.host.cover("reset")
 
     def on_acknowledged(self, node: SimNode, payload: bytes, decided: Any) -> None:
+        """Record an acknowledged write, and check that the node was allowed to acknowledge it."""
         state = node.state
         self.acknowledged_writes.append(
             (payload, state.desired.epoch, decided.seq, decided.degraded)
@@ -95,6 +101,7 @@ class PairHarness(Harness[SimNode]):
             self.world.spawn(self.run_promotions())
 
     def check(self, name: str) -> None:
+        """Check the invariants of the named node and of the pair."""
         states = {n: node.state for n, node in self.world.nodes.items() if hasattr(node, "state")}
         if name in states:
             check_node(states[name])
@@ -104,7 +111,7 @@ class PairHarness(Harness[SimNode]):
             self.check_reads(states[name])
 
     def check_reads(self, state: PairState) -> None:
-        """Check that reads at the newest primary never go back, even across restarts."""
+        """Check that reads at the newest primary never return older data, even across restarts."""
         if not state.is_primary or state.has_unconfirmed_tail():
             return
         self.newest_epoch = max(self.newest_epoch, state.durable.epoch)
@@ -146,6 +153,7 @@ class PairHarness(Harness[SimNode]):
                 world.coverage.hit("promoted" if response.ok else "promotion_refused")
 
     def finish(self) -> None:
+        """Check that the nodes have converged, and account for every acknowledged write."""
         nodes = self.world.nodes
         states = {name: node.state for name, node in nodes.items()}
         primaries = [n for n in nodes.values() if n.state.is_primary]

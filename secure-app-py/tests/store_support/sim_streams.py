@@ -1,4 +1,8 @@
-"""TCP-like ordered streams over the simulated network, which may reorder packets."""
+"""TCP-like ordered streams over the simulated network, which may reorder packets.
+
+A connection is identified by a tuple of three values from the node that opened it: its name, its
+incarnation (a random number chosen at startup) and its link number (a local connection counter).
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Tests that the fast path and the aiohttp path produce the same responses and audit entries.
 
-The tests use real loopback connections without TLS. Only the node is a stub.
+The fast path answers simple `GET /get` requests directly, without aiohttp. The tests use real
+loopback connections without TLS. Only the node is a stub.
 """
 
 from __future__ import annotations
@@ -29,6 +30,11 @@ AIOHTTP_ONLY_HEADER = "Cookie: a=b\r\n"
 
 
 class StubAudit:
+    """An in-memory audit log.
+
+    Each item of `lines` is (action, addr, outcome, request_id, status, who, key).
+    """
+
     def __init__(self) -> None:
         self.lines: list[tuple[Any, ...]] = []
         self.failure: str | None = None
@@ -184,6 +190,7 @@ async def test_both_paths_give_same_response_and_audit_entry() -> None:
         assert server.service.metrics.request_ms.count == 8
 
 
+# Pairs of a request head and the expected status.
 CASES = [
     ("GET /get?key=a HTTP/1.1\r\nHost: x\r\n", 401),
     (GET.replace("good", "bad"), 401),
