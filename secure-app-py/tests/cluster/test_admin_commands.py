@@ -301,8 +301,8 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
             await store.set("kept", "after")
             await store.revoke_token(token.accessor)
         await cluster.terminate_all()
-        master = tmp_path / "a.key"
-        shutil.copy2(tmp_path / "data" / "nodeA" / "master.key", master)
+        master_key_path = tmp_path / "a.key"
+        shutil.copy2(tmp_path / "data" / "nodeA" / "master.key", master_key_path)
         flags = ["--id", "nodeA", "--from", "b1", "--master_key_file", "a.key"]
         assert (await run(tmp_path, "restore", *flags)).returncode == 1, (
             "restore must not overwrite data"
@@ -320,15 +320,15 @@ async def test_restored_backup_is_a_new_cluster(tmp_path: Path) -> None:
         assert checked.returncode == 0, checked.stderr
         restored = await run(tmp_path, "restore", *flags)
         assert restored.returncode == 0, restored.stderr
-        shutil.copy2(master, tmp_path / "data" / "nodeA" / "master.key")
+        shutil.copy2(master_key_path, tmp_path / "data" / "nodeA" / "master.key")
         # The old replica and the restored primary reject each other.
         cluster.start(0)
         cluster.start(1)
         await cluster.nodes[0].wait_log("Replica belongs to another cluster")
         async with cluster.client(0) as admin:
             assert (await http_get(admin, "/get?key=kept")).json["value"] == "before"
-            audit = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
-            await eventually(lambda: _evaluate(lambda: "restored" in audit.read_text()))
+            audit_path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
+            await eventually(lambda: _evaluate(lambda: "restored" in audit_path.read_text()))
         async with cluster.client(1) as old_replica:
             assert (await http_get(old_replica, "/get?key=kept")).json["value"] == "after"
         # An empty node can join, even though nothing has been written since the restore.
@@ -358,14 +358,14 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
         make_pair(tmp_path, "--replication=strict") as cluster,
         make_client(cluster, tmp_path, persist_s=40) as store,
     ):
-        seen: list[int] = []
+        watched_values: list[int] = []
 
-        async def listen() -> None:
+        async def record_changes() -> None:
             async for change in store.watch("n"):
                 if change.kind == "set":
-                    seen.append(change.value)
+                    watched_values.append(change.value)
 
-        watch_task = asyncio.create_task(listen())
+        watch_task = asyncio.create_task(record_changes())
         acknowledged = 0
 
         async def increment() -> None:
@@ -379,8 +379,8 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
 
         writer_task = asyncio.create_task(increment())
         await eventually(lambda: _evaluate(lambda: acknowledged >= 15))
-        handed_over = await run(tmp_path, "promote", "--url", cluster.url(1))
-        assert handed_over.returncode == 0, handed_over.stderr
+        handover = await run(tmp_path, "promote", "--url", cluster.url(1))
+        assert handover.returncode == 0, handover.stderr
         await eventually(lambda: _evaluate(lambda: acknowledged >= 30))
         cluster.kill(1)
         promoted = await run(tmp_path, "promote", "--url", cluster.url(0))
@@ -390,9 +390,9 @@ async def test_client_follows_primary_through_promotion_and_kill(tmp_path: Path)
         await asyncio.wait_for(writer_task, 60)
         assert (await store.get("n")).value == 60
         assert len(await store.history("n")) == 20
-        await eventually(lambda: _evaluate(lambda: seen[-1:] == [60]))
+        await eventually(lambda: _evaluate(lambda: watched_values[-1:] == [60]))
         watch_task.cancel()
-        assert seen == sorted(set(seen)), "events must be ordered and unique"
+        assert watched_values == sorted(set(watched_values)), "events must be ordered and unique"
 
 
 async def _evaluate(predicate) -> bool:

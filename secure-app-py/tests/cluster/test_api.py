@@ -79,11 +79,11 @@ async def test_number_text_is_preserved(cluster: Cluster, admin: HttpClient, zer
 
 async def test_body_encodings_and_json_errors(admin: HttpClient) -> None:
     text = '{"key":"café","value":"é"}'
-    latin = {"Content-Type": "application/json; charset=iso-8859-1"}
+    latin1_headers = {"Content-Type": "application/json; charset=iso-8859-1"}
     for body, headers in (
         (b"\xef\xbb\xbf" + text.encode(), {}),
         (text.encode("utf-16"), {}),
-        (text.encode("latin-1"), latin),
+        (text.encode("latin-1"), latin1_headers),
     ):
         result = await admin.request("POST", "/set", body=body, headers=headers)
         assert (result.status, result.json["key"], result.json["value"]) == (200, "café", "é")
@@ -162,9 +162,9 @@ async def test_list_page_ends_after_many_deleted_keys(admin: HttpClient) -> None
             )
             assert result.status == 200
     await set_value(admin, "~gone/last", 1)
-    first = (await http_get(admin, "/list?prefix=~gone/")).json
-    rest = (await http_get(admin, f"/list?prefix=~gone/&after={first['next']}")).json
-    assert (first["keys"], rest["keys"]) == ([], ["~gone/last"])
+    first_page = (await http_get(admin, "/list?prefix=~gone/")).json
+    second_page = (await http_get(admin, f"/list?prefix=~gone/&after={first_page['next']}")).json
+    assert (first_page["keys"], second_page["keys"]) == ([], ["~gone/last"])
 
 
 async def test_depth_limit_ignores_brackets_in_strings(admin: HttpClient) -> None:
@@ -185,8 +185,8 @@ async def test_versions_deletes_and_history(admin: HttpClient) -> None:
         "status": "ok",
         "key": "v",
     }
-    gone = await http_get(admin, "/get?key=v")
-    assert (gone.status, gone.body) == (404, b'{"error":"Key not found"}')
+    after_delete = await http_get(admin, "/get?key=v")
+    assert (after_delete.status, after_delete.body) == (404, b'{"error":"Key not found"}')
     assert (await http_request(admin, "POST", "/delete", {"key": "v"})).status == 404
     assert (await http_request(admin, "POST", "/undelete", {"key": "v"})).status == 200
     assert (await http_get(admin, "/get?key=v")).json["value"] == 2
@@ -265,14 +265,16 @@ async def test_expired_value_is_destroyed_on_both_disks(
     for index in (0, 1):
         async with cluster.client(index) as client:
             versions = (await http_get(client, "/history?key=over")).json["versions"]
-            assert [v["destroyed"] for v in versions] == [True, False]
+            assert [version["destroyed"] for version in versions] == [True, False]
             assert (await http_get(client, "/get?key=over")).json["value"] == "v2"
             assert (await http_get(client, "/get?key=over&version=1")).status == 404
             assert (await http_get(client, "/get?key=kept")).json["value"] == 1
     assert (await http_get(admin, "/metrics")).json["values_expired"] >= 1
     entries = (await http_get(admin, "/audit?limit=1000")).json["entries"]
-    reported = [e for e in entries if e["action"] == "expire" and "over" in e["key"].split()]
-    assert [(e["who"], e["outcome"], e["record"] > 0) for e in reported] == [
+    expiry_entries = [
+        entry for entry in entries if entry["action"] == "expire" and "over" in entry["key"].split()
+    ]
+    assert [(entry["who"], entry["outcome"], entry["record"] > 0) for entry in expiry_entries] == [
         ("node:nodeA", "allowed", True)
     ]
 
@@ -337,16 +339,16 @@ async def test_token_paging_is_stable_under_revocation(admin: HttpClient) -> Non
         await http_request(admin, "POST", "/tokens", {"roles": ["user"], "name": "paged"})
     all_tokens = (await http_get(admin, "/tokens")).json["tokens"]
     assert (await http_get(admin, "/tokens?limit=1")).json["total"] == len(all_tokens)
-    seen, after = [], ""
+    listed_accessors, after = [], ""
     while after is not None:
         page = (await http_get(admin, f"/tokens?limit=2&after={after}")).json
         assert len(page["tokens"]) <= 2
-        seen += [token["accessor"] for token in page["tokens"]]
+        listed_accessors += [token["accessor"] for token in page["tokens"]]
         for token in page["tokens"]:
             if token["name"] == "paged":
                 await http_request(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
         after = page["next"]
-    assert seen == sorted(token["accessor"] for token in all_tokens)
+    assert listed_accessors == sorted(token["accessor"] for token in all_tokens)
     assert (await http_get(admin, "/tokens?limit=0")).json["field"] == "limit"
 
 
@@ -362,13 +364,13 @@ async def test_token_revocation_cascades_and_uses_are_counted(
         assert (await http_get(child, "/list")).status == 200
         revoked = await http_request(admin, "DELETE", "/tokens", {"accessor": accessor})
         assert revoked.status == 200
-        unknown = await http_get(parent, "/list")
-        assert unknown.status == 401
+        revoked_reply = await http_get(parent, "/list")
+        assert revoked_reply.status == 401
         for index in (0, 1):
             async with cluster.client(
                 index, headers={"Authorization": "Bearer never"}
             ) as unknown_client:
-                assert (await http_get(unknown_client, "/list")).body == unknown.body
+                assert (await http_get(unknown_client, "/list")).body == revoked_reply.body
         assert (await http_get(child, "/list")).status == 401
     assert (await http_request(admin, "DELETE", "/tokens", {"accessor": accessor})).status == 404
     limited_client, _ = await new_token(cluster, admin, roles=["user"], uses=2)
@@ -380,13 +382,13 @@ async def test_token_revocation_cascades_and_uses_are_counted(
 async def test_idempotency_key_deduplicates_writes(admin: HttpClient) -> None:
     body = {"key": "idem", "value": 1}
     first = await http_request(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
-    again = await http_request(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
-    assert (again.status, again.body, again.headers["etag"]) == (200, first.body, '"1"')
-    assert again.headers["idempotent-replay"] == "true"
-    other = await http_request(
+    retry = await http_request(admin, "POST", "/set", body, **{"Idempotency-Key": "k1"})
+    assert (retry.status, retry.body, retry.headers["etag"]) == (200, first.body, '"1"')
+    assert retry.headers["idempotent-replay"] == "true"
+    different_body_reply = await http_request(
         admin, "POST", "/set", {"key": "idem", "value": 2}, **{"Idempotency-Key": "k1"}
     )
-    assert other.status == 422
+    assert different_body_reply.status == 422
     assert len((await http_get(admin, "/history?key=idem")).json["versions"]) == 1
 
 
@@ -418,23 +420,23 @@ async def test_watch_is_filtered_and_ends_on_revocation(
         await set_value(admin, "w/no", 1)
         await set_value(admin, "other", 1)
         await set_value(admin, "w/yes", [1])
-        seen = await reader.readuntil(b"}\n\n")
-        assert b'data: {"key":"w/yes","version":1,"value":[1]}' in seen
+        first_event = await reader.readuntil(b"}\n\n")
+        assert b'data: {"key":"w/yes","version":1,"value":[1]}' in first_event
         await http_request(admin, "DELETE", "/tokens", {"accessor": created["accessor"]})
         async with asyncio.timeout(10):  # Shorter than the keep-alive interval.
-            rest = await reader.read()
-        assert b"event: end" in rest
+            remaining_events = await reader.read()
+        assert b"event: end" in remaining_events
     writer.close()
 
 
 async def test_policies_are_validated_and_replicated(cluster, admin) -> None:
-    bad: list[list[dict[str, Any]]] = [
+    invalid_rule_sets: list[list[dict[str, Any]]] = [
         [{"pattern": "a*", "verbs": ["read"]}],
         [{"pattern": "a", "verbs": ["fly"]}],
         [{"pattern": "a/../b", "verbs": ["read"]}],
         [{"pattern": "a", "verbs": []}],
     ]
-    for rules in bad:
+    for rules in invalid_rule_sets:
         assert (await http_request(admin, "PUT", "/policies/x", {"rules": rules})).status == 400
     assert (await http_request(admin, "PUT", "/policies/Root", {"rules": []})).status == 400
     assert (await http_get(admin, "/policies/none")).status == 404

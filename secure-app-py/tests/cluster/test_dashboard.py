@@ -75,19 +75,19 @@ async def test_both_nodes_show_replication_status(visitor: Visitor, cluster: Pai
     visitor.expect_error("net::ERR_")
     primary = await open_dashboard(visitor, cluster, 0, ADMIN_TOKEN)
     replica = await open_dashboard(visitor, cluster, 1, USER_TOKEN, dark=True, phone=True)
-    record = (await request_json(cluster, "GET", "/status"))["last_seq"]
+    last_seq = (await request_json(cluster, "GET", "/status"))["last_seq"]
     for page in (primary, replica):
         section = page.get_by_role("region", name="Replication")
         for text in ("nodeA primary", "nodeB replica", "in step"):
             await expect(section).to_contain_text(text)
-        await expect(section.get_by_text(f"record {record}")).to_have_count(2)
+        await expect(section.get_by_text(f"record {last_seq}")).to_have_count(2)
     assert await replica.evaluate("document.documentElement.scrollWidth") == PHONE_VIEWPORT[0]
-    state = replica.get_by_role("banner").get_by_role("status")
+    connection_status = replica.get_by_role("banner").get_by_role("status")
     cluster.kill(1)
-    await expect(state).to_contain_text("Connection lost")
+    await expect(connection_status).to_contain_text("Connection lost")
     await expect(primary.get_by_text("last contact")).to_be_visible()
     await cluster.start_all()
-    await expect(state).to_have_text("Live")
+    await expect(connection_status).to_have_text("Live")
     await expect(primary.get_by_role("region", name="Replication")).to_contain_text("in step")
 
 
@@ -146,11 +146,11 @@ async def test_permissions_table_shows_rules(visitor: Visitor, cluster: Pair) ->
     page = await open_dashboard(visitor, cluster, 1, ADMIN_TOKEN)
     await request_json(cluster, "PUT", "/policies/bookkeeper", {"rules": rules})
     permissions = page.get_by_role("table", name="Permissions")
-    first = permissions.get_by_role("row").filter(has_text="bookkeeper")
-    await expect(first.get_by_role("img")).to_have_count(2)
-    await expect(first.get_by_role("img", name="allow write")).to_be_visible()
-    closed = permissions.get_by_role("row").filter(has_text="books/closed")
-    await expect(closed.get_by_role("img", name="deny write")).to_be_visible()
+    allow_row = permissions.get_by_role("row").filter(has_text="bookkeeper")
+    await expect(allow_row.get_by_role("img")).to_have_count(2)
+    await expect(allow_row.get_by_role("img", name="allow write")).to_be_visible()
+    deny_row = permissions.get_by_role("row").filter(has_text="books/closed")
+    await expect(deny_row.get_by_role("img", name="deny write")).to_be_visible()
 
 
 async def test_audit_log_is_live_and_searchable(visitor: Visitor, cluster: Pair) -> None:
@@ -158,20 +158,23 @@ async def test_audit_log_is_live_and_searchable(visitor: Visitor, cluster: Pair)
     async with cluster.client(1) as client:
         assert (await http_request(client, "GET", "/get?key=nobody/has/it")).status == 404
     log = page.get_by_role("table", name="Audit log")
-    line = log.get_by_role("row").filter(has_text="nobody/has/it")
-    await expect(line).to_contain_text("failed (404)nodeB")
+    entry_row = log.get_by_role("row").filter(has_text="nobody/has/it")
+    await expect(entry_row).to_contain_text("failed (404)nodeB")
     search = page.get_by_role("searchbox", name="Search the audit log")
     await search.fill("pair.started")
     await page.get_by_role("button", name="Search the whole log").click()
     await expect(page.get_by_text("The whole log has been searched.")).to_be_visible()
     for node in ("nodeA", "nodeB"):
-        started = log.get_by_role("row").filter(has_text=f"system{node}").first
-        await expect(started).to_contain_text("demo tokens on")
+        startup_row = log.get_by_role("row").filter(has_text=f"system{node}").first
+        await expect(startup_row).to_contain_text("demo tokens on")
 
 
 async def test_key_list_is_limited_and_filtered_by_prefix(visitor: Visitor, cluster: Pair) -> None:
-    for first in range(0, 10_000, 125):
-        ops = [{"op": "set", "key": f"many/{n:04}", "value": n} for n in range(first, first + 125)]
+    for batch_start in range(0, 10_000, 125):
+        ops = [
+            {"op": "set", "key": f"many/{n:04}", "value": n}
+            for n in range(batch_start, batch_start + 125)
+        ]
         await request_json(cluster, "POST", "/txn", {"ops": ops})
     page = await open_dashboard(visitor, cluster, 1, USER_TOKEN)
     await expect(key_button(page, "many/0099")).to_be_visible()

@@ -48,8 +48,8 @@ async def test_acknowledged_writes_survive_killing_both_nodes(tmp_path: Path) ->
                 assert (await set_value(admin, f"k{i}", {"n": i})).status == 200
             created = await admin.post("/tokens", {"roles": ["user"], "name": "reader"})
             assert isinstance(created, Reply)
-            put = {"rules": [{"pattern": "k1", "verbs": ["read"]}]}
-            body = json_body(put)
+            policy = {"rules": [{"pattern": "k1", "verbs": ["read"]}]}
+            body = json_body(policy)
             assert (await admin.request("PUT", "/policies/narrow", body=body)).status == 200
         cluster.power_cut()
         await cluster.start_all()
@@ -61,8 +61,8 @@ async def test_acknowledged_writes_survive_killing_both_nodes(tmp_path: Path) ->
                     assert (reply.status, reply.json["value"]) == (200, {"n": i})
                 assert (await http_get(reader, "/tokens")).status == 403
             async with cluster.client(index) as admin:
-                actual = await http_get(admin, "/policies/narrow")
-                assert actual.json["rules"][0]["pattern"] == "k1"
+                policy_reply = await http_get(admin, "/policies/narrow")
+                assert policy_reply.json["rules"][0]["pattern"] == "k1"
         for name in ("nodeA", "nodeB"):
             assert run_command(tmp_path, "audit", "verify", "--id", name).returncode == 0
             doctor_result = run_command(tmp_path, "doctor", "--id", name)
@@ -242,12 +242,12 @@ async def test_rolled_back_database_is_rejected_at_start(tmp_path: Path) -> None
         async with cluster.client(0) as admin:
             assert (await set_value(admin, "k", "old")).status == 200
         assert await cluster.terminate_all() == [0]
-        older = {path: path.read_bytes() for path in directory.glob("store.db*")}
+        older_files = {path: path.read_bytes() for path in directory.glob("store.db*")}
         await cluster.start_all()
         async with cluster.client(0) as admin:
             assert (await set_value(admin, "k", "new")).status == 200
         assert await cluster.terminate_all() == [0]
-        newer = {path: path.read_bytes() for path in directory.glob("store.db*")}
+        newer_files = {path: path.read_bytes() for path in directory.glob("store.db*")}
 
         def replace_database(files: dict[Path, bytes]) -> None:
             for path in directory.glob("store.db*"):
@@ -255,14 +255,14 @@ async def test_rolled_back_database_is_rejected_at_start(tmp_path: Path) -> None
             for path, content in files.items():
                 path.write_bytes(content)
 
-        replace_database(older)
+        replace_database(older_files)
         rejected = run_command(tmp_path, *argv(cluster.views[0])[2:])
         assert rejected.returncode == 2
         assert "the database was replaced with an older copy" in rejected.stderr
         assert len(rejected.stderr.splitlines()) == 1
         doctor_result = run_command(tmp_path, "doctor", "--id", "nodeA")
         assert (doctor_result.returncode, "older copy" in doctor_result.stdout) == (1, True)
-        replace_database(newer)
+        replace_database(newer_files)
         await cluster.start_all()
         async with cluster.client(0) as admin:
             assert (await http_get(admin, "/get?key=k")).json["value"] == "new"
@@ -312,28 +312,39 @@ async def test_audit_verify_classifies_tampering(tmp_path: Path) -> None:
     )
     tampered[14] = rewrite_log(lines, keyring.audit_mac_key)
     expected_seqs = {10: index + 1, 11: index + 1, 12: index + 1, 16: len(tampered[16])}
-    for code, content in tampered.items():
+    for exit_code, content in tampered.items():
         path.write_bytes(b"".join(content))
         args = ("audit", "verify", "--id", "nodeA", "--anchors", anchors)
         result = run_command(tmp_path, *args)
-        assert result.returncode == code, result.stdout
+        assert result.returncode == exit_code, result.stdout
         outcome, location = result.stdout.split(": ")[:2]
-        names = {10: "edit", 11: "delete", 12: "reorder", 13: "cut", 14: "rewrite", 16: "torn"}
-        assert outcome == names[code]
+        outcome_by_code = {
+            10: "edit",
+            11: "delete",
+            12: "reorder",
+            13: "cut",
+            14: "rewrite",
+            16: "torn",
+        }
+        assert outcome == outcome_by_code[exit_code]
         number = int(location.removeprefix("entry "))
-        assert number == expected_seqs.get(code, number)
+        assert number == expected_seqs.get(exit_code, number)
     # A fork: the node has signed two different checkpoints for one entry.
     path.write_bytes(b"".join(lines))
-    pin, *_ = anchors_path.read_bytes().splitlines(keepends=True)
+    first_line, *_ = anchors_path.read_bytes().splitlines(keepends=True)
     checkpoint = Checkpoint(derive_log_id(keyring), "0" * 64, "nodeA", 3)
     signature = keyring.signer.sign(checkpoint.signed_text()).hex()
-    forked = tmp_path / "forked.jsonl"
-    forked.write_bytes(pin + msgspec.json.encode(replace(checkpoint, signature=signature)) + b"\n")
+    forked_path = tmp_path / "forked.jsonl"
+    forked_path.write_bytes(
+        first_line + msgspec.json.encode(replace(checkpoint, signature=signature)) + b"\n"
+    )
     true_checkpoint = replace(checkpoint, mac=json.loads(lines[2])["mac"])
     signature = keyring.signer.sign(true_checkpoint.signed_text()).hex()
-    with forked.open("ab") as f:
-        f.write(msgspec.json.encode(replace(true_checkpoint, signature=signature)) + b"\n")
-    result = run_command(tmp_path, *args[:-1], str(forked))
+    with forked_path.open("ab") as forked_file:
+        forked_file.write(
+            msgspec.json.encode(replace(true_checkpoint, signature=signature)) + b"\n"
+        )
+    result = run_command(tmp_path, *args[:-1], str(forked_path))
     assert (result.returncode, result.stdout.split(": ")[:2]) == (15, ["fork", "entry 3"])
 
 
@@ -383,10 +394,12 @@ async def test_disk_failure_stops_node_without_losing_writes(tmp_path) -> None:
             for i in range(30):
                 await set_value(admin, f"k{i}", "x" * 2_000)
             limit_file_size(cluster.nodes[0].pid, 50_000)
-            lost = await admin.post("/set", {"key": "k0", "value": "y" * 100_000}, timeout_s=10)
-            assert not (isinstance(lost, Reply) and lost.status == 200)
-            if isinstance(lost, Reply):
-                assert lost.json["definite"] is False
+            failed_write = await admin.post(
+                "/set", {"key": "k0", "value": "y" * 100_000}, timeout_s=10
+            )
+            assert not (isinstance(failed_write, Reply) and failed_write.status == 200)
+            if isinstance(failed_write, Reply):
+                assert failed_write.json["definite"] is False
         assert await cluster.nodes[0].wait() == 1
         assert "halted: cannot write to the database" in cluster.nodes[0].output()
         cluster.start(0)

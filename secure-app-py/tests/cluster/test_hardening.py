@@ -41,7 +41,7 @@ async def last_seq(client: HttpClient) -> int:
 
 
 async def test_secrets_do_not_leak_into_files_logs_or_responses(tmp_path: Path) -> None:
-    value, guess = "canary-of-a-value-7f3a", "canary-of-a-token-91bc"
+    value, invalid_token = "canary-of-a-value-7f3a", "canary-of-a-token-91bc"
     responses: list[bytes] = []
     async with make_pair(tmp_path, "--log_level=debug") as cluster, cluster.client(0) as admin:
         await set_value(admin, "k", value)
@@ -52,26 +52,30 @@ async def test_secrets_do_not_leak_into_files_logs_or_responses(tmp_path: Path) 
         for _ in range(2):
             await admin.request("POST", "/set", body=body, headers=idempotency_header)
         created = (await send(admin, "POST", "/tokens", {"roles": ["user"], "name": "n"})).json
-        for bad in (
+        for invalid_body in (
             {"key": "k", "value": value, "extra": 1},
             {"key": "k", "value": value, "expected_version": 77},
             {"key": ["k"], "value": value},
         ):
-            responses.append((await send(admin, "POST", "/set", bad)).body)
+            responses.append((await send(admin, "POST", "/set", invalid_body)).body)
         truncated = await admin.request(
             "POST", "/set", body=b'{"key":"k","value":"%s' % value.encode()
         )
         assert isinstance(truncated, Reply)
         responses.append(truncated.body)
-        async with cluster.client(0, headers={"Authorization": f"Bearer {guess}"}) as guesser:
-            responses.append((await http_get(guesser, "/get?key=k")).body)
+        async with cluster.client(
+            0, headers={"Authorization": f"Bearer {invalid_token}"}
+        ) as invalid_client:
+            responses.append((await http_get(invalid_client, "/get?key=k")).body)
             responses.append(
-                (await send(guesser, "POST", "/set", {"key": "k", "value": value})).body
+                (await send(invalid_client, "POST", "/set", {"key": "k", "value": value})).body
             )
-        async with cluster.client(0, headers={"Authorization": f"Basic {guess}"}) as basic:
-            responses.append((await http_get(basic, "/get?key=k")).body)
-        responses.append((await http_get(admin, f"/get?key=k&access_token={guess}")).body)
-        responses.append((await http_get(admin, f"/get?key=k&key={guess}")).body)
+        async with cluster.client(
+            0, headers={"Authorization": f"Basic {invalid_token}"}
+        ) as basic_auth_client:
+            responses.append((await http_get(basic_auth_client, "/get?key=k")).body)
+        responses.append((await http_get(admin, f"/get?key=k&access_token={invalid_token}")).body)
+        responses.append((await http_get(admin, f"/get?key=k&key={invalid_token}")).body)
         cluster.kill(1)
         await set_value(admin, "k", value)
         cluster.start(1)
@@ -83,7 +87,7 @@ async def test_secrets_do_not_leak_into_files_logs_or_responses(tmp_path: Path) 
         file_contents = {str(path): path.read_bytes() for path in files_under(tmp_path)}
         assert any("audit.log" in path for path in file_contents)
         assert any(path.endswith("node0.log") for path in file_contents)
-    for secret in (value, guess, created["token"], "token-admin-123"):
+    for secret in (value, invalid_token, created["token"], "token-admin-123"):
         assert not any(secret.encode() in response for response in responses), secret
         for path, raw in file_contents.items():
             assert secret.encode() not in raw, (secret, path)
@@ -119,7 +123,7 @@ async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> 
     acknowledged: list[str] = []
     async with make_pair(tmp_path) as cluster:
 
-        async def writer(name: str) -> None:
+        async def write_until_disconnected(name: str) -> None:
             async with cluster.client(0) as client:
                 for number in range(10_000):
                     request_id = f"{name}-{number}"
@@ -144,7 +148,10 @@ async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> 
             fault = faults.pop() if faults else rng.choice(("power cut", "kill", "kill twice"))
             round_number += 1
             count = len(acknowledged)
-            tasks = [asyncio.create_task(writer(f"r{round_number}w{n}")) for n in range(4)]
+            tasks = [
+                asyncio.create_task(write_until_disconnected(f"r{round_number}w{n}"))
+                for n in range(4)
+            ]
 
             async def has_enough_writes(expected: int = count + rng.randrange(10, 30)) -> bool:
                 return len(acknowledged) >= expected
@@ -156,8 +163,8 @@ async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> 
                 cluster.kill(0)
             await asyncio.gather(*tasks)
             path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
-            lines = path.read_bytes()  # Read before recovery can add entries.
-            assert all(b'"%s"' % r.encode() in lines for r in acknowledged)
+            log_content = path.read_bytes()  # Read before recovery can add entries.
+            assert all(b'"%s"' % r.encode() in log_content for r in acknowledged)
             if fault == "kill twice":  # Kill the node again during its recovery.
                 cluster.start(0)
                 await cluster.ready(0)
@@ -170,15 +177,15 @@ async def test_acknowledged_writes_are_audited_despite_kills(tmp_path: Path) -> 
     entries = [json.loads(line) for line in path.read_bytes().splitlines()]
     records = Counter(entry["record"] for entry in entries if entry.get("record"))
     assert max(records.values()) == 1, "a record was audited twice"
-    reported = {entry["request_id"] for entry in entries if entry.get("record")}
-    assert set(acknowledged) <= reported
+    audited_request_ids = {entry["request_id"] for entry in entries if entry.get("record")}
+    assert set(acknowledged) <= audited_request_ids
 
 
 async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
     """A write still commits, becomes readable and is audited after its client disconnects."""
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         await set_value(admin, "k", "before")
-        before = await last_seq(admin)
+        seq_before = await last_seq(admin)
         cluster.pause(1)  # The write cannot commit while it waits for the paused replica.
         host, port = cluster.views[0].bind().split(":")
         _, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
@@ -189,20 +196,20 @@ async def test_write_completes_after_client_disconnects(tmp_path: Path) -> None:
         )
 
         async def has_started() -> bool:
-            return await last_seq(admin) > before
+            return await last_seq(admin) > seq_before
 
         await eventually(has_started)
         writer.transport.abort()
         cluster.resume(1)
 
-        async def is_decided() -> bool:
+        async def is_committed() -> bool:
             return (await http_get(admin, "/get?key=k")).json["value"] == "after"
 
-        await eventually(is_decided)
+        await eventually(is_committed)
         assert await cluster.terminate_all() == [0, 0]
     log = (tmp_path / "data" / "nodeA" / "audit" / "audit.log").read_bytes().splitlines()
     entries = [entry for entry in map(json.loads, log) if entry["request_id"] == "went-away"]
-    assert [e["record"] for e in entries if e["outcome"] == "allowed"] == [before + 1]
+    assert [e["record"] for e in entries if e["outcome"] == "allowed"] == [seq_before + 1]
 
 
 async def test_bootstrapping_write_is_idempotent(tmp_path: Path) -> None:

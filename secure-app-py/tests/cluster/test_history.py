@@ -143,8 +143,8 @@ async def test_history_is_linearizable_under_faults(tmp_path: Path) -> None:
                 assert (await http_get(replica, f"/get?key={key}")).body == reply.body
         assert await cluster.terminate_all() == [0, 0]
     for name in ("nodeA", "nodeB"):
-        done = run_command(tmp_path, "audit", "verify", "--id", name)
-        assert done.returncode == 0, done.stdout
+        verification = run_command(tmp_path, "audit", "verify", "--id", name)
+        assert verification.returncode == 0, verification.stdout
     result = linearizable.check(history, linearizable.VersionedRegister())
     if result.valid is False:
         history.save(tmp_path / "failed.jsonl")

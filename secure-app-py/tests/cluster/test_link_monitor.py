@@ -34,11 +34,11 @@ async def test_promotion_works_with_wildcard_addresses(tmp_path: Path) -> None:
     async with cluster, cluster.client(1) as admin:
         assert (await http_request(admin, "POST", "/admin/promote", {})).status == 200
         await cluster.wait_linked(1)
-        written = await set_value(admin, "k", 1)
-        assert (written.status, "x-replication" in written.headers) == (200, False)
-        async with cluster.client(0) as old:
-            moved = await set_value(old, "k", 2)
-            assert (moved.status, moved.json["primary"]) == (421, cluster.url(1))
+        write_reply = await set_value(admin, "k", 1)
+        assert (write_reply.status, "x-replication" in write_reply.headers) == (200, False)
+        async with cluster.client(0) as old_primary:
+            redirect = await set_value(old_primary, "k", 2)
+            assert (redirect.status, redirect.json["primary"]) == (421, cluster.url(1))
         cluster.kill(0)
         line = await cluster.nodes[1].wait_log("apart: ")
         assert " WARNING " in line

@@ -94,7 +94,7 @@ def test_responses_match_openapi_and_rejections_change_nothing(pair: Cluster) ->
     for path in STREAM_PATHS if EXAMPLES else (*STREAM_PATHS, *DUPLICATE_SCHEMA_PATHS):
         del document["paths"][path]
     schema = schemathesis.openapi.from_dict(document, config=config)
-    record_count, sent, rejected, failures = count_client_records(pair), 0, 0, []
+    record_count, sent_count, rejected_count, failures = count_client_records(pair), 0, 0, []
     for event in engine.from_schema(schema).execute():
         if isinstance(event, engine.events.NonFatalError | engine.events.FatalError):
             failures.append(str(event))
@@ -107,25 +107,25 @@ def test_responses_match_openapi_and_rejections_change_nothing(pair: Cluster) ->
             for check in checks
             if check.failure_info is not None
         ]
-        accepted = 0
+        accepted_writes = 0
         for interaction in recorder.interactions.values():
             assert interaction.response is not None, interaction.request.uri
-            sent += 1
-            rejected += interaction.response.status_code >= 400
-            accepted += (
+            sent_count += 1
+            rejected_count += interaction.response.status_code >= 400
+            accepted_writes += (
                 interaction.response.status_code < 300
                 and interaction.request.method not in ("GET", "HEAD")
             )
         if event.label is None or event.label.split()[1] in UNREPLICATED_PATHS:
             continue
-        record_count, before = count_client_records(pair), record_count
-        if record_count != before + accepted:
+        record_count, previous_count = count_client_records(pair), record_count
+        if record_count != previous_count + accepted_writes:
             failures.append(
-                f"{event.label}: {accepted} accepted changes are {record_count - before} records"
+                f"{event.label}: {accepted_writes} accepted changes are {record_count - previous_count} records"
             )
     assert not failures, "\n".join(sorted(set(failures))[:20])
-    assert sent > 400
-    assert rejected > 200
+    assert sent_count > 400
+    assert rejected_count > 200
 
 
 def test_operations_require_token_unless_public(pair: Cluster) -> None:

@@ -41,13 +41,13 @@ async def test_pair_runs_on_first_format(tmp_path: Path) -> None:
                 retained = (await read("/history?key=history"))["versions"]
                 assert [item["version"] for item in retained] == list(range(6, 26))
                 for version in (6, 25):
-                    old = await read(f"/get?key=history&version={version}")
-                    assert old["value"] == {"n": version - 1, "text": "é"}
+                    old_version = await read(f"/get?key=history&version={version}")
+                    assert old_version["value"] == {"n": version - 1, "text": "é"}
                 assert (await read("/get?key=ttl/long"))["value"] == "there"
                 assert (await read("/get?key=ttl/short")) == {"error": "Key not found"}
                 assert (await read("/get?key=deleted")) == {"error": "Key not found"}
-                listed = [f"a/{n}" for n in range(10)]
-                assert (await read("/list"))["keys"] == [*listed, "history", "ttl/long"]
+                numbered_keys = [f"a/{n}" for n in range(10)]
+                assert (await read("/list"))["keys"] == [*numbered_keys, "history", "ttl/long"]
                 tokens = {item["name"]: item for item in (await read("/tokens"))["tokens"]}
                 assert set(tokens) == {"kept", "limited"}
                 assert tokens["limited"]["uses_left"] == 7
@@ -64,8 +64,8 @@ async def test_pair_runs_on_first_format(tmp_path: Path) -> None:
             assert (await http_get(admin, "/get?key=deleted")).json["value"] == [1, 2.5, None]
             assert (await http_get(admin, "/status")).json["data_keys"] == [2]
         assert await cluster.terminate_all() == [0, 0]
-    for name, other in (("nodeA", "nodeB"), ("nodeB", "nodeA")):
-        anchors = f"data/{other}/audit/anchors-{name}.jsonl"
+    for name, peer_name in (("nodeA", "nodeB"), ("nodeB", "nodeA")):
+        anchors = f"data/{peer_name}/audit/anchors-{name}.jsonl"
         verified = run_command(tmp_path, "audit", "verify", "--id", name, "--anchors", anchors)
         assert verified.returncode == 0, verified.stdout
         assert run_command(tmp_path, "doctor", "--id", name).stdout == "ok\n"
@@ -73,9 +73,13 @@ async def test_pair_runs_on_first_format(tmp_path: Path) -> None:
 
 def test_archived_audit_log_and_long_numbers_are_readable(tmp_path: Path) -> None:
     unpack("second.tar.xz", tmp_path)
-    remaining = run_command(tmp_path, "audit", "verify", "--id=nodeA")
-    archived = run_command(tmp_path, "audit", "verify", "--id=nodeA", "--audit_file=away/audit.log")
-    assert (remaining.returncode, archived.returncode) == (0, 0), remaining.stdout + archived.stdout
+    current_log_result = run_command(tmp_path, "audit", "verify", "--id=nodeA")
+    archived_log_result = run_command(
+        tmp_path, "audit", "verify", "--id=nodeA", "--audit_file=away/audit.log"
+    )
+    assert (current_log_result.returncode, archived_log_result.returncode) == (0, 0), (
+        current_log_result.stdout + archived_log_result.stdout
+    )
     assert run_command(tmp_path, "doctor", "--id=nodeA").stdout == "ok\n"
     directory = tmp_path / "data" / "nodeA"
     keyring = open_keyring(directory / "keyring.json", directory / "master.key", finish=False)
@@ -90,11 +94,11 @@ def test_key_settings_are_readable(tmp_path: Path) -> None:
     directory = tmp_path / "data" / "nodeA"
     keyring = open_keyring(directory / "keyring.json", directory / "master.key", finish=False)
     with closing(Database(directory / "store.db", keyring)) as database:
-        written, empty = database.key_state("written"), database.key_state("empty")
-        assert written is not None
-        assert empty is not None
-        assert [version.number for version in written.versions] == [2, 3]
-        assert empty.current(0) == 0
-        for state in (written, empty):
+        written_state, empty_state = database.key_state("written"), database.key_state("empty")
+        assert written_state is not None
+        assert empty_state is not None
+        assert [version.number for version in written_state.versions] == [2, 3]
+        assert empty_state.current(0) == 0
+        for state in (written_state, empty_state):
             assert state.settings == KeySettings(2, must_expect=True, notes={"owner": "ops"})
         assert database.agreed_ms(0) > 0

@@ -34,25 +34,25 @@ def der(path: Path) -> bytes:
 async def test_plain_http_gets_explanatory_error(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster:
         host, port = address(cluster, 0)
-        async with HttpClient(host, port) as plain:
-            reply = await plain.get("/healthz")
+        async with HttpClient(host, port) as plain_client:
+            reply = await plain_client.get("/healthz")
             assert isinstance(reply, Reply), reply
             assert reply.status == 400
             assert reply.json == {"error": "Client sent an HTTP request to an HTTPS server"}
             assert reply.headers["connection"] == "close"
-        for bad in (b"\x00" * 20, b"\x80\x2e\x01\x00\x02", b"\xff"):
+        for invalid_bytes in (b"\x00" * 20, b"\x80\x2e\x01\x00\x02", b"\xff"):
             reader, writer = await asyncio.open_connection(host, port)
-            writer.write(bad)
+            writer.write(invalid_bytes)
             async with asyncio.timeout(10):
                 assert await reader.read() == b""
             writer.close()
-        silent = [await asyncio.open_connection(host, port) for _ in range(50)]
-        stalled = [await asyncio.open_connection(host, port) for _ in range(20)]
-        for _, writer in stalled:
+        idle_connections = [await asyncio.open_connection(host, port) for _ in range(50)]
+        stalled_connections = [await asyncio.open_connection(host, port) for _ in range(20)]
+        for _, writer in stalled_connections:
             writer.write(b"\x16\x03\x01")  # Start a handshake and never finish it.
         async with cluster.client(0) as admin:
             assert (await set_value(admin, "a", 1)).status == 200
-        for _, writer in silent + stalled:
+        for _, writer in idle_connections + stalled_connections:
             writer.close()
         assert await cluster.terminate_all() == [0, 0]
         assert "Traceback" not in cluster.nodes[0].output()
@@ -65,8 +65,10 @@ async def test_certificates_are_renewed_without_restart(tmp_path: Path) -> None:
             tmp_path, "cert", "--cert", f"{name}.crt", "--key", f"{name}.key", "--host", "127.0.0.1"
         )
         assert created.returncode == 0, created.stderr
-    live = {name: tmp_path / f"live-{name}" for name in ("a.crt", "a.key", "b.crt", "b.key")}
-    for name, path in live.items():
+    installed_paths = {
+        name: tmp_path / f"live-{name}" for name in ("a.crt", "a.key", "b.crt", "b.key")
+    }
+    for name, path in installed_paths.items():
         shutil.copy(tmp_path / name, path)
     pins = [f"--peer_cert={tmp_path / n}.crt" for n in ("a", "b", "a2", "b2")]
     cluster = make_pair(tmp_path, *pins, certificates=("live-a", "live-b"))
@@ -80,15 +82,15 @@ async def test_certificates_are_renewed_without_restart(tmp_path: Path) -> None:
             await eventually(is_presented)
 
         await wait_for_certificate(tmp_path / "a.crt")
-        good = live["a.crt"].read_bytes()
-        live["a.crt"].write_bytes(b"-----BEGIN CERTIFICATE-----\nbroken\n")
+        valid_certificate = installed_paths["a.crt"].read_bytes()
+        installed_paths["a.crt"].write_bytes(b"-----BEGIN CERTIFICATE-----\nbroken\n")
         await cluster.nodes[0].wait_log("keeping the old certificate")
         assert await asyncio.to_thread(fetch_certificate, host, port) == der(tmp_path / "a.crt")
         assert (await set_value(admin, "k", 1)).status == 200
-        live["a.crt"].write_bytes(good)
+        installed_paths["a.crt"].write_bytes(valid_certificate)
         for name in ("b", "a"):
-            live[f"{name}.key"].write_bytes((tmp_path / f"{name}2.key").read_bytes())
-            live[f"{name}.crt"].write_bytes((tmp_path / f"{name}2.crt").read_bytes())
+            installed_paths[f"{name}.key"].write_bytes((tmp_path / f"{name}2.key").read_bytes())
+            installed_paths[f"{name}.crt"].write_bytes((tmp_path / f"{name}2.crt").read_bytes())
             index = "ab".index(name)
             await cluster.nodes[index].wait_log("reloaded the changed certificate files")
             cluster.kill(1)  # Force a new link, which uses the new certificates.
@@ -126,16 +128,28 @@ async def test_sslscan_reports_no_weakness(tmp_path: Path, min_version: str) -> 
             subprocess.run, args, capture_output=True, text=True, timeout=90, check=True
         )
         report = scan.stdout
-        for old in ("SSLv2", "SSLv3", "TLSv1.0", "TLSv1.1"):
-            assert f"{old}     disabled" in report or f"{old}   disabled" in report, report
+        for old_protocol in ("SSLv2", "SSLv3", "TLSv1.0", "TLSv1.1"):
+            assert (
+                f"{old_protocol}     disabled" in report or f"{old_protocol}   disabled" in report
+            ), report
         assert ("TLSv1.2   enabled" in report) is (min_version == "1.2")
         assert "TLSv1.3   enabled" in report
         assert "vulnerable to heartbleed" not in report.replace("not vulnerable to heartbleed", "")
         assert "Compression enabled" not in report
-        accepted = [
+        accepted_ciphers = [
             line for line in report.splitlines() if line.startswith(("Accepted", "Preferred"))
         ]
-        assert accepted
-        for weak in ("RC4", "3DES", "DES-CBC", "NULL", "EXP", "MD5", "anon", "CBC", "AES128-SHA"):
-            assert not any(weak in line for line in accepted), accepted
-        assert all("ECDHE" in line or "TLS_" in line for line in accepted), accepted
+        assert accepted_ciphers
+        for weak_cipher in (
+            "RC4",
+            "3DES",
+            "DES-CBC",
+            "NULL",
+            "EXP",
+            "MD5",
+            "anon",
+            "CBC",
+            "AES128-SHA",
+        ):
+            assert not any(weak_cipher in line for line in accepted_ciphers), accepted_ciphers
+        assert all("ECDHE" in line or "TLS_" in line for line in accepted_ciphers), accepted_ciphers

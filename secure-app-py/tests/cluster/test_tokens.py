@@ -103,8 +103,8 @@ async def test_child_token_never_exceeds_parent(cluster, admin) -> None:
         revoked = await http_request(any_admin, "DELETE", "/tokens", {"accessor": lead["accessor"]})
         assert "x-replication" not in revoked.headers
     for index in (0, 1):
-        for item in (lead, child, without_ttl):
-            async with cluster.client(index, headers=bearer(item["token"])) as client:
+        for revoked_token in (lead, child, without_ttl):
+            async with cluster.client(index, headers=bearer(revoked_token["token"])) as client:
                 assert (await http_get(client, "/get?key=team/docs/a")).status == 401
 
 
@@ -188,8 +188,10 @@ async def test_watch_resumes_at_either_node(cluster, admin) -> None:
     async with open_stream(cluster, 0, "/watch?prefix=r/", "token-user-ABC") as reader:
         await set_value(admin, "r/1", 1)
         ops = [{"op": "set", "key": f"r/{n}", "value": n} for n in (2, 3)]
-        seen = await reader.readuntil(b"}\n\n")
-        _, last_id = [x[4:] for x in seen.decode().splitlines() if x.startswith("id: ")]
+        first_events = await reader.readuntil(b"}\n\n")
+        _, last_id = [
+            line[4:] for line in first_events.decode().splitlines() if line.startswith("id: ")
+        ]
         await http_request(admin, "POST", "/txn", {"ops": [*ops, {"op": "delete", "key": "r/1"}]})
         txn_events = await reader.readuntil(b'"version":1}\n\n')
         assert txn_events.count(b"id: ") == 1, "only a record's last event has an ID"
@@ -233,8 +235,8 @@ async def test_token_is_accepted_only_in_authorization_header(cluster: Cluster) 
             reply = await http_get(client, path, **ADMIN)
             assert reply.status == 400
             assert 'error="invalid_request"' in reply.headers["www-authenticate"]
-        ok = await http_get(client, "/list", Authorization="bEaReR token-user-ABC")
-        assert ok.status == 200, "the scheme is case-insensitive"
+        mixed_case_reply = await http_get(client, "/list", Authorization="bEaReR token-user-ABC")
+        assert mixed_case_reply.status == 200, "the scheme is case-insensitive"
 
 
 async def test_list_cursor_does_not_reveal_hidden_keys(cluster, admin) -> None:
@@ -246,12 +248,12 @@ async def test_list_cursor_does_not_reveal_hidden_keys(cluster, admin) -> None:
     narrow = await create_token(admin, roles=["narrow"])
     for index in (0, 1):
         async with cluster.client(index, headers=bearer(narrow["token"])) as client:
-            first = (await http_get(client, "/list?prefix=hid/")).json
-            assert first["keys"] == []
-            assert "hid" not in first["next"]
-            other = 1 - index
-            async with cluster.client(other, headers=bearer(narrow["token"])) as other_client:
-                path = f"/list?prefix=hid/&after={first['next']}"
+            first_page = (await http_get(client, "/list?prefix=hid/")).json
+            assert first_page["keys"] == []
+            assert "hid" not in first_page["next"]
+            other_index = 1 - index
+            async with cluster.client(other_index, headers=bearer(narrow["token"])) as other_client:
+                path = f"/list?prefix=hid/&after={first_page['next']}"
                 assert (await http_get(other_client, path)).json == {
                     "keys": ["hid/zz"],
                     "next": None,
@@ -274,9 +276,9 @@ async def test_policy_listing_and_dry_run(cluster, admin) -> None:
         ("write", "p/a", False, None),
         ("read", "pp", False, None),
     ):
-        actual = (await http_get(admin, f"/policies/trial/check?verb={verb}&key={key}")).json
-        assert actual["allowed"] is allowed
-        assert (actual["rule"] or {}).get("pattern") == pattern
+        decision = (await http_get(admin, f"/policies/trial/check?verb={verb}&key={key}")).json
+        assert decision["allowed"] is allowed
+        assert (decision["rule"] or {}).get("pattern") == pattern
     for path in (
         "trial/check?verb=fly&key=a",
         "trial/check?verb=read&key=a/../b",
@@ -285,8 +287,8 @@ async def test_policy_listing_and_dry_run(cluster, admin) -> None:
         assert (await http_get(admin, f"/policies/{path}")).status == 400
     assert (await http_get(admin, "/policies/nobody/check?verb=read&key=a")).status == 404
     for rules in ([], [{"pattern": "*", "verbs": ["read"]}]):
-        locked = await http_request(admin, "PUT", "/policies/admin", {"rules": rules})
-        assert (locked.status, locked.json["error"]) == (
+        lockout_reply = await http_request(admin, "PUT", "/policies/admin", {"rules": rules})
+        assert (lockout_reply.status, lockout_reply.json["error"]) == (
             409,
             "This would lock you out of the policies",
         )
@@ -296,8 +298,10 @@ async def test_policy_listing_and_dry_run(cluster, admin) -> None:
 
     # Policy changes are audited with the role's name.
     async def is_audited() -> bool:
-        lines = (await http_get(admin, "/audit?limit=1000")).json["entries"]
-        return any(x["action"] == "put_policy" and x["key"] == "policy trial" for x in lines)
+        entries = (await http_get(admin, "/audit?limit=1000")).json["entries"]
+        return any(
+            entry["action"] == "put_policy" and entry["key"] == "policy trial" for entry in entries
+        )
 
     await eventually(is_audited)
 

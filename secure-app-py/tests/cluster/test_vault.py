@@ -121,9 +121,9 @@ def test_expired_version_cannot_be_undeleted(pair: Cluster) -> None:
     kv = client(pair).secrets.kv.v2
     kv.update_metadata("brief", delete_version_after="10ms")
     kv.create_or_update_secret("brief", {"n": 1})
-    until = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + DEADLINE_S
     while send(pair, "GET", "/get?key=brief").status_code == 200:
-        assert time.monotonic() < until
+        assert time.monotonic() < deadline
     with pytest.raises(InvalidRequest, match="cannot be undeleted"):
         kv.undelete_secret_versions("brief", [1])
 
@@ -161,8 +161,8 @@ def test_tokens_follow_the_stores_policies_and_denials_give_no_reason(pair: Clus
         assert (response.status_code, response.json()) == (403, {"errors": ["permission denied"]})
     with pytest.raises(InvalidPath, match="no handler for route"):
         client(pair).sys.list_auth_methods()
-    wrapped = {"X-Vault-Token": ADMIN, "X-Vault-Wrap-TTL": "60"}
-    assert send(pair, "GET", "/v1/secret/data/led", headers=wrapped).status_code == 400
+    wrapping_headers = {"X-Vault-Token": ADMIN, "X-Vault-Wrap-TTL": "60"}
+    assert send(pair, "GET", "/v1/secret/data/led", headers=wrapping_headers).status_code == 400
 
 
 def test_requests_of_the_vault_command(pair: Cluster) -> None:
@@ -221,9 +221,9 @@ def test_enabled_mount_is_listed_and_may_contain_an_endpoint_name(pair: Cluster)
     with pytest.raises(InvalidRequest, match="only KV version 2"):
         admin.sys.enable_secrets_engine("kv", path="team/data")
     admin.sys.enable_secrets_engine("kv", path="team/data", options={"version": "2"})
-    for taken in ("team", "team/data", "team/data/eu", "secret/team", "sys"):
+    for conflicting_path in ("team", "team/data", "team/data/eu", "secret/team", "sys"):
         with pytest.raises(InvalidRequest, match="already in use"):
-            admin.sys.enable_secrets_engine("kv-v2", path=taken)
+            admin.sys.enable_secrets_engine("kv-v2", path=conflicting_path)
     for node in (0, 1):
         listed = client(pair, node).sys.list_mounted_secrets_engines()["data"]
         assert list(listed) == ["secret/", "team/data/"]

@@ -89,9 +89,9 @@ async def test_rejections_follow_rfc_6750_and_have_security_headers(tmp_path: Pa
         assert two_headers.status == 400
         # The node checks the token (401), then the body (400), then the permission (403), and
         # finally whether it is the primary (421).
-        bad = b'{"key":5}'
-        assert (await client.request("POST", "/set", body=bad)).status == 401
-        assert (await client.request("POST", "/set", body=bad, headers=USER)).status == 400
+        invalid_body = b'{"key":5}'
+        assert (await client.request("POST", "/set", body=invalid_body)).status == 401
+        assert (await client.request("POST", "/set", body=invalid_body, headers=USER)).status == 400
         async with cluster.client(1, headers=USER) as replica:
             assert (await set_value(replica, "a", 1)).status == 403
         async with cluster.client(1) as replica:

@@ -92,12 +92,12 @@ class Simulation:
         except TimeoutError:  # The caller canceled the operation.
             self.coverage["cancelled"] += 1
             self.history.unknown(operation)
-        except (Unavailable, Refused) as e:
-            self.coverage[f"{type(e).__name__} {e.definite}"] += 1
-            if e.definite or kind == "read":
-                self.history.fail(operation, info=str(e))
+        except (Unavailable, Refused) as error:
+            self.coverage[f"{type(error).__name__} {error.definite}"] += 1
+            if error.definite or kind == "read":
+                self.history.fail(operation, info=str(error))
             else:
-                self.history.unknown(operation, info=str(e))
+                self.history.unknown(operation, info=str(error))
 
     async def current_version(self, store: SecureClient, key: str) -> int:
         """Return the key's version, or 0 if the key is missing or the store is unavailable."""
@@ -112,8 +112,8 @@ class Simulation:
         match operation.kind:
             case "read":
                 try:
-                    actual = await store.get(key)
-                    history.ok(operation, {"value": actual.value, "version": actual.version})
+                    stored = await store.get(key)
+                    history.ok(operation, {"value": stored.value, "version": stored.version})
                 except NotFound:
                     history.ok(operation, None)
             case "write":
@@ -122,8 +122,8 @@ class Simulation:
                 try:
                     result = await store.set(key, **operation.argument)
                     history.ok(operation, result.version)
-                except Conflict as e:
-                    if not e.definite:
+                except Conflict as error:
+                    if not error.definite:
                         raise
                     history.ok(operation, False)
             case "delete":
@@ -182,8 +182,8 @@ def test_client_history_is_linearizable_under_faults() -> None:
 
         try:
             run_streaming(main, rng)
-        except Exception as e:
-            raise AssertionError(f"seed {seed}: {e}") from e
+        except Exception as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
     for event_name in (
         "repeated",
         "late",
@@ -201,13 +201,13 @@ def test_client_history_is_linearizable_under_faults() -> None:
 # Individual faults
 
 
-def run_scenario(play: Callable[[Any, StreamLoop], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[Any, StreamLoop], Coroutine[Any, Any, None]]) -> None:
     """Run `play(pair, loop)` with both nodes up and no random faults."""
 
     async def main(loop: StreamLoop) -> None:
         pair = fake_pair.FakePair(loop, Random(1), Counter())
         await asyncio.sleep(0.1)
-        await play(pair, loop)
+        await scenario(pair, loop)
 
     run_streaming(main, Random(1))
 
@@ -217,15 +217,15 @@ def make_client(**settings: Any) -> SecureClient:
 
 
 def test_blocked_event_loop_does_not_cause_timeout() -> None:
-    async def play(pair: Any, loop: StreamLoop) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
         user = loop.process("user")
 
-        async def use() -> None:
+        async def write_values() -> None:
             async with make_client(persist_s=5) as store:
                 for number in range(20):
                     assert (await store.set("k", number)).version == number + 1
 
-        user_task = user.spawn(use())
+        user_task = user.spawn(write_values())
         for _ in range(10):
             await asyncio.sleep(0.003)
             user.pause()
@@ -233,11 +233,11 @@ def test_blocked_event_loop_does_not_cause_timeout() -> None:
             await asyncio.sleep(60)
         await user_task
 
-    run_scenario(play)
+    run_scenario(scenario)
 
 
 def test_dead_redirect_does_not_hide_primary() -> None:
-    async def play(pair: Any, loop: StreamLoop) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
         pair.promote()
         pair._handle_on_replica = lambda *_: fake_pair.json_response(
             421, {"error": "Not the primary", "primary": "https://10.9.9.9:8000"}
@@ -248,11 +248,11 @@ def test_dead_redirect_does_not_hide_primary() -> None:
             assert (await store.get("k")).value == 1
             assert loop.time() - before_s < 0.1, "the client must remember the primary"
 
-    run_scenario(play)
+    run_scenario(scenario)
 
 
 def test_unresponsive_primary_delays_only_one_request() -> None:
-    async def play(pair: Any, loop: StreamLoop) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
         async with make_client(persist_s=1) as store:
             await store.set("k", 1)
             pair.promote()
@@ -265,11 +265,11 @@ def test_unresponsive_primary_delays_only_one_request() -> None:
                 await store.get("k")
             assert loop.time() - before_s < 1
 
-    run_scenario(play)
+    run_scenario(scenario)
 
 
 def test_closed_or_forked_client_fails_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def play(pair: Any, loop: StreamLoop) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
         store = make_client()
         with pytest.raises(RuntimeError, match="async with"):
             await store.get("k")
@@ -292,13 +292,13 @@ def test_closed_or_forked_client_fails_immediately(monkeypatch: pytest.MonkeyPat
             assert closed.value.definite
         assert loop.time() - before_s < 1
 
-    run_scenario(play)
+    run_scenario(scenario)
 
 
 def test_rejection_after_unanswered_attempt_is_not_definite() -> None:
     """An error is definite only if no attempt can have applied the write."""
 
-    async def play(pair: Any, loop: StreamLoop) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
         responses = [
             fake_pair.json_response(502, {"error": "Bad gateway"}),
             fake_pair.json_response(403, {"error": "Insufficient permissions"}),
@@ -315,11 +315,11 @@ def test_rejection_after_unanswered_attempt_is_not_definite() -> None:
                     await store.set("k", 1)
                 assert rejected.value.definite is definite
 
-    run_scenario(play)
+    run_scenario(scenario)
 
 
 def test_watch_that_breaks_before_first_event_misses_nothing() -> None:
-    async def play(pair: Any, loop: StreamLoop) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
         last_event_ids: list[str] = []
         event = b'id: 6-cd\nevent: set\ndata: {"key":"k","version":2,"value":3}\n\n'
         streams = [b": connected\n\nid: 5-ab\n\n", b": connected\n\n", event]
@@ -339,11 +339,11 @@ def test_watch_that_breaks_before_first_event_misses_nothing() -> None:
                 break
         assert last_event_ids == ["", "5-ab", "5-ab"]
 
-    run_scenario(play)
+    run_scenario(scenario)
 
 
 def test_watch_backs_off_when_streams_end_immediately() -> None:
-    async def play(pair: Any, loop: StreamLoop) -> None:
+    async def scenario(pair: Any, loop: StreamLoop) -> None:
         request_count = 0
 
         async def respond(index: int, request: web.BaseRequest) -> web.StreamResponse:
@@ -362,4 +362,4 @@ def test_watch_backs_off_when_streams_end_immediately() -> None:
                 await asyncio.wait_for(watch(), 60)
         assert 60 < request_count < 600
 
-    run_scenario(play)
+    run_scenario(scenario)

@@ -57,8 +57,8 @@ class Pair(Cluster):
         """
         await eventually(lambda: self._link_is(index, "down"))
 
-    async def _link_is(self, index: int, *links: str) -> bool:
-        return await self.link_state(index) in links
+    async def _link_is(self, index: int, *expected_states: str) -> bool:
+        return await self.link_state(index) in expected_states
 
 
 def make_pair(
@@ -164,14 +164,14 @@ def run_command(root: Path, *args: str, **environment: str) -> subprocess.Comple
             timeout=3 * DEADLINE_S,
             check=False,
         )
-    out, err = io.StringIO(), io.StringIO()
+    stdout, stderr = io.StringIO(), io.StringIO()
     with mock.patch.dict(os.environ, environment), chdir(root):
         try:
-            with redirect_stdout(out), redirect_stderr(err):
-                code = script.main(args)
-        except SystemExit as e:
-            code = int(e.code or 0)
-    return subprocess.CompletedProcess(args, code, out.getvalue(), err.getvalue())
+            with redirect_stdout(stdout), redirect_stderr(stderr):
+                exit_code = script.main(args)
+        except SystemExit as exit_error:
+            exit_code = int(exit_error.code or 0)
+    return subprocess.CompletedProcess(args, exit_code, stdout.getvalue(), stderr.getvalue())
 
 
 def json_body(value: Any) -> bytes:

@@ -68,8 +68,8 @@ def read_contents(database: Database) -> list[object]:
         database.agreed_ms(0),
         database.read_log(0, 100, 1 << 20),
         [
-            (k, s, [database.value(k, v.number) for v in s.versions])
-            for k, s in database.keys_from("", 100)
+            (key, state, [database.value(key, version.number) for version in state.versions])
+            for key, state in database.keys_from("", 100)
         ],
         database.key_state("a"),
         database.key_state("gone"),

@@ -62,9 +62,9 @@ class PairHarness(Harness[SimNode]):
 
     def on_visible(self, node: SimNode, record: Record) -> None:
         """Check that no other record with this sequence number has ever been visible."""
-        known = self.visible_hash.setdefault(record.seq, record.hash)
+        first_hash = self.visible_hash.setdefault(record.seq, record.hash)
         if not self.has_forced_promotion:
-            assert known == record.hash, f"two different records were visible at {record.seq}"
+            assert first_hash == record.hash, f"two different records were visible at {record.seq}"
 
     def on_reset(self, node: SimNode) -> None:
         node.host.cover("reset")
@@ -76,9 +76,9 @@ class PairHarness(Harness[SimNode]):
             (payload, state.desired.epoch, decided.seq, decided.degraded)
         )
         node.host.cover("degraded_ack" if decided.degraded else "ack")
-        latest = max(epoch for _, epoch, _, _ in self.acknowledged_writes)
+        latest_epoch = max(epoch for _, epoch, _, _ in self.acknowledged_writes)
         if not self.has_forced_promotion:
-            assert state.desired.epoch == latest, "an old primary acknowledged a write"
+            assert state.desired.epoch == latest_epoch, "an old primary acknowledged a write"
         record = next((r for r in node.disk.log() if r.seq == decided.seq), None)
         if record is None or not state.wants_replica:
             return

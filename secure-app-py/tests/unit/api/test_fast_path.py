@@ -172,20 +172,22 @@ async def run_server() -> AsyncIterator[RunningServer]:
 async def test_both_paths_give_same_response_and_audit_entry() -> None:
     async with run_server() as server:
         for path in ("a", "a/b-c.d~e:f@g_h"):
-            plain = GET.replace("key=a", f"key={path}")
+            plain_request = GET.replace("key=a", f"key={path}")
             for degraded in (False, True):
                 server.service.degraded = degraded
                 server.aiohttp_requests = 0
-                fast, slow = await server.send(
-                    plain, plain + AIOHTTP_ONLY_HEADER + "X-Request-Id: my-own\r\n"
+                fast_response, aiohttp_response = await server.send(
+                    plain_request, plain_request + AIOHTTP_ONLY_HEADER + "X-Request-Id: my-own\r\n"
                 )
                 assert server.aiohttp_requests == 1
-                assert fast == slow
-                assert fast[1] == b'{"key":"%s","value":{"x":[1,"\\u00e9"]}}' % path.encode()
-                assert ("X-Replication: degraded" in fast[0]) is degraded
-        fast_line, slow_line = server.service.audit.lines[:2]
-        assert slow_line[3] == "my-own"
-        assert fast_line[:3] + fast_line[4:] == slow_line[:3] + slow_line[4:]
+                assert fast_response == aiohttp_response
+                assert (
+                    fast_response[1] == b'{"key":"%s","value":{"x":[1,"\\u00e9"]}}' % path.encode()
+                )
+                assert ("X-Replication: degraded" in fast_response[0]) is degraded
+        fast_line, aiohttp_line = server.service.audit.lines[:2]
+        assert aiohttp_line[3] == "my-own"
+        assert fast_line[:3] + fast_line[4:] == aiohttp_line[:3] + aiohttp_line[4:]
         assert server.service.metrics.requests == 8
         assert server.service.metrics.request_ms.count == 8
 
@@ -262,11 +264,11 @@ async def test_audit_failure_gives_503_and_replica_redirects() -> None:
 
 async def test_invalid_tokens_are_rejected_before_body_and_throttled() -> None:
     async with run_server() as server:
-        guess = "POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n"
+        invalid_request = "POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n"
         for _ in range(MAX_INVALID):
-            head, _ = (await server.send(guess + "Content-Length: 1000000\r\n"))[0]
+            head, _ = (await server.send(invalid_request + "Content-Length: 1000000\r\n"))[0]
             assert " 401 " in head, "the response must not wait for the body"
-        assert " 429 " in (await server.send(guess))[0][0]
+        assert " 429 " in (await server.send(invalid_request))[0][0]
 
 
 async def test_revocation_applies_to_open_connection() -> None:
@@ -292,8 +294,8 @@ async def test_pipelined_responses_keep_request_order() -> None:
         writer.write((GET + "\r\n").encode())
         await asyncio.sleep(0.05)
         server.service.has_undecided_writes = False
-        missing = GET.replace("key=a", "key=gone") + "\r\n"
-        writer.write((missing + GET + "\r\n" + missing).encode())
+        missing_key_request = GET.replace("key=a", "key=gone") + "\r\n"
+        writer.write((missing_key_request + GET + "\r\n" + missing_key_request).encode())
         await asyncio.sleep(0.05)
         server.service.writes_decided.set()
         heads = [(await read_response(reader))[0] for _ in range(4)]

@@ -14,10 +14,10 @@ LARGE_JSON = b"[%s-0]" % (rb'{"\u00e9": 1.50}, ' * MIN_OFFLOAD_TOKENS)
 
 @pytest.fixture
 def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
-    created = Worker()
-    monkeypatch.setattr(offload, "_worker", created)
-    yield created
-    created.stop()
+    new_worker = Worker()
+    monkeypatch.setattr(offload, "_worker", new_worker)
+    yield new_worker
+    new_worker.stop()
 
 
 async def test_long_string_is_not_offloaded(worker: Worker) -> None:
