@@ -69,9 +69,9 @@ def test_fifo_order_deduplication_and_tags_survive_failover(cluster: Cluster) ->
         return int(sent["SequenceNumber"])
 
     first, second = send("a"), send("b")
-    ring_request = Request(
+    ring_request = Request(  # noqa: S310
         cluster.url(0, f"/ring?queue={name}"), headers={"Authorization": "Bearer ops"}
-    )  # noqa: S310
+    )
     with urlopen(ring_request, timeout=20) as response:  # noqa: S310
         (placement,) = json.load(response)["partitions"]
     leader = cluster.urls.index(f"http://{placement['owner'] or placement['replicas'][0]}")
