@@ -143,7 +143,7 @@ class ScriptedCluster:
             effects = core.drain()
             self.checker.on_drain(node_id, core, effects)
             for message in effects.messages:
-                self._enqueue_message(message)
+                self._post(message)
             if effects.restore is not None:
                 node.applied = msgspec.msgpack.decode(effects.restore.data, type=list[bytes])
             node.applied.extend(
@@ -166,7 +166,7 @@ class ScriptedCluster:
     def _connected(self, first: int, second: int) -> bool:
         return frozenset((first, second)) not in self.cuts
 
-    def _enqueue_message(self, message: Message) -> None:
+    def _post(self, message: Message) -> None:
         receiver = self.nodes.get(message.to)
         if receiver is None or not receiver.running:
             return

@@ -48,10 +48,10 @@ class RecordedCluster(ScriptedCluster):
         self.recording = recording
         super().__init__(*args)
 
-    def _enqueue_message(self, message: raft.Message) -> None:
+    def _post(self, message: raft.Message) -> None:
         # The message counts as lost unless frame() finds it on a link.
         self.recording.sent(Identity(message), describe(message))
-        super()._enqueue_message(message)
+        super()._post(message)
 
     def deliver_message(self, message: raft.Message) -> None:
         self.recording.arrived(Identity(message), describe(message))
