@@ -96,8 +96,7 @@ class FaultInjector:
         await asyncio.sleep(rng.uniform(0.1, 0.6))
 
     async def run_for(self, seconds: float) -> None:
-        """Inject faults for at least `seconds`, and wait for the clients to progress after most
-        faults.
+        """Inject faults for at least `seconds`, and usually wait for progress after a fault.
 
         Without the waits, clients on a slow machine might never succeed, and the test would prove
         nothing.

@@ -98,9 +98,7 @@ class ManualCluster:
                     return {"error": reply.reason}
 
     async def run(self, command: str, expected: str) -> None:
-        """Start a node, or send a `curl` command's request and compare the response with
-        `expected`.
-        """
+        """Start a node, or send a `curl` request and compare the response with `expected`."""
         if command.startswith("python"):
             self.start(command)
             return

@@ -143,8 +143,7 @@ class ChaosClient(RecordingClient):
         wait_ms: int | None = None,
         ttl_ms: int | None = None,
     ) -> int | None:
-        """Acquire locks atomically, and return the fencing token, or `None` if they were not
-        granted.
+        """Acquire locks atomically. Return the fencing token, or `None` if not granted.
 
         If `wait_ms` is `None`, a random wait time is used.
         """

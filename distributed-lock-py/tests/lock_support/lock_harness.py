@@ -193,9 +193,7 @@ class SimulatedLockNode(RaftNode):
         self.proposals.put_back([PendingRequest(LeaderStarted(), None)])
 
     def _empty_batch_due_ms(self) -> int | None:
-        """Return the cluster time at which to propose an empty batch, or `None` if nothing can
-        expire.
-        """
+        """Return when the next empty batch is due, or `None` if no deadline is pending."""
         due_ms = self.machine.locks.next_due_ms()
         if due_ms is None:
             return None

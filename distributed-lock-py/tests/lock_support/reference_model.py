@@ -436,9 +436,7 @@ class ReferenceModel:
     # Disconnections, leader changes and time
 
     def undelivered(self, client: str, locks: list[str]) -> None:
-        """Record that a grant's response was lost, and start the grace period if no other was
-        delivered.
-        """
+        """Record a lost grant response. Start the grace period if no delivery remains."""
         for lock in locks:
             hold = self.find_holding(lock, client)
             if hold is not None and hold.deliveries:

@@ -1,4 +1,7 @@
-"""Tests of the log lines that explain elections and replication."""
+"""Tests of the log lines that explain elections and replication.
+
+The log lines identify an entry as `(term, index)`.
+"""
 
 from __future__ import annotations
 

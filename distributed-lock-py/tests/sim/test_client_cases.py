@@ -33,7 +33,10 @@ TestBody = Callable[[SimulatedService], Coroutine[Any, Any, None]]
 
 
 def simulate(main: TestBody, advertised: Callable[[int], str] | None = None) -> None:
-    """Run `main` as a simulated application against a new service."""
+    """Run `main` as a simulated application against a new service.
+
+    `advertised` maps a node's number to the address that the cluster reports for that node.
+    """
 
     async def begin(loop: StreamLoop) -> None:
         service = SimulatedService(loop, Random(7), advertised)
@@ -347,7 +350,8 @@ def test_partitioned_client_detects_expiry_by_its_own_clock() -> None:
     async def main(service: SimulatedService) -> None:
         async with LockClient(service.urls) as client:
             await use_lock(client, "a")
-            # With a slow network, it matters that the lease is measured from the request.
+            # The slow network shows that the client measures the lease from when it sent the
+            # request, not from when it received the response.
             service.loop.net.delay_ms = (100, 150)
             started_s = service.loop.time()
             with pytest.raises(LeaseLost):

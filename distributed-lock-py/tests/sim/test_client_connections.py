@@ -29,7 +29,7 @@ class ScriptedServer:
         self.responses = list(responses)
         self.close_after_response = close_after_response
         self.requests: list[bytes] = []  # The bytes received on each connection.
-        self.closed: list[int] = []  # The connections that the client has closed.
+        self.closed: list[int] = []  # The indexes of the connections that the client has closed.
 
     async def __call__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         number = len(self.requests)

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.sim
 
 
 def test_blocks_are_mutually_exclusive_and_all_locks_are_released() -> None:
+    """A "block" is the body of an `async with client.locks(...)` statement."""
     seed_values = seeds(5)
     coverage = Coverage()
     for seed in seed_values:

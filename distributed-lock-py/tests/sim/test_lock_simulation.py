@@ -1,4 +1,8 @@
-"""Randomized simulation of the lock service that checks exclusion, fencing and leases."""
+"""Randomized simulation of the lock service that checks exclusion, fencing and leases.
+
+The harness checks the guarantees. The tests here require a minimum count of each coverage event, to
+confirm that the interesting cases actually occurred.
+"""
 
 from __future__ import annotations
 

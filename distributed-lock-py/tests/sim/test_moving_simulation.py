@@ -1,4 +1,8 @@
-"""Randomized simulation of nodes that change their addresses."""
+"""Randomized simulation of nodes that change their addresses.
+
+The harness checks that the cluster recovers. The coverage requirements confirm that the moves
+actually occurred.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Randomized simulation of lost disks (guarantee 10)."""
+"""Randomized simulation of lost disks (guarantee 10 in docs/guarantees.md).
+
+The harness checks the guarantee. The coverage requirements confirm that the faults actually
+occurred.
+"""
 
 from __future__ import annotations
 

@@ -58,5 +58,9 @@ def test_default_wait_applies_only_when_lock_is_held(
     errors: list[LockError],
     outcome: tuple[int, list[int]],
 ) -> None:
+    """`outcome` is the exit code and the `wait_ms` of each acquire.
+
+    The exit codes are those of sysexits.h: 69 is EX_UNAVAILABLE, and 75 is EX_TEMPFAIL.
+    """
     result, waits_ms = run(monkeypatch, ["a", *args], *errors)
     assert (result.exit_code, waits_ms) == outcome

@@ -19,6 +19,7 @@ README_FLAGS = {
 
 
 def argv(**changes: str | None) -> list[str]:
+    """Return the README's flags with `changes` applied. A value of `None` omits that flag."""
     flags: dict[str, str | None] = {
         **README_FLAGS,
         **{f"--{name}": value for name, value in changes.items()},

@@ -8,7 +8,11 @@ from lock_manager.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchSch
 
 
 class FakeInbox:
-    """An inbox with one request, which receives one more per event loop iteration."""
+    """An inbox that starts with one request.
+
+    After `arrive()` is called, it receives one request per event loop iteration, `arrivals` in
+    total.
+    """
 
     def __init__(self, arrivals: int) -> None:
         self.request_count, self.arrivals_left, self.flush_count = 1, arrivals, 0

@@ -1,4 +1,8 @@
-"""Tests of `Proposals`: completing requests, and following up on disconnected clients."""
+"""Tests of `Proposals`: completing requests, and following up on disconnected clients.
+
+The inbox holds requests that have not been proposed yet. A request is abandoned when its client
+disconnects. A ticket identifies a request that waits in a lock's queue.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +66,7 @@ class Harness:
 
 
 def reply_type(pending: PendingRequest) -> object:
+    """Return the class name of a request's reply, or `None` if it has no reply yet."""
     assert pending.listener is not None
     return type(pending.listener.result()).__name__ if pending.listener.done() else None
 
@@ -142,7 +147,7 @@ async def test_retry_that_races_with_cancel_is_proposed_again() -> None:
     harness.acquire("ann")
     first = harness.acquire("bob", "r1")
     harness.propose_and_commit()
-    retry = harness.acquire("bob", "r1")  # It is in the inbox when the first connection closes.
+    retry = harness.acquire("bob", "r1")  # Still in the inbox when `first` is abandoned.
     for command in harness.proposals.abandon(first):
         harness.proposals.submit(command, None)
     harness.propose_and_commit()
@@ -153,6 +158,7 @@ async def test_retry_that_races_with_cancel_is_proposed_again() -> None:
 
 
 async def test_error_is_definite_only_if_batch_was_overwritten() -> None:
+    """An error is definite if the request is known to have had no effect."""
     harness = Harness()
     overwritten = harness.acquire("ann")
     harness.propose()

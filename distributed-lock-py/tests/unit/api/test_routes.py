@@ -34,8 +34,10 @@ UNUSUAL_HEADERS = PLAIN_HEADERS + b"X-Other: 1\r\n"
 class FakeNode:
     """A node whose reply depends on the lock's name.
 
-    Requests for locks whose name starts with `wait` stay pending until the test grants them. If
-    `is_leader` is false, all requests are redirected.
+    The lock `held` is busy, and a request for the lock `lost` fails with a loss of leadership.
+    Acquires of locks whose name starts with `wait` stay pending. They are stored in `waiting` as
+    `(request, grant)`, and the test calls `grant()` to complete one. If `is_leader` is false, all
+    commands are redirected.
     """
 
     def __init__(self) -> None:
@@ -113,6 +115,7 @@ class RawConnection:
         return int(status_line.split()[1]), headers, msgspec.json.decode(body)
 
     async def request(self, *chunks: bytes) -> tuple[int, dict[str, str], Any]:
+        """Send `chunks`, and return the response's status, headers and decoded body."""
         for chunk in chunks:
             self.writer.write(chunk)
         return await self.read_response()
@@ -167,6 +170,7 @@ def lock_body(name: str, **fields: object) -> dict[str, object]:
     return {"lock_name": name, "client_id": "a", **fields}
 
 
+# Case name -> (request builder, expected HTTP status, expected "status" field of the body)
 REQUESTS = {
     "acquire": (partial(post, "/acquire", lock_body("free")), 200, "acquired"),
     "release": (partial(post, "/release", lock_body("free")), 200, "released"),

@@ -13,6 +13,7 @@ from lock_manager.client.local_mutex import LocalMutexes
 
 @asynccontextmanager
 async def holding(mutexes: LocalMutexes, names: str, timeout_s: float) -> AsyncIterator[None]:
+    """Hold the mutexes in `names`, a string in which each character is one name."""
     guard = await mutexes.acquire(names, timeout_s)
     try:
         yield
@@ -21,6 +22,7 @@ async def holding(mutexes: LocalMutexes, names: str, timeout_s: float) -> AsyncI
 
 
 async def enter(mutexes: LocalMutexes, order: list[str], label: str, names: str = "a") -> None:
+    """Take the mutexes briefly, and record the entry and the exit in `order`."""
     async with holding(mutexes, names, 10):
         order.append(f"{label} in")
         await asyncio.sleep(0)

@@ -1,4 +1,8 @@
-"""Tests of cluster time, which advances only on a leader (guarantee 8)."""
+"""Tests of cluster time, which advances only on a leader (guarantee 8 in docs/guarantees.md).
+
+`start_leading` takes the cluster time to resume from and the node's local time. `observe` takes the
+local time and returns the cluster time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tests of peer identity checks and address updates (guarantee 10)."""
+"""Tests of peer identity checks and address updates (guarantee 10 in docs/guarantees.md).
+
+A node's position is its Raft ID, and its store ID identifies its disk. The registry binds a peer's
+name and store ID to its position. `validate` returns the reason for rejecting a handshake, or
+`None` to accept it.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +37,8 @@ def test_wiped_node_is_rejected_until_added_again() -> None:
     assert len(stored) == 1
     wiped = hello(2, store_id="fresh")
     assert "its disk was lost" in (registry.validate(wiped) or "")
-    # The rejection survives a restart. It also applies on a node that knows the old store only from
-    # the configuration.
+    # The rejection survives a restart. A node that knows the old store ID only from the
+    # configuration also rejects the peer.
     restarted = PeerRegistry(hello(1), {2: stored[0]}, stored.append)
     restarted.update_configuration(MEMBERS)
     assert "its disk was lost" in (restarted.validate(wiped) or "")

@@ -1,4 +1,7 @@
-"""Tests of deadlock detection (guarantee 7)."""
+"""Tests of deadlock detection (guarantee 7 in docs/guarantees.md).
+
+In lock arguments, `a` is exclusive, `a:s` is shared, and `s:1/2` is one of two permits.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from lock_support.machine_driver import MachineDriver
         ("ann a, bob b", "ann b", "bob a", "bob ann"),
         # A ring of three.
         ("ann a, bob b, cyd c", "ann b, bob c", "cyd a", "cyd ann bob"),
-        # Two upgraders.
+        # Two shared holders that both upgrade to exclusive.
         ("ann a:s, bob a:s", "ann a", "bob a", "bob ann"),
         # Shared requests that queue behind an exclusive waiter, with and without a cycle.
         ("ann a:s, bob b", "cyd a, cyd2 b", "bob a:s", ""),

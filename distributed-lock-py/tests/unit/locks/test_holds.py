@@ -1,4 +1,8 @@
-"""Tests of lock compatibility, fencing tokens and snapshots (guarantees 1, 2 and 4)."""
+"""Tests of lock compatibility, fencing tokens and snapshots.
+
+They cover guarantees 1, 2 and 4 in docs/guarantees.md. In lock arguments, `a` is exclusive, `a:s`
+is shared, and `a:2/3` is two of three permits.
+"""
 
 from __future__ import annotations
 
@@ -131,9 +135,8 @@ def test_multiple_locks_are_granted_atomically(locks: MachineDriver) -> None:
     assert isinstance(locks.acquire("bob", "a", "b", wait_ms=0), LockBusy)
     ticket = locks.acquire_ticket("bob", "a", "b")
     assert locks.holders("a") == []
-    assert isinstance(
-        locks.acquire("cyd", "a", wait_ms=0), LockBusy
-    )  # bob is queued for both locks.
+    # Lock "a" has no holder, but cyd cannot overtake bob, who is queued for both locks.
+    assert isinstance(locks.acquire("cyd", "a", wait_ms=0), LockBusy)
     locks.release("ann", "b")
     grant = locks.resolved[ticket]
     assert [granted.lock_name for granted in grant.locks] == ["a", "b"]

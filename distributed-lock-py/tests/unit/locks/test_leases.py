@@ -1,4 +1,8 @@
-"""Tests that leases expire at exactly the right cluster time (guarantee 8)."""
+"""Tests that leases expire at exactly the right time (guarantee 8 in docs/guarantees.md).
+
+`Renewed(count, lost)` gives the number of renewed leases and the names of the lost locks. The lock
+delay keeps a lock unavailable for a while after a lease on it expires.
+"""
 
 from __future__ import annotations
 

@@ -127,12 +127,17 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.tokens: set[int] = set()  # All tokens granted so far.
         self.writer: snapshot.SnapshotWriter | None = None
         self.sent: list[Any] = []  # Recent acquires that have a request ID.
-        # Maps the model's grant IDs to the machine's origin tokens.
+        # Maps each of the model's grant IDs to the hold's `origin`, which is its first fencing
+        # token.
         self.origins: dict[int, int] = {}
 
     # Applying and comparing
 
     def apply(self, *commands: Any, delay: int = 0) -> list[Any]:
+        """Apply one batch to the machine and advance the model's time.
+
+        `delay` is the lock delay.
+        """
         self.index += 1
         self.at_ms += self.step_ms
         self.step_ms = 0
@@ -376,10 +381,11 @@ class MachineAgainstModel(RuleBasedStateMachine):
 class LaggingMachineAgainstModel(MachineAgainstModel):
     """The same comparison, with only one expiration per entry to simulate a mass expiry.
 
-    A command that touches an overdue hold sees it as expired. Its waiters, however, may be granted
-    the lock only by a later entry, so an earlier command still finds them waiting. The guarantees
-    allow this, but the model grants immediately. In that case the test advances time in a separate
-    entry.
+    A hold is overdue if its lease has ended but no entry has expired it yet. A command that touches
+    an overdue hold sees it as expired. However, the lock's waiters may be granted the lock only by
+    a later entry, so commands in between still find them waiting. The guarantees allow this delay,
+    but the model grants immediately. Therefore, when an overdue lock has waiters, the test advances
+    time in a separate entry.
     """
 
     max_expirations = 1

@@ -1,6 +1,7 @@
 """Tests of many leases that expire at once.
 
-Each log entry expires only a limited number of them, but no client may observe an overdue hold.
+Each log entry expires only a limited number of leases. The remaining holds are overdue until a
+later entry expires them, and no client may observe an overdue hold.
 """
 
 from __future__ import annotations
@@ -144,6 +145,7 @@ def test_all_due_lock_delays_end_in_one_entry(locks: ExpiringLocks) -> None:
 
 
 def test_batches_from_first_release_keep_old_behavior(locks: ExpiringLocks) -> None:
+    """Under rules version 0, lock delays count toward the limit on expirations per entry."""
     locks.rules = 0
     while (due := locks.machine.next_due_ms()) is not None and due <= 1_000:
         locks.apply(1_000, lock_delay_ms=500)

@@ -1,4 +1,9 @@
-"""Tests of fair queuing and the removal of dead waiters (guarantees 6 and 9)."""
+"""Tests of fair queuing and the removal of dead waiters (guarantees 6 and 9).
+
+The guarantees are in docs/guarantees.md. In lock arguments, `a` is exclusive, `a:s` is shared, and
+`a:2/3` is two of three permits. A grant is reaped (released by the service) if its response was not
+delivered and the client does not claim it by retrying.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +83,7 @@ def test_different_request_for_awaited_lock_is_rejected(locks: MachineDriver) ->
 def test_overdue_waiter_times_out_instead_of_being_granted(locks: MachineDriver) -> None:
     locks.acquire_token("ann", "a", ttl_ms=1_000)
     ticket = locks.acquire_ticket("bob", "a", wait_ms=900)
-    locks.advance_ms(5_000)  # One batch passes both deadlines, and the wait's comes first.
+    locks.advance_ms(5_000)  # One batch passes both deadlines. The wait times out first.
     assert locks.resolved[ticket] == TimedOut("a")
     assert locks.holders("a") == []
 

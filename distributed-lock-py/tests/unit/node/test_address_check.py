@@ -11,6 +11,7 @@ from lock_manager.node.address_check import address_warnings
 def warnings_for(
     raft: str, peers: str, *extra_flags: str, bound_host: str = "10.0.0.1"
 ) -> list[str]:
+    """Return the warnings for a node whose HTTP ports are 1000 above its Raft ports."""
     http, http_peers = raft.replace(":7", ":8"), peers.replace(":7", ":8")
     flags = [f"--raft_addr={raft}", f"--http_addr={http}", f"--peers={peers}"]
     config = parse(

@@ -15,8 +15,8 @@ INITIAL_MEMBERS = Configuration(tuple(Member(node_id=node) for node in (1, 2, 3)
 class BootstrapCluster:
     """Three cores on a virtual clock.
 
-    As with the real transport, a node that has a configuration accepts only the stores listed in
-    it.
+    A store ID identifies a node's disk. As with the real transport, a node that has a configuration
+    rejects any peer whose store ID differs from the one in that configuration.
     """
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class BootstrapCluster:
         self.disks: dict[int, DiskImage] = {}
         self.store_generations = {1: 0, 2: 0, 3: 0}
         self.cores: dict[int, RaftCore] = {}
-        self.drops_messages_to = 0  # A node that can send but not receive, or 0.
+        self.drops_messages_to = 0  # A node that can send but not receive, or 0 for none.
 
     def store_id(self, node: int) -> str:
         return f"store {node}.{self.store_generations[node]}"
@@ -63,6 +63,7 @@ class BootstrapCluster:
             self.settle()
 
     def settle(self) -> None:
+        """Complete all writes and deliver all messages until every core is idle."""
         is_busy = True
         while is_busy:
             sent: list[Message] = []

@@ -135,7 +135,11 @@ def test_batch_respects_limits_but_has_at_least_one_entry() -> None:
 
 
 def test_in_flight_write_does_not_make_replacement_entries_durable() -> None:
-    """An entry is replaced and then appended again while the disk has the replacement (ABA)."""
+    """Entry 2 goes from term 2 to term 3 and back, with all three writes still in flight.
+
+    The first write matches the final log, but it must not make entry 2 durable, because the second
+    write will overwrite that entry on the disk (an ABA problem).
+    """
     log = RaftLog(Snapshot(), ())
     log.append([entry(1, 1), entry(2, 2)])
     first = log.take_write(None)

@@ -28,7 +28,8 @@ TIME_LIMIT_MS = 30_000
 class SlowCluster:
     """Three cores with busy event loops.
 
-    Each node handles its events in order, and 8% of the events stall for up to `stall_ms`.
+    Each node handles its events in order, and 8% of the events stall for up to `stall_ms`. `lag_ms`
+    is the mean time to handle an event, and `disk_ms` is the mean time of a disk write.
     """
 
     def __init__(self, seed: int, lag_ms: float, disk_ms: float, stall_ms: float) -> None:
@@ -84,6 +85,7 @@ class SlowCluster:
             self.schedule(max(self.now_ms, deadline), lambda: self.fire(node, deadline))
 
     def fire(self, node: int, deadline: int) -> None:
+        """Deliver a tick to a node, unless its timer has been rescheduled since `deadline` was set."""
         if node in self.cores and self.timers.get(node) == deadline:
             self.timers[node] = 0
             self.post(node, self.now_ms, lambda core, now: core.tick(now))
@@ -119,8 +121,9 @@ class SlowCluster:
 
 def test_slow_followers_do_not_split_vote() -> None:
     outages = sorted(SlowCluster(seed, 1, 1, 100).measure_failover() for seed in range(60))
-    # These are the median, the 90th percentile and the maximum. If the node with the higher ID did
-    # not yield, they would be 126, 445 and 835 ms.
+    # The assertions check the median, the 90th percentile and the maximum. When two nodes campaign
+    # at once, the node with the higher ID yields. Without that rule, the three values would be 126,
+    # 445 and 835 ms.
     assert outages[30] < 150
     assert outages[54] < 300
     assert outages[59] < 450

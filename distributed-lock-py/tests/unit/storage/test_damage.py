@@ -1,7 +1,8 @@
 """Tests that truncate or corrupt a store at many offsets.
 
-The store must either load completely or fail with a one-line error. If a power failure has also
-rolled back the commit counter, it may instead load exactly the state after an earlier commit.
+The store must either load completely or fail with a one-line error. The store detects lost commits
+by comparing the database with a commit counter in a separate file. If a power failure has also
+rolled back that counter, the store may instead load exactly the state after an earlier commit.
 
 Set `DAMAGE_EVERY=64` to try every 64th byte instead of a sample. `DAMAGE_EVERY=1` takes hours.
 """
@@ -116,7 +117,10 @@ def open_with(path: Path, **files: bytes) -> RestoredState | None:
 
 
 def damaged_versions(content: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield `(offset, damaged content)` for cuts and bit flips, mostly near page boundaries."""
+    """Yield `(offset, damaged content)` for truncations and bit flips.
+
+    Most of the sampled offsets are near page boundaries.
+    """
     if DAMAGE_EVERY:
         offsets = list(range(0, len(content), DAMAGE_EVERY))
     else:
@@ -173,7 +177,7 @@ def test_damaged_database_is_rejected_or_intact(
     assert open_with(checkpointed) == history[-1]
     rejected_count = 0
     for position, damaged in damaged_versions((checkpointed / DATABASE).read_bytes()):
-        # Disable the commit count check.
+        # A commit count of 0 disables the check for lost commits.
         state = open_with(checkpointed, **{DATABASE: damaged, COMMIT_COUNT: encode_commit_count(0)})
         rejected_count += state is None
         assert state in (None, history[-1]), f"damage at {position}: data was lost without an error"

@@ -1,4 +1,8 @@
-"""Tests of the disk reserve and the thresholds for a full disk."""
+"""Tests of the disk reserve and the thresholds for a full disk.
+
+The reserve is a file that holds space for use when the disk is full. `DiskReserve.check` returns
+whether the disk counts as full.
+"""
 
 from __future__ import annotations
 

@@ -120,6 +120,7 @@ async def test_second_format_is_readable(tmp_path: Path, number: int) -> None:
 
 
 def batches(restored: RestoredState) -> list[Batch]:
+    """Return the command batches that follow the snapshot in the log."""
     return [
         decode_batch(entry.payload)
         for entry in restored.entries
@@ -128,6 +129,7 @@ def batches(restored: RestoredState) -> list[Batch]:
 
 
 def replay(restored: RestoredState) -> LockMachine:
+    """Restore the snapshot and apply the rest of the log."""
     machine = snapshot.restore(restored.snapshot.data)
     assert len(machine.table.locks) == 6
     for entry in restored.entries:

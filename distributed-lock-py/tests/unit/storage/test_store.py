@@ -295,7 +295,10 @@ async def test_full_disk_blocks_writes_until_space_is_available(
     extra_pages, commit = 0, store._commit
 
     def commit_with_limit(batch: list[Persist]) -> int:
-        """Set the limit in the committing thread. Another thread would disrupt a checkpoint."""
+        """Set the page limit in the committing thread, and then commit.
+
+        Setting the limit from another thread would disrupt a checkpoint.
+        """
         store._connection.execute(f"PRAGMA max_page_count = {pages + extra_pages}").fetchall()
         return commit(batch)
 
@@ -380,8 +383,8 @@ async def test_position_can_change_only_before_first_write(tmp_path: Path) -> No
     assert not store.moved
     await submit_and_wait(store, sample_writes())
     await store.close()
-    # After a power failure the commit count may be too low, so the store's contents are checked
-    # too.
+    # Reset the commit count, as a power failure might. The store must still reject a new position,
+    # because it also checks the database's contents.
     CommitCounter.create(tmp_path)
     with pytest.raises(ConfigError, match="at position 3"):
         Store.open(tmp_path, OWNER)

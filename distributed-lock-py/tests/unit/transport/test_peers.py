@@ -28,7 +28,7 @@ def append_entries(sender: int, to: int, index: int = 1) -> AppendEntries:
 
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - several events can make it true
+        while not condition():  # noqa: ASYNC110 - several events can satisfy it
             await asyncio.sleep(0.002)
 
 
