@@ -81,8 +81,10 @@ class RecordedCluster(ScriptedCluster):
             row = rows[node_name(node_id)] = dict(view.row(node.core, "node"))
             if not node.running:
                 row["state"] = "down"
-            if cut := [other for other in self.nodes if not self._connected(node_id, other)]:
-                row["cannot reach"] = " ".join(map(node_name, cut))
+            if unreachable := [
+                peer_id for peer_id in self.nodes if not self._connected(node_id, peer_id)
+            ]:
+                row["cannot reach"] = " ".join(map(node_name, unreachable))
         return rows
 
 
@@ -102,11 +104,11 @@ class RecordedPlayer(runner.Player):
             self.recording.add_caption(args[0], self.cluster.rows())
         elif action in STEP_CAPTIONS:
             self.cluster.frame(STEP_CAPTIONS[action].format(*args))
-        for read, read_id in self.read_ids.items():
+        for read_name, read_id in self.read_ids.items():
             index = self.cluster.reads[read_id]
-            if index is not None and read not in self.completed_reads:
-                self.completed_reads.add(read)
-                self.cluster.frame(f"the read {read!r} completes at entry {index}")
+            if index is not None and read_name not in self.completed_reads:
+                self.completed_reads.add(read_name)
+                self.cluster.frame(f"the read {read_name!r} completes at entry {index}")
 
 
 def record(scenario: Any, recording: Recording) -> str | None:

@@ -29,13 +29,13 @@ def test_all_scenarios_pass() -> None:
 
 
 def test_failure_reports_the_step(tmp_path: Path) -> None:
-    wrong = {
+    failing_scenario = {
         "id": "wrong",
         "config": {"nodes": [1, 2, 3]},
         "steps": [["campaign", 1], ["stabilize"], ["expect", {"1": {"role": "!leader"}}]],
     }
     path = tmp_path / "wrong.json"
-    path.write_text(json.dumps(wrong))
+    path.write_text(json.dumps(failing_scenario))
     result = run_scenarios(path)
     assert result.returncode == 1
     assert result.stdout.splitlines() == [

@@ -141,11 +141,11 @@ def test_reopened_client_is_unaffected_by_delayed_release() -> None:
             async with client:
                 await use_lock(client, "a", 0.5)
 
-        first = asyncio.create_task(request())
+        first_task = asyncio.create_task(request())
         await asyncio.sleep(0.4)
         net.delay_ms = (600, 600)  # Delay the release.
         await asyncio.sleep(0.2)
-        first.cancel()
+        first_task.cancel()
         net.delay_ms = (0.05, 1)
         await asyncio.sleep(0.01)
         async with client, client.lock("a", ttl_ms=None):
@@ -175,18 +175,18 @@ def test_canceled_task_passes_lock_to_next_task() -> None:
 def test_delayed_release_does_not_affect_newer_hold() -> None:
     async def main(service: SimulatedService) -> None:
         loop = service.loop
-        async with LockClient(service.urls) as client, LockClient(service.urls) as other:
-            first = asyncio.create_task(use_lock(client, "a", 0.5))
+        async with LockClient(service.urls) as client, LockClient(service.urls) as other_client:
+            first_task = asyncio.create_task(use_lock(client, "a", 0.5))
             await asyncio.sleep(0.4)
             assert service.leader is not None
             loop.net.delay_ms = (300, 900)  # Delay the release.
             await asyncio.sleep(0.3)
-            first.cancel()
+            first_task.cancel()
             await asyncio.sleep(0.01)
             loop.net.delay_ms = (0.05, 1)
             async with client.lock("a", ttl_ms=None) as held:
                 with pytest.raises(LockTimeout):
-                    await use_lock(other, "a", wait_ms=5_000)
+                    await use_lock(other_client, "a", wait_ms=5_000)
                 assert service.holders("a") == [client.client_id]
                 assert not held.lost
         releases = [command for command in service.received if isinstance(command, Release)]
@@ -392,10 +392,10 @@ def test_closing_client_interrupts_holders_and_waiters() -> None:
 # Reaching the cluster
 
 
-def test_configured_urls_are_used_when_advertised_ones_are_unreachable() -> None:
+def test_configured_urls_are_used_when_advertised_urls_are_unreachable() -> None:
     async def main(service: SimulatedService) -> None:
-        silent = service.loop.net.blackholed
-        silent.update((f"172.17.0.{number}", 8000) for number in (1, 2, 3))
+        blackholed = service.loop.net.blackholed
+        blackholed.update((f"172.17.0.{number}", 8000) for number in (1, 2, 3))
         for urls in (service.urls, service.urls[::-1]):
             async with LockClient(urls) as client:
                 started_s = service.loop.time()
@@ -442,12 +442,12 @@ def test_wait_behind_balancer_keeps_position_and_timeout() -> None:
                 with pytest.raises(LockTimeout):
                     await use_lock(bob, "a", wait_ms=3_000)
                 assert 2.9 < loop.time() - started_s < 3.5
-                second = asyncio.create_task(use_lock(bob, "a", wait_ms=60_000))
+                bob_task = asyncio.create_task(use_lock(bob, "a", wait_ms=60_000))
                 await asyncio.sleep(1)
-                third = asyncio.create_task(use_lock(cyd, "a", wait_ms=60_000))
+                cyd_task = asyncio.create_task(use_lock(cyd, "a", wait_ms=60_000))
                 await asyncio.sleep(20)
                 assert service.waiters("a") == [bob.client_id, cyd.client_id]
-            assert await second < await third
+            assert await bob_task < await cyd_task
 
     simulate(main, lambda number: f"172.17.0.{number}:8000")
 

@@ -32,10 +32,10 @@ class ScriptedServer:
         self.closed: list[int] = []  # The indexes of the connections that the client has closed.
 
     async def __call__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        number = len(self.requests)
+        connection_index = len(self.requests)
         self.requests.append(b"")
         while data := await reader.read(65536):
-            self.requests[number] += data
+            self.requests[connection_index] += data
             if self.responses:
                 response = self.responses.pop(0)
                 writer.write(response[:20])
@@ -43,7 +43,7 @@ class ScriptedServer:
                 if self.close_after_response:
                     writer.close()
                     return
-        self.closed.append(number)
+        self.closed.append(connection_index)
 
 
 def simulate(

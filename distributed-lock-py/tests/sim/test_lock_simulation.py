@@ -17,7 +17,7 @@ pytestmark = pytest.mark.sim
 def test_exclusion_and_fencing_hold_under_all_faults() -> None:
     seed_values = seeds(50)
     coverage = run_many(LOCK, seed_values)
-    for event, per_seed in (
+    for event, min_per_seed in (
         ("grants", 15),
         ("elections", 1),
         ("retries", 3),
@@ -32,7 +32,7 @@ def test_exclusion_and_fencing_hold_under_all_faults() -> None:
         ("deferred expirations", 0.1),
         ("snapshots restored", 0.5),
     ):
-        coverage.require(event, int(per_seed * len(seed_values)))
+        coverage.require(event, int(min_per_seed * len(seed_values)))
 
 
 def test_undelivered_grant_is_reclaimed() -> None:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.sim
 def test_three_nodes_are_safe_under_all_faults() -> None:
     seed_values = seeds(40)
     coverage = run_many(RAFT, seed_values)
-    for event, per_seed in (
+    for event, min_per_seed in (
         ("operations", 40),
         ("reads", 15),
         ("elections", 1),
@@ -30,13 +30,13 @@ def test_three_nodes_are_safe_under_all_faults() -> None:
         ("lost quorums", 0.05),
         ("failed_syncs", 0.03),
     ):
-        coverage.require(event, int(per_seed * len(seed_values)))
+        coverage.require(event, int(min_per_seed * len(seed_values)))
 
 
 def test_membership_changes_and_transfers_are_safe() -> None:
     seed_values = seeds(25)
     coverage = run_many(MEMBERSHIP, seed_values)
-    for event, per_seed in (
+    for event, min_per_seed in (
         ("operations", 30),
         ("add: accepted", 1),
         ("remove: accepted", 1),
@@ -44,7 +44,7 @@ def test_membership_changes_and_transfers_are_safe() -> None:
         ("configurations", 3),
         ("snapshots restored", 0.5),
     ):
-        coverage.require(event, int(per_seed * len(seed_values)))
+        coverage.require(event, int(min_per_seed * len(seed_values)))
 
 
 def test_five_nodes_are_safe_under_all_faults() -> None:

@@ -61,8 +61,10 @@ def message(source: str, target: str, raft_message: Any) -> Message:
             )
             if len(raft_message.entries) > 3:
                 entries += f" and {len(raft_message.entries) - 3} more"
-            after = f"({raft_message.prev_term}, {raft_message.prev_index})"
-            detail = f"{entries or 'no entries'} after {after}, commit {raft_message.commit}"
+            previous_entry = f"({raft_message.prev_term}, {raft_message.prev_index})"
+            detail = (
+                f"{entries or 'no entries'} after {previous_entry}, commit {raft_message.commit}"
+            )
         case AppendReply():
             detail = (
                 f"matches up to {raft_message.match_index}" if raft_message.success else "rejected"

@@ -110,7 +110,9 @@ class RawConnection:
         async with asyncio.timeout(20):
             head = (await self.reader.readuntil(b"\r\n\r\n")).decode()
             status_line, *lines = head.rstrip().split("\r\n")
-            headers = {k.lower(): v for k, v in (line.split(": ", 1) for line in lines)}
+            headers = {
+                name.lower(): value for name, value in (line.split(": ", 1) for line in lines)
+            }
             body = await self.reader.readexactly(int(headers["content-length"]))
         return int(status_line.split()[1]), headers, msgspec.json.decode(body)
 
@@ -185,7 +187,7 @@ REQUESTS = {
 
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_fast_path_and_aiohttp_give_same_response(name: str) -> None:
-    request, status, expected_status = REQUESTS[name]
+    request, http_status, status_field = REQUESTS[name]
     node = FakeNode()
     async with serving(node) as server:
         for is_leader in (True, False):
@@ -197,7 +199,10 @@ async def test_fast_path_and_aiohttp_give_same_response(name: str) -> None:
                 responses.append(response)
             assert responses[0] == responses[1]
             if is_leader:
-                assert (responses[0][0], responses[0][2].get("status")) == (status, expected_status)
+                assert (responses[0][0], responses[0][2].get("status")) == (
+                    http_status,
+                    status_field,
+                )
             elif name in ("acquire", "release", "held"):
                 assert responses[0][0] == 307
                 assert responses[0][1]["location"] == f"http://127.0.0.1:8001/{request.args[0][1:]}"
@@ -319,7 +324,7 @@ async def test_large_lock_is_encoded_like_any_other() -> None:
     # Each shared request waits for the holder, and the last request waits for all others.
     shared_waiters = [f"s{i}" for i in range(900)]
     edges = {(waiter, "x") for waiter in shared_waiters} | {
-        ("y", other) for other in ("x", *shared_waiters)
+        ("y", blocker) for blocker in ("x", *shared_waiters)
     }
     assert {(edge["waiter"], edge["blocker"]) for edge in graph["edges"]} == edges
     assert len(graph["edges"]) == len(edges)
@@ -329,8 +334,10 @@ async def test_large_lock_is_encoded_like_any_other() -> None:
 async def test_overview_lists_contended_locks_first() -> None:
     node = FakeNode()
     node.machine = make_large_machine()
-    last = (LockRequest("zebra"),)
-    node.machine.apply(2, Batch(2, [Acquire("x", last), Acquire("z", last, 60_000)]))
+    zebra_requests = (LockRequest("zebra"),)
+    node.machine.apply(
+        2, Batch(2, [Acquire("x", zebra_requests), Acquire("z", zebra_requests, 60_000)])
+    )
     async with serving(node) as server:
         connection = await server.connect()
         _, _, overview = await connection.request(get("/overview?most=3"))

@@ -79,20 +79,23 @@ def test_wait_graph_lists_holders_and_conflicting_earlier_waiters(locks: Machine
     locks.acquire_ticket("bob", "a")
     locks.acquire_ticket("cyd", "a:s")
     graph = json.loads(b"".join(listing.encode_wait_graph(locks.machine, 100)))
-    assert [(e["waiter"], e["blocker"]) for e in graph["edges"]] == [("bob", "ann"), ("cyd", "bob")]
-    first = json.loads(b"".join(listing.encode_wait_graph(locks.machine, 1)))
-    assert first == {"edges": graph["edges"][:1], "truncated": True}
+    assert [(edge["waiter"], edge["blocker"]) for edge in graph["edges"]] == [
+        ("bob", "ann"),
+        ("cyd", "bob"),
+    ]
+    truncated_graph = json.loads(b"".join(listing.encode_wait_graph(locks.machine, 1)))
+    assert truncated_graph == {"edges": graph["edges"][:1], "truncated": True}
 
 
 def test_long_cycle_is_detected(locks: MachineDriver) -> None:
     locks.acquire_token("c0", "l0")
     for i in range(1, 300):
-        locks.machine.apply(0, _batch(f"c{i}", f"l{i}"))
-        assert locks.machine.apply(0, _batch(f"c{i}", f"l{i - 1}")).replies
+        locks.machine.apply(0, _acquire_batch(f"c{i}", f"l{i}"))
+        assert locks.machine.apply(0, _acquire_batch(f"c{i}", f"l{i - 1}")).replies
     reply = locks.acquire("c0", "l299")
     assert isinstance(reply, Deadlock)
     assert len(reply.cycle) == 300
 
 
-def _batch(client: str, lock: str) -> Batch:
+def _acquire_batch(client: str, lock: str) -> Batch:
     return Batch(1, [Acquire(client, (LockRequest(lock),), 10_000)])

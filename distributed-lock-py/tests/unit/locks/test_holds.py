@@ -49,17 +49,18 @@ def test_busy_reply_lists_holders(locks: MachineDriver) -> None:
     locks.advance_ms(1_000)
     reply = locks.acquire("bob", "a", wait_ms=0)
     assert [
-        (h.client_id, h.lock_type, h.fencing_token, h.expires_in_ms) for h in reply.holders
+        (holder.client_id, holder.lock_type, holder.fencing_token, holder.expires_in_ms)
+        for holder in reply.holders
     ] == [("ann", "exclusive", token, 4_000)]
     assert locks.queue("a") == []
 
 
-@pytest.mark.parametrize("other", ["a", "a:s", "a:1/4"])
-def test_kind_and_limit_are_fixed_while_held(locks: MachineDriver, other: str) -> None:
+@pytest.mark.parametrize("other_kind", ["a", "a:s", "a:1/4"])
+def test_kind_and_limit_are_fixed_while_held(locks: MachineDriver, other_kind: str) -> None:
     locks.acquire_token("ann", "a:1/3")
-    assert locks.acquire("bob", other) == KindMismatch("a", 3)
+    assert locks.acquire("bob", other_kind) == KindMismatch("a", 3)
     locks.release("ann", "a")
-    locks.acquire_token("bob", other)
+    locks.acquire_token("bob", other_kind)
 
 
 # Fencing tokens
@@ -77,24 +78,28 @@ def test_tokens_increase_with_every_grant(locks: MachineDriver) -> None:
 
 
 def test_only_upgrade_changes_token(locks: MachineDriver) -> None:
-    shared = locks.acquire_token("ann", "a:s", ttl_ms=1_000)
-    assert locks.acquire_token("ann", "a:s", ttl_ms=1_000) == shared
+    shared_token = locks.acquire_token("ann", "a:s", ttl_ms=1_000)
+    assert locks.acquire_token("ann", "a:s", ttl_ms=1_000) == shared_token
     locks.keepalive("ann")
-    assert locks.acquire_token("ann", "a:s") == shared
-    exclusive = locks.acquire_token("ann", "a")
-    assert exclusive > shared
-    assert locks.acquire_token("ann", "a:s") == exclusive
+    assert locks.acquire_token("ann", "a:s") == shared_token
+    exclusive_token = locks.acquire_token("ann", "a")
+    assert exclusive_token > shared_token
+    assert locks.acquire_token("ann", "a:s") == exclusive_token
 
 
 def test_token_is_valid_only_while_held(locks: MachineDriver) -> None:
     def is_valid(token: int) -> bool:
         return views.validate(locks.machine, "a", token)
 
-    first = locks.acquire_token("ann", "a:s")
-    second = locks.acquire_token("ann", "a")
-    assert (is_valid(first), is_valid(second), is_valid(second + 1)) == (False, True, False)
+    shared_token = locks.acquire_token("ann", "a:s")
+    exclusive_token = locks.acquire_token("ann", "a")
+    assert (is_valid(shared_token), is_valid(exclusive_token), is_valid(exclusive_token + 1)) == (
+        False,
+        True,
+        False,
+    )
     locks.release("ann", "a")
-    assert not is_valid(second)
+    assert not is_valid(exclusive_token)
 
 
 # Conversions

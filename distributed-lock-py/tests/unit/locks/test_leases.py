@@ -20,7 +20,9 @@ def test_lease_expires_on_time_and_next_waiter_is_granted(locks: MachineDriver) 
     assert locks.holders("a") == ["ann"]
     locks.advance_ms(1)
     assert locks.resolved[ticket].expires_in_ms == 1_000  # The lease starts at the grant.
-    assert [(e.client_id, e.reaped) for e in locks.outcomes.expired] == [("ann", False)]
+    assert [(expiry.client_id, expiry.reaped) for expiry in locks.outcomes.expired] == [
+        ("ann", False)
+    ]
 
 
 def test_keepalive_renews_only_holds_with_leases(locks: MachineDriver) -> None:
@@ -83,11 +85,15 @@ def test_keepalive_with_tokens_renews_only_listed_holds(locks: MachineDriver) ->
 
 
 def test_keepalive_accepts_token_from_before_upgrade(locks: MachineDriver) -> None:
-    shared = locks.acquire_token("ann", "a:s", ttl_ms=1_000)
+    shared_token = locks.acquire_token("ann", "a:s", ttl_ms=1_000)
     locks.acquire_token("bob", "b")
-    exclusive = locks.acquire_token("ann", "a", ttl_ms=1_000)
-    assert exclusive > shared + 1
-    assert locks.keepalive("ann", a=shared) == locks.keepalive("ann", a=exclusive) == Renewed(1)
+    exclusive_token = locks.acquire_token("ann", "a", ttl_ms=1_000)
+    assert exclusive_token > shared_token + 1
+    assert (
+        locks.keepalive("ann", a=shared_token)
+        == locks.keepalive("ann", a=exclusive_token)
+        == Renewed(1)
+    )
 
 
 def test_keepalive_with_token_claims_undelivered_grant(locks: MachineDriver) -> None:

@@ -59,24 +59,24 @@ clients = st.sampled_from(CLIENTS)
 lock_names = st.sampled_from(LOCKS)
 # Repeating a value in a strategy makes it more likely. Lock "c" is usually a semaphore, but is
 # sometimes requested as a plain lock.
-plain = st.builds(
+plain_lock_spec = st.builds(
     LockSpec,
     st.sampled_from(["a", "a", "b", "b", "c"]),
     st.sampled_from(["exclusive", "shared"]),
     st.just(0),
     st.just(0),
 )
-semaphore = st.builds(
+semaphore_spec = st.builds(
     LockSpec, st.just("c"), st.just("semaphore"), st.integers(1, 3), st.sampled_from([3, 3, 3, 4])
 )
-lock_spec = st.one_of(plain, plain, semaphore)
+lock_spec = st.one_of(plain_lock_spec, plain_lock_spec, semaphore_spec)
 specs = st.one_of(
     lock_spec.map(lambda spec: (spec,)),
     lock_spec.map(lambda spec: (spec,)),
     st.lists(lock_spec, min_size=2, max_size=3, unique_by=lambda spec: spec.lock).map(tuple),
 )
-requests = st.sampled_from(["", "", "", "r1", "r2"])
-waits = st.sampled_from([0, 300, 5_000, 30_000, 30_000])
+request_ids = st.sampled_from(["", "", "", "r1", "r2"])
+wait_times = st.sampled_from([0, 300, 5_000, 30_000, 30_000])
 ttls = st.sampled_from([0, 0, 200, 2_000])
 release_token_kinds = st.sampled_from(["none", "none", "current", "stale"])
 keepalive_token_kinds = st.sampled_from(["first", "current", "current", "stale"])
@@ -144,25 +144,25 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.model.resolved.clear()
         self.model.ended.clear()
         batch = Batch(self.at_ms, list(commands), delay, RULES_VERSION)
-        before = self.machine.table.last_token
+        previous_token = self.machine.table.last_token
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", self.max_expirations)
             outcomes = self.machine.apply(self.index, decode_batch(encode_batch(batch)))
             assert len(outcomes.replies) == len(commands)
             self.catch_up(outcomes, Batch(self.at_ms, [], delay, RULES_VERSION))
         self.model.advance(self.at_ms, delay)
-        self.outcomes, self.previous_token = outcomes, before
+        self.outcomes, self.previous_token = outcomes, previous_token
         return outcomes.replies
 
     def catch_up(self, outcomes: Any, empty_batch: Batch) -> None:
         """Apply empty batches until all overdue holds have expired."""
-        while outcomes.expired and (due := self.machine.next_due_ms()) is not None:
-            if due > self.at_ms:
+        while outcomes.expired and (due_ms := self.machine.next_due_ms()) is not None:
+            if due_ms > self.at_ms:
                 return
             self.index += 1
-            extra = self.machine.apply(self.index, empty_batch)
-            outcomes.resolutions += extra.resolutions
-            outcomes.expired += extra.expired
+            extra_outcomes = self.machine.apply(self.index, empty_batch)
+            outcomes.resolutions += extra_outcomes.resolutions
+            outcomes.expired += extra_outcomes.expired
 
     def compare(self, reply: Any, expected: Any) -> None:
         if isinstance(reply, Deadlock):
@@ -182,18 +182,23 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     def check_cycle(self, cycle: tuple[str, ...], edges: set[tuple[str, str]]) -> None:
         assert len(set(cycle)) == len(cycle) > 1
-        for client, following in zip(cycle, cycle[1:] + cycle[:1], strict=True):
-            assert (client, following) in edges
+        for client, next_client in zip(cycle, cycle[1:] + cycle[:1], strict=True):
+            assert (client, next_client) in edges
 
     def compare_side_effects(self) -> None:
         actual = {
-            ticket: item.reply for item in self.outcomes.resolutions for ticket in item.tickets
+            ticket: outcome.reply
+            for outcome in self.outcomes.resolutions
+            for ticket in outcome.tickets
         }
         expected = dict(self.model.resolved)
         assert actual.keys() == expected.keys()
         for ticket, reply in actual.items():
             self.assert_same_reply(reply, expected[ticket])
-        ended = {(item.lock_name, item.client_id, item.reaped) for item in self.outcomes.expired}
+        ended = {
+            (outcome.lock_name, outcome.client_id, outcome.reaped)
+            for outcome in self.outcomes.expired
+        }
         assert ended == set(self.model.ended)
         # Guarantee 2: every token granted by this entry is higher than all earlier tokens.
         new_tokens = {hold.token for hold in self.holds() if hold.token not in self.tokens}
@@ -210,7 +215,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for _ in range(leaders):
             self.leader_started()
 
-    @rule(client=clients, specs=specs, wait=waits, ttl=ttls, request=requests)
+    @rule(client=clients, specs=specs, wait=wait_times, ttl=ttls, request=request_ids)
     def acquire_anything(self, client: str, specs: Any, wait: int, ttl: int, request: str) -> None:
         self.acquire(client, specs, wait, ttl, request)
 
@@ -236,7 +241,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         if self.sent:
             self.acquire(*data.draw(st.sampled_from(self.sent)))
 
-    @rule(client=clients, lock=lock_names, token_kind=release_token_kinds, request=requests)
+    @rule(client=clients, lock=lock_names, token_kind=release_token_kinds, request=request_ids)
     def release(self, client: str, lock: str, token_kind: str, request: str) -> None:
         hold = self.machine.table.hold_of(lock, client)
         token = {"none": 0, "current": hold.token if hold else 999_999, "stale": 999_999}[
@@ -267,18 +272,18 @@ class MachineAgainstModel(RuleBasedStateMachine):
     )
     def keepalive_with_tokens(self, client: str, ttl: int, token_choice: dict[str, str]) -> None:
         """Renew with each hold's first token, its current token or a stale token."""
-        tokens, current = {}, {}
-        for lock, token in token_choice.items():
+        tokens, is_current = {}, {}
+        for lock, token_kind in token_choice.items():
             hold = self.machine.table.hold_of(lock, client)
-            known = (
+            tokens_by_kind = (
                 {"first": hold.origin, "current": hold.token, "stale": hold.origin - 1}
                 if hold
                 else {}
             )
-            tokens[lock] = known.get(token, 1)
-            current[lock] = bool(hold) and token != "stale"
+            tokens[lock] = tokens_by_kind.get(token_kind, 1)
+            is_current[lock] = bool(hold) and token_kind != "stale"
         reply = self.apply(Keepalive(client, ttl, tokens))[0]
-        self.compare(reply, self.model.keepalive_listed(client, ttl, current))
+        self.compare(reply, self.model.keepalive_listed(client, ttl, is_current))
         self.compare_side_effects()
 
     @rule(lock=lock_names, client=st.sampled_from(["", *CLIENTS]))
@@ -320,10 +325,10 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule()
     def advance_to_next_deadline(self) -> None:
-        due = self.machine.next_due_ms()
-        if due is not None:
-            assert due > self.machine.now_ms
-            self.step_ms += max(0, due - self.at_ms)
+        due_ms = self.machine.next_due_ms()
+        if due_ms is not None:
+            assert due_ms > self.machine.now_ms
+            self.step_ms += max(0, due_ms - self.at_ms)
             self.apply_empty_batch(0)
 
     @precondition(lambda self: self.writer is None)
@@ -341,7 +346,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.writer = None
 
     @rule()
-    def restart_from_a_snapshot(self) -> None:
+    def restart_from_snapshot(self) -> None:
         self.writer = None
         data = snapshot.encode(self.machine)
         restored = snapshot.restore(data)

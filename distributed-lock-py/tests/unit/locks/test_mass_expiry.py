@@ -71,7 +71,7 @@ class ExpiringLocks:
 
 def test_each_entry_expires_limited_number_in_order(locks: ExpiringLocks) -> None:
     expired_locks, resolved_tickets = [], []
-    while (due := locks.machine.next_due_ms()) is not None and due <= 1_000:
+    while (due_ms := locks.machine.next_due_ms()) is not None and due_ms <= 1_000:
         outcomes = locks.apply(1_000)
         assert len(outcomes.expired) == MAX_EXPIRATIONS
         expired_locks += [item.lock_name for item in outcomes.expired]
@@ -107,10 +107,10 @@ def test_overdue_hold_expires_before_command_that_touches_it(locks: ExpiringLock
 
 
 def test_token_of_overdue_hold_is_invalid(locks: ExpiringLocks) -> None:
-    last = locks.machine.table.locks[f"l{LOCK_COUNT - 1}"]
-    (token,) = (hold.token for hold in last.iter_holds())
+    last_lock = locks.machine.table.locks[f"l{LOCK_COUNT - 1}"]
+    (token,) = (hold.token for hold in last_lock.iter_holds())
     locks.apply(1_000)
-    assert not views.validate(locks.machine, last.name, token)
+    assert not views.validate(locks.machine, last_lock.name, token)
 
 
 def test_overdue_hold_does_not_cause_deadlock(locks: ExpiringLocks) -> None:
@@ -136,7 +136,7 @@ def test_conversion_of_overdue_hold_fails(locks: ExpiringLocks) -> None:
 
 
 def test_all_due_lock_delays_end_in_one_entry(locks: ExpiringLocks) -> None:
-    while (due := locks.machine.next_due_ms()) is not None and due <= 1_000:
+    while (due_ms := locks.machine.next_due_ms()) is not None and due_ms <= 1_000:
         locks.apply(1_000, lock_delay_ms=500)
     outcomes = locks.apply(1_500)
     granted = {item.reply.client_id for item in outcomes.resolutions}
@@ -147,7 +147,7 @@ def test_all_due_lock_delays_end_in_one_entry(locks: ExpiringLocks) -> None:
 def test_batches_from_first_release_keep_old_behavior(locks: ExpiringLocks) -> None:
     """Under rules version 0, lock delays count toward the limit on expirations per entry."""
     locks.rules = 0
-    while (due := locks.machine.next_due_ms()) is not None and due <= 1_000:
+    while (due_ms := locks.machine.next_due_ms()) is not None and due_ms <= 1_000:
         locks.apply(1_000, lock_delay_ms=500)
     assert len(locks.apply(1_500).resolutions) == MAX_EXPIRATIONS
 

@@ -121,19 +121,21 @@ def test_grant_to_waiter_of_previous_leader_is_reaped_unless_claimed(locks: Mach
     assert isinstance(locks.acquire("bob", "a", wait_ms=60_000, request_id="r1"), Acquired)
     locks.advance_ms(10_000)
     assert (locks.holders("a"), locks.holders("b")) == (["bob"], [])
-    assert [(e.client_id, e.reaped) for e in locks.outcomes.expired] == [("cyd", True)]
+    assert [(expiry.client_id, expiry.reaped) for expiry in locks.outcomes.expired] == [
+        ("cyd", True)
+    ]
 
 
 def test_undelivered_grant_is_reaped_unless_claimed(locks: MachineDriver) -> None:
-    lost = locks.acquire("ann", "a", request_id="r1")
-    locks.report_undelivered(lost)
+    undelivered_grant = locks.acquire("ann", "a", request_id="r1")
+    locks.report_undelivered(undelivered_grant)
     locks.advance_ms(9_999)
     assert locks.holders("a") == ["ann"]
-    claimed = locks.acquire("ann", "a", request_id="r1")
-    assert claimed.fencing_token == lost.fencing_token
+    claimed_grant = locks.acquire("ann", "a", request_id="r1")
+    assert claimed_grant.fencing_token == undelivered_grant.fencing_token
     locks.advance_ms(60_000)
     assert locks.holders("a") == ["ann"]
-    locks.report_undelivered(claimed)  # The response to the retry is lost too.
+    locks.report_undelivered(claimed_grant)  # The response to the retry is lost too.
     locks.advance_ms(10_000)
     assert locks.holders("a") == []
 

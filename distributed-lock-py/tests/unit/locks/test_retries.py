@@ -47,12 +47,12 @@ def test_retry_of_shared_grant_succeeds_after_upgrade(locks: MachineDriver) -> N
 
 def test_reused_request_id_is_rejected(locks: MachineDriver) -> None:
     locks.acquire("ann", "a", request_id="r1")
-    for other in (
+    for reply in (
         locks.acquire("ann", "b", request_id="r1"),
         locks.acquire("ann", "a", request_id="r1", wait_ms=1),
         locks.release("ann", "a", request_id="r1"),
     ):
-        assert other == RequestReused("r1")
+        assert reply == RequestReused("r1")
     assert isinstance(locks.acquire("bob", "b", request_id="r1"), Acquired)
 
 

@@ -168,10 +168,10 @@ async def test_leader_started_precedes_requests_from_same_iteration(
 async def test_concurrent_requests_share_batches(single_node: SingleNode) -> None:
     single_node.start()
     await single_node.wait_until_ready()
-    before = len(single_node.batches)
+    initial_batch_count = len(single_node.batches)
     tasks = [asyncio.create_task(execute(single_node.node, acquire("ann"))) for _ in range(200)]
     assert all(isinstance(reply, Acquired) for reply in await asyncio.gather(*tasks))
-    assert len(single_node.batches) - before < 10
+    assert len(single_node.batches) - initial_batch_count < 10
 
 
 async def test_idle_leader_times_out_waiters(single_node: SingleNode) -> None:
@@ -203,8 +203,8 @@ async def test_nothing_is_acknowledged_after_failed_write(single_node: SingleNod
     with pytest.raises((NotLeaderError, ApiError)) as raised:
         await task
     assert getattr(raised.value, "status", 503) == 503
-    code, reason = await single_node.node.halted
-    assert code == 1
+    exit_code, reason = await single_node.node.halted
+    assert exit_code == 1
     assert "disk on fire" in reason
     with pytest.raises(NotLeaderError):
         await execute(single_node.node, acquire("bob"))
@@ -215,8 +215,8 @@ async def test_unreadable_entry_halts_node(single_node: SingleNode) -> None:
     await single_node.wait_until_ready()
     single_node.node._core.propose([b"\xc1 not a batch"])
     single_node.node._wake()
-    code, reason = await asyncio.wait_for(single_node.node.halted, 20)
-    assert code == 1
+    exit_code, reason = await asyncio.wait_for(single_node.node.halted, 20)
+    assert exit_code == 1
     assert "cannot continue" in reason
 
 
@@ -224,9 +224,9 @@ async def create_store_with_snapshot(path: Path, machine: LockMachine) -> None:
     """Create a store that contains only a snapshot of `machine`."""
     configuration = Configuration((Member(node_id=1),))
     stored_snapshot = Snapshot(machine.applied_index, 1, configuration, snapshot.encode(machine))
-    done = asyncio.Event()
+    durable = asyncio.Event()
     store = Store.open(path, OWNER)
-    store.start(lambda seq: done.set(), lambda error: None)
+    store.start(lambda seq: durable.set(), lambda error: None)
     next_index = stored_snapshot.index + 1
     store.submit(
         Persist(
@@ -237,7 +237,7 @@ async def create_store_with_snapshot(path: Path, machine: LockMachine) -> None:
             compact_to=stored_snapshot.index,
         )
     )
-    await asyncio.wait_for(done.wait(), 20)
+    await asyncio.wait_for(durable.wait(), 20)
     await store.close()
 
 
@@ -276,8 +276,8 @@ async def test_reply_waits_for_backlog_to_be_applied(
     node = single_node.node
     empty_batches = [encode_batch(Batch(0)) for _ in range(50)]
     node._core.propose(empty_batches)
-    before = node.status()["applied_index"]
+    initial_applied_index = node.status()["applied_index"]
     reply = await execute(node, acquire("ann"))
     assert isinstance(reply, Acquired)
     await node.confirm_read()
-    assert node.status()["applied_index"] >= before + 51
+    assert node.status()["applied_index"] >= initial_applied_index + 51

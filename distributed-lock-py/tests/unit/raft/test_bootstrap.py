@@ -43,8 +43,8 @@ class BootstrapCluster:
         self.disks.pop(node, None)
         self.store_generations[node] += 1
 
-    def can_connect(self, first: int, other: int) -> bool:
-        for node, peer in ((first, other), (other, first)):
+    def can_connect(self, first: int, second: int) -> bool:
+        for node, peer in ((first, second), (second, first)):
             members = self.cores[node].configuration
             member = members.get(peer)
             if members.members and (
@@ -84,7 +84,7 @@ class BootstrapCluster:
 
     @property
     def leader(self) -> int | None:
-        return next((n for n, core in self.cores.items() if core.role is Role.LEADER), None)
+        return next((node for node, core in self.cores.items() if core.role is Role.LEADER), None)
 
 
 @pytest.mark.parametrize("order", list(permutations((1, 2, 3))))
@@ -98,7 +98,7 @@ def test_bootstrap_needs_all_nodes_in_any_order(order: tuple[int, ...]) -> None:
     cluster.run(1_000)
     assert cluster.leader is not None
     members = cluster.cores[1].configuration.members
-    assert [member.store_id for member in members] == [cluster.store_id(n) for n in (1, 2, 3)]
+    assert [member.store_id for member in members] == [cluster.store_id(node) for node in (1, 2, 3)]
     assert all(core.configuration.members == members for core in cluster.cores.values())
 
 

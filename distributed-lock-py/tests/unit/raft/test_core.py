@@ -77,7 +77,9 @@ def test_one_acknowledgment_covers_all_durable_entries() -> None:
     assert effects.persist is not None
     assert len(effects.persist.entries) == 3
     core.persisted(effects.persist.seq, 1)
-    assert [m.match_index for m in core.drain().messages if isinstance(m, AppendReply)] == [3]
+    assert [
+        message.match_index for message in core.drain().messages if isinstance(message, AppendReply)
+    ] == [3]
 
 
 def test_heartbeat_reply_is_immediate_and_reports_only_durable_entries() -> None:
@@ -91,16 +93,16 @@ def test_heartbeat_reply_is_immediate_and_reports_only_durable_entries() -> None
     assert (reply.success, reply.match_index, reply.read_round) == (True, 0, 5)
     assert effects.persist is not None
     core.persisted(effects.persist.seq, 1)
-    late = core.drain().messages[0]
-    assert isinstance(late, AppendReply)
-    assert late.match_index == 1
+    durable_reply = core.drain().messages[0]
+    assert isinstance(durable_reply, AppendReply)
+    assert durable_reply.match_index == 1
 
 
 def test_leader_replicates_during_fsync_and_counts_itself_afterward() -> None:
     core = make_leader()
     assert core.propose([b"a", b"b"]) == Accepted(1, 2, 3)
     effects = core.drain()
-    assert {m.to for m in effects.messages if isinstance(m, AppendEntries)} >= {2}
+    assert {message.to for message in effects.messages if isinstance(message, AppendEntries)} >= {2}
     assert effects.persist is not None
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=3), 1)
     assert core.drain().committed == []
@@ -126,26 +128,32 @@ def test_drain_produces_one_write_and_one_message_per_peer() -> None:
     effects = core.drain()
     assert effects.persist is not None
     assert len(effects.persist.entries) == 500
-    appends = [m for m in effects.messages if isinstance(m, AppendEntries)]
-    assert sorted((m.to, len(m.entries)) for m in appends) == [(2, 500), (3, 500)]
+    appends = [message for message in effects.messages if isinstance(message, AppendEntries)]
+    assert sorted((message.to, len(message.entries)) for message in appends) == [(2, 500), (3, 500)]
 
 
 def test_pipelining_stops_at_window_limit() -> None:
     core = make_leader(max_inflight_messages=3, max_message_entries=2)
     core.propose([b"x"] * 20)
-    sent = [m for m in core.drain().messages if m.to == 2]
-    assert [len(m.entries) for m in sent if isinstance(m, AppendEntries)] == [2, 2, 2]
+    sent = [message for message in core.drain().messages if message.to == 2]
+    assert [len(message.entries) for message in sent if isinstance(message, AppendEntries)] == [
+        2,
+        2,
+        2,
+    ]
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=3), 1)
-    sent = [m for m in core.drain().messages if m.to == 2]
-    assert [len(m.entries) for m in sent if isinstance(m, AppendEntries)] == [2]
+    sent = [message for message in core.drain().messages if message.to == 2]
+    assert [len(message.entries) for message in sent if isinstance(message, AppendEntries)] == [2]
 
 
 def test_unresponsive_peer_is_sent_no_entries() -> None:
     core = make_leader()  # Node 3 has not replied to its first probe.
     for _ in range(20):
         core.propose([b"x" * 1000])
-        messages = [m for m in core.drain().messages if m.to == 3]
-        assert all(m.entries == () for m in messages if isinstance(m, AppendEntries))
+        messages = [message for message in core.drain().messages if message.to == 3]
+        assert all(
+            message.entries == () for message in messages if isinstance(message, AppendEntries)
+        )
         assert len(messages) <= 2
 
 
@@ -168,12 +176,14 @@ def test_removed_node_is_notified_of_commit_and_then_dropped() -> None:
     assert isinstance(core.remove(3), Accepted)
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=2), 0)
-    sent = [m for effects in settle(core) for m in effects.messages if m.to == 3]
-    assert [m.commit for m in sent if isinstance(m, AppendEntries)] == [2]
+    sent = [message for effects in settle(core) for message in effects.messages if message.to == 3]
+    assert [message.commit for message in sent if isinstance(message, AppendEntries)] == [2]
     core.step(AppendReply(sender=3, to=1, term=1, success=True, match_index=2), 0)
     settle(core)
     core.propose([b"x"])
-    assert not [m for effects in settle(core) for m in effects.messages if m.to == 3]
+    assert not [
+        message for effects in settle(core) for message in effects.messages if message.to == 3
+    ]
     assert {peer.node_id for peer in core.progress()} == {2}
 
 
@@ -239,7 +249,7 @@ def test_transfer_probes_target_immediately() -> None:
     core.propose([b"never delivered"])
     settle(core)
     assert core.transfer(2, 2) is None
-    (probe,) = [m for m in core.drain().messages if m.to == 2]
+    (probe,) = [message for message in core.drain().messages if message.to == 2]
     assert isinstance(probe, AppendEntries)
     assert (probe.prev_index, probe.entries) == (2, ())
 
@@ -282,7 +292,7 @@ def test_single_node_elects_itself_and_commits() -> None:
     ]
     assert any(isinstance(notification, WonElection) for notification in notifications)
     core.propose([b"x"])
-    assert [e.payload for effects in settle(core) for e in effects.committed] == [b"x"]
+    assert [entry.payload for effects in settle(core) for entry in effects.committed] == [b"x"]
     core.read_index(9)
     assert [ready.read_id for effects in settle(core) for ready in effects.reads_ready] == [9]
 
@@ -342,9 +352,9 @@ def test_new_leader_serves_reads_only_after_committing_no_op() -> None:
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1), 2)
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=1, read_round=1), 3)
-    assert [(r.read_id, r.index) for effects in settle(core) for r in effects.reads_ready] == [
-        (7, 1)
-    ]
+    assert [
+        (ready.read_id, ready.index) for effects in settle(core) for ready in effects.reads_ready
+    ] == [(7, 1)]
 
 
 @pytest.mark.parametrize("old_store", ["", "old disk"])
@@ -352,7 +362,9 @@ def test_joining_node_is_not_removed_by_earlier_configuration(old_store: str) ->
     """The leader's snapshot predates this node, so it omits the node or lists its old store."""
     me = Member(node_id=3, name="node3", store_id="new disk")
     others = (Member(node_id=1), Member(node_id=2))
-    old = Configuration((*others, Member(node_id=3, store_id=old_store)) if old_store else others)
+    old_configuration = Configuration(
+        (*others, Member(node_id=3, store_id=old_store)) if old_store else others
+    )
     core = RaftCore(
         RaftConfig(node_id=3, bootstrap=Configuration(), me=me), RestoredState(), int, 0
     )
@@ -391,7 +403,7 @@ def test_joining_node_is_not_removed_by_earlier_configuration(old_store: str) ->
         term=4,
         index=9,
         index_term=4,
-        configuration=old,
+        configuration=old_configuration,
         offset=0,
         data=b"",
         total_bytes=0,

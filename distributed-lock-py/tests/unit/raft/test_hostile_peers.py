@@ -31,7 +31,7 @@ from lock_support.single_core import MEMBERS, make_core, make_leader, settle
 
 def test_committed_entries_are_never_overwritten() -> None:
     core = make_core(2)
-    good = AppendEntries(
+    committed_append = AppendEntries(
         sender=1,
         to=2,
         term=1,
@@ -40,9 +40,9 @@ def test_committed_entries_are_never_overwritten() -> None:
         entries=(LogEntry(1, 1, EntryKind.COMMAND, b"x"),),
         commit=1,
     )
-    core.step(good, 1)
+    core.step(committed_append, 1)
     settle(core)
-    bad = AppendEntries(
+    conflicting_append = AppendEntries(
         sender=3,
         to=2,
         term=2,
@@ -50,7 +50,7 @@ def test_committed_entries_are_never_overwritten() -> None:
         prev_term=0,
         entries=(LogEntry(1, 2, EntryKind.COMMAND, b"y"),),
     )
-    core.step(bad, 2)
+    core.step(conflicting_append, 2)
     notifications = [
         notification for effects in settle(core) for notification in effects.notifications
     ]
@@ -173,9 +173,9 @@ def test_arbitrary_messages_preserve_local_invariants(
     checker._check_commit = lambda *_: None  # type: ignore[method-assign]
     checker._check_matching = lambda *_: None  # type: ignore[method-assign]
     now = 0
-    for item in sequence:
+    for step in sequence:
         now += 60
-        match item:
+        match step:
             case "campaign":
                 core.campaign(now)
             case "tick":
@@ -191,7 +191,7 @@ def test_arbitrary_messages_preserve_local_invariants(
             case "remove":
                 core.remove(3)
             case str():
-                raise AssertionError(item)
+                raise AssertionError(step)
             case message:
                 core.step(message, now)
         while core.has_effects:
@@ -216,7 +216,7 @@ def test_peer_that_lost_entries_is_reported_and_not_probed_in_a_loop() -> None:
         core.tick(now)
         for _ in range(3):
             effects = core.drain()
-            sent_count += sum(1 for m in effects.messages if m.to == 2)
+            sent_count += sum(1 for outgoing in effects.messages if outgoing.to == 2)
             for message in effects.messages:
                 if message.to == 2:
                     assert isinstance(message, AppendEntries)
@@ -226,7 +226,7 @@ def test_peer_that_lost_entries_is_reported_and_not_probed_in_a_loop() -> None:
                     core.step(rejection, now)
                     reaction = core.drain()
                     assert PeerLostEntries(2, 2, 0) in reaction.notifications
-                    assert not [m for m in reaction.messages if m.to == 2]
+                    assert not [outgoing for outgoing in reaction.messages if outgoing.to == 2]
                 if message.to == 3:
                     reply = AppendReply(sender=3, to=1, term=1, success=True, match_index=2)
                     core.step(reply, now)

@@ -50,8 +50,8 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
     log, model = RaftLog(Snapshot(), ()), Model()
     disk, writes = DiskImage(), []
     term = 1
-    for name, number, extra in steps:
-        match name:
+    for operation, number, extra in steps:
+        match operation:
             case "append":
                 term += extra
                 new_entries = [entry(model.last_index + 1 + i, term) for i in range(number)]
@@ -60,7 +60,11 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
             case "truncate":
                 index = max(number, log.snapshot.index + 1, model.base[0] + 1)
                 log.truncate_from(index)
-                model.terms = {at: t for at, t in model.terms.items() if at < index}
+                model.terms = {
+                    entry_index: entry_term
+                    for entry_index, entry_term in model.terms.items()
+                    if entry_index < index
+                }
                 term += 1
             case "compact":
                 index = min(log.snapshot.index + number, model.last_index)
@@ -72,7 +76,11 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
                 )
                 base = max(model.base[0], index - extra)
                 model.base = (base, model.term(base) or 0)
-                model.terms = {at: t for at, t in model.terms.items() if at > base}
+                model.terms = {
+                    entry_index: entry_term
+                    for entry_index, entry_term in model.terms.items()
+                    if entry_index > base
+                }
             case "install":
                 index = log.snapshot.index + number
                 if index <= log.snapshot.index or index < model.base[0]:
@@ -82,7 +90,11 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
                 term = max(term, snapshot_term)
                 log.install(Snapshot(index, snapshot_term, Configuration(), b""))
                 keeps_tail = known_term == snapshot_term
-                model.terms = {at: t for at, t in model.terms.items() if keeps_tail and at > index}
+                model.terms = {
+                    entry_index: entry_term
+                    for entry_index, entry_term in model.terms.items()
+                    if keeps_tail and entry_index > index
+                }
                 model.base = (index, snapshot_term)
             case "write":
                 if (write := log.take_write(None)) is not None:
@@ -93,11 +105,11 @@ def test_log_matches_reference_model(steps: list[tuple[str, int, int]]) -> None:
                 log.mark_durable(write.seq)
         assert_log_matches_model(log, model)
         # Every entry that the log considers durable must be on the disk.
-        durable = log.durable_index
-        durable_term = log.term_at(durable)
-        assert disk.last_index >= min(durable, model.last_index)
+        durable_index = log.durable_index
+        durable_term = log.term_at(durable_index)
+        assert disk.last_index >= min(durable_index, model.last_index)
         if durable_term is not None:
-            assert disk.contains(durable, durable_term), durable
+            assert disk.contains(durable_index, durable_term), durable_index
     while (write := log.take_write(None)) is not None:
         writes.append(write)
     for write in writes:
@@ -119,9 +131,9 @@ def assert_log_matches_model(log: RaftLog, model: Model) -> None:
         assert log.term_at(index) == model.term(index)
         for term in range(6):
             candidates = [
-                at
-                for at in range(model.base[0] + 1, min(index, model.last_index) + 1)
-                if (model.term(at) or 0) <= term
+                entry_index
+                for entry_index in range(model.base[0] + 1, min(index, model.last_index) + 1)
+                if (model.term(entry_index) or 0) <= term
             ]
             assert log.last_index_not_above(index, term) == max(candidates, default=model.base[0])
 
@@ -129,9 +141,9 @@ def assert_log_matches_model(log: RaftLog, model: Model) -> None:
 def test_batch_respects_limits_but_has_at_least_one_entry() -> None:
     log = RaftLog(Snapshot(), ())
     log.append([LogEntry(i, 1, EntryKind.COMMAND, b"x" * 100) for i in range(1, 11)])
-    assert [e.index for e in log.batch(3, 4, 10_000)[0]] == [3, 4, 5, 6]
-    assert [e.index for e in log.batch(3, 99, 350)[0]] == [3, 4, 5]
-    assert [e.index for e in log.batch(9, 99, 1)[0]] == [9]
+    assert [log_entry.index for log_entry in log.batch(3, 4, 10_000)[0]] == [3, 4, 5, 6]
+    assert [log_entry.index for log_entry in log.batch(3, 99, 350)[0]] == [3, 4, 5]
+    assert [log_entry.index for log_entry in log.batch(9, 99, 1)[0]] == [9]
 
 
 def test_in_flight_write_does_not_make_replacement_entries_durable() -> None:

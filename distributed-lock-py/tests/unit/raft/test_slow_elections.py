@@ -101,7 +101,9 @@ class SlowCluster:
 
     def leader(self) -> int | None:
         """Return the leader that has committed an entry in its term, if any."""
-        return next((n for n, core in self.cores.items() if core.state.committed_in_term), None)
+        return next(
+            (node for node, core in self.cores.items() if core.state.committed_in_term), None
+        )
 
     def measure_failover(self) -> float:
         """Kill the leader, and return the milliseconds until a new one can serve requests."""

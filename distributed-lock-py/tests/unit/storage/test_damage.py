@@ -125,10 +125,14 @@ def damaged_versions(content: bytes) -> Iterator[tuple[int, bytes]]:
         offsets = list(range(0, len(content), DAMAGE_EVERY))
     else:
         rng = random.Random(11)
-        edges = {*range(0, len(content), PAGE_BYTES)}
-        edges |= {*range(WAL_HEADER_BYTES, len(content), FRAME_HEADER_BYTES + PAGE_BYTES)}
-        near = sorted({edge + offset for edge in edges for offset in (-1, 0, 1, 9)})
-        offsets = rng.sample(near, min(25, len(near))) + rng.sample(range(len(content)), 15)
+        boundaries = {*range(0, len(content), PAGE_BYTES)}
+        boundaries |= {*range(WAL_HEADER_BYTES, len(content), FRAME_HEADER_BYTES + PAGE_BYTES)}
+        near_boundaries = sorted(
+            {boundary + offset for boundary in boundaries for offset in (-1, 0, 1, 9)}
+        )
+        offsets = rng.sample(near_boundaries, min(25, len(near_boundaries))) + rng.sample(
+            range(len(content)), 15
+        )
     for position in offsets:
         if 0 <= position < len(content):
             yield position, content[:position]

@@ -18,13 +18,15 @@ from lock_manager.storage.disk_reserve import LOW_SPACE_BYTES, STARTUP_BYTES, Di
 def test_reserve_is_released_gradually_and_refilled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    free = LOW_SPACE_BYTES
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=free))
+    free_bytes = LOW_SPACE_BYTES
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=free_bytes)
+    )
     disk = DiskReserve(tmp_path)
     reserve_file = tmp_path / "reserve"
     assert not disk.check()
     assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4
-    free = LOW_SPACE_BYTES - 1
+    free_bytes = LOW_SPACE_BYTES - 1
     assert disk.check()
     # Nothing is freed until a write needs it.
     assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4
@@ -32,11 +34,11 @@ def test_reserve_is_released_gradually_and_refilled(
     assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4 - 4096
     assert disk.release(LOW_SPACE_BYTES)
     assert not disk.release(4096)
-    free = 2 * LOW_SPACE_BYTES  # Not enough, because the freed reserve may account for it.
+    free_bytes = 2 * LOW_SPACE_BYTES  # Not enough, because the freed reserve may account for it.
     assert disk.check()
-    free = 3 * LOW_SPACE_BYTES
+    free_bytes = 3 * LOW_SPACE_BYTES
     assert not disk.check()
     assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4
-    free = 0
+    free_bytes = 0
     DiskReserve(tmp_path).release_for_startup()
     assert reserve_file.stat().st_size == LOW_SPACE_BYTES // 4 - STARTUP_BYTES

@@ -82,9 +82,11 @@ async def test_first_format_is_readable(tmp_path: Path, number: int) -> None:
     core = RaftCore(config, restored, lambda limit: 0, 0)
     assert [member.name for member in core.configuration.members] == ["node1", "node2", "node3"]
     assert core.configuration.voters == {1, 2, 3}
-    stores = {member.node_id: member.store_id for member in core.configuration.members}
-    assert stores[number] == store.store_id
-    assert all(stores[other] == peer.store_id for other, peer in store.peers.items())
+    store_ids = {member.node_id: member.store_id for member in core.configuration.members}
+    assert store_ids[number] == store.store_id
+    assert all(
+        store_ids[peer_position] == peer.store_id for peer_position, peer in store.peers.items()
+    )
 
     machine = replay(restored)
     assert not any(batch.rules for batch in batches(restored))
@@ -166,8 +168,13 @@ def describe_locks(machine: LockMachine) -> dict[str, object]:
     return {
         lock.lock_name: (
             [
-                (h.client_id, h.lock_type, h.fencing_token, h.expires_in_ms is not None)
-                for h in lock.holders
+                (
+                    holder.client_id,
+                    holder.lock_type,
+                    holder.fencing_token,
+                    holder.expires_in_ms is not None,
+                )
+                for holder in lock.holders
             ],
             [waiter.client_id for waiter in lock.waiters],
         )

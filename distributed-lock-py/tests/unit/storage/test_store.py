@@ -46,9 +46,9 @@ async def submit_and_wait(store: Store, writes: Iterable[Persist]) -> None:
             finished.set_exception(error)
 
     store.start(on_durable, on_failure)
-    for item in writes:
-        last_seq = item.seq
-        store.submit(item)
+    for write in writes:
+        last_seq = write.seq
+        store.submit(write)
     async with asyncio.timeout(20):
         await finished
 
@@ -81,8 +81,8 @@ async def test_reopened_store_contains_all_writes(tmp_path: Path) -> None:
         await submit_and_wait(store, writes)
         await store.close()
         image = DiskImage()
-        for item in writes:
-            image.apply(item)
+        for write in writes:
+            image.apply(write)
         reopened = Store.open(path, OWNER)
         assert reopened.restored == image.restored
         assert reopened.store_id == store.store_id
@@ -91,19 +91,19 @@ async def test_reopened_store_contains_all_writes(tmp_path: Path) -> None:
 
 async def test_queued_writes_share_one_transaction(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
-    commits = 0
+    commit_count = 0
 
-    def count(statement: str) -> None:
-        nonlocal commits
-        commits += statement == "COMMIT"
+    def count_commits(statement: str) -> None:
+        nonlocal commit_count
+        commit_count += statement == "COMMIT"
 
-    store._connection.set_trace_callback(count)
+    store._connection.set_trace_callback(count_commits)
     for seq in range(1, 501):  # These queue up, because the writer has not started.
         store.submit(Persist(seq=seq, entries=(entry(seq, 1),)))
     await submit_and_wait(store, [Persist(seq=501, entries=(entry(501, 1),))])
     assert store.backlog_bytes == 0
     await store.close()
-    assert commits <= 3
+    assert commit_count <= 3
 
 
 async def test_snapshot_is_saved_in_steps_between_writes(tmp_path: Path) -> None:
@@ -126,9 +126,11 @@ async def test_snapshot_is_saved_in_steps_between_writes(tmp_path: Path) -> None
         restored = copy.restored
         await copy.close()
         assert restored.snapshot in (Snapshot(5, 1, MEMBERS, b"old"), large_snapshot)
-        first = restored.snapshot.index + 1
-        indices = [item.index for item in restored.entries if item.index >= first]
-        assert indices == list(range(first, 22 + step))
+        first_index = restored.snapshot.index + 1
+        indices = [
+            log_entry.index for log_entry in restored.entries if log_entry.index >= first_index
+        ]
+        assert indices == list(range(first_index, 22 + step))
         snapshot_indexes.append(restored.snapshot.index)
     assert step >= 5
     assert {5, 15} <= set(snapshot_indexes)
@@ -139,15 +141,15 @@ async def test_newer_snapshot_supersedes_unfinished_one(tmp_path: Path) -> None:
     store = Store.open(tmp_path, OWNER)
     entries = tuple(entry(i, 1) for i in range(1, 21))
     store._commit([Persist(seq=1, entries=entries)])
-    first = Snapshot(5, 1, MEMBERS, os.urandom(4 << 20))
-    second = Snapshot(12, 1, MEMBERS, os.urandom(3 << 20))
-    store._commit([Persist(seq=2, snapshot=first, compact_to=5)])
+    older_snapshot = Snapshot(5, 1, MEMBERS, os.urandom(4 << 20))
+    newer_snapshot = Snapshot(12, 1, MEMBERS, os.urandom(3 << 20))
+    store._commit([Persist(seq=2, snapshot=older_snapshot, compact_to=5)])
     store._commit([])
-    await submit_and_wait(store, [Persist(seq=3, snapshot=second, compact_to=12)])
+    await submit_and_wait(store, [Persist(seq=3, snapshot=newer_snapshot, compact_to=12)])
     await store.close()
     reopened = Store.open(tmp_path, OWNER)
-    assert reopened.restored.snapshot == second
-    assert [item.index for item in reopened.restored.entries] == list(range(13, 21))
+    assert reopened.restored.snapshot == newer_snapshot
+    assert [log_entry.index for log_entry in reopened.restored.entries] == list(range(13, 21))
     await reopened.close()
 
 
@@ -165,20 +167,20 @@ async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store.open(tmp_path, OWNER)
-    done: asyncio.Queue[int] = asyncio.Queue()
+    durable_seqs: asyncio.Queue[int] = asyncio.Queue()
     commit = store._commit
     ran_inline: list[bool] = []
-    slow = False
+    is_slow = False
 
     def slow_commit(batch: list[Persist]) -> int:
         ran_inline.append(threading.current_thread() is threading.main_thread())
-        if slow:
+        if is_slow:
             time.sleep(0.005)  # Simulate the disk's latency.
         return commit(batch)
 
     monkeypatch.setattr(store, "_commit", slow_commit)
     monkeypatch.setattr(store_module, "LEADER_SLOW_COMMIT_S", 0.002)
-    store.start(done.put_nowait, pytest.fail)
+    store.start(durable_seqs.put_nowait, pytest.fail)
     seq = 0
 
     async def write_some(count: int) -> None:
@@ -186,13 +188,13 @@ async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
         for _ in range(count):
             seq += 1
             store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_leader=True)
-            while await asyncio.wait_for(done.get(), 20) < seq:
+            while await asyncio.wait_for(durable_seqs.get(), 20) < seq:
                 pass
 
-    slow = True
+    is_slow = True
     await write_some(store_module.THREAD_COMMITS_WHEN_SLOW // 2)
     assert not all(ran_inline)
-    slow = False
+    is_slow = False
     del ran_inline[:]
     await write_some(store_module.THREAD_COMMITS_WHEN_SLOW * 2)
     assert any(ran_inline)  # The event loop tried inline commits again.
@@ -201,11 +203,11 @@ async def test_slow_disk_moves_commits_to_thread_and_preserves_order(
         store.submit(Persist(seq=seq, entries=(entry(seq, 1),)), is_leader=True)
     reported = [0]
     while reported[-1] < seq:
-        reported.append(await asyncio.wait_for(done.get(), 20))
+        reported.append(await asyncio.wait_for(durable_seqs.get(), 20))
     assert reported == sorted(reported)
     await store.close()
     reopened = Store.open(tmp_path, OWNER)
-    assert [item.index for item in reopened.restored.entries] == list(range(1, seq + 1))
+    assert [log_entry.index for log_entry in reopened.restored.entries] == list(range(1, seq + 1))
     await reopened.close()
 
 
@@ -222,11 +224,11 @@ async def test_failed_commit_is_reported_once_and_stops_all_writes(
 ) -> None:
     store = Store.open(tmp_path, OWNER)
     reports: list[object] = []
-    first = asyncio.Event()
+    report_received = asyncio.Event()
 
     def record(report: object) -> None:
         reports.append(report)
-        first.set()
+        report_received.set()
 
     store.start(record, record)
     connection = store._connection
@@ -249,7 +251,7 @@ async def test_failed_commit_is_reported_once_and_stops_all_writes(
     store._connection = FailingConnection()  # type: ignore[assignment]
     store.submit(write)
     async with asyncio.timeout(20):
-        await first.wait()
+        await report_received.wait()
     assert isinstance(reports[0], StoreFailedError)
     # These writes are valid. The first would be committed inline and the others by the thread.
     store.submit(Persist(seq=2, hard_state=HardState(7, 1)))
@@ -310,12 +312,12 @@ async def test_full_disk_blocks_writes_until_space_is_available(
         Persist(seq=4, entries=(entry(3, 1, 50_000),)),
     ]
     async with asyncio.timeout(20):
-        for item in writes[:2]:
-            store.submit(item)
+        for write in writes[:2]:
+            store.submit(write)
         while not full_reports:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.01)
-        for item in writes[2:]:
-            store.submit(item)
+        for write in writes[2:]:
+            store.submit(write)
         await asyncio.sleep(0.05)
         assert (full_reports, durable_seqs, failures) == ([True], [], [])
         extra_pages = 60  # Enough for the log entries, but only part of the snapshot.
@@ -326,8 +328,8 @@ async def test_full_disk_blocks_writes_until_space_is_available(
             await asyncio.sleep(0.01)
     await store.close()
     image = DiskImage()
-    for item in writes:
-        image.apply(item)
+    for write in writes:
+        image.apply(write)
     reopened = Store.open(tmp_path, OWNER)
     assert reopened.restored == image.restored
     await reopened.close()
@@ -412,8 +414,8 @@ def test_interrupted_first_start_is_discarded(tmp_path: Path) -> None:
 
 def state_after_small_writes() -> RestoredState:
     image = DiskImage()
-    for item in small_writes():
-        image.apply(item)
+    for write in small_writes():
+        image.apply(write)
     return image.restored
 
 
@@ -433,8 +435,8 @@ def small_writes() -> list[Persist]:
 async def create_crashed_store(path: Path, *, checkpointed: bool) -> None:
     """Create a data directory as `kill -9` leaves it, with one transaction per write."""
     store = Store.open(path / "live", OWNER)
-    for item in small_writes():
-        store._commit([item])
+    for write in small_writes():
+        store._commit([write])
     if checkpointed:
         store._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     shutil.copytree(path / "live", path / "killed")
@@ -461,50 +463,50 @@ async def test_damage_is_rejected_or_harmless(tmp_path: Path, checkpointed: bool
     await create_crashed_store(tmp_path, checkpointed=checkpointed)
     expected = state_after_small_writes()
     rng = random.Random(7)
-    killed = tmp_path / "killed"
-    rejected = 0
+    crashed_dir = tmp_path / "killed"
+    rejected_count = 0
 
-    def start_with(name: str, content: bytes) -> None:
-        nonlocal rejected
+    def check_open_with(name: str, content: bytes) -> None:
+        nonlocal rejected_count
         damaged = tmp_path / "damaged"
-        shutil.copytree(killed, damaged)
+        shutil.copytree(crashed_dir, damaged)
         (damaged / name).write_bytes(content)
         state = try_open(damaged)
         shutil.rmtree(damaged)
-        rejected += state is None
+        rejected_count += state is None
         assert state is None or state == expected, "data was lost without an error"
 
     samples = int(os.environ.get("DAMAGE_PLACES", "25"))
     for name in ("raft.sqlite3", "raft.sqlite3-wal", "commits"):
-        if not (killed / name).exists():
+        if not (crashed_dir / name).exists():
             continue
-        content = (killed / name).read_bytes()
+        content = (crashed_dir / name).read_bytes()
         if not content:
             continue
         for _ in range(samples):
-            await asyncio.to_thread(start_with, name, content[: rng.randrange(len(content))])
+            await asyncio.to_thread(check_open_with, name, content[: rng.randrange(len(content))])
             offset = rng.randrange(len(content))
             flipped = bytes([content[offset] ^ (1 << rng.randrange(8))])
             await asyncio.to_thread(
-                start_with, name, content[:offset] + flipped + content[offset + 1 :]
+                check_open_with, name, content[:offset] + flipped + content[offset + 1 :]
             )
-        page = 4096
-        for start in range(0, len(content), page):
-            zeroed = content[:start] + bytes(page) + content[start + page :]
-            await asyncio.to_thread(start_with, name, zeroed[: len(content)])
-    assert rejected >= 10
+        page_bytes = 4096
+        for start in range(0, len(content), page_bytes):
+            zeroed = content[:start] + bytes(page_bytes) + content[start + page_bytes :]
+            await asyncio.to_thread(check_open_with, name, zeroed[: len(content)])
+    assert rejected_count >= 10
 
 
 async def test_outdated_commit_count_is_accepted(tmp_path: Path) -> None:
     """The count is written without an fsync, so a low value does not indicate data loss."""
     store = Store.open(tmp_path, OWNER)
-    older = (tmp_path / "commits").read_bytes()
+    outdated_count = (tmp_path / "commits").read_bytes()
     await submit_and_wait(store, [Persist(seq=1, entries=(entry(1, 1),))])
     await store.close()
-    assert (tmp_path / "commits").read_bytes() != older
-    (tmp_path / "commits").write_bytes(older)
+    assert (tmp_path / "commits").read_bytes() != outdated_count
+    (tmp_path / "commits").write_bytes(outdated_count)
     reopened = Store.open(tmp_path, OWNER)
-    assert [item.index for item in reopened.restored.entries] == [1]
+    assert [log_entry.index for log_entry in reopened.restored.entries] == [1]
     await reopened.close()
 
 

@@ -69,39 +69,39 @@ class Endpoint:
 
 
 async def test_messages_arrive_in_order_and_wrong_sender_closes_link() -> None:
-    one, two = Endpoint(1), Endpoint(2)
-    async with one.serving(), two.serving():
-        one.peers.connect({2: ("127.0.0.1:1", two.address)})
-        await until(lambda: one.peers.connected)
+    node1, node2 = Endpoint(1), Endpoint(2)
+    async with node1.serving(), node2.serving():
+        node1.peers.connect({2: ("127.0.0.1:1", node2.address)})
+        await until(lambda: node1.peers.connected)
         for index in range(1, 501):
-            one.peers.send([append_entries(1, 2, index)])
-        await until(lambda: len(two.received) == 500)
-        assert [message.prev_index for message in two.received] == list(range(500))
-        one.peers._links.send(2, append_entries(3, 2))  # The message claims to be from node 3.
-        await until(lambda: two.broken_links == [1])
-        assert len(two.received) == 500
+            node1.peers.send([append_entries(1, 2, index)])
+        await until(lambda: len(node2.received) == 500)
+        assert [message.prev_index for message in node2.received] == list(range(500))
+        node1.peers._links.send(2, append_entries(3, 2))  # The message claims to be from node 3.
+        await until(lambda: node2.broken_links == [1])
+        assert len(node2.received) == 500
 
 
 async def test_link_to_removed_peer_closes_after_grace_period(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peers_module, "REMOVED_PEER_GRACE_S", 0.1)
-    one, two = Endpoint(1), Endpoint(2)
-    async with one.serving(), two.serving():
-        one.peers.connect({2: (two.address,)})
-        await until(lambda: one.peers.connected)
-        one.peers.connect({})
-        one.peers.send([append_entries(1, 2)])
-        await until(lambda: two.received)
-        await until(lambda: not one.peers.connected)
-        assert one.peers.unreachable == {}
+    node1, node2 = Endpoint(1), Endpoint(2)
+    async with node1.serving(), node2.serving():
+        node1.peers.connect({2: (node2.address,)})
+        await until(lambda: node1.peers.connected)
+        node1.peers.connect({})
+        node1.peers.send([append_entries(1, 2)])
+        await until(lambda: node2.received)
+        await until(lambda: not node1.peers.connected)
+        assert node1.peers.unreachable == {}
 
 
 async def test_unreachable_peer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers_module, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(peers_module, "UNREACHABLE_REPORT_DELAY_S", 0.05)
-    one = Endpoint(1)
-    async with one.serving():
-        one.peers.connect({2: ("127.0.0.1:1",)})
-        await until(lambda: one.unreachable_reports)
-        assert one.unreachable_reports[0] == {2: "127.0.0.1:1 (connection refused)"}
+    node1 = Endpoint(1)
+    async with node1.serving():
+        node1.peers.connect({2: ("127.0.0.1:1",)})
+        await until(lambda: node1.unreachable_reports)
+        assert node1.unreachable_reports[0] == {2: "127.0.0.1:1 (connection refused)"}
