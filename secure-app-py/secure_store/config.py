@@ -165,6 +165,7 @@ class Config:
             raise ConfigError("--replica and --primary cannot be used together")
         if self.replica in (own_url, self.url or own_url):
             raise ConfigError(f"--replica: {self.replica} is this node itself")
+        # Fill in the derived defaults through `vars`, because the dataclass is frozen.
         values = vars(self)
         values["url"] = self.url or own_url
         values["make_cert"] = self.addr.is_loopback and values["cert"] is values["key"] is None

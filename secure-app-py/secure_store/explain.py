@@ -33,7 +33,11 @@ def describe_denial(
 def describe_decision(
     seq: int, changes: Sequence[Change], format_key: Callable[[str], str], *, alone: bool
 ) -> str:
-    """Explain that a record is decided. `format_key` formats key names for the log."""
+    """Explain that a record is committed.
+
+    `format_key` formats key names for the log. `alone` is true if only this node has stored the
+    record.
+    """
     location = "on this disk" if alone else "on both disks"
     return (
         f"record {seq} is {location} and is now committed: {describe_changes(changes, format_key)}"

@@ -149,7 +149,7 @@ def load_state(
         database.end_read()
         applied = database.applied()
         clock = ConservativeClock(database.agreed_ms(wall_ms()), monotonic_ms())
-        recovered = database.read_log(applied.seq, 1 << 62, 1 << 62)
+        recovered = database.read_log(applied.seq, 1 << 62, 1 << 62)  # No count or size limit.
         if recovered is None or (recovered and recovered[-1].position != database.last()):
             raise ConfigError(f"{config.data_dir}: the log has a gap after record {applied.seq}")
         if rollback := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
@@ -280,6 +280,7 @@ async def serve(
 
 def recover_audit_entries(node: StoreNode, database: Database, visible_seq: int) -> int:
     """Write the audit entries that a crash has lost, and return their number."""
+    # Every record up to the watermark already has a durable audit entry.
     watermark = database.load_watermark()
     first, _, _ = database.log_size()
     after = max(watermark.record, first - 1)
@@ -321,7 +322,7 @@ def report_startup(
     details = "demo tokens on" if config.demo_tokens else "demo tokens off"
     if (backup := restored_from(config.data_dir)) is not None:
         details += f"; restored from cluster {backup.cluster_id}, record {backup.seq}"
-    if audit.torn_bytes:  # Released audit text, with the size of an incomplete last line.
+    if audit.torn_bytes:  # "Torn audit tail" is released audit text for an incomplete last line.
         details += f"; torn audit tail {audit.torn_bytes}"
     node.report_event("started", details)
 

@@ -1,4 +1,8 @@
-"""Authentication, authorization checks and the audit entry of each request."""
+"""Authentication, authorization checks and the audit entry of each request.
+
+The *principal* is the identity and roles that a request's token stands for. A *dialect* supplies
+the token and error conventions of a route that emulates another product, such as Vault.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +84,9 @@ def _count_invalid_token(context: RequestContext) -> ApiError:
 
 
 async def consume_token_use(context: RequestContext) -> None:
-    """Consume one use of a limited token, in a replicated write, before the request runs.
+    """Consume one use of a token that has a use limit, before the request runs.
+
+    The use is recorded in a replicated write. Until that write succeeds, the request is anonymous.
 
     Raises:
         ApiError: 421 on a replica, because only the primary counts uses. 401 if concurrent requests

@@ -1,4 +1,9 @@
-"""Handlers for tokens, policies, the audit log, promotion and key rotation."""
+"""Handlers for tokens, policies, the audit log, promotion and key rotation.
+
+An *accessor* is the public identifier of a token. A token's *ceilings* are the role sets of its
+ancestors, each of which must also allow a request. A `uses_left` of -1 means that the token has no
+use limit.
+"""
 
 from __future__ import annotations
 

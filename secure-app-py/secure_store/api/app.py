@@ -96,7 +96,7 @@ class SecureApi(Api):
         result: Response | ApiError | Awaitable[Response]
         try:
             self._admit(route, context)
-            if context.principal.uses_left >= 0:
+            if context.principal.uses_left >= 0:  # -1 means that the token has no use limit.
                 result = _handle_limited_token(route, context)
             else:
                 result = cast("Handler", route.handler)(context)
@@ -204,7 +204,9 @@ class SecureApi(Api):
                 access.audit_disconnect(context)
             raise
         if route.dialect is not None and not response.prepared:
-            response.force_close()  # The next request may use LIST, which aiohttp cannot parse.
+            # The next request may use Vault's LIST method, which aiohttp cannot parse.
+            response.force_close()
+        # A buffered request was passed on to `_handle`, which writes its audit entry.
         if routes.BUFFERED_REQUEST in request or context.is_audited or route.is_probe:
             return response
         context.request_id = response.headers["X-Request-Id"]

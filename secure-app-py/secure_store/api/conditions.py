@@ -13,7 +13,8 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 IF_MATCH, IF_NONE_MATCH = "If-Match", "If-None-Match"
 _TAGS = re.compile(r'\s*(?:W/)?"[^"]*"\s*(?:,\s*(?:W/)?"[^"]*"\s*)*')
 _TAG = re.compile(r'(W/)?"([^"]*)"')
-_NO_VERSION = -1  # Keeps the set nonempty, because an empty set means `*`.
+# Matches no version. It keeps a set of ETags nonempty, because an empty set means `*`.
+_NO_VERSION = -1
 
 
 def parse_conditions(context: RequestContext, key: str | None) -> tuple[Condition, ...]:

@@ -1,4 +1,7 @@
-"""The mapping from exceptions to HTTP error responses."""
+"""The mapping from exceptions to HTTP error responses.
+
+In a 503 response, `definite` is true if the request certainly had no effect.
+"""
 
 from __future__ import annotations
 

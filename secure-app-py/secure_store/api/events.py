@@ -34,7 +34,7 @@ class Subscriber(events.Subscriber):
     ) -> None:
         super().__init__(kinds)
         self.principal = principal
-        self.line_seq = -1  # The last audit entry sent to this subscriber.
+        self.line_seq = -1  # Sequence number of the last audit entry sent, or -1 at first.
         self.ended = False
         self._is_valid = is_valid
 

@@ -33,7 +33,7 @@ def json_response(value: object, headers: Headers = ()) -> Response:
 
 
 class RequestContext:
-    """A request, its principal and the data for its audit entry."""
+    """The state of one request: its contents, its authenticated sender and its audit data."""
 
     __slots__ = (
         "action",

@@ -201,7 +201,8 @@ class Peer(_StrictResponse, frozen=True):
 class Replication(_StrictResponse, frozen=True, kw_only=True):
     """The response to `GET /replication`.
 
-    `replica_lag` is present only on a connected primary. It counts records, and is null if unknown.
+    `in_step` is true while a write must reach both nodes before it is acknowledged. `replica_lag`
+    is present only on a connected primary. It counts records, and is null if unknown.
     """
 
     role: Role
@@ -223,7 +224,7 @@ class Replication(_StrictResponse, frozen=True, kw_only=True):
 
 
 class AuditState(_StrictResponse, frozen=True):
-    """The state of this node's audit log, and the last anchor stored for the peer's log."""
+    """The state of this node's audit log, and of the peer's checkpoints that this node stores."""
 
     seq: Count
     failure: str | None

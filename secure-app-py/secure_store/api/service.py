@@ -124,7 +124,10 @@ class Service(Protocol):
     async def proxy_to_peer(
         self, target: str, headers: Mapping[str, str]
     ) -> tuple[int, bytes] | None:
-        """Forward a GET to the peer with the client's token."""
+        """Forward a GET to the peer with the client's token.
+
+        Return the status and body of the response, or None if the peer is unreachable.
+        """
 
     def on_subscribe(self, subscriber: Subscriber) -> None:
         """Start sending dashboard events to a new subscriber."""
@@ -165,7 +168,10 @@ class Service(Protocol):
         """Wait until writes to this key or prefix from before a restart are decided."""
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
-        """Return a key's version and JSON text, or None."""
+        """Return a key's version and JSON text, or None if that version is not readable.
+
+        If `version` is None, the current version is read.
+        """
 
     def list_keys(
         self, principal: Principal, prefix: str, after: str, limit: int, *, deleted: bool = False
@@ -221,7 +227,7 @@ class Service(Protocol):
         """Return the body of `GET /status`."""
 
     def is_degraded(self) -> bool:
-        """Return whether this is a primary whose replica is not in step."""
+        """Return whether this is a primary whose replica is disconnected or still catching up."""
 
     def metrics_json(self) -> dict[str, object]:
         """Return the metrics as a dictionary."""

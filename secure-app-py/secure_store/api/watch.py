@@ -1,8 +1,9 @@
-"""Server-sent events for `GET /watch`: the decided changes under a prefix.
+"""Server-sent events for `GET /watch`: the committed changes to the keys under a prefix.
 
-Read permission is checked for every event. The last event of each record carries the record's `id`.
-A client that reconnects to either node with `Last-Event-ID` receives the changes that it missed. If
-those were trimmed from the log, or the log has diverged, it receives a `lost` event instead.
+Read permission is checked for every event. The last event of each log record carries the record's
+`id`. A client that reconnects to either node with `Last-Event-ID` receives the changes that it
+missed. If those changes were trimmed from the log, or the log has diverged, the client receives a
+`lost` event instead.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ class WatchHub(Streams[Watcher]):
         super().__init__(MAX_WATCHERS, "Too many watchers")
 
     def publish(self, changes: tuple[Change, ...], position: Position) -> None:
-        """Queue a decided record's events for all watchers."""
+        """Queue a committed record's events for all watchers."""
         for watcher in self.subscribers:
             if not watcher.ended and (lines := watcher.format_events(changes, position)):
                 watcher.put(lines)

@@ -146,7 +146,8 @@ def archive_log(
     mac_key = keyring.audit_mac_key
     logs = [expand_path(path) for path in audit_files] or [data_dir / "audit" / "audit.log"]
     with closing(Database(data_dir / "store.db", keyring)) as database:
-        # A node reads the entries after the watermark when it starts, so those must stay.
+        # A starting node reads the entries after the watermark to find writes that still lack an
+        # audit entry, so those entries must not be archived.
         watermark = database.load_watermark()
     for log in logs:
         result = verify(raw_lines(log), mac_key, (), read_start_marker(log))

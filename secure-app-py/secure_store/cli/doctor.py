@@ -179,6 +179,9 @@ def _check_tokens(context: DoctorContext) -> list[str]:
 
 
 def _check_replication(context: DoctorContext) -> list[str]:
+    """Check that the node has a peer and that the replica is in step (has every acknowledged
+    write).
+    """
     state = context.state
     if problems := _check_peer_connection(context):
         return problems
@@ -196,6 +199,7 @@ def _check_replication(context: DoctorContext) -> list[str]:
 
 
 def _check_audit(context: DoctorContext) -> list[str]:
+    """Check the audit log's integrity, its copies, and the peer's signed checkpoints (anchors)."""
     files = context.audit_files
     problems = _check_audit_chain(context)
     if len(files) < 2:
@@ -212,7 +216,7 @@ def _check_audit_chain(context: DoctorContext) -> list[str]:
     for path in context.audit_files:
         start, mac_key = read_start_marker(path), context.keyring.audit_mac_key
         result = verify(raw_lines(path), mac_key, (), start)
-        # A running node may be in the middle of writing the line.
+        # The last line is incomplete. A running node may still be writing it, so check again.
         if result.code is VerifyCode.TORN:
             time.sleep(0.2)
             result = verify(raw_lines(path), mac_key, (), start)
@@ -286,7 +290,7 @@ def _check_service(context: DoctorContext) -> list[str]:
             problems.append(f"{url} is not ready: {e}")
         status = await client.ask(url, "GET", "/status")
         metrics = await client.ask(url, "GET", "/metrics")
-        if status["apart"]:
+        if status["apart"]:  # The reason why the nodes are disconnected.
             problems.append(f"the peer is unreachable: {status['apart']}")
         if status["degraded"]:
             problems.append("the node is degraded: writes are stored on one disk")

@@ -142,7 +142,7 @@ def _rotate_online(connection: ConnectionOptions, rotate_master: bool, wait_s: f
     key_id = status["data_key"]
     if status["resealing"]:
         echo(f"{status['id']}: new rows use data key {key_id}; re-encryption is still in progress")
-        return 3 if wait_s else 0
+        return 3 if wait_s else 0  # Exit code 3: the wait timed out.
     note = "" if status["data_keys"] == [key_id] else " (quarantined copies still need older keys)"
     echo(f"{status['id']}: all rows are encrypted with data key {key_id}{note}")
     return 0

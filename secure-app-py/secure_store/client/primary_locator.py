@@ -15,7 +15,7 @@ class PrimaryLocator:
 
     def __init__(self, urls: Sequence[str], first: str) -> None:
         self._urls = urls
-        self._index = urls.index(first) if first in urls else -1
+        self._index = urls.index(first) if first in urls else -1  # -1 advances to `urls[0]`.
         self.url = first
 
     def follow(self, primary_url: str | None) -> None:

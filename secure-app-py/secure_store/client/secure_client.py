@@ -501,7 +501,11 @@ class SecureClient:
         *,
         repeatable: bool,
     ) -> NodeResponse:
-        """Retry a request until its outcome is known, for at most `persist_s`."""
+        """Retry a request until its outcome is known, for at most `persist_s`.
+
+        An empty `idempotency_key` sends no such header. If `repeatable` is false, the request is
+        not retried after an attempt that may have taken effect.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._persist_s
         is_read = method == "GET"
@@ -664,8 +668,8 @@ def _backoff_s(attempt: int, min_s: float) -> float:
 def _blocked_time_s(elapsed_s: float, max_s: float) -> float:
     """Return the time to exclude from the deadline because the event loop was blocked.
 
-    If an operation overran its limit, the loop was blocked for an unknown part of it, so all of it
-    is excluded.
+    If an operation took longer than `max_s`, the loop was blocked for an unknown part of that time.
+    The operation's whole duration is then excluded.
     """
     return elapsed_s if elapsed_s > max_s + BLOCKED_LOOP_THRESHOLD_S else 0.0
 

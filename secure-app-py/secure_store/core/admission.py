@@ -3,8 +3,9 @@
 A new write is admitted, rejected, or held for up to one second while the primary connects to its
 replica. The node plans and appends an admitted write immediately.
 
-`pair.py` explains the in-step flag. The rejection reasons are the `error` values of the HTTP API,
-so they must not be reworded.
+While the *in-step flag* is set, a write must reach both nodes before it is acknowledged (see
+`pair.py`). The rejection reasons are the `error` values of the HTTP API, so they must not be
+reworded.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ def drain_held(state: PairState, effects: Effects, now_ms: int) -> None:
         while state.has_overdue_held_write(now_ms):
             effects.reject.append(Rejected(state.held.popleft()[0], reason))
     elif state.in_step:
-        # Stop waiting for the replica. A catch-up in progress continues.
+        # Clear the flag, so that the overdue writes can proceed without the replica. A catch-up in
+        # progress continues.
         save_state(state, effects, in_step=False)
     elif not (state.durable.in_step or state.desired.in_step):
         while state.has_overdue_held_write(now_ms):

@@ -93,10 +93,10 @@ class StartMarker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AuditWatermark(msgspec.Struct, frozen=True, array_like=True):
-    """How far the audit log has caught up with decided writes (see `node/audit_outbox.py`).
+    """How far the audit log has caught up with committed writes (see `node/audit_outbox.py`).
 
     Attributes:
-        record: Every decided record up to this sequence number has a durable audit entry.
+        record: Every committed record up to this sequence number has a durable audit entry.
         line: The entries of later records come after the entry with this sequence number.
     """
 

@@ -2,6 +2,8 @@
 
 A record contains results, not requests. The primary chooses version numbers, timestamps and expiry
 times when it plans a write. Applying a record is therefore deterministic.
+
+An *accessor* is the public identifier of a token.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ from secure_store.core.pair import PairState, trim_recent
 def advance_commit(state: PairState, effects: Effects, now_ms: int) -> None:
     """Advance `visible_seq` and complete the writes that are now decided.
 
-    While the in-step flag is set or being changed, a write must be on both disks. Otherwise the
-    primary's disk is enough.
+    While the in-step flag (see `pair.py`) is set or being changed, a write must be on both disks.
+    Otherwise the primary's disk is enough.
     """
     if not state.is_primary:
         return
@@ -19,6 +19,7 @@ def advance_commit(state: PairState, effects: Effects, now_ms: int) -> None:
     if not state.wants_replica or not (state.durable.in_step or state.desired.in_step):
         decided_seq = state.durable_seq
     else:
+        # Records that were appended before the flag was set need only the primary's disk.
         unreplicated_limit = state.barrier_seq if state.desired.in_step else 0
         decided_seq = min(state.durable_seq, max(replicated_seq, unreplicated_limit))
     if decided_seq > state.visible_seq:

@@ -8,6 +8,10 @@ The node must carry out effects in this order:
    that depends on a disk write until the matching `Persisted` event.
 3. `visible`, `admit`, `done`, `unknown`, `reject` and `promotions`: Update reads and respond to
    clients.
+
+A `link` identifies a peer connection, and a `request` identifies a pending call by a client or an
+operator. A write is *admitted* when the primary lets it start, and *decided* when it may be
+acknowledged. The replica is *in step* while it has every acknowledged write. See `pair.py`.
 """
 
 from __future__ import annotations
@@ -227,7 +231,8 @@ class LookUp:
 class SendSnapshot:
     """Stream a snapshot to the peer, then feed back `SnapshotSent`.
 
-    The stream consists of `SnapshotBegin`, any number of `SnapshotRows`, and `SnapshotEnd`.
+    The stream consists of `SnapshotBegin`, any number of `SnapshotRows`, and `SnapshotEnd`. If
+    `set_aside` is true, the peer keeps a quarantined copy of its old database.
     """
 
     link: int
@@ -273,8 +278,8 @@ class Effects:
     """Everything that the node must do after one step of the state machine."""
 
     persist: list[PersistOp] = field(default_factory=list)
-    send: list[tuple[int, Message]] = field(default_factory=list)
-    close: list[tuple[int, str]] = field(default_factory=list)
+    send: list[tuple[int, Message]] = field(default_factory=list)  # (link, message)
+    close: list[tuple[int, str]] = field(default_factory=list)  # (link, reason)
     fetch: list[Fetch] = field(default_factory=list)
     look_up: list[LookUp] = field(default_factory=list)
     snapshot: list[SendSnapshot] = field(default_factory=list)

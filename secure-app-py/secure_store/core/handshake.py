@@ -70,8 +70,10 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
     last = message.last
     if last.seq > state.last.seq:
         if last.epoch < state.desired.epoch:
+            # The replica's extra records are from an older epoch, so it must quarantine them.
             start_snapshot(state, effects, set_aside=True)
         elif state.in_step and not state.confirmed:
+            # This primary has restarted, and may have lost records that it had already sent.
             session.phase = Phase.TAIL
             send(state, effects, TailRequest(state.last), now_ms)
         else:

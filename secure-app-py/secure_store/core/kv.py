@@ -147,7 +147,7 @@ def plan_undelete(state: KeyState | None, key: str, version: int | None) -> Mark
     target = _require_version(state, version)
     if not target.deleted_ms or target.destroyed:
         raise MissingError
-    return MarkDeleted(key, target.number, 0)
+    return MarkDeleted(key, target.number, 0)  # A deletion time of 0 clears the mark.
 
 
 def plan_destroy(state: KeyState | None, key: str, version: int | None) -> Destroy:
@@ -165,6 +165,7 @@ def plan_expiry(state: KeyState | None, key: str, version: int, now_ms: int) -> 
 
 
 def _require_version(state: KeyState | None, version: int | None) -> Version:
+    """Return a version, or the newest one if `version` is None. Raise `MissingError` if absent."""
     target = None if state is None else state.newest if version is None else state.find(version)
     if target is None:
         raise MissingError
@@ -188,12 +189,12 @@ def apply(state: KeyState | None, change: KeyChange) -> KeyState | None:
             previous = state.versions if state.versions[0].number else ()
             retained = previous[max(0, len(previous) + 1 - max_versions) :]
             return KeyState((*retained, version), state.settings)
-        case MarkDeleted(_, _, at_ms, KeySettings() as settings):
+        case MarkDeleted(_, _, at_ms, KeySettings() as settings):  # Only the settings change.
             never_written = Version(0, at_ms, destroyed=True)
             return KeyState(state.versions if state is not None else (never_written,), settings)
         case MarkDeleted(_, number, deleted_ms):
             return _update_version(state, number, deleted_ms=deleted_ms)
-        case Destroy(_, 0):
+        case Destroy(_, 0):  # Version 0 stands for the whole key.
             return None
         case Destroy(_, number):
             return _update_version(state, number, destroyed=True)

@@ -1,7 +1,8 @@
 """Log shipping from the primary to the replica.
 
 A window limits the amount of unacknowledged data. When the replica has nearly caught up, the
-primary sets the in-step flag.
+primary sets the *in-step flag*. From then on, a write must reach both nodes before it is
+acknowledged (see `pair.py`).
 """
 
 from __future__ import annotations
@@ -66,6 +67,7 @@ def on_snapshot_sent(state: PairState, effects: Effects, position: Position, now
     """Continue with the records that follow the snapshot."""
     if state.session is not None and state.session.phase is Phase.SNAPSHOT:
         start_catchup(state, effects, position, now_ms)
+        # Nothing counts as replicated until the replica acknowledges the installed snapshot.
         state.session.acked_seq = state.session.acked_visible_seq = 0
 
 

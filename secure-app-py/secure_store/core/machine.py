@@ -85,9 +85,9 @@ def start(
 ) -> tuple[PairState, Effects]:
     """Build a node's initial state from its stored data, and return it with the startup effects.
 
-    `visible_seq` is the last record that the database knows to be decided. A replica, or a primary
-    that was not in step, may make its whole log visible. A primary that was in step must reach its
-    replica first.
+    `visible_seq` is the last record that the database knows to be decided (committed). A replica
+    may make its whole log visible, and so may a primary that was acknowledging writes alone. A
+    primary that was in step (waiting for its replica on every write) must reach the replica first.
     """
     state = PairState(
         node_id=node_id,
@@ -193,6 +193,8 @@ def _on_persisted(state: PairState, effects: Effects, number: int, now_ms: int) 
         primary.on_durable(state, effects, now_ms)
     elif state.desired.role is Role.REPLICA:
         replica.on_durable(state, effects, now_ms)
+    # Send the messages that waited for this operation. Each entry starts with an operation number,
+    # and a message of None stands for the handshake message.
     ready = [entry for entry in state.after_persist if entry[0] <= number]
     state.after_persist = [entry for entry in state.after_persist if entry[0] > number]
     for _, link, message in ready:
@@ -216,6 +218,7 @@ def _on_link_up(state: PairState, effects: Effects, link: int, dialed: bool, now
     state.session = Session(link, True, now_ms, now_ms)
     state.connect_deadline_ms = max(state.connect_deadline_ms, now_ms + REPLICA_WAIT_MS)
     if state.in_flight:
+        # Defer `Hello` until the pending disk writes are durable.
         state.after_persist.append((state.last_op_number, link, None))
     else:
         handshake.send_hello(state, effects, now_ms)

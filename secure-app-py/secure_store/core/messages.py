@@ -43,7 +43,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     epoch: Seq
     last: Position
     mode: Mode
-    in_step: bool  # The primary's durable in-step flag.
+    in_step: bool  # Whether the primary acknowledges only writes that the replica has.
     url: Annotated[str, Meta(max_length=512)]  # The primary's own URL.
 
 
@@ -121,7 +121,7 @@ class SnapshotEnd(msgspec.Struct, frozen=True, tag="snapshot_end"):
 
 
 class HandoverRequest(msgspec.Struct, frozen=True, tag="seal_request"):
-    """Replica to primary: asks the primary to stop, so that the replica can be promoted."""
+    """Replica to primary: requests a handover, so that the replica can be promoted."""
 
 
 class HandoverReady(msgspec.Struct, frozen=True, tag="sealed"):

@@ -80,7 +80,7 @@ class Session:
     """The protocol state of one link to the peer."""
 
     link: int
-    dialed: bool
+    dialed: bool  # Whether this node opened the link.
     received_ms: int
     sent_ms: int
     phase: Phase = Phase.GREETING
@@ -92,7 +92,7 @@ class Session:
     unacked: deque[tuple[int, int]] = field(default_factory=deque)
     unacked_bytes: int = 0
     progress_ms: int = 0  # When the replica last acknowledged something new.
-    fetching: bool = False
+    fetching: bool = False  # Whether records for the replica are being read from disk.
     handover_sent: bool = False
     primary_durable_seq: int = 0  # On the replica: the last record that is durable on the primary.
     rows_staged: int = 0
@@ -151,11 +151,11 @@ class PairState:
     last_contact_ms: int | None = None
     last_op_number: int = 0  # The number of the latest persist operation.
     in_flight: deque[PersistOp] = field(default_factory=deque)
-    # Messages that wait for the disk, as (operation number, link, message).
+    # Messages that wait for the disk, as (operation number, link, message). See `send_after`.
     after_persist: list[tuple[int, int, Message | None]] = field(default_factory=list)
     # Records that may not be on both disks yet.
     recent: dict[int, Record] = field(default_factory=dict)
-    recent_from: int = 1
+    recent_from: int = 1  # The lowest sequence number that `recent` may contain.
     # Writes that wait for admission, as (request, arrived_ms).
     held: deque[tuple[int, int]] = field(default_factory=deque)
     # Arrival times of writes that are admitted but not yet appended.

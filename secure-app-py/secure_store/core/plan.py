@@ -1,8 +1,8 @@
 """Write planning: turns a client's operations into the changes of one log record.
 
-A write is planned when it is admitted. It sees all earlier records, whether or not they are
-decided, so checks such as `expected_version` are exact. If any operation fails, the whole write
-fails.
+A write is planned just before it is appended to the log. The plan sees all earlier records,
+including those that are not yet *decided* (durable on enough nodes to be acknowledged), so checks
+such as `expected_version` are exact. If any operation fails, the whole write fails.
 """
 
 from __future__ import annotations
@@ -312,6 +312,11 @@ def _plan_op(
     *,
     has_condition: bool,
 ) -> tuple[Change | None, int]:
+    """Return an operation's change, or None if it has none, and the version to report, or 0.
+
+    `updated_states` holds the keys that earlier operations of the same write have changed, and is
+    updated in place.
+    """
     match op:
         case RevokeOp(accessor):
             if accessor not in view.head_tokens:

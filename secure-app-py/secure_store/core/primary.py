@@ -1,7 +1,7 @@
 """The primary role: bootstrapping a cluster, appending writes and timing out the replica.
 
 The rest of the role is in `admission.py`, `handshake.py`, `log_shipping.py`, `commit.py` and
-`handover.py`.
+`handover.py`. `pair.py` describes the protocol and defines its terms.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def bootstrap(state: PairState, effects: Effects) -> None:
 def append(
     state: PairState, effects: Effects, entries: tuple[tuple[int, bytes], ...], now_ms: int
 ) -> None:
-    """Append the plans of the admitted writes.
+    """Append one record for each (request, payload) pair of the admitted writes.
 
     `entries` may omit admitted writes, because a plan without changes needs no record.
     """
@@ -91,7 +91,8 @@ def tick(state: PairState, effects: Effects, now_ms: int) -> None:
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):
         end_session(state, effects, "the replica does not answer")
     if state.durable.mode is Mode.AVAILABLE and state.confirmed and not state.handing_over:
-        # The writes are acknowledged once this change is durable.
+        # Continue without the replica. The pending writes are acknowledged once the cleared in-step
+        # flag is durable.
         save_state(state, effects, in_step=False)
         return
     overdue = list(takewhile(lambda w: w.arrived_ms + REPLICA_WAIT_MS <= now_ms, state.pending))

@@ -70,7 +70,7 @@ def reject_hello(state: PairState, effects: Effects, link: int, reason: str) -> 
     """Send a `Reject` and close the link."""
     effects.send.append((link, Reject(reason, state.desired.epoch)))
     effects.close.append((link, reason))
-    # The peer retries five times per second, so log only changes.
+    # The peer retries five times per second, so log a reason only when it changes.
     if state.last_hello_rejection != reason:
         state.last_hello_rejection = reason
         # `turned_away` is the released audit action for a rejected primary.
@@ -107,7 +107,7 @@ def follow(state: PairState, effects: Effects, link: int, hello: Hello, now_ms: 
     state.session = Session(link, False, now_ms, now_ms)
     state.last_contact_ms = now_ms
     if state.in_flight:
-        send_after(state, state.last_op_number, None)
+        send_after(state, state.last_op_number, None)  # None stands for `Welcome`.
     else:
         send_welcome(state, effects, now_ms)
 
@@ -224,7 +224,7 @@ def on_snapshot_end(state: PairState, effects: Effects, row_count: int) -> None:
     begin = session.staging
     session.phase = Phase.FOLLOWING
     session.staging = None
-    session.acked_seq = session.acked_visible_seq = -1  # Earlier acknowledgments no longer apply.
+    session.acked_seq = session.acked_visible_seq = -1  # -1 forces a new `Ack`.
     session.primary_durable_seq = begin.position.seq
     state.desired = replace(state.desired, visible_limit=None)
     state.last = begin.position
@@ -282,8 +282,9 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
 def promote_without_primary(state: PairState, effects: Effects, now_ms: int) -> None:
     """Accept or reject a pending promotion when the old primary does not hand over.
 
-    The promotion is safe if the primary shut down cleanly at our last position, or if this node is
-    in step in `strict` mode.
+    The promotion is safe if the primary shut down cleanly at this node's last position. It is also
+    safe in `strict` mode if the primary has confirmed that this node is in step (has every
+    acknowledged write).
     """
     if state.promoting is None:
         return

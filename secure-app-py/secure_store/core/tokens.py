@@ -1,8 +1,10 @@
 """Bearer tokens and the principals that they authenticate.
 
-Only a keyed hash of each token is stored. Revoking a token also revokes its descendants. Callers
-cannot distinguish unknown, expired, exhausted and revoked tokens, because `find` returns None for
-all of them.
+Only a keyed hash of each token is stored. An *accessor* is a token's public identifier. A *static*
+token comes from the node's configuration instead of the log.
+
+Revoking a token also revokes its descendants. Callers cannot distinguish unknown, expired,
+exhausted and revoked tokens, because `find` returns None for all of them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The exchange of audit checkpoints: this node sends its own and stores the peer's as anchors."""
+"""The exchange of audit checkpoints, which are signed MACs of an audit log's latest entry.
+
+This node sends its own checkpoints and stores the peer's as *anchors*, which can later prove that
+the peer's log was truncated or rewritten.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class CheckpointExchange:
     def __init__(self, config: Config, audit: AuditLog, keyring: Keyring) -> None:
         self._config = config
         self.audit = audit
-        self._sent: dict[int, int] = {}  # The last sequence number sent on the current link.
+        self._sent: dict[int, int] = {}  # The last sequence number sent, keyed by the current link.
         self._anchors: AnchorFile | None = None
         self._pending: AuditCheckpoint | None = None
         self._store_task: asyncio.Task[None] | None = None
@@ -33,7 +37,7 @@ class CheckpointExchange:
         self._public_key = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
     def next_checkpoint(self, link: int) -> AuditCheckpoint | None:
-        """Return a signed checkpoint for the peer, or None if the log has not grown since."""
+        """Return a signed checkpoint for `link`, or None if the latest one was already sent on it."""
         seq = self.audit.seq
         if self._sent.get(link) == seq:
             return None
