@@ -145,7 +145,7 @@ def test_all_due_lock_delays_end_in_one_entry(locks: ExpiringLocks) -> None:
 
 
 def test_batches_from_first_release_keep_old_behavior(locks: ExpiringLocks) -> None:
-    """Under rules version 0, lock delays count toward the limit on expirations per entry."""
+    """Under rules version 0, only a limited number of lock delays end in one entry."""
     locks.rules = 0
     while (due_ms := locks.machine.next_due_ms()) is not None and due_ms <= 1_000:
         locks.apply(1_000, lock_delay_ms=500)

@@ -124,7 +124,7 @@ def acquire(client: str, wait_ms: int = 10_000) -> Acquire:
 
 
 async def test_coordinator_does_not_bootstrap_until_it_reaches_every_node(tmp_path: Path) -> None:
-    """The coordinator is the node that proposes the first configuration of a new cluster."""
+    """The coordinator is the node with the lowest ID, which writes the first configuration."""
     coordinator = SingleNode(
         tmp_path,
         peers="127.0.0.1:7000,127.0.0.1:7001,127.0.0.1:7002",

@@ -387,7 +387,7 @@ def test_joining_node_is_not_removed_by_earlier_configuration(old_store: str) ->
         return included_flags()
 
     def included_flags() -> list[bool]:
-        """Return `included` (this node is still a member) for each newly committed configuration."""
+        """Return `included` for each newly committed configuration. False means "removed"."""
         notifications = [
             notification for effects in settle(core) for notification in effects.notifications
         ]

@@ -85,7 +85,7 @@ class SlowCluster:
             self.schedule(max(self.now_ms, deadline), lambda: self.fire(node, deadline))
 
     def fire(self, node: int, deadline: int) -> None:
-        """Deliver a tick to a node, unless its timer has been rescheduled since `deadline` was set."""
+        """Deliver a tick to a node, unless its timer no longer has this deadline."""
         if node in self.cores and self.timers.get(node) == deadline:
             self.timers[node] = 0
             self.post(node, self.now_ms, lambda core, now: core.tick(now))
