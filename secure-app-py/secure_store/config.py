@@ -178,7 +178,7 @@ class Config:
         if len(set(self.audit_files)) != len(self.audit_files):
             raise ConfigError("--audit_file: the same file is given twice")
         if not self.addr.is_loopback:
-            self._check_exposed()
+            self._check_non_loopback_requirements()
 
     @property
     def master_key_path(self) -> Path:
@@ -190,7 +190,7 @@ class Config:
         """Whether the demo tokens are enabled: only on loopback, and without `--tokens_file`."""
         return self.addr.is_loopback and self.tokens_file is None
 
-    def _check_exposed(self) -> None:
+    def _check_non_loopback_requirements(self) -> None:
         """On a non-loopback address, require explicit tokens, certificate and master key."""
         problem = ""
         if self.tokens_file is None:

@@ -282,9 +282,9 @@ def recover_audit_entries(node: StoreNode, database: Database, visible_seq: int)
     """Write the audit entries that a crash has lost, and return their number."""
     # Every record up to the watermark already has a durable audit entry.
     watermark = database.load_watermark()
-    first, _, _ = database.log_size()
-    after = max(watermark.record, first - 1)
-    records = database.read_log(after, 1 << 62, 1 << 62) or ()
+    first_seq, _, _ = database.log_size()
+    after_seq = max(watermark.record, first_seq - 1)
+    records = database.read_log(after_seq, 1 << 62, 1 << 62) or ()
     return node.outbox.recover(watermark, records, visible_seq)
 
 

@@ -91,7 +91,9 @@ async def list_tokens(context: RequestContext) -> Response:
 async def _list_token_page(tokens: tuple[PutToken, ...], limit: int, after: str) -> Response:
     page: list[PutToken] = []
     for start in range(0, len(tokens), TOKEN_BATCH_SIZE):
-        candidates = [t for t in tokens[start : start + TOKEN_BATCH_SIZE] if t.accessor > after]
+        candidates = [
+            token for token in tokens[start : start + TOKEN_BATCH_SIZE] if token.accessor > after
+        ]
         page = nsmallest(limit + 1, page + candidates, key=attrgetter("accessor"))
         await asyncio.sleep(0)
     next_accessor = page[limit - 1].accessor if len(page) > limit else None
@@ -163,10 +165,10 @@ def _child_ceilings(
     return ceilings
 
 
-def _child_expiry(now_ms: int, ttl_ms: int | None, parent_ms: int) -> int:
+def _child_expiry(now_ms: int, ttl_ms: int | None, parent_expires_ms: int) -> int:
     """Return a new token's expiry time, which is never after its parent's. 0 means never."""
-    requested_ms = now_ms + ttl_ms if ttl_ms else 0
-    return min(requested_ms or parent_ms, parent_ms or requested_ms)
+    requested_expires_ms = now_ms + ttl_ms if ttl_ms else 0
+    return min(requested_expires_ms or parent_expires_ms, parent_expires_ms or requested_expires_ms)
 
 
 async def revoke_token(context: RequestContext) -> Response:

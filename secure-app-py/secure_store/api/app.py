@@ -163,12 +163,12 @@ class SecureApi(Api):
             request.reject(result)
         self._service.metrics.request_ms.observe((time.perf_counter_ns() - started_ns) / 1e6)
 
-    def _to_api_error(self, context: RequestContext, e: Exception) -> ApiError:
+    def _to_api_error(self, context: RequestContext, exception: Exception) -> ApiError:
         """Convert a handler's exception. An unexpected one is logged and becomes a 500."""
-        error = to_api_error(e, self._service)
+        error = to_api_error(exception, self._service)
         if error is None:
             description = f"{context.action} (request {context.request_id})"
-            log.error("unexpected error in %s", description, exc_info=e)
+            log.error("unexpected error in %s", description, exc_info=exception)
             error = internal_error()
         return error
 
@@ -226,11 +226,11 @@ class SecureApi(Api):
         return self._routes[match.method, match.path]
 
     def _error_response(
-        self, request: web.BaseRequest, context: RequestContext, e: ApiError
+        self, request: web.BaseRequest, context: RequestContext, error: ApiError
     ) -> web.StreamResponse:
         self.counters.requests += 1
         self.counters.errors += 1
-        return self.add_common_headers(self.format_error(request, e), context.request_id)
+        return self.add_common_headers(self.format_error(request, error), context.request_id)
 
     def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
         """Format an error, in the style of the route's compatibility dialect if it has one."""

@@ -56,7 +56,7 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
 
 
 def _operation_error(error: plan.OperationFailedError) -> ApiError:
-    index: dict[str, Any] = {"index": error.index} if error.report_index else {}
+    index_field: dict[str, Any] = {"index": error.index} if error.report_index else {}
     if isinstance(error.cause, kv.VersionConflictError):
-        return ApiError(409, "Version mismatch", current_version=error.cause.current, **index)
-    return ApiError(404, "Key not found", **index)
+        return ApiError(409, "Version mismatch", current_version=error.cause.current, **index_field)
+    return ApiError(404, "Key not found", **index_field)

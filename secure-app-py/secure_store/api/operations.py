@@ -97,10 +97,10 @@ async def _get_when_decided(context: RequestContext, key: str, version: int | No
 
 def _read_value(context: RequestContext, key: str, requested_version: int | None) -> Response:
     context.service.metrics.gets += 1
-    current = context.service.read(key, requested_version)
-    if current is None:
+    stored = context.service.read(key, requested_version)
+    if stored is None:
         raise not_found()
-    version, text = current
+    version, text = stored
     headers = (("ETag", f'"{version}"'), *context.read_headers())
     for condition in parse_conditions(context, key):
         if condition.holds(version):

@@ -181,14 +181,14 @@ def _load_anchors(
     anchors: list[Checkpoint] = []
     try:
         for path in anchor_files:
-            pin, checkpoints = read_anchors(expand_path(path))
-            _check_signer(pin, public_key, path)
+            pinned_key, checkpoints = read_anchors(expand_path(path))
+            _check_signer(pinned_key, public_key, path)
             anchors += checkpoints
         if peer is not None:
             lines = _fetch_anchors(https_url(peer, "--peer"), peer_cert).split(b"\n")
-            pin = msgspec.json.decode(lines[0], type=PinnedKey)
-            anchors += parse_checkpoints(pin, lines[1:-1])
-            _check_signer(pin, public_key, peer)
+            pinned_key = msgspec.json.decode(lines[0], type=PinnedKey)
+            anchors += parse_checkpoints(pinned_key, lines[1:-1])
+            _check_signer(pinned_key, public_key, peer)
     except (OSError, ValueError) as e:
         raise ConfigError(f"cannot load the anchors: {e}") from None
     except AnchorError as e:
@@ -196,9 +196,11 @@ def _load_anchors(
     return anchors
 
 
-def _check_signer(pin: PinnedKey, public_key: str, source: str) -> None:
-    if pin.public_key != public_key:
-        raise AnchorError(f"{source} contains anchors of {pin.node}, signed with another log's key")
+def _check_signer(pinned_key: PinnedKey, public_key: str, source: str) -> None:
+    if pinned_key.public_key != public_key:
+        raise AnchorError(
+            f"{source} contains anchors of {pinned_key.node}, signed with another log's key"
+        )
 
 
 def _fetch_anchors(url: str, certificate: str) -> bytes:

@@ -409,14 +409,14 @@ def _run_basic_checks(context: DoctorContext) -> int:
 
 def _run_checklist(context: DoctorContext, names: tuple[str, ...]) -> int:
     database_problems = _check_database(context)  # Runs first, because it loads the state.
-    failed = 0
+    failure_count = 0
     for name in names:
         problems = CHECKS[name](context)
         if name == "data":
             problems = database_problems + problems
-        failed += bool(problems)
+        failure_count += bool(problems)
         echo(f"{'FAIL' if problems else 'ok  '}  {name}")
         for problem in problems:
             echo(f"      {problem}")
-    echo(f"{failed} of {len(names)} items fail" if failed else "ok")
-    return 1 if failed else 0
+    echo(f"{failure_count} of {len(names)} items fail" if failure_count else "ok")
+    return 1 if failure_count else 0

@@ -199,29 +199,31 @@ def run(
     secure-store run --env PGPASSWORD=app/db/password -- psql -h db
     secure-store run --prefix app/production/ -- ./server
     """  # noqa: D301 - click needs a real backspace character
-    requested = [assignment.partition("=")[::2] for assignment in assignments]
-    if not all(name and key for name, key in requested) or not (assignments or prefixes):
+    name_key_pairs = [assignment.partition("=")[::2] for assignment in assignments]
+    if not all(name and key for name, key in name_key_pairs) or not (assignments or prefixes):
         raise click.UsageError("--env NAME=KEY or --prefix PREFIX is required")
 
     async def read(store: SecureClient) -> dict[str, str]:
         variables = {}
         for prefix in prefixes:
-            keys: dict[str, str] = {}
+            key_by_name: dict[str, str] = {}
             async for key in store.list(prefix):
                 name = _variable_name(key.removeprefix(prefix))
                 if not name:
                     raise ConfigError(
                         f"cannot derive a variable name from {key}: use --env NAME=KEY"
                     )
-                if keys.setdefault(name, key) != key:
-                    raise ConfigError(f"{keys[name]} and {key} both map to the variable {name}")
+                if key_by_name.setdefault(name, key) != key:
+                    raise ConfigError(
+                        f"{key_by_name[name]} and {key} both map to the variable {name}"
+                    )
                 with suppress(NotFound):  # The key was deleted after it was listed.
                     variables[name] = _format_value((await store.get_json(key)).value)
-            if not keys:
+            if not key_by_name:
                 terminal.echo(
                     f"secure-store: this token cannot list any key under {prefix}", error=True
                 )
-        for name, key in requested:
+        for name, key in name_key_pairs:
             try:
                 variables[name] = _format_value((await store.get_json(key)).value)
             except Refused as e:

@@ -112,11 +112,11 @@ def _move_positionals_last(args: Sequence[str], options: Sequence[click.Option])
     Raises:
         click.UsageError: A flag lacks its value.
     """
-    known = {flag: option for option in options for flag in option.opts}
+    options_by_flag = {flag: option for option in options for flag in option.opts}
     flags_and_values, positionals = [], []
     for previous, arg in itertools.pairwise(["", *args, "--"]):
-        option = known.get(previous)
-        is_flag = arg.partition("=")[0] in known or _looks_like_flag(arg)
+        option = options_by_flag.get(previous)
+        is_flag = arg.partition("=")[0] in options_by_flag or _looks_like_flag(arg)
         if option is not None and not option.is_flag:
             is_value_optional = isinstance(option.flag_value, str)
             if is_flag and not is_value_optional:

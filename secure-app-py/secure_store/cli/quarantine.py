@@ -54,21 +54,21 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
             raise ConfigError(f"{path} does not exist")
     other_changes = 0
     try:
-        current = Database(data_dir / "store.db", keyring)
+        current_store = Database(data_dir / "store.db", keyring)
         for path in paths:
             copy = Database(path, keyring)
             for record in _iter_records(copy):
-                if current.position(record.seq) == record.position:
+                if current_store.position(record.seq) == record.position:
                     continue  # Both histories contain this record.
                 for change in decode_changes(record.payload):
-                    row = _describe_change(change, current)
+                    row = _describe_change(change, current_store)
                     if row is not None:
                         line = {"file": path.name, "epoch": record.epoch, "seq": record.seq, **row}
                         echo(msgspec.json.encode(line).decode())
                     elif not isinstance(change, PutValue):
                         other_changes += 1
             copy.close()
-        current.close()
+        current_store.close()
     except (sqlite3.Error, CorruptDataError, msgspec.MsgspecError) as e:
         raise CommandError(str(e)) from None
     warn(f"{len(paths)} copies, {other_changes} other changes (tokens, policies, audit)")
@@ -77,17 +77,17 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
 
 def _iter_records(copy: Database) -> Iterator[Record]:
     """Yield every record that remains in the copy's replication log."""
-    after = max(0, copy.log_size()[0] - 1)
-    while page := copy.read_log(after, PAGE_RECORDS, PAGE_BYTES):
+    after_seq = max(0, copy.log_size()[0] - 1)
+    while page := copy.read_log(after_seq, PAGE_RECORDS, PAGE_BYTES):
         yield from page
-        after = page[-1].seq
+        after_seq = page[-1].seq
 
 
-def _describe_change(change: Change, current: Database) -> dict[str, Any] | None:
+def _describe_change(change: Change, current_store: Database) -> dict[str, Any] | None:
     """Return the fields to print, or None if the change affects no key or is already stored."""
     match change:
         case PutValue(key, version, value, created_ms):
-            if current.value(key, version) == value:
+            if current_store.value(key, version) == value:
                 return None
             return {
                 "change": "set",

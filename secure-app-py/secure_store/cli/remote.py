@@ -94,8 +94,8 @@ def resolve_urls(connection: ConnectionOptions) -> list[str]:
 
 def resolve_single_url(connection: ConnectionOptions) -> str:
     """Return the URL for a command that acts on exactly one node. The last `--url` wins."""
-    *others, url = resolve_urls(connection)
-    if others and not connection.url:
+    *other_urls, url = resolve_urls(connection)
+    if other_urls and not connection.url:
         raise ConfigError(f"{URL_VARIABLE} lists several nodes: choose one with --url")
     return url
 

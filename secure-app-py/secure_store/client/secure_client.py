@@ -515,12 +515,12 @@ class SecureClient:
             if self._is_closed:
                 raise Unavailable("the client is closed", definite=definite)
             url, started_at = locator.url, loop.time()
-            wait_s, limit_s = 0.0, max(0.1, min(RESPONSE_TIMEOUT_S, deadline - started_at))
+            retry_after_s, timeout_s = 0.0, max(0.1, min(RESPONSE_TIMEOUT_S, deadline - started_at))
             try:
                 response = await self._send(
-                    url, method, path, query, body, idempotency_key, limit_s
+                    url, method, path, query, body, idempotency_key, timeout_s
                 )
-                reason, wait_s = response.error, response.retry_after_s
+                reason, retry_after_s = response.error, response.retry_after_s
                 if response.status == 421:
                     locator.follow(_redirect_target(response))
                 elif response.status in RETRYABLE_STATUSES:
@@ -541,8 +541,8 @@ class SecureClient:
                 raise Unavailable(f"{reason}; the outcome is unknown", definite=False)
             if self._primary == url:
                 self._primary = locator.url  # Let concurrent requests skip the failed node.
-            deadline += _blocked_time_s(loop.time() - started_at, limit_s)
-            pause_s, started_at = _backoff_s(attempt, wait_s), loop.time()
+            deadline += _blocked_time_s(loop.time() - started_at, timeout_s)
+            pause_s, started_at = _backoff_s(attempt, retry_after_s), loop.time()
             if started_at + pause_s >= deadline:
                 break
             await asyncio.sleep(pause_s)
@@ -623,7 +623,7 @@ class SecureClient:
         for attempt in range(1, 1_000_000):
             if self._is_closed:
                 raise Unavailable("the client is closed", definite=True)
-            url, wait_s = locator.url, 0.0
+            url, retry_after_s = locator.url, 0.0
             try:
                 response = await self._session.get(
                     url + "/watch",
@@ -641,14 +641,14 @@ class SecureClient:
                     parsed = NodeResponse(response, await response.read())
                 if parsed.is_from_node and parsed.status not in (421, *RETRYABLE_STATUSES):
                     raise build_error(parsed, definite=True)
-                wait_s = parsed.retry_after_s
+                retry_after_s = parsed.retry_after_s
                 reason = parsed.error
             except aiohttp.ClientConnectorCertificateError as e:
                 raise Untrusted(f"{url}: {e.certificate_error}") from None
             except (aiohttp.ClientError, OSError, TimeoutError) as e:
                 reason = str(e) or type(e).__name__
             locator.advance()
-            pause_s = _backoff_s(attempt, wait_s)
+            pause_s = _backoff_s(attempt, retry_after_s)
             if loop.time() + pause_s >= deadline:
                 break
             await asyncio.sleep(pause_s)

@@ -39,7 +39,7 @@ class NodeContext(ssl.SSLContext):
     """The TLS client context for one node. Create it with `Trust.context`."""
 
     pins: frozenset[bytes] = frozenset()
-    _last: ssl.SSLObject | None = None
+    _last_connection: ssl.SSLObject | None = None
 
     def check(self, certificate: bytes | None) -> None:
         """Raise `SSLCertVerificationError` if there are pins and none matches the certificate."""
@@ -56,17 +56,19 @@ class NodeContext(ssl.SSLContext):
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
         """Create a TLS connection that resumes the last session. The event loop calls this."""
-        if session is None and self._last is not None:
-            session = self._last.session  # In TLS 1.3, the ticket arrives after the handshake.
+        if session is None and self._last_connection is not None:
+            session = (
+                self._last_connection.session
+            )  # In TLS 1.3, the ticket arrives after the handshake.
         name: Any = server_hostname
         connection = super().wrap_bio(incoming, outgoing, server_side, name, session)
-        self._last = connection
+        self._last_connection = connection
         return connection
 
     @property
     def session_reused(self) -> bool | None:
         """Whether the latest connection resumed a session, or None before the first one."""
-        return self._last.session_reused if self._last is not None else None
+        return self._last_connection.session_reused if self._last_connection is not None else None
 
 
 class Trust:

@@ -223,8 +223,8 @@ def verify(
         anchors.setdefault(checkpoint.seq, set()).add(checkpoint.mac)
     lines = iter(raw_lines)
     previous_mac = FIRST_MAC
-    count = 0
-    first = 1
+    last_seq = 0
+    first_seq = 1
     was_reformatted = False
     rewritten_seq: int | None = None
     for raw in lines:
@@ -232,32 +232,36 @@ def verify(
             if next(lines, None) is not None:
                 return _failure(
                     VerifyCode.EDIT,
-                    count + 1,
+                    last_seq + 1,
                     "A line is torn, and others follow it",
-                    count,
+                    last_seq,
                 )
-            torn = VerifyResult(VerifyCode.TORN, count + 1, "The last line is incomplete", count, 0)
-            return _compare_with_anchors(count, rewritten_seq, anchors, torn)
-        expected_seq = count + 1
+            torn = VerifyResult(
+                VerifyCode.TORN, last_seq + 1, "The last line is incomplete", last_seq, 0
+            )
+            return _compare_with_anchors(last_seq, rewritten_seq, anchors, torn)
+        expected_seq = last_seq + 1
         parsed = parse_line(raw)
         if parsed is None:
-            return _failure(VerifyCode.EDIT, expected_seq, "Not a canonical line", count)
+            return _failure(VerifyCode.EDIT, expected_seq, "Not a canonical line", last_seq)
         was_reformatted = was_reformatted or normalize_line(raw) != raw
         line, body = parsed
-        if count == 0 and start is not None and _matches_start_marker(start, line, raw, key):
-            previous_mac, count, first = bytes.fromhex(line.mac), line.seq, line.seq
+        if last_seq == 0 and start is not None and _matches_start_marker(start, line, raw, key):
+            previous_mac, last_seq, first_seq = bytes.fromhex(line.mac), line.seq, line.seq
             continue
         if line.seq != expected_seq:
-            return _classify_gap(line.seq, expected_seq, lines, count)
+            return _classify_gap(line.seq, expected_seq, lines, last_seq)
         mac = compute_mac(key, previous_mac, body)
         if not hmac.compare_digest(mac.hex(), line.mac):
-            return _failure(VerifyCode.EDIT, expected_seq, "The line does not fit its MAC", count)
+            return _failure(
+                VerifyCode.EDIT, expected_seq, "The line does not fit its MAC", last_seq
+            )
         previous_mac = mac
-        count = expected_seq
-        if rewritten_seq is None and count in anchors and mac.hex() not in anchors[count]:
-            rewritten_seq = count
-    result = _compare_with_anchors(count, rewritten_seq, anchors, None)
-    return msgspec.structs.replace(result, first=first, was_reformatted=was_reformatted)
+        last_seq = expected_seq
+        if rewritten_seq is None and last_seq in anchors and mac.hex() not in anchors[last_seq]:
+            rewritten_seq = last_seq
+    result = _compare_with_anchors(last_seq, rewritten_seq, anchors, None)
+    return msgspec.structs.replace(result, first=first_seq, was_reformatted=was_reformatted)
 
 
 def _matches_start_marker(start: StartMarker, line: AuditLine, raw: bytes, key: bytes) -> bool:
@@ -266,41 +270,55 @@ def _matches_start_marker(start: StartMarker, line: AuditLine, raw: bytes, key: 
     return is_authentic and (line.seq, digest) == (start.seq, start.line_sha256)
 
 
-def _failure(code: VerifyCode, seq: int, reason: str, count: int) -> VerifyResult:
-    return VerifyResult(code, seq, reason, count, 0)
+def _failure(code: VerifyCode, seq: int, reason: str, last_seq: int) -> VerifyResult:
+    return VerifyResult(code, seq, reason, last_seq, 0)
 
 
-def _classify_gap(actual: int, expected: int, rest: Iterable[bytes], count: int) -> VerifyResult:
+def _classify_gap(
+    actual: int, expected: int, remaining_lines: Iterable[bytes], last_seq: int
+) -> VerifyResult:
     """Report a gap as a reordering if the expected entry appears later, or else as a deletion."""
     if actual < expected:
-        return _failure(VerifyCode.REORDER, expected, f"Entry {actual} stands in its place", count)
-    for raw in rest:
+        return _failure(
+            VerifyCode.REORDER, expected, f"Entry {actual} stands in its place", last_seq
+        )
+    for raw in remaining_lines:
         parsed = parse_line(raw)
         if parsed is not None and parsed.line.seq == expected:
-            return _failure(VerifyCode.REORDER, expected, f"Entry {actual} stands before it", count)
-    return _failure(VerifyCode.DELETE, expected, f"Missing; entry {actual} follows", count)
+            return _failure(
+                VerifyCode.REORDER, expected, f"Entry {actual} stands before it", last_seq
+            )
+    return _failure(VerifyCode.DELETE, expected, f"Missing; entry {actual} follows", last_seq)
 
 
 def _compare_with_anchors(
-    count: int, rewritten_seq: int | None, anchors: dict[int, set[str]], torn: VerifyResult | None
+    last_seq: int,
+    rewritten_seq: int | None,
+    anchors: dict[int, set[str]],
+    torn_result: VerifyResult | None,
 ) -> VerifyResult:
     last_anchor_seq = max(anchors, default=0)
     for seq in sorted(anchors):
         if len(anchors[seq]) > 1:
             return _failure(
-                VerifyCode.FORK, seq, "Two different checkpoints were signed for this entry", count
+                VerifyCode.FORK,
+                seq,
+                "Two different checkpoints were signed for this entry",
+                last_seq,
             )
     if rewritten_seq is not None:
         return _failure(
-            VerifyCode.REWRITE, rewritten_seq, "The chain does not match its anchor", count
+            VerifyCode.REWRITE, rewritten_seq, "The chain does not match its anchor", last_seq
         )
-    if last_anchor_seq > count:
+    if last_anchor_seq > last_seq:
         return _failure(
             VerifyCode.CUT,
-            count + 1,
+            last_seq + 1,
             f"An anchor shows that the log had at least {last_anchor_seq} entries",
-            count,
+            last_seq,
         )
-    if torn is not None:
-        return torn
-    return VerifyResult(VerifyCode.OK, 0, "", count, count - last_anchor_seq if anchors else count)
+    if torn_result is not None:
+        return torn_result
+    return VerifyResult(
+        VerifyCode.OK, 0, "", last_seq, last_seq - last_anchor_seq if anchors else last_seq
+    )

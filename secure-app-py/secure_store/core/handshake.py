@@ -67,9 +67,9 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
         changes["mode"] = requested_mode(state)  # The replica has already stored this mode.
     if changes:
         save_state(state, effects, **changes)
-    last = message.last
-    if last.seq > state.last.seq:
-        if last.epoch < state.desired.epoch:
+    replica_last = message.last
+    if replica_last.seq > state.last.seq:
+        if replica_last.epoch < state.desired.epoch:
             # The replica's extra records are from an older epoch, so it must quarantine them.
             start_snapshot(state, effects, set_aside=True)
         elif state.in_step and not state.confirmed:
@@ -79,15 +79,15 @@ def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int
         else:
             # The replica has records of this epoch that the primary lacks.
             mark_incompatible(state, effects, "Primary holds less than its replica")
-    elif last.seq == 0:
-        start_catchup(state, effects, last, now_ms)
-    elif last.seq in state.recent:
-        compare_logs(state, effects, state.recent[last.seq].position, now_ms)
-    elif last.seq == state.last.seq:
+    elif replica_last.seq == 0:
+        start_catchup(state, effects, replica_last, now_ms)
+    elif replica_last.seq in state.recent:
+        compare_logs(state, effects, state.recent[replica_last.seq].position, now_ms)
+    elif replica_last.seq == state.last.seq:
         compare_logs(state, effects, state.last, now_ms)
     else:
         session.phase = Phase.LOOKING
-        effects.look_up.append(LookUp(session.link, last.seq))
+        effects.look_up.append(LookUp(session.link, replica_last.seq))
 
 
 def mark_incompatible(state: PairState, effects: Effects, reason: str) -> None:
@@ -126,7 +126,7 @@ def on_tail(state: PairState, effects: Effects, records: tuple[Record, ...], now
     if session is None or session.phase is not Phase.TAIL:
         end_session(state, effects, "Tail out of turn")
         return
-    same_epoch = all(r.epoch == state.desired.epoch for r in records)
+    same_epoch = all(record.epoch == state.desired.epoch for record in records)
     if not records or not same_epoch or not follows(state.desired.cluster_id, state.last, records):
         mark_incompatible(state, effects, "Histories of primary and replica differ")
         return

@@ -21,7 +21,7 @@ def check_node(state: PairState) -> None:
     )
     numbers = [op.number for op in state.in_flight]
     assert numbers == sorted(set(numbers)), "persist operations out of order"
-    seqs = [w.seq for w in state.pending]
+    seqs = [write.seq for write in state.pending]
     assert seqs == sorted(set(seqs)), "pending writes out of order"
     assert not seqs or seqs[0] > state.visible_seq, "a decided write is still pending"
     assert not state.admitted, "an admitted write was neither appended nor dropped"

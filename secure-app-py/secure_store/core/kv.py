@@ -115,15 +115,15 @@ def plan_set(
         VersionConflictError: A version precondition failed, or a required one is missing.
     """
     check_version(state, expected, now_ms)
-    last = state.newest.number if state is not None else 0
+    newest_number = state.newest.number if state is not None else 0
     settings = DEFAULT_SETTINGS if state is None else state.settings or DEFAULT_SETTINGS
     if newest is not None:
-        if newest != last:
-            raise VersionConflictError(last)
+        if newest != newest_number:
+            raise VersionConflictError(newest_number)
     elif settings.must_expect and expected is None and not has_condition:
         raise VersionConflictError(state.current(now_ms) if state is not None else 0)
     ttl_ms = ttl_ms or settings.ttl_ms
-    return PutValue(key, last + 1, value, now_ms, now_ms + ttl_ms if ttl_ms else 0)
+    return PutValue(key, newest_number + 1, value, now_ms, now_ms + ttl_ms if ttl_ms else 0)
 
 
 def plan_delete(

@@ -79,13 +79,13 @@ def send_records(state: PairState, effects: Effects, now_ms: int) -> None:
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
-    limit = state.last.seq if state.in_step else state.durable_seq
-    while session.next_seq <= limit and window_is_open(session):
-        batch = build_batch(state.recent, session.next_seq, limit)
+    up_to_seq = state.last.seq if state.in_step else state.durable_seq
+    while session.next_seq <= up_to_seq and window_is_open(session):
+        batch = build_batch(state.recent, session.next_seq, up_to_seq)
         if not batch:
             if not session.fetching:
                 session.fetching = True
-                effects.fetch.append(Fetch(session.link, session.next_seq - 1, limit))
+                effects.fetch.append(Fetch(session.link, session.next_seq - 1, up_to_seq))
             return
         send_batch(state, effects, session, batch, now_ms)
 

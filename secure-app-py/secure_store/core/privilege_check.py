@@ -43,7 +43,7 @@ def _exceeds_for_verb(verb: Verb, child: CompiledRules, parent: CompiledRules) -
                 return True
             if not next_states[0] or next_states[1][:1] == (True,) or next_states in seen:
                 continue  # Below this prefix, the child has nothing or the parent has everything.
-            if all(isinstance(x, bool) for x in (*next_states[0], *next_states[1])):
+            if all(isinstance(item, bool) for item in (*next_states[0], *next_states[1])):
                 continue  # All longer keys get the same decisions.
             seen.add(next_states)
             stack.append(next_states)

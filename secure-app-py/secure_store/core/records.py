@@ -43,8 +43,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
 def record_hash(cluster_id: str, epoch: int, seq: int, prev_hash: bytes, payload: bytes) -> bytes:
     """Return a record's SHA-256 hash. Lengths are encoded so that the input is unambiguous."""
-    name = cluster_id.encode()
-    prefix = b"secure-store/record/1\0%d\0" % len(name) + name
+    encoded_id = cluster_id.encode()
+    prefix = b"secure-store/record/1\0%d\0" % len(encoded_id) + encoded_id
     numbers = epoch.to_bytes(8, "big") + seq.to_bytes(8, "big")
     return hashlib.sha256(prefix + numbers + prev_hash + payload).digest()
 
