@@ -46,7 +46,7 @@ class FakeMachine:
         count, self.batched = self.batched, 0
         return (object(),) * count, [object()] * count
 
-    def proposed(self, batched: list[object], first: int, _: int) -> None:
+    def on_proposed(self, batched: list[object], first: int, _: int) -> None:
         self.last_seq = first + len(batched) - 1
 
 

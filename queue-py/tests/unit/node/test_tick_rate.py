@@ -32,7 +32,7 @@ class FakeCore:
         self.ticked.set()
         return Effects()
 
-    def peer_disconnected(self, _peer: int, _now_ms: int) -> Effects:
+    def on_peer_disconnected(self, _peer: int, _now_ms: int) -> Effects:
         return Effects()
 
     def leader(self, _: int) -> int:
